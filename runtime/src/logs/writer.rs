@@ -80,6 +80,12 @@ impl Writer {
         self.flush()
     }
 
+    /// A line that is not the container's, whose unfinished ones stay as they are.
+    pub fn note(&mut self, text: &str, now: Timestamp) -> io::Result<()> {
+        Prefix::new(now, Stream::Stderr).append(&mut self.out, false, text.as_bytes());
+        self.flush()
+    }
+
     /// Writes a last line that has no newline.
     pub fn finish(&mut self, now: Timestamp) -> io::Result<()> {
         for (stream, pending) in [(Stream::Stdout, &mut self.stdout), (Stream::Stderr, &mut self.stderr)] {

@@ -62,6 +62,11 @@ impl Standstill {
         [lease, self.pause.as_ref()].into_iter().flatten().map(|alarm| alarm.0.as_fd())
     }
 
+    /// Whether it stands still because its lease is over.
+    pub fn lacks_lease(&self) -> bool {
+        self.lease.as_ref().is_some_and(|lease| lease.is_over)
+    }
+
     /// One that was asked for earlier may arrive later, and one that is over already changes nothing.
     pub fn renew_lease(&mut self, until: Duration) -> io::Result<()> {
         let Some(lease) = &mut self.lease else { return Err(io::ErrorKind::Unsupported.into()) };
@@ -70,13 +75,9 @@ impl Standstill {
         }
         lease.end.set(until)?;
         lease.guard.set(until)?;
-        let was_over = std::mem::take(&mut lease.is_over);
+        lease.is_over = false;
         // Always: the guard may have stopped it at this very moment.
-        self.follow()?;
-        if was_over {
-            note!("the container has its lease again, and goes on");
-        }
-        Ok(())
+        self.follow()
     }
 
     /// Until then, or [`Self::resume`].
@@ -107,13 +108,8 @@ impl Standstill {
         let Some(lease) = &mut self.lease else {
             return Launch::read(&self.directory)?.cgroup.freeze(pauses).map_err(io::Error::other);
         };
-        let ends = lease.end.rings();
-        lease.is_over |= ends;
-        lease.freezer.freeze(lease.is_over || pauses)?;
-        if ends {
-            note!("the container's lease is over: others may write to its storage now");
-        }
-        Ok(())
+        lease.is_over |= lease.end.rings();
+        lease.freezer.freeze(lease.is_over || pauses)
     }
 }
 

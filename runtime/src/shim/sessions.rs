@@ -100,6 +100,10 @@ impl Sessions {
         self.subject.standstill.follow()
     }
 
+    pub fn lacks_lease(&self) -> bool {
+        self.subject.standstill.lacks_lease()
+    }
+
     /// The container has ended: nobody is let in any more, and only those stay that are attached to it.
     pub fn close(&mut self) {
         self.listener = None;

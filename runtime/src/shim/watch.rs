@@ -24,6 +24,9 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// Times that a full pipe is read after the container has ended. What is in it is 64 KiB; more
 /// comes only from a process outside of the container that was handed the pipe.
 const DRAIN_CHUNKS: usize = 64;
+/// In its log, where whoever wonders about the gap looks.
+const STANDS_STILL: &str = "swarm: this task is frozen: no majority of the managers has renewed its lease, and another one may write to its storage";
+const GOES_ON: &str = "swarm: this task has its lease again, and goes on";
 
 /// Serves until the container has ended and its record is written.
 pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits) {
@@ -130,6 +133,7 @@ impl Watch {
             if let Some(status) = self.reap()? {
                 return Ok(status);
             }
+            let lacked_lease = self.sessions.lacks_lease();
             for source in self.wait()? {
                 match source {
                     Source::Signals => while self.signals.read_signal()?.is_some() {},
@@ -140,6 +144,10 @@ impl Watch {
                 }
             }
             self.sessions.tidy();
+            if self.sessions.lacks_lease() != lacked_lease {
+                let _ =
+                    self.output.log.note(if lacked_lease { GOES_ON } else { STANDS_STILL }, Timestamp::now());
+            }
         }
     }
 

@@ -348,6 +348,10 @@ fn shared_storage_is_written_by_one_task_at_a_time() {
     eventually("the new one writes", || {
         if writers().len() == 2 { Ok(()) } else { Err(format!("{:?}", writers())) }
     });
+    eventually("its node says why it stands still", || {
+        let log = std::fs::read_to_string(cluster.log(node)).unwrap_or_default();
+        if log.contains("no majority of the managers renews their leases") { Ok(()) } else { Err(log) }
+    });
     cluster.reconnect(node);
     cluster.wait_node(node, "Ready");
     // A node that is back for a moment and gone again changes nothing.

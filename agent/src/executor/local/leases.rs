@@ -83,6 +83,8 @@ impl Leases {
 /// Renews them for as long as the agent runs.
 pub(super) async fn keep(node: Arc<Local>) {
     let mut pause = Duration::ZERO;
+    // When the newest leases end; `None`: they have, and that was said.
+    let mut end = Some(since_boot() + LEASE);
     loop {
         tokio::select! {
             () = node.stopping.cancelled() => return,
@@ -95,13 +97,25 @@ pub(super) async fn keep(node: Arc<Local>) {
             fenced.filter_map(|(task, local)| Some((*task, Arc::clone(local.container.as_ref()?)))).collect()
         };
         if fenced.is_empty() {
+            end = Some(since_boot() + LEASE);
             continue;
         }
         let tasks: Vec<TaskId> = fenced.iter().map(|(task, _)| *task).collect();
         let Some((until, granted)) = node.leases.ask(&tasks).await else {
             pause = RETRY;
+            if end.take_if(|end| *end <= since_boot()).is_some() {
+                let tasks = tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                tracing::error!(
+                    tasks,
+                    "tasks with shared storage or warm copies are frozen: no majority of the managers renews their leases. They \
+                     go on when one does; see swarmctl cluster doctor"
+                );
+            }
             continue;
         };
+        if end.replace(until).is_none() {
+            tracing::info!("the managers renew leases again");
+        }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
         for (task, container) in renewed {
             // Not waited for: a shim that hangs must not cost others their leases.
