@@ -29,6 +29,8 @@ struct FileConfig {
     #[serde(default)]
     container_host_ports: Vec<String>,
     #[serde(default)]
+    container_cloud_metadata: bool,
+    #[serde(default)]
     node_generic_resources: Vec<String>,
     cdi_spec_dirs: Option<Vec<PathBuf>>,
 }
@@ -49,6 +51,8 @@ pub struct Config {
     pub insecure_registries: Vec<String>,
     /// Ports of this host that containers of the cluster may use, besides published ones.
     pub container_host_ports: Vec<HostPort>,
+    /// Containers may ask the metadata service of this host's cloud, and so have its credentials.
+    pub container_cloud_metadata: bool,
     pub generic_resources: BTreeMap<String, GenericSupply>,
     /// Where vendors describe devices; later ones count for more.
     pub device_directories: Vec<PathBuf>,
@@ -94,6 +98,7 @@ impl Config {
                 .iter()
                 .map(|text| host_port(text))
                 .collect::<anyhow::Result<_>>()?,
+            container_cloud_metadata: file.container_cloud_metadata,
             generic_resources: generic_resources(&file.node_generic_resources, &args.node_generic_resources)?,
             device_directories: match args.cdi_spec_dirs.as_slice() {
                 [] => file.cdi_spec_dirs.unwrap_or_else(|| DEVICE_DIRECTORIES.map(PathBuf::from).to_vec()),

@@ -28,6 +28,8 @@ pub struct NodeNetworkConfig {
     pub prepared: usize,
     /// Ports of nodes that tasks may use although no task is behind them.
     pub open_to_tasks: BTreeSet<(Protocol, u16)>,
+    /// Tasks may ask the metadata service of the machine's cloud, which tells its credentials.
+    pub open_metadata: bool,
     /// Have the kernel keep the firewall's tables when nobody has their socket any more, if it can (Linux 6.9). Without, a
     /// node does what it does on older kernels.
     pub lasting_tables: bool,
@@ -54,6 +56,7 @@ impl NodeNetworkConfig {
             mtu: None,
             prepared: Self::DEFAULT_PREPARED,
             open_to_tasks: Self::DEFAULT_OPEN_TO_TASKS.into(),
+            open_metadata: false,
             lasting_tables: true,
         }
     }

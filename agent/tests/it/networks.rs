@@ -28,8 +28,12 @@ fn on_network(mut task: Assignment, number: u8) -> Assignment {
 /// The service `web` with the first task.
 fn table() -> NetworkTable {
     let service = ServiceId::from_u128(1);
-    let endpoint =
-        |number: u8| (address(number), Endpoint { node: 1, service, name: format!("web.{number}") });
+    let endpoint = |number: u8| {
+        (
+            address(number),
+            Endpoint { node: 1, service, name: format!("web.{number}"), hostname: String::new() },
+        )
+    };
     let web = NetworkService {
         name: "web".to_owned(),
         aliases: BTreeSet::new(),

@@ -393,6 +393,7 @@ fn start_agent(
         log_limits: swarm_runtime::LogLimits::default(),
         network: NetworkOptions {
             open_to_tasks: config.container_host_ports.clone(),
+            open_metadata: config.container_cloud_metadata,
             ..NetworkOptions::default()
         },
         registry: RegistryOptions::plain_http(&config.insecure_registries),

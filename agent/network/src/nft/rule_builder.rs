@@ -188,6 +188,14 @@ impl RuleBuilder {
         self.address("ip daddr", Payload::IPV4_DESTINATION, net)
     }
 
+    pub fn ipv6_destination(self, address: Ipv6Addr) -> Self {
+        let compare = [
+            make::payload(Payload::IPV6_DESTINATION, A),
+            make::compare(Compare::Equal, A, &address.octets()),
+        ];
+        self.ipv6().add(format!("ip6 daddr {address}"), compare)
+    }
+
     fn address(self, word: &str, part: Payload, net: Ipv4Net) -> Self {
         let net = net.trunc();
         let compare = [

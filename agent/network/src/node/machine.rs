@@ -16,6 +16,8 @@ use crate::nft::read;
 
 /// The first kernel with nf_tables on the way out of a device, which brings answers back to the right node.
 const OLDEST_KERNEL: (u32, u32) = (5, 16);
+/// The table of that program.
+const FIREWALLD: &str = "firewalld";
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const IPV6_FORWARDING: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 const IPV6_SETTINGS: &str = "/proc/sys/net/ipv6/conf";
@@ -148,37 +150,63 @@ fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>,
 /// chain in which there is something that it does not know itself, as groups of devices.
 pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<String>, NetlinkError> {
     const FORWARD: u32 = 2;
-    const DIRECTIONS: [&str; 2] = ["iifname", "oifname"];
     let families = [(1, "inet"), (2, "ip"), (10, "ip6")];
     let mut found = Vec::new();
     for chain in read::base_chains(socket)? {
         let Some((_, family)) = families.into_iter().find(|&(number, _)| number == chain.family) else {
             continue;
         };
-        if chain.hook != FORWARD || !chain.drops || chain.table == TABLE {
+        // firewalld's chain accepts by default, and has a last rule that refuses everything.
+        if chain.hook != FORWARD || !(chain.drops || chain.table == FIREWALLD) || chain.table == TABLE {
             continue;
         }
-        let rules = read::rules(socket, &chain)?;
-        // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them.
-        let is_named = |device: &&&str| {
-            let name = device.trim_end_matches('*').as_bytes();
-            let naming = rules.iter().filter(|rule| rule.windows(name.len()).any(|part| part == name));
-            naming.count() >= DIRECTIONS.len()
+        let rules = read::rules_from(socket, &chain)?;
+        let naming = |name: &str| {
+            let name = name.trim_end_matches('*').as_bytes();
+            rules.iter().filter(|rule| rule.windows(name.len()).any(|part| part == name)).count()
         };
-        if devices.iter().all(|device| is_named(&device)) {
+        // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them. firewalld
+        // lets what is translated through by itself.
+        let directions = if chain.table == FIREWALLD { 1 } else { 2 };
+        if devices.iter().all(|device| naming(device) >= directions) {
             continue;
         }
         let (table, name) = (chain.table, chain.name);
-        let commands = devices.iter().flat_map(|device| {
-            DIRECTIONS.map(|way| format!("nft insert rule {family} {table} {name} {way} '{device}' accept"))
-        });
+        let place = format!("{family} {table} {name}");
         found.push(format!(
             "chain {name} of table {family} {table} drops forwarded packets, so published ports and tasks' \
              connections will not work; let them pass with: {}",
-            commands.collect::<Vec<_>>().join("; ")
+            if table == FIREWALLD {
+                open_firewalld(devices)
+            } else if naming("ufw-") + naming("ufw6-") > 0 {
+                open_ufw(devices)
+            } else {
+                open_chain(&place, devices)
+            }
         ));
     }
     Ok(found)
+}
+
+fn open_chain(place: &str, devices: &[&str]) -> String {
+    let commands =
+        |device| ["iifname", "oifname"].map(|way| format!("nft insert rule {place} {way} '{device}' accept"));
+    devices.iter().flat_map(commands).collect::<Vec<_>>().join("; ")
+}
+
+/// In its own words: a rule that it does not know of would be gone after its next reload.
+fn open_ufw(devices: &[&str]) -> String {
+    let commands = |device: &&str| {
+        ["in", "out"].map(|way| format!("ufw route allow {way} on {}", device.replace('*', "+")))
+    };
+    devices.iter().flat_map(commands).collect::<Vec<_>>().join("; ")
+}
+
+/// Trusting them opens nothing: what tasks may reach of their host, our own table decides.
+fn open_firewalld(devices: &[&str]) -> String {
+    let devices: Vec<String> =
+        devices.iter().map(|device| format!("--add-interface={}", device.replace('*', "+"))).collect();
+    format!("firewall-cmd --permanent --zone=trusted {}; firewall-cmd --reload", devices.join(" "))
 }
 
 /// Whether the kernel refused because another process owns the table.

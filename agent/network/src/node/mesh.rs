@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
-use swarm_model::Protocol;
+use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::elements::{Changes, Port};
 use super::kernel_state::State;
@@ -15,8 +15,6 @@ use crate::netlink::{Batch, IpFamily, NetlinkError};
 use crate::nft::{Ownership, Table, Transaction};
 use crate::{Mesh, MeshError};
 
-/// Backends of one port. A port takes a chain per number of backends that it has had and about 200 bytes per backend.
-const MAX_BACKENDS: usize = 4096;
 /// Within this time a backend that lives has answered whoever was led to it last. Clients repeat their attempts after a second.
 const ANSWER_LIMIT: Duration = Duration::from_millis(200);
 

@@ -113,6 +113,7 @@ impl NodeNetwork {
             ipv6,
             encryption: ClusterEncryption::Off,
             sealed_segment: sealed_mtu.saturating_sub(TCP_OVERHEAD),
+            open_metadata: config.open_metadata,
         };
         let wanted = Wanted { parameters, data_address: config.data_address, mtu };
         let tunnel = Tunnel::open(&mut route, &wanted)?;

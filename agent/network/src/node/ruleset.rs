@@ -9,7 +9,7 @@
 //! slot that has just gone falls back to slot 0, and a packet that finds none at all is dropped, never let through
 //! without its address translated.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::ClusterEncryption;
@@ -75,6 +75,23 @@ const PRIVATE: [Ipv4Net; 4] = [
     Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10),
 ];
 
+/// Where clouds tell a machine its credentials: most of them on link-local addresses; Alibaba, Azure and Oracle on one more each.
+const METADATA: [Ipv4Net; 4] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16),
+    Ipv4Net::new_assert(Ipv4Addr::new(100, 100, 100, 200), 32),
+    Ipv4Net::new_assert(Ipv4Addr::new(168, 63, 129, 16), 32),
+    Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 0, 192), 32),
+];
+/// In IPv6, where nothing link-local is forwarded: Amazon, Google, Oracle, Scaleway, Linode.
+const IPV6_METADATA: [Ipv6Addr; 5] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+];
+const DNS_PORT: u16 = 53;
+
 pub const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
 
 /// What the rules depend on.
@@ -90,6 +107,8 @@ pub struct Parameters {
     pub encryption: ClusterEncryption,
     /// Bytes of a TCP segment that goes through encrypted tunnels in one piece.
     pub sealed_segment: u16,
+    /// Tasks reach the metadata service of the machine's cloud.
+    pub open_metadata: bool,
 }
 
 impl Parameters {
@@ -290,6 +309,13 @@ fn forward(parameters: &Parameters) -> Chain {
         rule().oif_group(Equal, TASK_GROUP).translated().accept(),
         rule().oif_group(Equal, TASK_GROUP).drop(),
     ]);
+    if !parameters.open_metadata {
+        let task = || rule().iif_group(Equal, TASK_GROUP);
+        // Clouds have their name servers at the same addresses.
+        rules.extend([task().udp_to(DNS_PORT).accept(), task().tcp_to(DNS_PORT).accept()]);
+        rules.extend(METADATA.map(|net| task().destination(net).reject()));
+        rules.extend(IPV6_METADATA.map(|address| task().ipv6_destination(address).reject()));
+    }
     Chain::base("forward", "filter", HookPoint::Forward, 0, rules)
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use swarm_model::Protocol;
+use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::Services;
 use super::rules::{self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVICES};
@@ -14,9 +14,6 @@ use crate::netlink::{IpFamily, NetlinkError, Socket};
 use crate::nft::table::{ElementValue, concatenate};
 use crate::nft::{Changes, Element, Table, Transaction, read};
 use crate::node::slots;
-
-/// Tasks of one service that get connections. As with published ports, a service takes a chain per number of them that it has had.
-const MAX_BACKENDS: usize = 4096;
 
 /// Service addresses that have changed, with the tasks behind them; `None`: there is no such service any more.
 pub type ServiceChanges<'a> = BTreeMap<Ipv4Addr, Option<&'a BTreeSet<Ipv4Addr>>>;
@@ -132,6 +129,14 @@ impl Balancer {
     /// Whether the kernel's table is not known to be as it should.
     pub fn is_stale(&self) -> bool {
         self.stale
+    }
+
+    /// Makes the kernel's table anew if its task has changed it. Gives whether it had.
+    pub fn mend(&mut self) -> Result<bool, NetlinkError> {
+        if self.stale || self.is_whole()? {
+            return Ok(false);
+        }
+        self.reload().map(|()| true)
     }
 
     /// After a failure: tries again.

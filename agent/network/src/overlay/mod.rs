@@ -33,6 +33,8 @@ use segment::Segment;
 
 /// Within this time a task that lives has answered whoever was led to it last. Clients repeat their attempts after a second.
 const ANSWER_LIMIT: Duration = Duration::from_millis(200);
+/// For comparing tasks' tables at one look: changes of networks wait meanwhile.
+const AUDIT_LIMIT: Duration = Duration::from_millis(20);
 
 /// Address of every service to the tasks that get new connections, the first 4,096 of them. One without any is refused at once.
 type Services = BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>;
@@ -150,6 +152,8 @@ pub struct Overlays {
     underlays: Underlays,
     segments: BTreeMap<u16, Segment>,
     members: BTreeMap<String, Member>,
+    /// The task whose table was compared last.
+    audited: String,
     /// Tasks that have left the services of a network lately, and when their unanswered clients are released.
     gone: Option<(Instant, BTreeMap<u16, BTreeSet<Ipv4Addr>>)>,
 }
@@ -161,6 +165,7 @@ impl Overlays {
             underlays: Underlays { own: numbers.index, open, encrypted: None },
             segments: BTreeMap::new(),
             members: BTreeMap::new(),
+            audited: String::new(),
             gone: None,
         }
     }
@@ -329,7 +334,22 @@ impl Overlays {
         }
         // Those that still fail have been told of.
         self.members.values_mut().for_each(|member| drop(member.balancer.retry()));
+        self.audit_members();
         Ok(mended)
+    }
+
+    /// A task that may change its network may flush its tables, as VPNs do when they start. Each look goes on where the last one ended.
+    fn audit_members(&mut self) {
+        let end = Instant::now() + AUDIT_LIMIT;
+        let last = std::mem::take(&mut self.audited);
+        for (task, member) in self.members.iter_mut().filter(|(task, _)| **task > last) {
+            if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
+                tracing::warn!(task, "a task had changed its table of service addresses; restored it");
+            }
+            if Instant::now() >= end {
+                return self.audited.clone_from(task);
+            }
+        }
     }
 
     /// Every network as text for people, a line each.

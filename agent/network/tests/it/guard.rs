@@ -1,12 +1,16 @@
 //! What must not get through.
 
+use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::process::Command;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use swarm_network::{NodeNetworkConfig, Protocol};
 
-use crate::world::{Connection, SILENCE, Server, World, host_port, tcp, with_adapted_nodes, with_nodes};
+use crate::world::{
+    Answer, Connection, SILENCE, Server, World, host_port, tcp, with_adapted_nodes, with_nodes,
+};
 
 /// Tries a connection that must not come about.
 fn blocked(to: SocketAddrV4) -> bool {
@@ -94,6 +98,28 @@ fn tasks_reach_services_of_nodes_only_if_they_are_opened() {
         }
         assert_eq!(task.within(|| tcp(world.endpoint(2, 9000))).unwrap().name, "other");
     });
+}
+
+/// The router of the test's internet stands for the cloud.
+fn ask_the_cloud(world: &World, port: u16) -> [io::Result<Answer>; 2] {
+    let address = Ipv4Addr::new(169, 254, 169, 254);
+    let script = format!("ip link set lo up; ip address replace {address}/32 dev lo");
+    assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success());
+    let _service = Server::start(File::open("/proc/thread-self/ns/net").unwrap(), "cloud", port);
+    let (task, to) = (world.task(1, port.into(), &format!("web.{port}")), SocketAddrV4::new(address, port));
+    [world.at_node(1, || tcp(to)), task.within(|| tcp(to))]
+}
+
+#[test]
+fn tasks_read_the_credentials_of_their_hosts_cloud_only_if_they_are_opened() {
+    with_nodes(1, |world| {
+        let [node, task] = ask_the_cloud(world, 80);
+        assert_eq!(node.unwrap().name, "cloud");
+        assert_eq!(task.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert!(ask_the_cloud(world, 53).iter().all(Result::is_ok), "names are answered there");
+    });
+    let open = |config: &mut NodeNetworkConfig| config.open_metadata = true;
+    with_adapted_nodes(1, open, |world| assert!(ask_the_cloud(world, 80).iter().all(Result::is_ok)));
 }
 
 /// Frames from a node's address are believed, so its users must not be able to send any.

@@ -11,7 +11,8 @@ use swarm_network::{Counted, Overlay};
 
 use crate::tools::has_nft;
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, tcp, udp, with_nodes, within,
+    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, eventually, tcp, udp, with_nodes,
+    within,
 };
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 2);
@@ -207,6 +208,23 @@ fn a_task_that_locks_its_tables_holds_up_nobody() {
         assert!(hostile.within(|| shell(lock)));
         net.serve(world, &[1]);
         assert_eq!(client.within(|| tcp(to(SERVICE))).unwrap().name, "1.1");
+    });
+}
+
+#[test]
+fn a_task_that_flushed_its_tables_stayed_without_service_addresses() {
+    if !has_nft() {
+        return;
+    }
+    with_mesh(1, |world| {
+        let mut net = Net::new(NUMBER);
+        let vpn = net.task(world, 1, 0);
+        net.serve(world, &[0]);
+        assert!(vpn.within(|| shell("nft flush ruleset")));
+        // Has the node look at everything now, not within half a minute.
+        assert_eq!(world.shell(1, "ip rule del pref 1000"), Some(0));
+        eventually("it is mended", || world.node(1).examine_overlay(NUMBER).unwrap().differences.is_empty());
+        assert_eq!(vpn.within(|| tcp(to(SERVICE))).unwrap().name, "1.0");
     });
 }
 

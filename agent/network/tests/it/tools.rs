@@ -51,6 +51,9 @@ fn a_firewall_that_drops_forwarded_packets_is_named_until_it_lets_ours_through()
         let chain =
             "nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'";
         assert_eq!(world.shell(1, chain), Some(0));
+        // What names the devices on other ways than that counts for nothing.
+        let other = "nft add chain ip filter other; for device in sw-mesh swt sw-mesh swt; do nft add rule ip filter other iifname $device accept; done";
+        assert_eq!(world.shell(1, other), Some(0));
         let data_address = world.hosts.address(1);
         let found =
             |world: &World| world.at_node(1, || swarm_network::examine(data_address)).unwrap().firewalls;

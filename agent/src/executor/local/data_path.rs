@@ -48,6 +48,8 @@ pub struct NetworkOptions {
     pub prepared: usize,
     /// Ports of this node that containers may use, besides published ones and those of name servers.
     pub open_to_tasks: Vec<HostPortNumber>,
+    /// Containers may ask the metadata service of this node's cloud.
+    pub open_metadata: bool,
     /// Use what newer kernels can: see [`NodeNetworkConfig::lasting_tables`].
     pub lasting_tables: bool,
 }
@@ -59,6 +61,7 @@ impl Default for NetworkOptions {
             mtu: None,
             prepared: NodeNetworkConfig::DEFAULT_PREPARED,
             open_to_tasks: Vec::new(),
+            open_metadata: false,
             lasting_tables: true,
         }
     }
@@ -169,6 +172,7 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
         mtu: options.mtu,
         prepared: options.prepared,
         lasting_tables: options.lasting_tables,
+        open_metadata: options.open_metadata,
         ..NodeNetworkConfig::new(place.index, node.config.engine.data_address)
     };
     config.open_to_tasks.extend(options.open_to_tasks.iter().map(|port| (port.protocol, port.published)));
