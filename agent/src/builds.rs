@@ -1,7 +1,7 @@
 //! Building images on this node, from a Dockerfile and the files that it copies.
 //!
-//! What is to be done is `swarm_build::plan`'s to say. Steps are done here one after the other, also those that do not need each
-//! other. Each leaves a layer, which is kept for later builds (`store`); commands run as untrusted tasks do (`run`), files are
+//! What is to be done is `swarm_build::plan`'s to say. Steps that do not need each other are done at the same time
+//! (`stages`). Each leaves a layer, which is kept for later builds (`store`); commands run as untrusted tasks do (`run`), files are
 //! copied without any (`copy`, `tree`). At the end the layers are packed (`archive`).
 //!
 //! ```text
@@ -16,15 +16,17 @@ mod copy;
 mod fetch;
 mod files;
 mod run;
+mod stages;
 mod store;
 mod tree;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use swarm_build::{Answer, CopyFrom, MountKind, Operation, Plan, Source, Step};
 use swarm_image::Platform;
 use swarm_model::{ImageRef, PullSource};
@@ -37,11 +39,13 @@ use crate::images::{Images, ReadyImage};
 use crate::text::chain;
 pub use archive::BuiltImage;
 pub use files::BuildFiles;
+use stages::Done;
 use store::{Layer, Scratch, Store};
 use tree::{Digester, open_host};
 
-/// Builds at the same time; the others wait. Each runs one command at a time, and the network has addresses for nine.
-const BUILDS_AT_ONCE: usize = 4;
+/// Builds at the same time; the others wait. Each runs three commands at most, and the network has addresses for nine.
+const BUILDS_AT_ONCE: usize = 3;
+const STEPS_AT_ONCE: usize = 3;
 /// Images that build on images that build on others: each round of questions brings the next.
 const ROUNDS_LIMIT: usize = 16;
 /// Lines of a failed command that its error repeats.
@@ -132,7 +136,7 @@ pub struct Builds {
     store: Arc<Store>,
     images: Images,
     runtime: Arc<Runtime>,
-    turns: Semaphore,
+    turns: Arc<Semaphore>,
     /// The agent ends.
     stopping: CancellationToken,
 }
@@ -146,7 +150,7 @@ impl Builds {
         stopping: CancellationToken,
     ) -> io::Result<Self> {
         run::end_leftovers(&runtime);
-        let turns = Semaphore::new(BUILDS_AT_ONCE);
+        let turns = Arc::new(Semaphore::new(BUILDS_AT_ONCE));
         Ok(Self { store: Arc::new(Store::open(directory)?), images, runtime, turns, stopping })
     }
 
@@ -164,11 +168,11 @@ impl Builds {
         let ended = CancellationToken::new();
         let _ended_when_dropped = ended.clone().drop_guard();
         let prepare = async {
-            let turn = self.turns.acquire().await.map_err(|_| BuildError::Cancelled)?;
+            let turn = Arc::clone(&self.turns).acquire_owned().await.map_err(|_| BuildError::Cancelled)?;
             let (plan, images) = self.plan(&request, &events).await?;
             Ok::<_, BuildError>((turn, plan, images))
         };
-        let (_turn, plan, images) = tokio::select! {
+        let (turn, plan, images) = tokio::select! {
             biased;
             () = cancel.cancelled() => return Err(BuildError::Cancelled),
             () = self.stopping.cancelled() => return Err(BuildError::Cancelled),
@@ -183,8 +187,16 @@ impl Builds {
             images,
             events,
             cancelled: [cancel, self.stopping.clone(), ended],
+            failed: CancellationToken::new(),
+            left: Mutex::default(),
+            caches: Mutex::default(),
         };
-        let built = tokio::task::spawn_blocking(move || build.run(&plan)).await;
+        let built = tokio::task::spawn_blocking(move || {
+            // Until its commands have ended, also if nobody waits for that any more.
+            let _turn = turn;
+            build.run(&plan)
+        })
+        .await;
         let store = Arc::clone(&self.store);
         // Nobody has to wait for it.
         tokio::task::spawn_blocking(move || {
@@ -245,11 +257,19 @@ struct Build {
     images: BTreeMap<String, Arc<ReadyImage>>,
     events: mpsc::Sender<BuildEvent>,
     cancelled: [CancellationToken; 3],
+    /// A step has failed: the others end.
+    failed: CancellationToken,
+    /// What its steps have left, by their keys. Stages often begin alike: such a step is done once.
+    left: Mutex<BTreeMap<String, Arc<LeftBehind>>>,
+    /// Caches of `RUN --mount` that it has used: without earlier builds, each is emptied once.
+    caches: Mutex<BTreeSet<String>>,
 }
+
+/// Locked while its step is done.
+type LeftBehind = Mutex<Option<Arc<Layer>>>;
 
 /// What a step has left.
 struct Finished {
-    key: String,
     layer: Arc<Layer>,
     /// The step that it began with.
     base: Source,
@@ -269,27 +289,15 @@ impl<T: std::fmt::Display> From<T> for Failed {
 
 impl Build {
     fn run(&self, plan: &Plan) -> Result<BuiltImage, BuildError> {
-        let (mut done, began) = (Vec::new(), Instant::now());
-        for (index, step) in plan.steps.iter().enumerate() {
-            self.tell(BuildEvent::Begun { step: index + 1, of: plan.steps.len(), name: step.name.clone() })?;
-            let finished = self.step(index + 1, step, &done);
-            // Whatever it failed with, that was why.
-            self.proceed().map_err(|_| BuildError::Cancelled)?;
-            done.push(finished.map_err(|Failed { reason, output }| BuildError::Step {
-                line: step.line,
-                step: step.name.clone(),
-                reason,
-                output: output.into(),
-            })?);
-            self.tell(BuildEvent::Done { step: index + 1 })?;
-        }
+        let began = Instant::now();
+        let done = self.do_steps(plan)?;
         self.tell(BuildEvent::Packing)?;
         let done_after = began.elapsed();
         let packed = self.pack(plan, &done);
         self.proceed().map_err(|_| BuildError::Cancelled)?;
         tracing::info!(
             image = self.request.names.first(),
-            steps = done.len(),
+            steps = plan.steps.len(),
             steps_ms = done_after.as_millis(),
             packing_ms = (began.elapsed() - done_after).as_millis(),
             "built an image"
@@ -297,18 +305,20 @@ impl Build {
         packed.map_err(BuildError::node("pack the image"))
     }
 
-    fn step(&self, number: usize, step: &Step, done: &[Finished]) -> Result<Finished, Failed> {
+    fn step(&self, number: usize, step: &Step, done: &Done) -> Result<Finished, Failed> {
         let base = match &step.base {
             Source::Scratch => String::new(),
             Source::Image(name) => self.images[name].manifest.config_blob.digest.to_string(),
-            Source::Step(earlier) => done[*earlier].key.clone(),
+            // Not its key: done again, that step may leave other files.
+            Source::Step(earlier) => done[*earlier].layer.name(),
         };
         let scratch = self.store.scratch()?;
         let key = self.store.key(&swarm_build::key(step, &base, &self.content(step, done, &scratch)?));
-        let finished = |layer| Finished { key: key.clone(), layer, base: step.base.clone() };
-        if !self.request.no_cache
-            && let Some(layer) = self.store.find(&key)
-        {
+        let finished = |layer| Finished { layer, base: step.base.clone() };
+        let left = Arc::clone(self.left.lock().entry(key.clone()).or_default());
+        let mut left = left.lock();
+        let earlier = || if self.request.no_cache { None } else { self.store.find(&key) };
+        if let Some(layer) = left.clone().or_else(earlier) {
             self.tell(BuildEvent::Cached { step: number }).map_err(|_| "cancelled")?;
             return Ok(finished(layer));
         }
@@ -318,11 +328,11 @@ impl Build {
             Operation::Copy(copy) => self.copy(copy, &layers, done, &scratch)?,
             Operation::MakeDirectory { path, user } => self.make_directory(path, user, &layers, &scratch)?,
         };
-        Ok(finished(self.store.add(&key, &files)?))
+        Ok(finished(Arc::clone(left.insert(self.store.add(&key, &files)?))))
     }
 
     /// Directories of a file system, bottom first.
-    fn layers(&self, source: &Source, done: &[Finished]) -> Vec<PathBuf> {
+    fn layers(&self, source: &Source, done: &Done) -> Vec<PathBuf> {
         match source {
             Source::Scratch => Vec::new(),
             Source::Image(name) => self.images[name].layers.clone(),
@@ -335,7 +345,7 @@ impl Build {
         }
     }
 
-    fn source_layers(&self, from: &CopyFrom, done: &[Finished]) -> Result<Vec<PathBuf>, Failed> {
+    fn source_layers(&self, from: &CopyFrom, done: &Done) -> Result<Vec<PathBuf>, Failed> {
         Ok(match from {
             CopyFrom::Context => vec![self.request.context.clone()],
             CopyFrom::NamedContext(name) => {
@@ -347,12 +357,12 @@ impl Build {
     }
 
     /// A source of files; nothing is written to it.
-    fn open(&self, from: &CopyFrom, done: &[Finished], scratch: &Scratch) -> Result<MergedLayers, Failed> {
+    fn open(&self, from: &CopyFrom, done: &Done, scratch: &Scratch) -> Result<MergedLayers, Failed> {
         Ok(MergedLayers::mount(&self.source_layers(from, done)?, &scratch.directory()?)?)
     }
 
     /// Digests of all files that a step takes from elsewhere.
-    fn content(&self, step: &Step, done: &[Finished], scratch: &Scratch) -> Result<String, Failed> {
+    fn content(&self, step: &Step, done: &Done, scratch: &Scratch) -> Result<String, Failed> {
         let mut digester = Digester::new(|| self.proceed());
         match &step.operation {
             Operation::Copy(copy) => {
@@ -386,10 +396,16 @@ impl Build {
 
     /// An error if the build is not wanted any more.
     fn proceed(&self) -> io::Result<()> {
-        match self.cancelled.iter().any(CancellationToken::is_cancelled) {
+        match self.cancelled.iter().chain([&self.failed]).any(CancellationToken::is_cancelled) {
             true => Err(io::Error::other("the build was cancelled")),
             false => Ok(()),
         }
+    }
+
+    /// Ends when the build is not wanted any more.
+    async fn cancellation(&self) {
+        let tokens = self.cancelled.iter().chain([&self.failed]);
+        futures_util::future::select_all(tokens.map(|token| Box::pin(token.cancelled()))).await;
     }
 
     /// Waits for who is told: his reading limits how much there is to be held.

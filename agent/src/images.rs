@@ -68,6 +68,8 @@ struct Store {
     ready: Mutex<HashMap<ImageRef, Arc<ReadyImage>>>,
     /// Held for reading while images are made ready, for writing while unused content is removed.
     collecting: RwLock<()>,
+    /// Of images that no task uses.
+    unused_limit_bytes: u64,
 }
 
 struct Flight {
@@ -148,7 +150,8 @@ impl Images {
         let content = ContentStore::open(directory.join("content")).map_err(OpenImagesError::Content)?;
         let layers = LayerStore::open(directory.join("layers")).map_err(OpenImagesError::Layers)?;
         let path = directory.join("images");
-        let records = Records::open(&path).map_err(|source| OpenImagesError::Records { path, source })?;
+        let opened = Records::open(&path).and_then(|records| Ok((records, swarm_image::Room::of(&path)?)));
+        let (records, room) = opened.map_err(|source| OpenImagesError::Records { path, source })?;
         let store = Store {
             spread: Arc::new(Spread::new(content.clone(), managers.clone())),
             content,
@@ -159,6 +162,7 @@ impl Images {
             flights: Mutex::default(),
             ready: Mutex::default(),
             collecting: RwLock::default(),
+            unused_limit_bytes: garbage::unused_limit_bytes(room.total_bytes),
         };
         Ok(Self { shared: Arc::new(store) })
     }

@@ -9,7 +9,7 @@ use swarm_build::{Plan, Source};
 use swarm_image::{Descriptor, Digest, MAX_LAYERS, archive};
 
 use super::store::Layer;
-use super::{Build, Finished};
+use super::{Build, Done};
 
 /// An image that was built. Its layers are open: they can be read, whatever is removed meanwhile.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl BuiltImage {
 
 impl Build {
     /// Packs what was not packed by an earlier build.
-    pub(super) fn pack(&self, plan: &Plan, done: &[Finished]) -> io::Result<BuiltImage> {
+    pub(super) fn pack(&self, plan: &Plan, done: &Done) -> io::Result<BuiltImage> {
         let (mut image, mut diff_ids) = (BuiltImage::default(), Vec::new());
         let mut own: Vec<Arc<Layer>> = Vec::new();
         let mut source = &plan.result;

@@ -16,7 +16,7 @@ use swarm_runtime::MergedLayers;
 
 use super::store::Scratch;
 use super::tree::{Copier, Dress, entries, kind, make_directories, open, open_host, real_path};
-use super::{Build, Failed, Finished};
+use super::{Build, Done, Failed};
 use crate::text::chain;
 
 /// Paths that the patterns of one instruction may name.
@@ -103,7 +103,7 @@ impl Build {
         &self,
         copy: &Copy,
         layers: &[PathBuf],
-        done: &[Finished],
+        done: &Done,
         scratch: &Scratch,
     ) -> Result<PathBuf, Failed> {
         let written = scratch.directory()?;

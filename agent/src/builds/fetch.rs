@@ -49,7 +49,12 @@ impl Build {
             let fetch = || {
                 move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(self.download(url, checksum, &directory, names))
+                runtime.block_on(async {
+                    tokio::select! {
+                        fetched = self.download(url, checksum, &directory, names) => fetched,
+                        () = self.cancellation() => self.proceed(),
+                    }
+                })
             };
             let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
             let fetched = fetched.unwrap_or_else(|_| Err(io::Error::other("it was interrupted")));
@@ -96,7 +101,6 @@ impl Build {
         let (mut hasher, mut bytes, mut unchecked) = (Hasher::default(), 0, LOOK_BYTES);
         let failed = |error: reqwest::Error| io::Error::other(chain(&error.without_url()));
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
-            self.proceed()?;
             bytes += chunk.len() as u64;
             unchecked += chunk.len() as u64;
             if bytes > LIMIT_BYTES {

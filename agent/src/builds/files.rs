@@ -24,7 +24,7 @@ impl BuildFiles {
     pub(super) fn open(store: &Arc<Store>, id: &[u8]) -> io::Result<Self> {
         let id = format!("files {}", Digest::of(id));
         // Two builds of them at the same time have them twice.
-        let (cache, _) = store.use_cache(&id, true, false)?;
+        let (cache, _) = store.use_cache(&id, swarm_build::Sharing::Private, false)?;
         let kept = Kept::open(&cache.path, &store.boot, remove)?;
         Ok(Self { kept, _cache: cache })
     }

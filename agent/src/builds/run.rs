@@ -25,7 +25,7 @@ use swarm_runtime::{
 
 use super::store::{CacheUse, Scratch};
 use super::tree::{Copier, Dress, open};
-use super::{Build, BuildEvent, Failed, Finished, LAST_LINES};
+use super::{Build, BuildEvent, Done, Failed, LAST_LINES};
 use crate::container::resolv_conf;
 use crate::text::chain;
 
@@ -101,7 +101,7 @@ impl Build {
         step: usize,
         run: &Run,
         layers: &[PathBuf],
-        done: &[Finished],
+        done: &Done,
         scratch: &Scratch,
     ) -> Result<PathBuf, Failed> {
         let place = scratch.directory()?;
@@ -223,7 +223,7 @@ impl Build {
             .fold(line, |line, secret| if line.contains(secret) { line.replace(secret, "***") } else { line })
     }
 
-    fn surroundings(&self, run: &Run, done: &[Finished], scratch: &Scratch) -> Result<Surroundings, Failed> {
+    fn surroundings(&self, run: &Run, done: &Done, scratch: &Scratch) -> Result<Surroundings, Failed> {
         let mut around = Surroundings::default();
         if let Some(script) = &run.script {
             let source = scratch.directory()?.join("script");
@@ -232,7 +232,12 @@ impl Build {
             let target = script.name.clone();
             around.mounts.push(Mount::Bind { source, target, readonly: true, from_image: false });
         }
-        for mount in &run.mounts {
+        // Steps that wait for the same caches take them in the same order.
+        let mut mounts: Vec<_> = run.mounts.iter().collect();
+        mounts
+            .sort_by_key(|mount| if let MountKind::Cache { id, .. } = &mount.kind { Some(id) } else { None });
+        let mut last_cache = None;
+        for mount in mounts {
             let (target, readonly) = (mount.target.clone(), mount.read_only);
             let secret = |id: &str, required: bool| match self.request.secrets.get(id) {
                 None if required => Err(format!(
@@ -253,8 +258,10 @@ impl Build {
                     });
                 }
                 MountKind::Cache { id, from, mode, uid, gid, sharing } => {
-                    let cache =
-                        self.cache(id, *sharing, from.as_ref(), [*mode, *uid, *gid], done, scratch)?;
+                    // It does not wait for itself.
+                    let is_held = last_cache.replace(id) == Some(id) && *sharing == Sharing::Locked;
+                    let sharing = if is_held { Sharing::Shared } else { *sharing };
+                    let cache = self.cache(id, sharing, from.as_ref(), [*mode, *uid, *gid], done, scratch)?;
                     let source = cache.path.clone();
                     around.mounts.push(Mount::Bind { source, target, readonly, from_image: false });
                     around.caches.push(cache);
@@ -285,39 +292,58 @@ impl Build {
         id: &str,
         sharing: Sharing,
         from: Option<&(CopyFrom, String)>,
-        [mode, uid, gid]: [u32; 3],
-        done: &[Finished],
+        access: [u32; 3],
+        done: &Done,
         scratch: &Scratch,
     ) -> Result<CacheUse, Failed> {
         // Projects do not write to each other's.
         let repository =
             self.request.names.first().map_or("", |name| name.rsplit_once(':').map_or(name, |it| it.0));
         let id = format!("{repository}\0{id}");
-        while sharing == Sharing::Locked && self.store.is_cache_used(&id) {
-            self.proceed()?;
+        let is_emptied = self.request.no_cache && self.caches.lock().insert(id.clone());
+        loop {
+            // Nobody sees a cache before it has what it begins with.
+            let filling = self.store.filling.lock();
+            match self.store.use_cache(&id, sharing, is_emptied) {
+                Ok((cache, false)) => return Ok(cache),
+                Ok((cache, true)) => {
+                    let filled = self.fill_cache(&cache.path, from, access, done, scratch);
+                    filled.inspect_err(|_| drop(super::store::remove(&cache.path)))?;
+                    return Ok(cache);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.proceed()?,
+                Err(error) => return Err(error.into()),
+            }
+            drop(filling);
             std::thread::sleep(LOCK_PAUSE);
         }
-        let (cache, is_new) =
-            self.store.use_cache(&id, sharing == Sharing::Private, self.request.no_cache)?;
-        if is_new {
-            if let Some((from, path)) = from {
-                let source = self.open(from, done, scratch)?;
-                let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-                let target = super::tree::open_host(&cache.path)?;
-                let mut copier = Copier {
-                    target: target.as_fd(),
-                    dress: Dress::default(),
-                    exclude: swarm_build::Ignore::default(),
-                    replaces: false,
-                    proceed: || self.proceed(),
-                    links: Default::default(),
-                };
-                copier.copy_content(&open(&source, Path::new(path), flags)?, &target)?;
-            }
-            chown(&cache.path, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
-            fs::set_permissions(&cache.path, fs::Permissions::from_mode(mode))?;
+    }
+
+    fn fill_cache(
+        &self,
+        cache: &Path,
+        from: Option<&(CopyFrom, String)>,
+        [mode, uid, gid]: [u32; 3],
+        done: &Done,
+        scratch: &Scratch,
+    ) -> Result<(), Failed> {
+        if let Some((from, path)) = from {
+            let source = self.open(from, done, scratch)?;
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY;
+            let target = super::tree::open_host(cache)?;
+            let mut copier = Copier {
+                target: target.as_fd(),
+                dress: Dress::default(),
+                exclude: swarm_build::Ignore::default(),
+                replaces: false,
+                proceed: || self.proceed(),
+                links: Default::default(),
+            };
+            copier.copy_content(&open(&source, Path::new(path), flags)?, &target)?;
         }
-        Ok(cache)
+        chown(cache, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
+        fs::set_permissions(cache, fs::Permissions::from_mode(mode))?;
+        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use swarm_build::Sharing;
 use swarm_image::{Digest, PackedLayer, Room, pack_layer};
 use swarm_remove::remove_tree;
 use swarm_runtime::stored_bytes;
@@ -31,6 +32,8 @@ pub(super) struct Store {
     next: AtomicU64,
     layers: Mutex<BTreeMap<String, Weak<Layer>>>,
     caches: Mutex<BTreeMap<String, usize>>,
+    /// Held while a cache of `RUN --mount` is taken, and filled if it is new.
+    pub filling: Mutex<()>,
 }
 
 /// A layer that somebody uses.
@@ -97,6 +100,11 @@ impl Drop for CacheUse {
 }
 
 impl Layer {
+    /// No other layer of this node ever has it.
+    pub fn name(&self) -> String {
+        self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     /// The layer as overlayfs has it.
     pub fn files(&self) -> PathBuf {
         self.directory.join("files")
@@ -147,6 +155,7 @@ impl Store {
             next: AtomicU64::new(next + 1),
             layers: Mutex::default(),
             caches: Mutex::default(),
+            filling: Mutex::default(),
         })
     }
 
@@ -213,18 +222,21 @@ impl Store {
         fs::rename(fresh, path)
     }
 
-    /// A cache that several may use at the same time, or a private one.
+    /// A cache, and whether it is new. `WouldBlock`: it is wanted for one alone, and somebody has it.
     pub fn use_cache(
         self: &Arc<Self>,
         id: &str,
-        is_private: bool,
+        sharing: Sharing,
         is_fresh: bool,
     ) -> io::Result<(CacheUse, bool)> {
         let mut caches = self.caches.lock();
         let digest = Digest::of(id.as_bytes()).hex();
         let free = |id: &String| !caches.contains_key(id);
         let numbered = (0..).map(|number| format!("{digest}-{number}")).find(free).unwrap_or_default();
-        let id = if is_private { numbered } else { format!("{digest}-0") };
+        let id = if sharing == Sharing::Private { numbered } else { format!("{digest}-0") };
+        if sharing == Sharing::Locked && !free(&id) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         let path = self.directory.join("caches").join(&id);
         if is_fresh && !caches.contains_key(&id) {
             remove(&path)?;
@@ -236,11 +248,6 @@ impl Store {
         File::open(&path)?.set_modified(SystemTime::now())?;
         *caches.entry(id.clone()).or_default() += 1;
         Ok((CacheUse { store: Arc::clone(self), id, path }, is_new))
-    }
-
-    /// Whether somebody uses the cache that several may have.
-    pub fn is_cache_used(&self, id: &str) -> bool {
-        self.caches.lock().contains_key(&format!("{}-0", Digest::of(id.as_bytes()).hex()))
     }
 
     /// Removes what is above the ceiling, and what nothing leads to.

@@ -302,7 +302,7 @@ impl Executor for LocalExecutor {
             Operation::DropCopy(key) => warm_copies::drop_copy(node, key),
             Operation::FinishSending(key) => moves::finish(&node, &key),
             Operation::EndMove(key) => moves::end(&node, &key),
-            Operation::DeleteVolume(volume) => volumes::delete(node, volume),
+            Operation::DeleteVolume { volume, epoch } => volumes::delete(node, volume, epoch),
         }
     }
 

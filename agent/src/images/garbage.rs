@@ -1,6 +1,7 @@
-//! Removing images that no task uses and none used lately, and the content that nothing refers to any more. Needs no space
+//! Removing images that no task uses, and none used lately or of which there are too many, and the content that nothing refers to any more. Needs no space
 //! on the disk, which may be full.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
@@ -10,11 +11,21 @@ use std::time::{Duration, SystemTime};
 use swarm_agent_core::ImageRefKey;
 use swarm_image::{Digest, ImageManifest, LayerStore, Platform};
 
+use super::record::Record;
 use super::{Images, Store};
 use crate::text::chain;
 
 /// Content of no image stays for this long: the next attempt of a fetch that failed goes on from it.
 const KEEP_UNFINISHED: Duration = Duration::from_secs(3600);
+/// Of the disk, images that no task uses may take this part as they came, and so much at the most. Unpacked they take some three times
+/// as much beside it.
+const UNUSED_PART: u64 = 20;
+const MOST_UNUSED_BYTES: u64 = 10 << 30;
+
+/// How much of images stays that nothing uses, on a disk of this size.
+pub(super) fn unused_limit_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / UNUSED_PART).min(MOST_UNUSED_BYTES)
+}
 
 /// What must stay.
 pub(crate) struct Needed {
@@ -52,20 +63,31 @@ impl Store {
         let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
         let mut removed = 0;
         let age = |then: SystemTime| now.duration_since(then).unwrap_or(Duration::ZERO);
-        for (record, last_use) in self.records.list().map_err(|error| chain(&error))? {
+        let mut records = self.records.list().map_err(|error| chain(&error))?;
+        let is_needed = |record: &Record| is_used(&needed.images, &record.name, &record.target.digest);
+        // What is used first, so that its layers count for no other; then what was used last.
+        records.sort_by_key(|(record, last_use)| (!is_needed(record), Reverse(*last_use)));
+        let (mut unused_bytes, mut evicted) = (0, BTreeSet::new());
+        for (record, last_use) in records {
             let digest = record.target.digest;
-            if is_used(&needed.images, &record.name, &digest) {
+            let image = ImageManifest::load(&self.content, &record.target, &Platform::current()).ok();
+            let own = || image.iter().flat_map(ImageManifest::blobs);
+            if is_needed(&record) {
                 self.records.touch(&digest, now).map_err(|error| chain(&error))?;
-            } else if age(last_use) >= needed.keep_unused {
-                self.records.remove(&digest).map_err(|error| chain(&error))?;
-                removed += 1;
-                continue;
+            } else {
+                let bytes =
+                    own().filter(|blob| !blobs.contains(&blob.digest)).map(|blob| blob.size).sum::<u64>();
+                if age(last_use) >= needed.keep_unused || unused_bytes + bytes > self.unused_limit_bytes {
+                    self.records.remove(&digest).map_err(|error| chain(&error))?;
+                    evicted.extend(own().map(|blob| blob.digest));
+                    removed += 1;
+                    continue;
+                }
+                unused_bytes += bytes;
             }
             blobs.insert(digest);
-            if let Ok(image) = ImageManifest::load(&self.content, &record.target, &Platform::current()) {
-                blobs.extend(image.blobs().map(|blob| blob.digest));
-                layers.extend(image.layers.iter().map(|layer| layer.diff_id));
-            }
+            blobs.extend(own().map(|blob| blob.digest));
+            layers.extend(image.iter().flat_map(|image| &image.layers).map(|layer| layer.diff_id));
         }
         match needed.layers {
             Ok(in_use) => {
@@ -78,7 +100,9 @@ impl Store {
         }
         for (digest, _) in self.content.list().map_err(|error| chain(&error))? {
             let written = self.content.written_at(&digest).map_err(|error| chain(&error))?;
-            if !blobs.contains(&digest) && age(written) >= needed.keep_unused.min(KEEP_UNFINISHED) {
+            let is_over =
+                evicted.contains(&digest) || age(written) >= needed.keep_unused.min(KEEP_UNFINISHED);
+            if !blobs.contains(&digest) && is_over {
                 self.content.remove(&digest).map_err(|error| chain(&error))?;
             }
         }
@@ -117,8 +141,12 @@ mod tests {
 
     /// An image of one empty layer, fetched before.
     fn image(images: &Images) -> ImageRef {
+        image_of(images, 1024)
+    }
+
+    fn image_of(images: &Images, bytes: usize) -> ImageRef {
         let Store { content, records, .. } = &*images.shared;
-        let layer = vec![0; 1024];
+        let layer = vec![0; bytes];
         let blob = content.write_bytes(media_type::OCI_LAYER, &layer).unwrap();
         let config = serde_json::json!({
             "os": "linux", "architecture": Platform::current().architecture,
@@ -159,6 +187,23 @@ mod tests {
         assert!(layers[0].exists(), "a container may have it");
         collect(&images, Duration::ZERO, Ok(BTreeSet::new())).await;
         assert!(!layers[0].exists());
+    }
+
+    #[tokio::test]
+    async fn above_the_ceiling_what_was_used_longest_ago_goes_and_what_is_in_use_never() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut images = open(directory.path());
+        Arc::get_mut(&mut images.shared).unwrap().unused_limit_bytes = 25_000;
+        let all = [100_000, 10_001, 10_002, 10_003, 50_000].map(|bytes| image_of(&images, bytes));
+        let (store, now) = (&images.shared, SystemTime::now());
+        let digest = |image: &ImageRef| image.digest.as_ref().unwrap().parse().unwrap();
+        for (image, minutes) in all.iter().zip([9, 1, 3, 2, 0]) {
+            store.records.touch(&digest(image), now - Duration::from_mins(minutes)).unwrap();
+        }
+        let (images, keep_unused) = ([ImageRefKey::from(&all[0])].into(), Duration::from_hours(24));
+        assert_eq!(store.collect(Needed { images, keep_unused, layers: Ok(BTreeSet::new()) }, now), Ok(2));
+        let has = |bytes| store.content.contains(&Digest::of(&vec![0; bytes]));
+        assert_eq!([100_000, 10_001, 10_002, 10_003, 50_000].map(has), [true, true, false, true, false]);
     }
 
     #[tokio::test]

@@ -47,11 +47,6 @@ fn what_other_builders_build_comes_out_the_same() {
         let (mut wrong, mut compared) = (Vec::new(), 0);
         for case in &all {
             let name = case.file_name().unwrap().to_string_lossy();
-            // What did not even come out there as it should lacks something here: a link, a program that was to be compiled.
-            let recorded = fs::read_to_string(case.join("recorded.json")).unwrap_or_default();
-            if serde_json::from_str::<Value>(&recorded).is_ok_and(|recorded| recorded["agrees"] == false) {
-                continue;
-            }
             compared += 1;
             if let Err(difference) = compare(&builder, &base, case).await
                 && !DIFFERENT.iter().any(|(known, _)| *known == name)
@@ -91,6 +86,11 @@ async fn compare(builder: &Builder, base: &ImageRef, case: &Path) -> Result<(), 
         if content.as_str().unwrap().as_bytes() != found {
             return Err(format!("{path} holds {:?}, not {content}", String::from_utf8_lossy(&found)));
         }
+    }
+    // The builder whose trees were recorded was too old for some cases: of those, what they assert counts.
+    let recorded = fs::read_to_string(case.join("recorded.json")).unwrap_or_default();
+    if serde_json::from_str::<Value>(&recorded).is_ok_and(|recorded| recorded["agrees"] == false) {
+        return Ok(());
     }
     match fs::read_to_string(case.join("tree.json")) {
         Ok(tree) => same_tree(&built, &serde_json::from_str(&tree).unwrap(), &expected["present"]),

@@ -279,6 +279,44 @@ fn archives_and_urls_are_added() {
     });
 }
 
+/// Each of two stages waits for a sign of the other.
+#[test]
+fn stages_are_built_at_the_same_time_and_what_they_have_in_common_once() {
+    with_builder(|builder| async move {
+        let stage = |name: &str, other: &str| {
+            format!(
+                "FROM busybox AS {name}\nRUN cat /proc/sys/kernel/random/uuid > /common\n\
+                 RUN --mount=type=cache,target=/signs touch /signs/{name}; \
+                 busybox timeout 60 sh -c 'until [ -e /signs/{other} ]; do sleep 0.05; done' && cat /common > /{name}\n\
+                 RUN --mount=type=cache,target=/one,sharing=locked mkdir /one/mine && sleep 0.3 && busybox rmdir /one/mine # {name}\n"
+            )
+        };
+        let dockerfile =
+            stage("a", "b") + &stage("b", "a") + "FROM scratch\nCOPY --from=a /a /\nCOPY --from=b /b /\n";
+        let built = builder.build(builder.request(&dockerfile)).await;
+        assert_eq!(built.read("a"), built.read("b"));
+
+        let failing =
+            "FROM busybox AS slow\nRUN sleep 1000\nFROM busybox\nRUN false\nCOPY --from=slow /bin/sh /\n";
+        let (failed, _) = builder.try_build(builder.request(failing)).await;
+        assert!(matches!(failed, Err(BuildError::Step { line: 4, .. })), "{failed:?}");
+    });
+}
+
+#[test]
+fn a_cached_layer_was_laid_on_another_outcome_of_the_step_before() {
+    with_builder(|builder| async move {
+        let dockerfile = "FROM busybox AS base\nRUN --mount=type=cache,target=/c cat /proc/sys/kernel/random/uuid > /c/key\n\
+                          RUN --mount=type=cache,target=/c cat /c/key > /key\nFROM base\nRUN cat /key > /derived\n";
+        builder.build(builder.request(dockerfile)).await;
+        let mut anew = BuildRequest { no_cache: true, ..builder.request(dockerfile) };
+        anew.request.target = Some("base".to_owned());
+        builder.build(anew).await;
+        let built = builder.build(builder.request(dockerfile)).await;
+        assert_eq!(built.read("key"), built.read("derived"));
+    });
+}
+
 #[test]
 fn a_cancelled_build_ends_its_command_and_leaves_nothing() {
     with_builder(|builder| async move {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::run::is_proxy;
 use crate::{Copy, InlineFile, Mount, MountKind, Operation, Run, Sharing, Step};
 
-/// All that the outcome of `step` hangs on, as a text to be hashed. `base`: the key or digest of what the step begins with.
+/// All that the outcome of `step` hangs on, as a text to be hashed. `base`: what tells apart the files that the step begins with.
 /// `content`: digests of the files that it takes from elsewhere, by `COPY` or by mounts, so that the same files count as
 /// the same wherever they come from. Not in it: the values of secrets, what is in caches, and proxies.
 pub fn key(step: &Step, base: &str, content: &str) -> String {

@@ -1,6 +1,6 @@
 //! The steps of a build.
 
-use crate::{Copy, Run};
+use crate::{Copy, CopyFrom, MountKind, Run};
 
 /// All that is to be done for the target, and nothing else.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +16,13 @@ pub struct Plan {
     pub epoch: Option<u64>,
 }
 
+impl Plan {
+    /// Places of the steps whose layers are the image's, the top one first.
+    pub fn layers(&self) -> impl Iterator<Item = usize> {
+        std::iter::successors(self.result.step(), |step| self.steps[*step].base.step())
+    }
+}
+
 /// A file system.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
@@ -25,6 +32,15 @@ pub enum Source {
     Image(String),
     /// What the step of this place in [`Plan::steps`] left.
     Step(usize),
+}
+
+impl Source {
+    fn step(&self) -> Option<usize> {
+        match self {
+            Self::Step(step) => Some(*step),
+            Self::Scratch | Self::Image(_) => None,
+        }
+    }
 }
 
 /// One instruction that changes the file system.
@@ -37,6 +53,32 @@ pub struct Step {
     /// What it begins with.
     pub base: Source,
     pub operation: Operation,
+}
+
+impl Step {
+    /// Places of the steps that it begins with, or takes files from.
+    pub fn needs(&self) -> impl Iterator<Item = usize> {
+        let others: Vec<&CopyFrom> = match &self.operation {
+            Operation::Copy(copy) => vec![&copy.from],
+            Operation::Run(run) => run.mounts.iter().filter_map(|mount| mount.kind.source()).collect(),
+            Operation::MakeDirectory { .. } => Vec::new(),
+        };
+        let others = others.into_iter().filter_map(|from| match from {
+            CopyFrom::Source(source) => source.step(),
+            CopyFrom::Context | CopyFrom::NamedContext(_) => None,
+        });
+        self.base.step().into_iter().chain(others)
+    }
+}
+
+impl MountKind {
+    fn source(&self) -> Option<&CopyFrom> {
+        match self {
+            Self::Bind { from, .. } => Some(from),
+            Self::Cache { from, .. } => from.as_ref().map(|(from, _)| from),
+            Self::Tmpfs { .. } | Self::Secret { .. } | Self::SecretVariable { .. } => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,7 +20,7 @@ pub struct BuildArgs {
     /// Directory that the Dockerfile copies from, or a git repository as URL[#REF[:DIRECTORY]]; - for none, with the Dockerfile on standard input
     pub path: PathBuf,
     /// Name of the image; several are possible [default: that of --deploy's service]
-    #[arg(short, long = "tag", required_unless_present = "deploy", value_name = "NAME[:TAG]")]
+    #[arg(short, long = "tag", required_unless_present_any = ["deploy", "dry_run"], value_name = "NAME[:TAG]")]
     pub tags: Vec<String>,
     /// The Dockerfile; - for standard input [default: PATH/Dockerfile]
     #[arg(short, long, value_name = "FILE")]
@@ -43,6 +43,9 @@ pub struct BuildArgs {
     /// Build again whenever a file changes, until Ctrl-C
     #[arg(long)]
     pub watch: bool,
+    /// List the stages and steps, and build nothing; no cluster is asked
+    #[arg(long, conflicts_with_all = ["deploy", "watch"])]
+    pub dry_run: bool,
     /// Use nothing that earlier builds left
     #[arg(long)]
     pub no_cache: bool,

@@ -66,14 +66,12 @@ fn a_directory_becomes_an_image_and_runs() {
     assert_eq!(sent.len(), 4, "{sent:#?}");
     assert!(sent[3].contains("layers=0 bytes=0"), "what the cluster has does not travel again: {sent:#?}");
     assert_eq!(cluster.running("web"), before, "the same image replaces nothing");
-    ends_with_ctrl_c(
-        &cluster,
-        &["image", "build", "-t", "shop/web:3", "--deploy", "web", "--watch", &source],
-    );
+    let watching = ["image", "build", "-t", "shop/web:3", "--deploy", "web", "--watch", &source];
+    deploys_what_is_saved(&cluster, &watching, || write("site/page", "saved"));
 
     write("Dockerfile", "FROM shop/base:1\nCMD [\"false\"]\n");
     cluster.ctl_fails(&["image", "build", "--deploy", "web", &source], 4, "was rolled back");
-    assert_eq!(shown("/site/page"), "three", "what fails is taken back by itself");
+    assert_eq!(shown("/site/page"), "saved", "what fails is taken back by itself");
     cluster.ctl_fails(&["image", "build", "--deploy", "wep", &source], 1, "wep");
 
     write("Dockerfile", "FROM shop/base:1\nRUN echo so far; false\n");
@@ -90,8 +88,46 @@ fn a_directory_becomes_an_image_and_runs() {
     cluster.finish();
 }
 
-/// Also once it has deployed, which it watched.
-fn ends_with_ctrl_c(cluster: &Cluster, watching: &[&str]) {
+#[test]
+fn a_build_that_is_killed_leaves_nothing_and_the_next_one_uses_what_was_finished() {
+    let mut cluster = Cluster::start(2);
+    let base = busybox_image("base:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &base]);
+    let source = cluster.directory().join("source");
+    fs::create_dir(&source).expect("made");
+    let path = source.display().to_string();
+    // The operator's machine, the manager, the node that builds.
+    for killed in 0..=2 {
+        let dockerfile =
+            format!("FROM base:1\nRUN echo {killed} > /first\nARG WAIT\nRUN echo begun && sleep $WAIT\n");
+        fs::write(source.join("Dockerfile"), dockerfile).expect("written");
+        let build = |wait| ["image", "build", "-t", "web", "--build-arg", wait, &path];
+        let mut client =
+            cluster.ctl_command(1, &build("WAIT=1000")).stderr(Stdio::piped()).spawn().expect("it runs");
+        let mut lines = BufReader::new(client.stderr.take().expect("piped")).lines();
+        assert!(lines.any(|line| line.expect("text") == "#2 begun"), "it ended by itself");
+        if killed == 0 {
+            client.kill().expect("it runs");
+        } else {
+            cluster.kill(killed);
+            cluster.restart(killed);
+        }
+        assert!(!client.wait().expect("a child").success());
+        eventually("nothing of the build is left", || {
+            let entries =
+                |below| fs::read_dir(cluster.data(2).join("agent").join(below)).into_iter().flatten().count();
+            let left = [cluster.processes(2).len() - 1, entries("builds/unfinished")];
+            if left == [0; 2] { Ok(()) } else { Err(format!("{left:?} shims and directories")) }
+        });
+        cluster.wait_node(2, "Ready");
+        let again = cluster.ctl(&build("WAIT=0"));
+        assert!(again.code == 0 && again.stderr.contains("#1 cached"), "after {killed}: {again:?}");
+    }
+    cluster.finish();
+}
+
+/// It ends with Ctrl-C also once it has deployed, which it watched.
+fn deploys_what_is_saved(cluster: &Cluster, watching: &[&str], save: impl FnOnce()) {
     let mut build = cluster
         .ctl_command(1, watching)
         .stdout(Stdio::null())
@@ -100,6 +136,8 @@ fn ends_with_ctrl_c(cluster: &Cluster, watching: &[&str]) {
         .expect("swarmctl runs");
     let mut lines = BufReader::new(build.stderr.take().expect("piped")).lines();
     let waits = |line: std::io::Result<String>| line.expect("text").contains("waiting for a file to change");
+    assert!(lines.any(waits), "it ended by itself");
+    save();
     assert!(lines.any(waits), "it ended by itself");
     kill(Pid::from_raw(build.id().cast_signed()), Signal::SIGINT).expect("it runs");
     eventually("it ends", || build.try_wait().expect("a child").ok_or_else(|| "it goes on".to_owned()));

@@ -2,6 +2,7 @@
 
 mod changes;
 mod drawing;
+pub mod dry_run;
 mod repository;
 mod source;
 

@@ -69,6 +69,7 @@ fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempF
         build_context: build.contexts.clone().into_iter().collect(),
         deploy: None,
         watch: false,
+        dry_run: false,
         no_cache: build.no_cache,
         label: build.labels.clone().into_iter().collect(),
         platform: build.platform.clone(),

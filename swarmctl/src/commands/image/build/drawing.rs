@@ -176,7 +176,7 @@ impl Drawing {
 }
 
 /// As a terminal would show it in the end, without colours, and without anything that moves the cursor.
-fn clean(text: &str) -> String {
+pub fn clean(text: &str) -> String {
     let text = text.trim_end_matches('\r');
     let text = text.rsplit('\r').next().unwrap_or(text);
     let (mut shown, mut chars) = (String::new(), text.chars());
@@ -197,7 +197,7 @@ fn clean(text: &str) -> String {
 }
 
 /// The line with those around it, if there is one.
-fn excerpt(dockerfile: &str, line: u32) -> String {
+pub fn excerpt(dockerfile: &str, line: u32) -> String {
     let Some(line) = usize::try_from(line).ok().filter(|line| *line > 0) else { return String::new() };
     let around =
         (1..).zip(dockerfile.lines()).skip(line.saturating_sub(LINES_AROUND + 1)).take(2 * LINES_AROUND + 1);
