@@ -27,8 +27,6 @@ pub(crate) use mounts::MountError;
 
 /// CPU shares of one CPU, in cgroup v1's unit.
 const SHARES_PER_CPU: u64 = 1_024;
-/// Characters of the task's id that make the default host name, as in Docker.
-const SHORT_ID: usize = 12;
 
 /// What a container needs of its node.
 #[derive(Debug, Clone)]
@@ -76,11 +74,12 @@ pub(crate) fn container_spec(
     };
     let (hostname, address) = match (&spec.hostname, spec.host_network) {
         (Some(hostname), false) => (fill("hostname", hostname)?, own_address),
-        (None, false) => (assignment.task.to_string()[..SHORT_ID].to_owned(), own_address),
+        (None, false) => (assignment.task.hostname(), own_address),
         (Some(hostname), true) => (fill("hostname", hostname)?, node.engine.data_address),
         (None, true) => (node.engine.hostname.clone(), node.engine.data_address),
     };
     let env = spec.env.iter().map(|variable| fill("env", variable)).collect::<Result<Vec<_>, _>>()?;
+    mounts::check_epochs(assignment, &node.volumes)?;
     let mounts = mounts::mounts(&spec.mounts, image, &node.volumes, &facts, assignment.is_fenced)?;
     let partly_mounted = mounts::shared_volumes(&mounts, node.volumes.directory());
     let mut container = swarm_runtime::ContainerSpec {

@@ -103,7 +103,7 @@ impl FakeNode {
                 let result = Err(MoveFailure::Final("its volumes exist only in memory".to_owned()));
                 self.schedule(now, Event::MoveEnded { key, result });
             }
-            Operation::DeleteVolume(volume) => {
+            Operation::DeleteVolume { volume, .. } => {
                 self.schedule(now, Event::VolumeDeleted { volume, result: Ok(()) });
             }
             Operation::FinishSending(_)
@@ -215,6 +215,7 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         keeps_data: false,
         is_fenced: false,
         bind_paths: Vec::new(),
+        volume_epoch: 0,
         given_names: [].into(),
         networks: [].into(),
         network_of: None,

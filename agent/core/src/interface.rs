@@ -417,7 +417,11 @@ pub enum Operation {
     /// Give it up, and leave nothing of it on the receiver's side.
     EndMove(MoveKey),
     /// Delete a volume's data. It is out of the way when this returns: what begins next may be about a new volume of that name.
-    DeleteVolume(String),
+    DeleteVolume {
+        volume: String,
+        /// Of its owner.
+        epoch: u64,
+    },
     /// Remove images that are not named here and were not used for so long.
     CollectGarbage {
         images: BTreeSet<ImageRefKey>,

@@ -40,6 +40,10 @@ impl Zone {
                 zone.owners.insert(address, service.name.to_lowercase());
             }
         }
+        // Members of a cluster tell each other their host names. One that is called as a service takes nothing from that.
+        let is_new = |name: &str| !name.is_empty() && !zone.addresses.contains_key(&name.to_lowercase());
+        let hosts: Vec<_> = table.endpoints.iter().filter(|(_, it)| is_new(&it.hostname)).collect();
+        hosts.into_iter().for_each(|(&address, endpoint)| zone.add(&endpoint.hostname, [address]));
         zone
     }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use swarm_image::ImageConfig;
-use swarm_model::{Mount, MountKind, NameError, TaskFacts, TemplateError, volume_name};
+use swarm_model::{Assignment, Mount, MountKind, NameError, TaskFacts, TemplateError, volume_name};
 
 use crate::volumes::KnownVolumes;
 
@@ -42,6 +42,15 @@ pub(super) fn mounts(
     // One inside of another comes after it, or it would be hidden.
     mounts.sort_by_key(|mount| Path::new(mount.target()).components().count());
     Ok(mounts)
+}
+
+/// Refuses to make volumes anew that this node has handed on.
+pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> Result<(), MountError> {
+    assignment.spec.container.mounts.iter().try_for_each(|Mount { kind, target, .. }| {
+        let MountKind::Volume { name, .. } = kind else { return Ok(()) };
+        let failed = |source| MountError::Volume { target: target.clone(), name: name.clone(), source };
+        volumes.check_epoch(name, assignment.volume_epoch).map_err(failed)
+    })
 }
 
 fn one(

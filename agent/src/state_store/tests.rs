@@ -9,6 +9,7 @@ fn network() -> NetworkTable {
         node: 1,
         service: swarm_model::ServiceId::from_u128(1),
         name: "web.1".into(),
+        hostname: String::new(),
     };
     NetworkTable {
         name: "app".to_owned(),

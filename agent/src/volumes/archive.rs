@@ -170,13 +170,15 @@ impl<R: Read> Read for Rationed<'_, R> {
 }
 
 /// An archive that is read as long as there is room for others on the disk that it goes to.
-struct Careful<R> {
+struct Careful<'a, R> {
     input: R,
     disk: File,
     unlooked_bytes: u64,
+    /// More was wanted than there is.
+    is_exhausted: &'a Cell<bool>,
 }
 
-impl<R: Read> Read for Careful<R> {
+impl<R: Read> Read for Careful<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.unlooked_bytes >= LOOK_EVERY_BYTES {
             self.unlooked_bytes = 0;
@@ -190,6 +192,7 @@ impl<R: Read> Read for Careful<R> {
             }
         }
         let read = self.input.read(bytes)?;
+        self.is_exhausted.set(read == 0 && !bytes.is_empty());
         self.unlooked_bytes += read as u64;
         Ok(read)
     }
@@ -207,7 +210,9 @@ fn reason(error: &io::Error) -> String {
 /// Puts what an archive holds into an empty directory that nobody else has.
 pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
     let (left, found) = (Cell::new(0), RefCell::default());
-    let input = Careful { input, disk: File::open(directory)?, unlooked_bytes: LOOK_EVERY_BYTES };
+    let is_exhausted = &Cell::new(false);
+    let input =
+        Careful { input, disk: File::open(directory)?, unlooked_bytes: LOOK_EVERY_BYTES, is_exhausted };
     let mut archive = Archive::new(WithoutAttributes::new(Rationed { input, left: &left }, &found));
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
@@ -226,7 +231,12 @@ pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {}", reason(&error))))?;
     }
     unpacker.leave(|_| true)?;
-    if is_empty { Err(io::Error::other("this is no archive: it is empty")) } else { Ok(()) }
+    match (is_empty, is_exhausted.get()) {
+        (true, _) => Err(io::Error::other("this is no archive: it is empty")),
+        // One that is cut between two files would look whole else.
+        (false, true) => Err(io::Error::other("the archive is cut short: the mark of its end is missing")),
+        (false, false) => Ok(()),
+    }
 }
 
 struct Unpacker<'a> {

@@ -62,6 +62,32 @@ impl KnownVolumes {
         )))
     }
 
+    /// It is about to be deleted here, while its owner has this epoch.
+    pub fn note_gone(&self, name: &str, epoch: u64) -> io::Result<()> {
+        fs::write(self.gone_path(name), epoch.to_string())
+    }
+
+    /// Managers that were restored from a backup may take a node for the owner that has handed the volume on since.
+    ///
+    /// # Errors
+    /// So it is, for a task that knows of this epoch (0: of none); the text is for operators.
+    pub fn check_epoch(&self, name: &str, epoch: u64) -> io::Result<()> {
+        let gone = fs::read_to_string(self.gone_path(name)).ok().and_then(|text| text.parse::<u64>().ok());
+        if gone.is_none_or(|gone| epoch == 0 || epoch >= gone) || self.directory.join(name).exists() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "it left this node after the backup that the managers were restored from. To go on where it is now: swarmctl volume \
+             move {name} NODE (volume inspect lists them); to begin with an empty one, type on this node: rm {}",
+            self.gone_path(name).display()
+        )))
+    }
+
+    /// No volume's name has an `@`.
+    fn gone_path(&self, name: &str) -> PathBuf {
+        self.note_path(&format!("{name}@gone"))
+    }
+
     /// Something else takes the volume's place, or nothing. Operators do the same by hand.
     pub fn forget(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.note_path(name)) {
@@ -115,6 +141,20 @@ fn made_at(directory: &Path) -> io::Result<Option<u128>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_volume_that_was_handed_on_began_anew_for_managers_of_before() {
+        let home = tempfile::tempdir().unwrap();
+        let known = KnownVolumes::new(home.path().join("volumes"), home.path().to_owned());
+        known.check_epoch("data", 10).unwrap();
+        known.note_gone("data", 20).unwrap();
+        assert_eq!(
+            [0, 10, 20, 30].map(|epoch| known.check_epoch("data", epoch).is_ok()),
+            [true, false, true, true]
+        );
+        known.open("data").unwrap();
+        known.check_epoch("data", 10).expect("it came back");
+    }
 
     #[test]
     fn a_disk_that_was_not_mounted_looked_like_an_empty_volume() {

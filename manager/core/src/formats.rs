@@ -28,6 +28,8 @@
 //!   go to; clients that stay with a task; a port for load balancers; stacks; services that wait for others, global ones and jobs.
 //! - 10: services that share the network of another one; the port of the tunnels between nodes; addresses that operators choose for tasks;
 //!   containers without a network; networks that are encrypted between nodes, and all of them.
+//! - 11: backups pause when data is given up; a volume is taken up where it is when its owner has nothing; tasks without data own none;
+//!   subnets that the cluster chooses hold no node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -428,7 +430,7 @@ structs! {
     }
     WarmCopy { id, dropped }
     TakeOver { from, at, lost_at, copied_at }
-    BackupSchedule { place, every, keep, before, by, made_at, failure }
+    BackupSchedule { place, every, keep, before, by, made_at, failure, #[since(11, "backups that pause")] is_paused }
     BackupCommand { command, service }
     BackupFailure { at, reason }
     VolumeMove { id, to, stage, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes }

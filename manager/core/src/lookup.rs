@@ -131,7 +131,11 @@ pub(crate) fn task<'a>(store: &'a Store, query: &str) -> Result<&'a Arc<Task>, A
     if let Some(task) = task_called(store, query) {
         return Ok(task);
     }
-    let candidates = by_prefix(query, |from| store.tasks_from(TaskId(from)), |task| task.id.0);
+    let mut candidates = by_prefix(query, |from| store.tasks_from(TaskId(from)), |task| task.id.0);
+    // Who says `db` means that service, not another one's task whose id happens to begin so.
+    if store.service_called(query).is_some() {
+        candidates.clear();
+    }
     one(Kind::Task, query, candidates, |task| task.id.to_string(), Vec::new)
 }
 

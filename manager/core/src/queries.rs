@@ -35,11 +35,11 @@ pub trait Query: Into<AnyQuery> {
 
     /// # Errors
     /// There is no such thing; the text is for the operator.
-    fn answer(self, sight: &Sight<'_>) -> Result<Self::Answer, ApiError>;
+    fn answer(self, input: &QueryInput<'_>) -> Result<Self::Answer, ApiError>;
 }
 
 /// What a manager looks at.
-pub struct Sight<'a> {
+pub struct QueryInput<'a> {
     pub(crate) store: &'a Store,
     /// An error where this manager does not lead.
     pub(crate) leader: Result<LeaderView<'a>, ApiError>,
@@ -49,7 +49,7 @@ pub struct Sight<'a> {
     pub(crate) overview: Option<&'a Overview>,
 }
 
-impl<'a> Sight<'a> {
+impl<'a> QueryInput<'a> {
     fn leader(&self) -> Result<&LeaderView<'a>, ApiError> {
         self.leader.as_ref().map_err(Clone::clone)
     }
@@ -61,8 +61,8 @@ pub struct GetCluster;
 impl Query for GetCluster {
     type Answer = ClusterView;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<ClusterView, ApiError> {
-        sight.leader()?.cluster().ok_or_else(no_cluster)
+    fn answer(self, input: &QueryInput<'_>) -> Result<ClusterView, ApiError> {
+        input.leader()?.cluster().ok_or_else(no_cluster)
     }
 }
 
@@ -74,8 +74,8 @@ impl Query for GetSecrets {
     type Answer = Arc<Cluster>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Arc<Cluster>, ApiError> {
-        sight.store.cluster().cloned().ok_or_else(no_cluster)
+    fn answer(self, input: &QueryInput<'_>) -> Result<Arc<Cluster>, ApiError> {
+        input.store.cluster().cloned().ok_or_else(no_cluster)
     }
 }
 
@@ -86,8 +86,8 @@ pub struct TakeCapture;
 impl Query for TakeCapture {
     type Answer = Capture;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Capture, ApiError> {
-        Ok(sight.store.capture(sight.leader()?.leader.term()))
+    fn answer(self, input: &QueryInput<'_>) -> Result<Capture, ApiError> {
+        Ok(input.store.capture(input.leader()?.leader.term()))
     }
 }
 
@@ -101,8 +101,8 @@ pub struct TakeSnapshot {
 impl Query for TakeSnapshot {
     type Answer = Snapshot;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Snapshot, ApiError> {
-        let (store, view) = (sight.store, sight.leader()?);
+    fn answer(self, input: &QueryInput<'_>) -> Result<Snapshot, ApiError> {
+        let (store, view) = (input.store, input.leader()?);
         let nodes = store.nodes().map(|node| Change::Node(view.node(node)));
         let task = |task: &Arc<Task>| Change::Task(view.task(task));
         let changes = if let Some(query) = self.service {
@@ -115,7 +115,7 @@ impl Query for TakeSnapshot {
             let tasks = store.tasks().filter(|_| self.tasks).map(task);
             nodes.chain(services).chain(tasks).chain(images).collect()
         };
-        Ok(Snapshot { sequence: sight.sequence, index: store.applied(), changes })
+        Ok(Snapshot { sequence: input.sequence, index: store.applied(), changes })
     }
 }
 
@@ -125,9 +125,9 @@ pub struct ListNodes;
 impl Query for ListNodes {
     type Answer = Vec<NodeView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<NodeView>, ApiError> {
-        let view = sight.leader()?;
-        Ok(sight.store.nodes().map(|node| view.node(node)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<NodeView>, ApiError> {
+        let view = input.leader()?;
+        Ok(input.store.nodes().map(|node| view.node(node)).collect())
     }
 }
 
@@ -137,8 +137,8 @@ pub struct GetNode(pub String);
 impl Query for GetNode {
     type Answer = NodeView;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<NodeView, ApiError> {
-        Ok(sight.leader()?.node(lookup::node(sight.store, &self.0)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<NodeView, ApiError> {
+        Ok(input.leader()?.node(lookup::node(input.store, &self.0)?))
     }
 }
 
@@ -150,9 +150,9 @@ impl Query for GetMember {
     type Answer = Arc<Node>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Arc<Node>, ApiError> {
+    fn answer(self, input: &QueryInput<'_>) -> Result<Arc<Node>, ApiError> {
         let (query, candidates) = (self.0.to_string(), Vec::new());
-        sight.store.node(self.0).cloned().ok_or(ApiError::NotFound { kind: Kind::Node, query, candidates })
+        input.store.node(self.0).cloned().ok_or(ApiError::NotFound { kind: Kind::Node, query, candidates })
     }
 }
 
@@ -162,9 +162,9 @@ pub struct ListServices;
 impl Query for ListServices {
     type Answer = Vec<ServiceView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<ServiceView>, ApiError> {
-        let view = sight.leader()?;
-        Ok(sight.store.services().map(|service| view.service(service)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<ServiceView>, ApiError> {
+        let view = input.leader()?;
+        Ok(input.store.services().map(|service| view.service(service)).collect())
     }
 }
 
@@ -174,8 +174,8 @@ pub struct GetService(pub String);
 impl Query for GetService {
     type Answer = ServiceView;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<ServiceView, ApiError> {
-        Ok(sight.leader()?.service(lookup::service(sight.store, &self.0)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<ServiceView, ApiError> {
+        Ok(input.leader()?.service(lookup::service(input.store, &self.0)?))
     }
 }
 
@@ -188,8 +188,8 @@ pub struct ListTasks {
 impl Query for ListTasks {
     type Answer = Vec<TaskView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<TaskView>, ApiError> {
-        let (store, view) = (sight.store, sight.leader()?);
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<TaskView>, ApiError> {
+        let (store, view) = (input.store, input.leader()?);
         let service = self.service.map(|query| lookup::service(store, &query)).transpose()?.map(|it| it.id);
         let node = self.node.map(|query| lookup::node(store, &query)).transpose()?.map(|node| node.id);
         let view = |task: &Arc<Task>| view.task(task);
@@ -211,8 +211,8 @@ pub struct GetTask(pub String);
 impl Query for GetTask {
     type Answer = TaskView;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<TaskView, ApiError> {
-        Ok(sight.leader()?.task(lookup::task(sight.store, &self.0)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<TaskView, ApiError> {
+        Ok(input.leader()?.task(lookup::task(input.store, &self.0)?))
     }
 }
 
@@ -223,8 +223,8 @@ impl Query for ListOperators {
     type Answer = Vec<Arc<OperatorAccount>>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<Arc<OperatorAccount>>, ApiError> {
-        Ok(sight.store.operators().accounts().cloned().collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<Arc<OperatorAccount>>, ApiError> {
+        Ok(input.store.operators().accounts().cloned().collect())
     }
 }
 
@@ -233,10 +233,10 @@ impl Query for EventQuery {
     type Answer = Vec<EventView>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<EventView>, ApiError> {
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<EventView>, ApiError> {
         let gone = |Gone { oldest }| ApiError::EventsGone { oldest: oldest.index };
-        let events = sight.store.audit().events(&self).map_err(gone)?;
-        let view = |event| EventView::of(event, sight.store);
+        let events = input.store.audit().events(&self).map_err(gone)?;
+        let view = |event| EventView::of(event, input.store);
         Ok(events.into_iter().map(view).collect())
     }
 }
@@ -258,8 +258,8 @@ impl Query for ListImages {
     type Answer = Vec<Arc<Image>>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<Arc<Image>>, ApiError> {
-        Ok(sight.store.images().cloned().collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Image>>, ApiError> {
+        Ok(input.store.images().cloned().collect())
     }
 }
 
@@ -271,8 +271,8 @@ impl Query for GetImage {
     type Answer = Arc<Image>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Arc<Image>, ApiError> {
-        sight.store.image(&self.0).cloned().ok_or_else(|| image_not_found(sight.store, &self.0))
+    fn answer(self, input: &QueryInput<'_>) -> Result<Arc<Image>, ApiError> {
+        input.store.image(&self.0).cloned().ok_or_else(|| image_not_found(input.store, &self.0))
     }
 }
 
@@ -283,11 +283,11 @@ pub struct ListBackupSchedules;
 impl Query for ListBackupSchedules {
     type Answer = Vec<Arc<Volume>>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<Arc<Volume>>, ApiError> {
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Volume>>, ApiError> {
         // Only the leader has it done.
-        sight.leader()?;
+        input.leader()?;
         let scheduled = |volume: &&Arc<Volume>| volume.backups.is_some() && !volume.removed;
-        Ok(sight.store.volumes().filter(scheduled).cloned().collect())
+        Ok(input.store.volumes().filter(scheduled).cloned().collect())
     }
 }
 
@@ -298,10 +298,10 @@ pub struct ListFollowing;
 impl Query for ListFollowing {
     type Answer = Vec<Arc<Service>>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<Arc<Service>>, ApiError> {
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Service>>, ApiError> {
         // Only the leader has them updated.
-        sight.leader()?;
-        Ok(sight.store.services().filter(|service| service.spec.follow_tag).cloned().collect())
+        input.leader()?;
+        Ok(input.store.services().filter(|service| service.spec.follow_tag).cloned().collect())
     }
 }
 
@@ -313,8 +313,8 @@ impl Query for ReadSecret {
     type Answer = Content;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Content, ApiError> {
-        let secret = lookup::file(sight.store, FileKind::Secret, &self.0)?;
+    fn answer(self, input: &QueryInput<'_>) -> Result<Content, ApiError> {
+        let secret = lookup::file(input.store, FileKind::Secret, &self.0)?;
         Ok(secret.versions.last_key_value().map(|(_, version)| version.content.clone()).unwrap_or_default())
     }
 }
@@ -327,10 +327,10 @@ impl Query for GetImageRoots {
     type Answer = Vec<String>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<String>, ApiError> {
-        let named = sight.store.images().map(|image| image.digest.clone());
-        let specs = sight.store.services().flat_map(|service| service.revisions.values());
-        let of_stacks = sight.store.stacks().flat_map(|stack| stack.revisions.values());
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<String>, ApiError> {
+        let named = input.store.images().map(|image| image.digest.clone());
+        let specs = input.store.services().flat_map(|service| service.revisions.values());
+        let of_stacks = input.store.stacks().flat_map(|stack| stack.revisions.values());
         let specs = specs.chain(of_stacks.flat_map(|revision| revision.services.values()));
         let images = specs.map(|spec| &spec.task.container.image);
         let ours = images.filter(|image| image.source == PullSource::Cluster);
@@ -347,9 +347,9 @@ impl Query for GetNodeImages {
     type Answer = Vec<String>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<String>, ApiError> {
-        let node = GetMember(self.0).answer(sight)?.id;
-        let ours = images_on(sight.store, node).filter(|image| image.source == PullSource::Cluster);
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<String>, ApiError> {
+        let node = GetMember(self.0).answer(input)?.id;
+        let ours = images_on(input.store, node).filter(|image| image.source == PullSource::Cluster);
         Ok(sorted(ours.filter_map(|image| image.digest.clone())))
     }
 }
@@ -362,9 +362,9 @@ impl Query for GetNodeRegistries {
     type Answer = Vec<String>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<String>, ApiError> {
-        let node = GetMember(self.0).answer(sight)?.id;
-        let theirs = images_on(sight.store, node).filter(|image| image.source == PullSource::Registry);
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<String>, ApiError> {
+        let node = GetMember(self.0).answer(input)?.id;
+        let theirs = images_on(input.store, node).filter(|image| image.source == PullSource::Registry);
         let domain = |image: &ImageRef| image.name.split('/').next().unwrap_or_default().to_owned();
         Ok(sorted(theirs.map(domain)))
     }
@@ -391,11 +391,11 @@ impl Query for RenewLeases {
     type Answer = Vec<TaskId>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<TaskId>, ApiError> {
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<TaskId>, ApiError> {
         let may_write =
             |task: &Task| task.node == Some(self.node) && task.outcome.is_none() && !task.unleased;
         let tasks = self.tasks.into_iter();
-        Ok(tasks.filter(|id| sight.store.task(*id).is_some_and(|task| may_write(task))).collect())
+        Ok(tasks.filter(|id| input.store.task(*id).is_some_and(|task| may_write(task))).collect())
     }
 }
 
@@ -406,9 +406,9 @@ impl Query for ListFiles {
     type Answer = Vec<FileView>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<FileView>, ApiError> {
-        let files = sight.store.files().filter(|file| file.kind == self.0);
-        Ok(files.map(|file| file_view(sight.store, file)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<FileView>, ApiError> {
+        let files = input.store.files().filter(|file| file.kind == self.0);
+        Ok(files.map(|file| file_view(input.store, file)).collect())
     }
 }
 
@@ -418,9 +418,9 @@ pub struct ListVolumes;
 impl Query for ListVolumes {
     type Answer = Vec<VolumeView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<VolumeView>, ApiError> {
-        let view = sight.leader()?;
-        Ok(sight.store.volumes().map(|volume| view.volume(volume)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<VolumeView>, ApiError> {
+        let view = input.leader()?;
+        Ok(input.store.volumes().map(|volume| view.volume(volume)).collect())
     }
 }
 
@@ -431,8 +431,8 @@ impl Query for GetFile {
     type Answer = FileView;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<FileView, ApiError> {
-        Ok(file_view(sight.store, lookup::file(sight.store, self.0, &self.1)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<FileView, ApiError> {
+        Ok(file_view(input.store, lookup::file(input.store, self.0, &self.1)?))
     }
 }
 
@@ -448,8 +448,8 @@ pub struct GetVolume(pub String);
 impl Query for GetVolume {
     type Answer = VolumeView;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<VolumeView, ApiError> {
-        Ok(sight.leader()?.volume(lookup::volume(sight.store, &self.0)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<VolumeView, ApiError> {
+        Ok(input.leader()?.volume(lookup::volume(input.store, &self.0)?))
     }
 }
 
@@ -460,8 +460,8 @@ impl Query for ListNetworks {
     type Answer = Vec<NetworkView>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<NetworkView>, ApiError> {
-        Ok(sight.store.networks().map(|network| network_view(sight.store, network)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<NetworkView>, ApiError> {
+        Ok(input.store.networks().map(|network| network_view(input.store, network)).collect())
     }
 }
 
@@ -472,8 +472,8 @@ impl Query for GetNetwork {
     type Answer = NetworkView;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<NetworkView, ApiError> {
-        let store = sight.store;
+    fn answer(self, input: &QueryInput<'_>) -> Result<NetworkView, ApiError> {
+        let store = input.store;
         let network = lookup::network(store, &self.0)?;
         let tasks = store.tasks_on_network(network.id).map(|(_, task)| {
             let service = store.service_record(task.service).map_or("", |it| &it.service.spec.name);
@@ -491,9 +491,9 @@ pub struct ListTables;
 impl Query for ListTables {
     type Answer = Vec<TablesView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<TablesView>, ApiError> {
-        let leader = sight.leader()?.leader;
-        Ok(sight.store.nodes().filter_map(|node| leader.tables(node.id)).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<TablesView>, ApiError> {
+        let leader = input.leader()?.leader;
+        Ok(input.store.nodes().filter_map(|node| leader.tables(node.id)).collect())
     }
 }
 
@@ -514,10 +514,10 @@ pub struct ListLeavingData(pub String);
 impl Query for ListLeavingData {
     type Answer = Vec<LeavingData>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<LeavingData>, ApiError> {
-        let leader = sight.leader()?.leader;
-        let node = lookup::node(sight.store, &self.0)?;
-        Ok(leader.destinations(sight.store, &|node| leader.node_state(node)).leaving(node).collect())
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<LeavingData>, ApiError> {
+        let leader = input.leader()?.leader;
+        let node = lookup::node(input.store, &self.0)?;
+        Ok(leader.destinations(input.store, &|node| leader.node_state(node)).leaving(node).collect())
     }
 }
 

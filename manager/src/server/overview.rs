@@ -20,8 +20,8 @@ use crate::task_logs::{Target, Wanted};
 
 /// Views that stay open at the same time.
 const MAX_WATCHES: usize = 256;
-/// Between two answers of a watch.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Between two answers of a watch. With the quarter of a second that a page takes, nothing is shown for a second that is over.
+const PAUSE: Duration = Duration::from_millis(500);
 /// After that, between two looks whether something changed.
 const LOOK: Duration = Duration::from_millis(250);
 /// An answer that is as the one before comes after this time: whoever reads it knows that the manager lives.

@@ -35,10 +35,18 @@ impl Place {
     /// As `cp` understands a target: into a directory that is there, else under this name.
     ///
     /// # Errors
-    /// There is no directory that it could be in, or the name is none.
+    /// There is no directory that it could be in, or the name is none, or that of a link or a device.
     pub fn of(target: &Path) -> io::Result<Self> {
         if fs::metadata(target).is_ok_and(|found| found.is_dir()) {
             return Ok(Self { directory: target.to_owned(), name: None });
+        }
+        // It would be replaced, not written to. Nor is a link followed: an earlier copy from a task may have laid it.
+        if fs::symlink_metadata(target).is_ok_and(|found| !found.is_file()) {
+            let what = match fs::read_link(target) {
+                Ok(to) => format!("a link to {}: name the file that is meant", to.display()),
+                Err(_) => "neither a file nor a directory".to_owned(),
+            };
+            return Err(io::Error::other(format!("{} is {what}", target.display())));
         }
         let directory = match target.parent() {
             Some(parent) if parent == Path::new("") => Path::new("."),
@@ -199,7 +207,8 @@ fn append_one(archive: &mut tar::Builder<impl Write>, found: &Found, mark: Optio
 pub fn unpack(input: impl Read, directory: &Path, owners: bool) -> io::Result<()> {
     unpack_entries(input, directory, owners).map_err(|error| {
         // The innermost cause has the kernel's words; those around it repeat paths.
-        let cause = std::error::Error::source(&error).map(ToString::to_string);
+        let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
+        let cause = causes.last().map(ToString::to_string);
         let text = error.to_string();
         io::Error::new(error.kind(), cause.map_or(text.clone(), |cause| format!("{text}: {cause}")))
     })

@@ -53,6 +53,9 @@ fn a_target_is_a_directory_or_a_new_name() {
     assert_eq!(place("new"), here(Some("new")));
     assert!(place("new/").unwrap_err().contains("there is no directory"));
     assert!(place("no/new").unwrap_err().contains("there is no directory"));
+    symlink("/etc/hosts", home.path().join("link")).unwrap();
+    assert!(place("link").unwrap_err().contains("is a link to /etc/hosts"));
+    assert!(place("/dev/null").unwrap_err().contains("neither a file nor a directory"));
     assert_eq!(name_of(Path::new("/etc/nginx/")), "nginx");
     assert_eq!(["/etc/.", "/", "."].map(|path| name_of(Path::new(path))), [".", ".", "."]);
 }

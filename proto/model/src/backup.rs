@@ -111,6 +111,9 @@ pub struct BackupSchedule {
     pub made_at: Timestamp,
     /// Of the last try, if it failed.
     pub failure: Option<BackupFailure>,
+    /// The volume's data was given up: none is made and none deleted, until an operator sets the schedule again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +130,10 @@ impl BackupSchedule {
     /// Backups that are kept, at the most.
     pub const MAX_KEEP: u32 = 10_000;
 
+    /// For operators.
+    pub const PAUSED: &str = "its backups are paused since its data was given up, so that those with the data stay. volume restore \
+        brings the newest one back; volume backup --every lets them go on";
+
     /// For how long it should have been made again; `None`: it is not due. What was noted by a clock that was ahead says nothing.
     pub fn due_for(&self, now: Timestamp) -> Option<Duration> {
         let (last, pause) = match &self.failure {
@@ -134,7 +141,7 @@ impl BackupSchedule {
             None => (self.made_at, self.every),
         };
         let is_wrong = last.since(now) > MAX_SKEW;
-        (is_wrong || last + pause <= now).then(|| now.since(last + pause))
+        (!self.is_paused && (is_wrong || last + pause <= now)).then(|| now.since(last + pause))
     }
 }
 
@@ -169,6 +176,7 @@ mod tests {
     fn a_schedule_goes_on_from_its_last_end_and_tries_again_earlier_when_it_failed() {
         let (start, hour) = (Timestamp::from_micros(1 << 50), Duration::from_secs(3600));
         let mut schedule = BackupSchedule {
+            is_paused: false,
             place: BackupPlace::Directory { path: "/mnt".to_owned() },
             every: 6 * hour,
             keep: 14,

@@ -171,6 +171,13 @@ id_newtype! {
     NetworkId;
 }
 
+impl TaskId {
+    /// Of its container, unless that is given one: its beginning, as long as Docker's.
+    pub fn hostname(self) -> String {
+        self.to_string()[..12].to_owned()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

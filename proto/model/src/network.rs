@@ -172,6 +172,9 @@ pub struct Endpoint {
     pub service: ServiceId,
     /// The task's, as people write it: `web.2`.
     pub name: String,
+    /// What its container calls itself, and tells its peers; empty: not known.
+    #[serde(default)]
+    pub hostname: String,
 }
 
 /// A service as the tasks of a network find it.

@@ -9,6 +9,9 @@ pub const MANAGER_PORT: u16 = 2378;
 /// Where those of clusters from before format 10 listen.
 pub const FORMER_MANAGER_PORT: u16 = 2377;
 
+/// Tasks behind one published port, or one address of a service: so many the nodes balance connections over.
+pub const MAX_BACKENDS: usize = 4_096;
+
 /// UDP port of the tunnels between nodes, the same for the whole life of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]

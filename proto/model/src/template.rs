@@ -29,6 +29,8 @@ const MAX_BRANCHES: usize = 200;
 const MAX_FILLED_BYTES: usize = 8 << 20;
 /// Of a template or a key that was refused, as much as is repeated.
 const MAX_SHOWN: usize = 200;
+/// Of a host or a volume: as in DNS.
+const MAX_NAME_BYTES: usize = 253;
 
 /// A template that was understood.
 pub struct Template {
@@ -209,6 +211,15 @@ impl<'a> TaskFacts<'a> {
     /// As [`Template::parse`] and [`Template::fill`].
     pub fn fill(&self, text: &str) -> Result<String, TemplateError> {
         self.fill_with(text, [])
+    }
+
+    /// A name for this task, as a leader can afford it for thousands. `None`: that takes more than putting in fields.
+    pub fn fill_fields(&self, text: &str) -> Option<String> {
+        let is_field = |action: &str| action.trim_start_matches(['-', ' ']).starts_with('.');
+        let is_cheap = text.len() <= MAX_NAME_BYTES
+            && !text.contains(['|', '('])
+            && text.split("{{").skip(1).all(is_field);
+        is_cheap.then(|| self.fill(text).ok())?.filter(|name| name.len() <= MAX_NAME_BYTES)
     }
 
     /// With functions beside Docker's: see [`Template::parse_with`].

@@ -63,6 +63,7 @@ impl TryFrom<wire::BackupSchedule> for model::BackupSchedule {
             by: None,
             made_at: Timestamp::ZERO,
             failure: None,
+            is_paused: false,
         })
     }
 }
@@ -78,6 +79,7 @@ impl From<&model::BackupSchedule> for wire::BackupSchedule {
             made_at: schedule.made_at.as_micros(),
             failure: failure.map(|failure| failure.reason.clone()).unwrap_or_default(),
             failed_at: failure.map_or(0, |failure| failure.at.as_micros()),
+            is_paused: schedule.is_paused,
         }
     }
 }

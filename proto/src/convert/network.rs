@@ -165,7 +165,7 @@ fn endpoint(row: wire::NetworkEndpoint) -> Row<std::net::Ipv4Addr, model::Endpoi
     }
     let node = port("node index", row.node)?;
     let service = parse("service id", &row.service_id)?;
-    Ok((address, Some(model::Endpoint { node, service, name: row.name })))
+    Ok((address, Some(model::Endpoint { node, service, name: row.name, hostname: row.hostname })))
 }
 
 fn wire_endpoint(address: std::net::Ipv4Addr, row: Option<&model::Endpoint>) -> wire::NetworkEndpoint {
@@ -178,6 +178,7 @@ fn wire_endpoint(address: std::net::Ipv4Addr, row: Option<&model::Endpoint>) -> 
             node: row.node.into(),
             service_id: row.service.to_string(),
             name: row.name.clone(),
+            hostname: row.hostname.clone(),
         },
     }
 }

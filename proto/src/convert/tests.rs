@@ -171,6 +171,7 @@ fn assignments_share_specs_on_the_wire() {
         keeps_data: true,
         is_fenced: true,
         bind_paths: vec!["/srv".to_owned()],
+        volume_epoch: 7,
         given_names: [("gpu".to_owned(), vec!["a".to_owned()])].into(),
         networks: [(
             model::NetworkId::from_u128(5),
@@ -227,7 +228,8 @@ fn a_mesh_difference_round_trips() {
 fn a_difference_of_networks_round_trips() {
     let address = |last| std::net::Ipv4Addr::new(10, 128, 4, last);
     let id = model::ServiceId::from_u128;
-    let endpoint = model::Endpoint { node: 3, service: id(1), name: "web.2".to_owned() };
+    let endpoint =
+        model::Endpoint { node: 3, service: id(1), name: "web.2".to_owned(), hostname: "zk2".to_owned() };
     let service = model::NetworkService {
         name: "web".to_owned(),
         aliases: ["www".to_owned()].into(),

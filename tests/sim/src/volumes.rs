@@ -47,7 +47,7 @@ impl World {
                 }
             }
             Operation::EndMove(key) => self.end_way(host, &key, Err(transient("it was given up"))),
-            Operation::DeleteVolume(volume) => {
+            Operation::DeleteVolume { volume, .. } => {
                 self.delete_volume(host, &volume);
                 let life = self.hosts[host].life;
                 self.schedule(

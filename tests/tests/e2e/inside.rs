@@ -1,7 +1,7 @@
 //! Inside of tasks: commands beside their own, terminals, and what becomes of both when daemons die.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 
 use swarm_tests::e2e::{Cluster, Options, Output, binary, busybox_image, eventually};
@@ -246,7 +246,8 @@ fn neither_a_kill_nor_an_upgrade_loses_a_container_or_a_line() {
             cluster.terminate(1);
         }
         let output = shell.wait_with_output().unwrap();
-        assert!(!output.status.success() && !output.stderr.is_empty(), "{output:?}");
+        let says = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && says.contains("swarmd"), "{output:?}");
         cluster.restart(1);
         cluster.wait_node(1, "Ready");
         assert_eq!(tasks(&cluster), before);
@@ -260,6 +261,36 @@ fn neither_a_kill_nor_an_upgrade_loses_a_container_or_a_line() {
         *next += 1;
     }
     assert_eq!(next.len(), COUNTING);
+    cluster.finish();
+}
+
+#[test]
+fn tasks_are_looked_into_while_the_leader_changes() {
+    let mut cluster = cluster();
+    let leader = leader(&cluster);
+    let (asked, host) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let constraint = format!("node.hostname==node-{host}");
+    let create = ["service", "create", "--name", "talk", "-t", "--constraint", &constraint, "busybox:1"];
+    cluster.ctl_ok(&[&create[..], &["sh", "-c", "while :; do echo here; sleep 0.2; done"]].concat());
+    let calls: [(&[&str], &str); 5] = [
+        (&["exec", "talk", "echo", "inside"], "inside"),
+        (&["attach", "--no-stdin", "talk"], "here"),
+        (&["cp", "talk:/etc/passwd", "-"], "root:x"),
+        (&["stats", "--no-stream", "talk"], "talk.1"),
+        (&["service", "logs", "-f", "talk"], "here"),
+    ];
+    cluster.kill(leader);
+    let begun = calls.map(|(call, says)| {
+        let mut command = cluster.ctl_command(asked, call);
+        (command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap(), call, says)
+    });
+    for (mut child, call, says) in begun {
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().contains(says)), "{call:?} does not say {says:?}");
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+    cluster.restart(leader);
     cluster.finish();
 }
 

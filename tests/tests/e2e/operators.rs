@@ -15,7 +15,7 @@ impl Laptop {
         Self(cluster.directory().join(name))
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary("swarmctl"));
         command.args(arguments).env("XDG_CONFIG_HOME", &self.0);
         for variable in ["SWARMCTL_CONTEXT", "SWARM_HOST", "SWARMCTL_TOKEN"] {

@@ -393,3 +393,72 @@ fn mounts_take_the_options_of_compose_files() {
     assert_eq!(cluster.ctl_ok(&["volume", "ls", "-q"]), "data\n");
     cluster.finish();
 }
+
+#[test]
+fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
+    let mut cluster = Cluster::start(3);
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    cluster.ctl_ok(&["node", "update", "--availability", "drain", "node-1"]);
+    let create = ["service", "create", "--name", "db", "--restart-delay", "1s", "--stop-signal", "KILL"];
+    cluster.ctl_ok(&[&create[..], &["--mount", "source=data,target=/data", "busybox:1"]].concat());
+    cluster.ctl_ok(&["exec", "db", "sh", "-c", "echo precious > /data/file"]);
+    let to = if cluster.running("db")[0].node == "node-2" { "node-3" } else { "node-2" };
+    let backup = cluster.directory().join("state.backup").display().to_string();
+    cluster.ctl_ok(&["cluster", "backup", &backup]);
+    cluster.ctl_ok(&["volume", "move", "data", to]);
+    eventually("its first node has deleted it", || match on_disk(&cluster, "data") {
+        copies if copies.len() == 1 => Ok(()),
+        copies => Err(format!("{copies:?}")),
+    });
+
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.data(1)).unwrap();
+    cluster.restart(1);
+    let address = cluster.address(1).to_string();
+    cluster.ctl_ok(&["cluster", "restore", "--yes", "--advertise-addr", &address, &backup]);
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    let says = |command: &[&str], words: &str| {
+        eventually(words, || match cluster.ctl(command) {
+            output if output.stdout.contains(words) || output.stderr.contains(words) => Ok(()),
+            output => Err(format!("{output:?}")),
+        });
+    };
+    says(&["service", "ps", "--no-trunc", "db"], "it left this node after the backup");
+    assert_eq!(on_disk(&cluster, "data").len(), 1);
+    says(&["volume", "move", "data", to], "repeat it with --force");
+    eventually("it is taken up", || match cluster.ctl(&["volume", "move", "--force", "data", to]) {
+        output if output.code == 0 => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
+    says(&["exec", "db", "cat", "/data/file"], "precious");
+    cluster.finish();
+}
+
+#[test]
+fn slots_of_a_service_that_was_made_again_began_beside_their_volumes() {
+    let cluster = Cluster::start(2);
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    let create = |more: &[&str]| {
+        let create = ["service", "create", "--stop-signal", "KILL"];
+        cluster.ctl_ok(&[&create[..], more, &["busybox:1"]].concat());
+    };
+    let (kv, there) =
+        (["--name", "kv", "--mount", "source=kv-{{.Task.Slot}},target=/data"], "node.hostname==node-2");
+    // The volume of this one shows when the managers have heard what the node has.
+    create(&[&kv[..], &["--constraint", there]].concat());
+    create(&["--name", "busy", "--replicas", "3", "--constraint", there]);
+    create(&["--name", "other", "--mount", "source=other,target=/data", "--constraint", there]);
+    cluster.ctl_ok(&["exec", "kv", "sh", "-c", "echo precious > /data/file"]);
+    eventually("its node has told its volumes", || {
+        match cluster.ctl_ok(&["volume", "ls", "--format", "{{.Size}}"]) {
+            size if size.contains('B') => Ok(()),
+            size => Err(size),
+        }
+    });
+    cluster.ctl_ok(&["service", "rm", "kv"]);
+    create(&kv);
+    assert_eq!(cluster.ctl_ok(&["exec", "kv", "cat", "/data/file"]), "precious\n");
+    cluster.finish();
+}

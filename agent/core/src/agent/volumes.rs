@@ -362,7 +362,7 @@ impl AgentCore {
             }
             if let Some(epoch) = self.volumes.to_delete.remove(&volume) {
                 self.volumes.deleting.insert(volume.clone(), epoch);
-                self.operations.push(Operation::DeleteVolume(volume));
+                self.operations.push(Operation::DeleteVolume { volume, epoch });
             }
         }
     }

@@ -8,7 +8,12 @@ use super::*;
 pub fn table() -> NetworkTable {
     let address = |last| Ipv4Addr::new(10, 128, 0, last);
     let (web, db) = (ServiceId::from_u128(1), ServiceId::from_u128(2));
-    let endpoint = |service, name: &str| Endpoint { node: 1, service, name: name.to_owned() };
+    let endpoint = |service, name: &str| Endpoint {
+        node: 1,
+        service,
+        name: name.to_owned(),
+        hostname: name.replace(".1", "").replace(".", ""),
+    };
     let service = |name: &str, aliases: &[&str], address, backends: BTreeSet<Ipv4Addr>| NetworkService {
         name: name.to_owned(),
         aliases: aliases.iter().map(|&alias| alias.to_owned()).collect(),
@@ -69,6 +74,7 @@ fn services_and_tasks_are_found_by_all_their_names() {
     check("web.app.", RecordType::A, &["10.128.0.2"]);
     check("tasks.web.", RecordType::A, &["10.128.0.10", "10.128.0.11", "10.128.0.12"]);
     check("web.2.", RecordType::A, &["10.128.0.11"]);
+    check("web2.", RecordType::A, &["10.128.0.11"]);
     check("web.2.app.", RecordType::A, &["10.128.0.11"]);
     check("db.", RecordType::A, &["10.128.0.20"]);
 }

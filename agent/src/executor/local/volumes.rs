@@ -31,7 +31,11 @@ pub(super) async fn report_sizes(node: Arc<Local>, managers: Managers) {
     }
 }
 
-pub(super) fn delete(node: Arc<Local>, volume: String) {
+pub(super) fn delete(node: Arc<Local>, volume: String, epoch: u64) {
+    // On a full disk it is deleted all the same.
+    if node.config.volumes.join(&volume).exists() {
+        let _ = node.volumes.note_gone(&volume, epoch);
+    }
     // On a disk that is missing just now it would stay, and be there again later.
     let taken = node.volumes.check(&volume);
     let taken = taken.and_then(|()| node.volumes.forget(&volume));

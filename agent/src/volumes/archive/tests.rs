@@ -105,3 +105,21 @@ fn an_import_that_failed_did_not_say_why() {
     let error = unpack(&*archive.into_inner().unwrap(), home.path()).unwrap_err().to_string();
     assert!(error.starts_with("file/below: ") && !error.contains("unpack"), "{error}");
 }
+
+#[test]
+fn an_archive_that_was_cut_between_two_files_counted_as_whole() {
+    let mut archive = tar::Builder::new(Vec::new());
+    for name in ["one", "two"] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(4);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, name, &b"text"[..]).unwrap();
+    }
+    let whole = archive.into_inner().unwrap();
+    let unpacked =
+        |bytes: &[u8]| unpack(bytes, tempfile::tempdir().unwrap().path()).map_err(|it| it.to_string());
+    assert_eq!(unpacked(&whole), Ok(()));
+    assert!(unpacked(&whole[..1024]).unwrap_err().contains("cut short"));
+}

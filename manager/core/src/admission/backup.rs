@@ -106,7 +106,7 @@ impl Admission<'_> {
     }
 }
 
-/// A directory of a node is for whom a bind mount of it would be.
+/// A directory of a node is for whom a bind mount of it would be, and a store without TLS for admins.
 ///
 /// # Errors
 /// It is for admins; the text is for the operator.
@@ -115,7 +115,18 @@ pub fn check_backup_place(
     place: &BackupPlace,
     bind_paths: &[String],
 ) -> Result<(), ApiError> {
-    let BackupPlace::Directory { path } = place else { return Ok(()) };
+    let path = match (place, by.filter(|by| by.role < OperatorRole::Admin)) {
+        (BackupPlace::Directory { path }, _) => path,
+        // The node asks it from its own network, where its loopback and its cloud's metadata service answer.
+        (BackupPlace::Bucket { endpoint: Some(endpoint), .. }, Some(by))
+            if !endpoint.starts_with("https://") =>
+        {
+            return Err(ApiError::Denied(format!(
+                "you are {by}; a store without TLS is for operators with the role admin: use https://"
+            )));
+        }
+        (BackupPlace::Bucket { .. }, _) => return Ok(()),
+    };
     let is_allowed = is_plain(Path::new(path)) && bind_paths.iter().any(|it| Path::new(path).starts_with(it));
     match by.filter(|by| by.role < OperatorRole::Admin && !is_allowed) {
         None => Ok(()),

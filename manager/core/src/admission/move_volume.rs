@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{Node, VolumeScope};
+use swarm_model::{Node, NodeId, VolumeScope};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::api::{ApiError, VolumeView};
@@ -68,6 +68,11 @@ impl Command for MoveVolume {
         if volume.moving.is_none() && store.node(owner).is_none() {
             return admission.take_up(&together, to, subject);
         }
+        let is_there = admission.volumes.size(to.id, name).is_some() && !volume.leftovers.contains(&to.id);
+        if volume.moving.is_none() && is_there && admission.volumes.lacks(owner, name) {
+            admission.check_instead_of(&together, owner, to, self.force)?;
+            return admission.take_up(&together, to, subject);
+        }
         if volume.moving.is_none() {
             let destinations =
                 Destinations { store, node_state: admission.node_state, volumes: admission.volumes };
@@ -86,6 +91,34 @@ impl Command for MoveVolume {
 }
 
 impl Admission<'_> {
+    /// The owner has nothing of them, and this node has: they moved after the backup that the managers were restored from. Or the
+    /// owner's disk is missing, and what is here is old: only an operator can tell.
+    fn check_instead_of(
+        &self,
+        volumes: &BTreeSet<String>,
+        owner: NodeId,
+        to: &Node,
+        force: bool,
+    ) -> Result<(), ApiError> {
+        let (names, there, here) =
+            (Vec::from_iter(volumes.iter().cloned()).join(", "), self.hostname(owner), &to.engine.hostname);
+        let refusal = if self.store.format() < 11 {
+            format!(
+                "{there} has nothing of volume {names}; what {here} has can be taken up once all nodes are upgraded"
+            )
+        } else if !force {
+            format!(
+                "{there} has nothing of volume {names}, so nothing can be copied. If what {here} has is the data, as after a cluster \
+                 restore, go on with that: repeat it with --force"
+            )
+        } else if volumes.iter().any(|name| self.store.may_be_mounted_on(owner, name)) {
+            format!("a task with volume {names} is being tried on {there}: repeat it in a moment")
+        } else {
+            return Ok(());
+        };
+        Err(ApiError::FailedPrecondition(refusal))
+    }
+
     /// The node that had them is gone for good: there is nothing to copy, but this one may have brought its own copies along.
     fn take_up(&self, volumes: &BTreeSet<String>, to: &Node, subject: Subject) -> Result<Decision, ApiError> {
         let known = || volumes.iter().filter_map(|name| self.store.volume(name));

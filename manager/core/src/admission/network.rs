@@ -10,6 +10,7 @@ use swarm_model::{
     service_name,
 };
 
+use super::ports::check_backends;
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::api::{ApiError, Kind, NetworkView};
 use crate::lookup;
@@ -32,8 +33,6 @@ const IPV6_HOSTS: [Ipv6Net; 2] = [
     Ipv6Net::new_assert(Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0), 3),
     Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7),
 ];
-/// Of one service: so many the nodes balance connections over.
-const MAX_TASKS: u64 = 4_096;
 /// Services named in a refusal.
 const MAX_NAMED: usize = 5;
 
@@ -150,6 +149,13 @@ impl Admission<'_> {
                 "{subnet} overlaps {pool}, where every task has an address for published ports"
             ));
         }
+        if let Some(node) = self.store.nodes().find(|node| subnet.contains(&node.engine.data_address)) {
+            return refuse(format!(
+                "{} has the address {} in {subnet}: tasks would answer neither it nor its neighbours; choose another subnet, or \
+                 none",
+                node.engine.hostname, node.engine.data_address
+            ));
+        }
         let gateway = spec.gateway.unwrap_or(Ipv4Addr::from_bits(first.to_bits() + 1));
         let is_host = subnet.contains(&gateway) && gateway != first && gateway != subnet.broadcast();
         if is_host { Ok(()) } else { Err(invalid("gateway", format!("{gateway} is no host of {subnet}"))) }
@@ -259,10 +265,10 @@ impl Admission<'_> {
         spec: &ServiceSpec,
         current: Option<&Service>,
     ) -> Result<(), ApiError> {
-        let replicas = self.slots_of(spec);
+        let replicas = self.tasks_at_once(spec);
         let name = &network.spec.name;
         let is_there = |service: &Service| service.spec.task.container.networks.contains_key(name);
-        if current.is_some_and(|service| is_there(service) && self.slots_of(&service.spec) >= replicas) {
+        if current.is_some_and(|service| is_there(service) && self.tasks_at_once(&service.spec) >= replicas) {
             return Ok(());
         }
         let held = current.map_or(0, |service| {
@@ -270,10 +276,7 @@ impl Admission<'_> {
             let tasks = tasks.filter(|task| task.networks.contains_key(&network.id)).count();
             tasks + usize::from(service.addresses.contains_key(&network.id))
         });
-        if u64::from(replicas) > MAX_TASKS {
-            let what = "the number of tasks of a service on a network";
-            return Err(ApiError::TooLarge { what, size: replicas.into(), limit: MAX_TASKS });
-        }
+        check_backends("the number of tasks of a service on a network", replicas)?;
         let free = self.store.free_addresses(network) + held;
         // One for the service itself, and one for an update to begin with.
         let needed = usize::try_from(replicas).unwrap_or(usize::MAX).saturating_add(2);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{HostPort, PortMode, PortSpec, Protocol, Service, TunnelKey};
+use swarm_model::{HostPort, MAX_BACKENDS, PortMode, PortSpec, Protocol, Service, TunnelKey};
 
 use super::PendingClaims;
 use crate::api::ApiError;
@@ -28,6 +28,12 @@ pub(super) fn publish(
         return Ok(Vec::new());
     }
     Ports { store, claims, current, of_nodes: ports_of_nodes(store) }.publish(wanted)
+}
+
+/// Refuses more tasks than connections are balanced over.
+pub(super) fn check_backends(what: &'static str, tasks: u32) -> Result<(), ApiError> {
+    let (size, limit) = (u64::from(tasks), MAX_BACKENDS as u64);
+    if size > limit { Err(ApiError::TooLarge { what, size, limit }) } else { Ok(()) }
 }
 
 /// What nodes of this cluster answer on themselves, with who that is: no service can have it.

@@ -5,12 +5,12 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use swarm_model::{
-    FileKind, HostPort, Id, PortMode, PortSpec, Service, ServiceId, ServiceSpec, SpecError, Timestamp,
-    UpdateState, UpdateStatus,
+    DataOwner, FileKind, HostPort, Id, PortMode, PortSpec, Service, ServiceId, ServiceMode, ServiceSpec,
+    SpecError, TaskFacts, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::guests::check_has_no_guests;
-use super::ports::publish;
+use super::ports::{check_backends, publish};
 use super::{
     Admission, Admitted, Claims, Command, Decision, MAX_SERVICES, MAX_SPEC_BYTES, MAX_TASKS, Subject,
     name_taken,
@@ -20,6 +20,9 @@ use crate::lookup;
 use crate::orchestrator;
 use crate::schedule;
 use crate::store::{Action, ServiceUpdate};
+
+/// Slots of a new service whose data is looked for on all nodes: a million looks in a fleet of 4,000.
+const MAX_SLOTS_SOUGHT: u32 = 256;
 
 /// The spec is valid by itself.
 #[derive(Debug, Clone)]
@@ -62,7 +65,7 @@ impl Command for CreateService {
         admission.choose_files(&mut spec)?;
         admission.check_host_access(&spec, None)?;
         check_follow_tag(&spec, None)?;
-        admission.check_size(&spec, 0)?;
+        admission.check_size(&spec, None)?;
         admission.check_programs(&spec, None)?;
         admission.check_volumes(&spec, None)?;
         admission.check_networks(&spec, None)?;
@@ -75,6 +78,7 @@ impl Command for CreateService {
             networks: networks(&spec),
             ..Claims::default()
         };
+        let data = admission.data_left_behind(&spec);
         let service = Service {
             id,
             version: 0,
@@ -85,7 +89,7 @@ impl Command for CreateService {
             revisions: BTreeMap::new(),
             ports,
             update: None,
-            data: BTreeMap::new(),
+            data,
             addresses: BTreeMap::new(),
         };
         let actions = vec![Action::CreateService(Box::new(service))];
@@ -132,7 +136,7 @@ impl Command for UpdateService {
         }
         admission.check_host_access(&spec, Some(&service.spec))?;
         check_follow_tag(&spec, Some(&service.spec))?;
-        admission.check_size(&spec, admission.slots_of(&service.spec))?;
+        admission.check_size(&spec, Some(&service.spec))?;
         admission.check_programs(&spec, Some(service))?;
         admission.check_volumes(&spec, Some(service))?;
         admission.check_networks(&spec, Some(service))?;
@@ -181,12 +185,20 @@ impl Command for RemoveService {
 }
 
 impl Admission<'_> {
-    fn check_size(&self, spec: &ServiceSpec, replicas_before: u32) -> Result<(), ApiError> {
+    fn check_size(&self, spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result<(), ApiError> {
         let size = rmp_serde::to_vec_named(spec).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_SPEC_BYTES {
             return Err(ApiError::TooLarge { what: "the service's spec", size, limit: MAX_SPEC_BYTES });
         }
-        let replicas = self.slots_of(spec);
+        let backends = |spec: &ServiceSpec| {
+            let is_balanced = spec.ports.iter().any(|port| port.mode == PortMode::Ingress);
+            if is_balanced { self.tasks_at_once(spec) } else { 0 }
+        };
+        if backends(spec) > current.map_or(0, backends) {
+            check_backends("the number of tasks behind a published port", backends(spec))?;
+        }
+        let (replicas, replicas_before) =
+            (self.slots_of(spec), current.map_or(0, |spec| self.slots_of(spec)));
         let others: u64 = self.store.services().map(|service| u64::from(self.slots_of(&service.spec))).sum();
         let wanted = others - u64::from(replicas_before) + u64::from(replicas);
         if replicas > replicas_before && wanted > MAX_TASKS {
@@ -199,8 +211,31 @@ impl Admission<'_> {
         Ok(())
     }
 
+    /// Where slots find what those of an earlier service wrote to volumes that are named after them (`data-{{.Task.Slot}}`). These
+    /// are no objects of the cluster, so only their nodes know.
+    fn data_left_behind(&self, spec: &ServiceSpec) -> BTreeMap<u32, DataOwner> {
+        let names: Vec<&str> = spec.task.container.volumes_per_task().collect();
+        let slots = spec.mode.slots().filter(|_| spec.keeps_data() && !names.is_empty());
+        let owner = |slot| {
+            let facts = TaskFacts { slot, ..TaskFacts::example(spec) };
+            let node = names.iter().find_map(|name| self.volumes.holder(&facts.fill_fields(name)?))?;
+            Some((slot, DataOwner { node: Some(node), epoch: 0 }))
+        };
+        (1..=slots.unwrap_or(0).min(MAX_SLOTS_SOUGHT)).filter_map(owner).collect()
+    }
+
     /// How many tasks that are to run it may have at the same time.
-    pub(super) fn slots_of(&self, spec: &ServiceSpec) -> u32 {
+    pub(super) fn tasks_at_once(&self, spec: &ServiceSpec) -> u32 {
+        match spec.mode {
+            ServiceMode::ReplicatedJob { completions, max_concurrent: most @ 1.. } => completions.min(most),
+            ServiceMode::Replicated { .. }
+            | ServiceMode::Global
+            | ServiceMode::ReplicatedJob { .. }
+            | ServiceMode::GlobalJob => self.slots_of(spec),
+        }
+    }
+
+    fn slots_of(&self, spec: &ServiceSpec) -> u32 {
         let nodes = u32::try_from(self.store.nodes().len()).unwrap_or(u32::MAX);
         spec.mode.slots().unwrap_or(nodes)
     }

@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use swarm_model::{
-    Cluster, Encryption, HostPort, ManagerMessage, MeshDelta, NodeId, PortMode, PortPolicy, PortSpec,
-    Protocol, ServiceId, SessionAffinity, TableVersion, Timestamp, TunnelKey,
+    Cluster, Encryption, HostPort, MAX_BACKENDS, ManagerMessage, MeshDelta, NodeId, PortMode, PortPolicy,
+    PortSpec, Protocol, ServiceId, SessionAffinity, TableVersion, Timestamp, TunnelKey,
 };
 
 use super::versioned_table::{Recipient, Table};
@@ -198,11 +198,14 @@ impl Mesh {
         let answering: Vec<T> = backends.iter().filter(answers).cloned().collect();
         let is_healthy = |backend: &&T| !self.unhealthy.contains(&address_of(backend));
         let healthy: Vec<T> = answering.iter().filter(is_healthy).cloned().collect();
-        match (healthy.is_empty(), answering.is_empty()) {
+        let mut offered = match (healthy.is_empty(), answering.is_empty()) {
             (false, _) => healthy,
             (true, false) => answering,
             (true, true) => backends,
-        }
+        };
+        // No service asks for more, but an update adds some for a while. Nodes would refuse the whole table.
+        offered.truncate(MAX_BACKENDS);
+        offered
     }
 
     /// The version that will hold every change made so far.

@@ -279,7 +279,22 @@ impl Rows<'_> {
 fn endpoint(store: &Store, task: &Task) -> Option<swarm_model::Endpoint> {
     let service = &store.service_record(task.service)?.service;
     let name = format!("{}.{}", service.spec.name, task.slot);
-    Some(swarm_model::Endpoint { node: store.node(task.node?)?.index, service: task.service, name })
+    let node = store.node(task.node?)?;
+    let facts = swarm_model::TaskFacts {
+        service: service.id,
+        service_name: &service.spec.name,
+        service_labels: &service.spec.labels,
+        task: task.id,
+        slot: task.slot,
+        node: node.id,
+        hostname: &node.engine.hostname,
+        os: &node.engine.platform.os,
+        arch: &node.engine.platform.arch,
+    };
+    let given = service.task_spec(task.revision).and_then(|spec| spec.container.hostname.as_deref());
+    let hostname =
+        given.map_or_else(|| task.id.hostname(), |given| facts.fill_fields(given).unwrap_or_default());
+    Some(swarm_model::Endpoint { node: node.index, service: task.service, name, hostname })
 }
 
 /// `None`: it is not there. While it is updated, only its earlier version may be.

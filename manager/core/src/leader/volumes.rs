@@ -57,6 +57,17 @@ impl Volumes {
         self.nodes.get(&node)?.sizes.get(volume).copied()
     }
 
+    /// The node that says that it has the most of a volume.
+    pub fn holder(&self, volume: &str) -> Option<NodeId> {
+        let sizes = self.nodes.iter().filter_map(|(node, said)| Some((said.sizes.get(volume)?.bytes, *node)));
+        sizes.max().map(|(_, node)| node)
+    }
+
+    /// Whether the node has said which volumes it has, and this is none of them.
+    pub fn lacks(&self, node: NodeId, volume: &str) -> bool {
+        self.nodes.get(&node).is_some_and(|said| !said.sizes.contains_key(volume))
+    }
+
     /// What volumes may still take of its disk; `None`: the node did not say.
     pub fn free_bytes(&self, node: NodeId) -> Option<u64> {
         self.nodes.get(&node)?.free_bytes

@@ -91,7 +91,7 @@ impl ManagerCore {
             }
             for (id, asking) in batch {
                 let result = match asking {
-                    Asking::Read(query) => query.answer(&self.sight()),
+                    Asking::Read(query) => query.answer(&self.input()),
                     Asking::Told(result) => *result,
                 };
                 effects.push(Effect::Reply { id, result });

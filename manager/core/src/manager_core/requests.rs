@@ -14,7 +14,7 @@ use crate::leader_view::LeaderView;
 use crate::manager_core::ManagerCore;
 use crate::manager_core::proposers::Proposer;
 use crate::manager_core::reads::Asking;
-use crate::queries::{Sight, file_view, network_view, stack_view};
+use crate::queries::{QueryInput, file_view, network_view, stack_view};
 use crate::store::{Action, Payload};
 
 /// Requests of this batch, and those that wait until a new leader knows all that was committed.
@@ -267,9 +267,9 @@ impl ManagerCore {
         })
     }
 
-    pub(super) fn sight(&self) -> Sight<'_> {
+    pub(super) fn input(&self) -> QueryInput<'_> {
         let (leader, overview) = (self.leader_view(), self.overview.as_deref());
-        Sight { store: &self.store, leader, sequence: self.watch.sequence(), overview }
+        QueryInput { store: &self.store, leader, sequence: self.watch.sequence(), overview }
     }
 
     /// Brings the cluster at a glance up to date, for who looks at it.

@@ -38,7 +38,25 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let volumes = view.store.volumes().filter(|volume| !volume.removed);
     let volumes = volumes.flat_map(|volume| [backup(volume, now), warm_copy(view, volume, now)]);
     let whole = [unknown(view), managers(view, now), rotation(view, now), versions(view, now)];
-    whole.into_iter().chain(volumes).flatten().collect()
+    whole.into_iter().chain(volumes).flatten().chain(subnets(view)).collect()
+}
+
+/// Networks whose subnet the hosts are in: one that the cluster chose, or that a node joined from later.
+fn subnets(view: &LeaderView<'_>) -> Vec<Problem> {
+    let hosts: BTreeMap<_, _> = view.store.nodes().map(|node| (node.engine.data_address, node)).collect();
+    let problem = |network: &std::sync::Arc<swarm_model::Network>| {
+        let (name, subnet) = (&network.spec.name, network.subnet);
+        let (address, node) = hosts.range(subnet.network()..=subnet.broadcast()).next()?;
+        let cause = format!(
+            "network {name} has {subnet}, and {} has the address {address}: tasks on that network answer nobody in there; \
+             move them to one with another --subnet",
+            nodes::name(node)
+        );
+        let remedies = vec![Remedy::anywhere(format!("swarmctl network inspect {name}"))];
+        let id = format!("subnet {name}");
+        Some(Problem { remedies, ..warning(&id, whole(view), "subnets overlap", network.created_at, cause) })
+    };
+    view.store.networks().filter_map(problem).collect()
 }
 
 /// A leader that is new has yet to hear of them.
@@ -122,6 +140,7 @@ fn subject_of(volume: &Volume) -> Subject {
 fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
     let schedule = volume.backups.as_ref()?;
     let (since, cause) = match &schedule.failure {
+        _ if schedule.is_paused => (schedule.made_at, swarm_model::BackupSchedule::PAUSED.to_owned()),
         Some(failure) => (failure.at, format!("its backup fails: {}", failure.reason)),
         None if now.since(schedule.made_at) > schedule.every * 2 => {
             (schedule.made_at + schedule.every, "its backup is overdue".to_owned())
@@ -129,7 +148,8 @@ fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
         None => return None,
     };
     let cause = format!("{cause}; the last whole one is {} old", words::span(now.since(schedule.made_at)));
-    let remedies = vec![Remedy::anywhere(format!("swarmctl volume backup {}", volume.name))];
+    let verb = if schedule.is_paused { "backups" } else { "backup" };
+    let remedies = vec![Remedy::anywhere(format!("swarmctl volume {verb} {}", volume.name))];
     let id = format!("backup {}", volume.name);
     Some(Problem { remedies, ..warning(&id, subject_of(volume), "no new backup", since, cause) })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{NodeId, ServiceSpec, Task};
 
-use super::{GetMember, Query, Sight, images_on};
+use super::{GetMember, Query, QueryInput, images_on};
 use crate::api::ApiError;
 
 /// What a member has to do with the images of a digest, and who else has them.
@@ -31,9 +31,9 @@ const MAX_HOLDERS: usize = 64;
 impl Query for GetImageUse {
     type Answer = ImageUse;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<ImageUse, ApiError> {
-        let (store, leader) = (sight.store, sight.leader()?);
-        let node = GetMember(self.node).answer(sight)?;
+    fn answer(self, input: &QueryInput<'_>) -> Result<ImageUse, ApiError> {
+        let (store, leader) = (input.store, input.leader()?);
+        let node = GetMember(self.node).answer(input)?;
         let is_it = |spec: &ServiceSpec| spec.task.container.image.digest.as_ref() == Some(&self.digest);
         let services = store.services().filter(|service| service.revisions.values().any(|spec| is_it(spec)));
         let tasks = services.flat_map(|service| {

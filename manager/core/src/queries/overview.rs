@@ -2,7 +2,7 @@
 
 use swarm_model::{ObjectKind, Timestamp};
 
-use super::{Query, Sight};
+use super::{Query, QueryInput};
 use crate::api::{ApiError, Explanation, OverviewView};
 use crate::lookup;
 
@@ -18,10 +18,10 @@ pub struct GetOverview {
 impl Query for GetOverview {
     type Answer = Option<OverviewView>;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Option<OverviewView>, ApiError> {
-        sight.leader()?;
-        let service = self.service.map(|query| lookup::service(sight.store, &query)).transpose()?;
-        Ok(sight.overview.and_then(|overview| overview.show(self.known, service.map(|service| service.id))))
+    fn answer(self, input: &QueryInput<'_>) -> Result<Option<OverviewView>, ApiError> {
+        input.leader()?;
+        let service = self.service.map(|query| lookup::service(input.store, &query)).transpose()?;
+        Ok(input.overview.and_then(|overview| overview.show(self.known, service.map(|service| service.id))))
     }
 }
 
@@ -37,9 +37,9 @@ pub struct Explain {
 impl Query for Explain {
     type Answer = Explanation;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Explanation, ApiError> {
-        let view = sight.leader()?;
-        let overview = sight.overview.ok_or(ApiError::NotLeader { leader: None })?;
+    fn answer(self, input: &QueryInput<'_>) -> Result<Explanation, ApiError> {
+        let view = input.leader()?;
+        let overview = input.overview.ok_or(ApiError::NotLeader { leader: None })?;
         overview.explain(view, &self.object, self.kind)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_model::{FileKind, Stack, StackState};
 
-use super::{Query, Sight};
+use super::{Query, QueryInput};
 use crate::api::{ApiError, StackView};
 use crate::lookup;
 use crate::store::{Store, stack_of};
@@ -17,8 +17,8 @@ impl Query for ListStacks {
     type Answer = Vec<StackView>;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<Vec<StackView>, ApiError> {
-        Ok(views(sight.store, sight.store.stacks()))
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<StackView>, ApiError> {
+        Ok(views(input.store, input.store.stacks()))
     }
 }
 
@@ -29,8 +29,8 @@ impl Query for GetStack {
     type Answer = StackView;
     const REPLICATED: bool = true;
 
-    fn answer(self, sight: &Sight<'_>) -> Result<StackView, ApiError> {
-        Ok(stack_view(sight.store, lookup::stack(sight.store, &self.0)?))
+    fn answer(self, input: &QueryInput<'_>) -> Result<StackView, ApiError> {
+        Ok(stack_view(input.store, lookup::stack(input.store, &self.0)?))
     }
 }
 

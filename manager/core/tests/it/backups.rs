@@ -4,10 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, GetVolume, ListBackupSchedules, NoteBackup, RemoveVolume, SetBackups, SetBindPaths,
+    CreateVolume, GetNode, GetVolume, ListBackupSchedules, NoteBackup, RelocateService, RemoveVolume,
+    SetBackups, SetBindPaths, UpdateNode, check_backup_place,
 };
-use swarm_model::{Actor, BackupPlace, BackupSchedule, OperatorRole, Timestamp, VolumeScope};
+use swarm_model::{
+    Actor, Availability, BackupPlace, BackupSchedule, NodeSpec, OperatorRole, Timestamp, VolumeScope,
+};
 
+use crate::data::database;
+use crate::lifecycle::create;
 use crate::sim::World;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -21,6 +26,7 @@ fn every(hours: u32, to: &str, secret: &str) -> BackupSchedule {
         by: None,
         made_at: Timestamp::ZERO,
         failure: None,
+        is_paused: false,
     }
 }
 
@@ -88,9 +94,30 @@ fn a_directory_is_for_who_may_mount_it_and_a_store_needs_its_secret() {
     world.by = Some(dora.clone());
     let denied = set(&mut world, Some(every(6, "/mnt/nas", ""))).expect_err("it is refused");
     assert!(denied.contains("/mnt/nas of a node is for operators with the role admin"), "{denied}");
+    let place = BackupPlace::parse("s3://bucket", "http://169.254.169.254", "", "s3").expect("a place");
+    let denied = check_backup_place(Some(&dora), &place, &[]).expect_err("it is refused").to_string();
+    assert!(denied.contains("without TLS"), "{denied}");
     let allowed =
         set(&mut world, Some(every(6, "/srv/backups", ""))).expect("it is set").expect("a schedule");
     assert_eq!(allowed.by, Some(dora), "it may do what she may");
     let never = BackupSchedule { every: Duration::ZERO, ..every(6, "/srv/backups", "") };
     assert!(set(&mut world, Some(never)).expect_err("it is refused").contains("from 1s to a year"));
+}
+
+#[test]
+fn backups_of_an_empty_volume_pushed_out_those_with_the_data_that_was_given_up() {
+    let mut world = World::with_agents(104, 1, 3);
+    create(&mut world, &database());
+    world.wait_running("db", 1);
+    set(&mut world, Some(every(1, "/mnt/nas", ""))).expect("it is set");
+    let home = world.running("db")[0].task.node.expect("it runs somewhere");
+    let node = world.query(GetNode(home.to_string())).expect("it is there").node;
+    let spec = NodeSpec { availability: Availability::Drain, ..node.spec.clone() };
+    world.command(UpdateNode { node: home.to_string(), version: node.version, spec }).expect("it is drained");
+    world.command(RelocateService { service: "db".to_owned(), slots: vec![1] }).expect("it is given up");
+    let is_due = |schedule: Option<BackupSchedule>| {
+        schedule.is_some_and(|it| it.due_for(it.made_at + HOUR * 2).is_some())
+    };
+    assert!(!is_due(world.query(GetVolume("data".to_owned())).expect("it is there").volume.backups.clone()));
+    assert!(is_due(set(&mut world, Some(every(1, "/mnt/nas", ""))).expect("it is set again")));
 }

@@ -61,6 +61,27 @@ fn a_database_comes_back_to_its_data_whatever_replaces_its_task() {
 }
 
 #[test]
+fn a_rollback_of_a_removed_mount_began_with_an_empty_volume() {
+    let mut world = World::with_agents(53, 1, 3);
+    let mut spec = database();
+    spec.task.container.mounts[0].kind = MountKind::volume("data-{{.Task.Slot}}".to_owned());
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    let home = world.running("db")[0].task.node;
+    let mut without = specs::service("db", 1);
+    let elsewhere = format!("node.hostname!={}", world.running("db")[0].node_hostname);
+    without.task.placement.constraints = vec![swarm_model::Constraint::parse(&elsewhere).unwrap()];
+    for spec in [without, spec] {
+        let revision = update(&mut world, "db", Arc::new(spec)).service.revision;
+        world.run_until("it alone runs", |world| {
+            world.running("db").iter().map(|view| view.task.revision).eq([revision])
+        });
+        world.run_for(Duration::from_secs(1));
+    }
+    assert_eq!(world.running("db")[0].task.node, home);
+}
+
+#[test]
 fn a_database_waits_for_its_lost_node_until_an_operator_gives_the_data_up() {
     let (mut world, home) = with_database(52);
     let relocate = || RelocateService { service: "db".to_owned(), slots: vec![1] };

@@ -49,7 +49,15 @@ fn truth(world: &mut World, name: &str) -> NetworkTable {
     let address = |task: &swarm_model::Task| task.networks[&network.id];
     let endpoint = |(task, name, _): &(Arc<swarm_model::Task>, String, String)| {
         let node = nodes[&task.node.expect("it has an address")];
-        (address(task), swarm_model::Endpoint { node, service: task.service, name: name.clone() })
+        (
+            address(task),
+            swarm_model::Endpoint {
+                node,
+                service: task.service,
+                name: name.clone(),
+                hostname: task.id.hostname(),
+            },
+        )
     };
     let services = services.iter().map(|service| {
         let running = world.running(&service.spec.name);
@@ -192,6 +200,39 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
     });
     world.command(RemoveService("web".to_owned())).expect("it is done");
     world.run_until("its tasks are gone", |world| world.command(RemoveNetwork("small".to_owned())).is_ok());
+}
+
+#[test]
+fn a_network_took_the_subnet_of_the_hosts() {
+    let mut world = World::with_agents(203, 1, 3);
+    let spec = NetworkSpec {
+        name: "lan".to_owned(),
+        subnet: "192.168.0.0/24".parse().ok(),
+        ..NetworkSpec::default()
+    };
+    let refused = world.command(CreateNetwork(spec)).expect_err("it is refused").to_string();
+    assert!(refused.contains("host-0 has the address 192.168.0.1 in 192.168.0.0/24"), "{refused}");
+}
+
+#[test]
+fn a_job_needed_an_address_for_each_of_its_runs() {
+    let mut world = World::with_agents(203, 1, 3);
+    network(&mut world, "small", Some("10.9.0.0/29"));
+    let mode = swarm_model::ServiceMode::ReplicatedJob { completions: 1_000, max_concurrent: 2 };
+    create(&mut world, ServiceSpec { mode, ..on("import", 0, &["small"]) });
+    world.wait_running("import", 2);
+}
+
+#[test]
+fn more_tasks_were_taken_than_a_published_port_leads_to() {
+    let mut world = World::with_agents(203, 1, 3);
+    let ports = vec![specs::port(Some(80), swarm_model::PortMode::Ingress)];
+    let spec = Arc::new(ServiceSpec { ports, ..specs::service("web", 4_097) });
+    let refused = world.command(CreateService { spec, request_id: None }).expect_err("it is refused");
+    assert_eq!(
+        refused.to_string(),
+        "the number of tasks behind a published port is 4097, at most 4096 is allowed"
+    );
 }
 
 #[test]

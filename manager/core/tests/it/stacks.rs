@@ -431,31 +431,26 @@ fn a_removed_stack_leaves_its_data_alone() {
     });
 }
 
-/// What a plan says is what then happens.
+/// What a plan says is what then happens, for 1,000 changes in all.
 #[test]
 fn a_plan_tells_which_tasks_are_replaced() {
-    let mut world = World::with_agents(207, 1, 3);
+    (207..217).for_each(plan_and_deploy);
+}
+
+fn plan_and_deploy(seed: u64) {
+    let mut world = World::with_agents(seed, 1, 3);
     let mut spec = shop();
-    spec.services.push(specs::service("shop_more", 1));
     deployed(&mut world, &spec);
-    for _ in 0..60 {
-        let at = world.random(0..3) as usize;
-        let value = world.random(0..4);
-        let what = world.random(0..7);
-        let service = &mut spec.services[at];
-        match what {
-            0 => *service = (*specs::with_image(service, &value.to_string())).clone(),
-            1 => service.mode = ServiceMode::Replicated { replicas: if at == 1 { 1 } else { value as u32 } },
-            2 => service.task.container.env = vec![format!("A={value}")],
-            3 => _ = service.labels.insert("a".to_owned(), value.to_string()),
-            4 => service.update.parallelism = value,
-            5 => spec.files = vec![config(&value.to_string())],
-            _ => {
-                service.ports =
-                    vec![specs::port(Some(800 + at as u16 * 10 + value as u16), PortMode::Ingress)]
-            }
-        }
+    for _ in 0..100 {
+        change_at_random(&mut world, &mut spec);
         let names = ["shop_web", "shop_db", "shop_more"];
+        let tasks = |world: &mut World, name: &str| {
+            if world.query(GetService(name.to_owned())).is_ok() {
+                tasks(world, name)
+            } else {
+                Default::default()
+            }
+        };
         let before = names.map(|name| tasks(&mut world, name));
         let planned = world.command(DeployStack { dry_run: true, ..asked(&spec) }).expect("a plan");
         let done = deploy(&mut world, &spec);
@@ -469,5 +464,22 @@ fn a_plan_tells_which_tasks_are_replaced() {
             let said = planned.changes.iter().filter(|change| change.name == name).map(|change| change.tasks);
             assert_eq!(said.sum::<u32>() as usize, new.max(gone), "{name}: {:?}", told(&planned));
         }
+    }
+}
+
+fn change_at_random(world: &mut World, spec: &mut StackSpec) {
+    let at = world.random(0..spec.services.len() as u64) as usize;
+    let (what, value) = (world.random(0..8), world.random(0..4));
+    let service = &mut spec.services[at];
+    match what {
+        0 => *service = (*specs::with_image(service, &value.to_string())).clone(),
+        1 => service.mode = ServiceMode::Replicated { replicas: if at == 1 { 1 } else { value as u32 } },
+        2 => service.task.container.env = vec![format!("A={value}")],
+        3 => _ = service.labels.insert("a".to_owned(), value.to_string()),
+        4 => service.update.parallelism = value,
+        5 => service.ports = vec![specs::port(Some(800 + at as u16 * 10 + value as u16), PortMode::Ingress)],
+        6 => spec.files = vec![config(&value.to_string())],
+        _ if spec.services.len() == 2 => spec.services.push(specs::service("shop_more", value as u32)),
+        _ => spec.services.truncate(2),
     }
 }

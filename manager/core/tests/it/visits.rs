@@ -1,6 +1,6 @@
 //! Operators in tasks: noted before they are let in.
 
-use swarm_manager_core::api::{After, CreateService, EventQuery, ListTasks, NoteVisit};
+use swarm_manager_core::api::{After, ApiError, CreateService, EventQuery, GetTask, ListTasks, NoteVisit};
 use swarm_model::{Happening, ObjectKind};
 
 use crate::sim::{World, specs};
@@ -26,4 +26,16 @@ fn a_visit_is_in_the_audit_trail_with_its_command() {
     assert_eq!(visits.len(), 1, "{events:?}");
     let (verb, name, length) = visits[0];
     assert!((verb, name) == ("exec", "web.1") && length <= 512, "{visits:?}");
+}
+
+#[test]
+fn the_name_of_a_service_led_into_a_task_whose_id_began_so() {
+    let mut world = World::with_agents(82, 1, 1);
+    let create = |name: &str| CreateService { spec: specs::service(name, 1).into(), request_id: None };
+    world.command(create("web")).expect("it is created");
+    world.wait_running("web", 1);
+    let prefix = world.running("web")[0].task.id.to_string()[..2].to_owned();
+    assert!(world.query(GetTask(prefix.clone())).is_ok());
+    world.command(create(&prefix)).expect("it is created");
+    assert!(matches!(world.query(GetTask(prefix)), Err(ApiError::NotFound { .. })));
 }

@@ -604,7 +604,7 @@ fn show_operation(operation: &Operation) -> String {
         Operation::DropCopy(key) => format!("drop the copy of {}", key.volume),
         Operation::FinishSending(key) => format!("send the rest of {}", key.volume),
         Operation::EndMove(key) => format!("end the move of {}", key.volume),
-        Operation::DeleteVolume(volume) => format!("delete {volume}"),
+        Operation::DeleteVolume { volume, .. } => format!("delete {volume}"),
         Operation::Adopt(assignment) => format!("adopt {}", name(assignment.task)),
         Operation::CollectGarbage { images, keep_unused } => {
             format!(

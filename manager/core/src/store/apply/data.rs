@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{DataOwner, NodeId, Service, ServiceId, ServiceSpec, Task, Timestamp};
+use swarm_model::{DataOwner, Mount, NodeId, Service, ServiceId, ServiceSpec, Task, Timestamp};
 
 use super::{ApplyError, Changed, Result, Stamp};
 use crate::store::{ServiceRecord, Store};
@@ -57,10 +57,16 @@ impl Store {
         service.data.keys().copied().filter(has_written).collect()
     }
 
-    /// One that its node refused, or that never began, has left nothing there.
+    /// One that its node refused, that never began, or that mounts nothing has left nothing there.
     fn may_have_written(&self, task: &Task) -> bool {
         let never_ran = task.outcome.as_ref().is_some_and(|outcome| outcome.ran_since.is_none());
-        task.node.is_some() && (self.format() < 9 || !never_ran)
+        let spec = self.service(task.service).and_then(|service| service.revisions.get(&task.revision));
+        let has_no_data = |spec: &Arc<ServiceSpec>| {
+            !spec.keeps_data() && !spec.task.container.mounts.iter().any(Mount::holds_data)
+        };
+        task.node.is_some()
+            && (self.format() < 9 || !never_ran)
+            && (self.format() < 11 || !spec.is_some_and(has_no_data))
     }
 
     /// For tasks that were placed before their service kept data, or before owners were noted.

@@ -50,7 +50,9 @@ impl Store {
         let overlaps = |number: u16| {
             let subnet = Network::default_subnet(number);
             let others = self.networks().map(|other| other.subnet).chain([pool]);
+            let has_node = || self.nodes().any(|node| subnet.contains(&node.engine.data_address));
             others.into_iter().any(|other| other.contains(&subnet) || subnet.contains(&other))
+                || self.format() >= 11 && has_node()
         };
         let overlaps_in_ipv6 = |number: u16| {
             let subnet = Network::default_ipv6_subnet(cluster.id, number);

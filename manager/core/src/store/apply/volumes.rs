@@ -122,7 +122,9 @@ impl Store {
         let is_there = |name: &String| {
             self.volume(name).is_some_and(|volume| {
                 let is_lost = match volume.owner.node {
-                    Some(owner) => !self.tables.nodes.contains_key(&owner),
+                    Some(owner) if !self.tables.nodes.contains_key(&owner) => true,
+                    // It has nothing of it, as the leader saw.
+                    Some(owner) => self.format() >= 11 && !self.may_be_mounted_on(owner, name),
                     None => self.takes_up_what_was_given_up(),
                 };
                 // A warm copy may be about to take its place.
@@ -137,6 +139,7 @@ impl Store {
                 let volume = Arc::make_mut(volume);
                 volume.owner = DataOwner { node: Some(node), epoch: stamp.index };
                 volume.leftovers.remove(&node);
+                volume.backups.iter_mut().for_each(|schedule| schedule.is_paused = false);
             }
         }
         Ok(Changed::Volumes(names))
@@ -232,9 +235,14 @@ impl Store {
         for id in moves {
             self.end_move(epoch, id, "its data was given up by service relocate");
         }
+        let pauses = self.format() >= 11;
         for name in &names {
             if let Some(volume) = self.tables.volumes.get_mut(name) {
-                Arc::make_mut(volume).owner = DataOwner { node: None, epoch };
+                let volume = Arc::make_mut(volume);
+                volume.owner = DataOwner { node: None, epoch };
+                // Backups of an empty volume would push out the only ones with data.
+                let begins_empty = pauses && volume.kept_copies().next().is_none();
+                volume.backups.iter_mut().for_each(|schedule| schedule.is_paused |= begins_empty);
             }
         }
         !names.is_empty()

@@ -12,7 +12,7 @@ use swarm_model::{
     NodeSpec, NodeState, Placement, Platform, Protocol, Resources, ServiceId, TaskId, Timestamp,
 };
 
-const REFUSED: usize = 1_000;
+const NAMED: usize = 1_000;
 const LABELS: [&str; 3] = ["ssd", "zone", "pool"];
 const VALUES: [&str; 3] = ["a", "b", "c d"];
 
@@ -190,7 +190,7 @@ impl World {
 fn the_change_that_is_named_makes_one_more_task_fit() {
     let (mut refused, mut named) = (0, 0);
     for seed in 0.. {
-        if refused == REFUSED {
+        if named == NAMED {
             break;
         }
         let mut world = World::new(seed);
@@ -208,5 +208,5 @@ fn the_change_that_is_named_makes_one_more_task_fit() {
         assert_eq!(placed, 1, "seed {seed}: {text}; after {changes:?}: {still}");
     }
     // For the others no setting helps: a port is taken on every node, or there are too few GPUs.
-    assert!(named * 10 >= REFUSED * 8, "only {named} of {REFUSED} got a way out");
+    assert!(named * 10 >= refused * 8, "only {named} of {refused} got a way out");
 }
