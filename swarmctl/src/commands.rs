@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use swarm_proto::v1;
 
-use crate::cli::{Cli, Command, StackCommand, TopArgs};
+use crate::cli::{Cli, Command, ImageCommand, StackCommand, TopArgs};
 use crate::client::Client;
 use crate::context::{Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
@@ -58,6 +58,11 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
         && let StackCommand::Config(args) = &**command
     {
         return stack::config(args).map(|()| ExitCode::SUCCESS);
+    }
+    if let Command::Image(ImageCommand::Build(args)) = &cli.command
+        && args.dry_run
+    {
+        return image::build::dry_run::run((**args).clone()).map(|()| ExitCode::SUCCESS);
     }
     let target = target(cli.host.clone(), cli.context.as_deref());
     if let Command::Version(args) = &cli.command {

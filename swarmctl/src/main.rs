@@ -69,6 +69,10 @@ fn argument_of_docker(argument: &str) -> Option<(&'static str, &'static str)> {
             "is not needed: nodes pull as the cluster is logged in",
             "swarmctl registry login REGISTRY, once; then the same command without it",
         ),
+        "--log-driver" | "--log-opt" => (
+            "is not there: each node keeps the newest 30 MiB that a task wrote",
+            "the same command without it; swarmctl service logs -f SERVICE reads them from all nodes",
+        ),
         "--watch" => (
             "is for single services: it builds and deploys at every save",
             "swarmctl image build --deploy SERVICE --watch DIRECTORY",

@@ -309,8 +309,13 @@ pub fn host_or(what: &str, other: &str, text: &str) -> Result<bool, String> {
     }
 }
 
+/// In all the spellings that Docker takes.
 pub fn switch(text: &str) -> Result<bool, String> {
-    text.parse().map_err(|_| format!("{text:?} is neither true nor false"))
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "1" => Ok(true),
+        "false" | "f" | "0" => Ok(false),
+        _ => Err(format!("{text:?} is neither true nor false")),
+    }
 }
 
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {

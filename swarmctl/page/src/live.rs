@@ -19,7 +19,8 @@ use crate::site::{Page, Site, Tab};
 use crate::text::{Clock, plain};
 use crate::view::View;
 
-const BEAT: Duration = Duration::from_secs(1);
+/// Also between two looks at what no change of the overview tells of.
+const BEAT: Duration = Duration::from_millis(750);
 /// At most four events of a kind in a second.
 const QUARTER: Duration = Duration::from_millis(250);
 /// Lines of the past, of each task.

@@ -18,9 +18,8 @@ use crate::view::{Place, View};
 
 /// Browsers open six connections to a host: the others are for what is loaded.
 const MAX_STREAMS: usize = 4;
-/// How old a story may be: while the cluster changes, and while it does not.
-const CHANGING: Duration = Duration::from_millis(900);
-const CALM: Duration = Duration::from_secs(5);
+/// How old a story may be: a tab looks each second, and whenever the cluster has changed.
+const STORY_AGE: Duration = Duration::from_millis(200);
 
 pub struct Site {
     /// The cluster's name for people.
@@ -129,11 +128,8 @@ impl Site {
     /// Has the tab know the newest story of an object. While nobody answers, the last one stays.
     async fn learn(&self, kind: ObjectKind, name: &str, known: &Known, tab: &mut Tab) -> Result<(), String> {
         let Some(overview) = &known.overview else { return Ok(()) };
-        if let Some((at, story)) = &tab.story {
-            let limit = if is_changing(story, overview) { CHANGING } else { CALM };
-            if at.elapsed() < limit || known.lost.is_some() {
-                return Ok(());
-            }
+        if tab.story.as_ref().is_some_and(|(at, _)| at.elapsed() < STORY_AGE || known.lost.is_some()) {
+            return Ok(());
         }
         let told = match &known.lost {
             None => self.cluster.explain(kind, name).await,
@@ -147,15 +143,6 @@ impl Site {
         tab.story = Some((Instant::now(), story));
         Ok(())
     }
-}
-
-/// Whether something is about to happen to an object.
-fn is_changing(story: &v1::Explanation, overview: &v1::ClusterOverview) -> bool {
-    let Some(about) = &story.subject else { return true };
-    let is_it = |subject: &v1::Subject| subject.id == about.id;
-    let going = overview.under_way.iter().any(|it| it.subject.as_ref().is_some_and(is_it));
-    let service = overview.services.iter().find(|it| it.id == about.id);
-    going || !story.problems.is_empty() || service.is_none_or(|it| it.running != it.desired)
 }
 
 /// What the overview alone tells of an object.

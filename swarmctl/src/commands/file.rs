@@ -78,6 +78,11 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 }
 
 async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait: &WaitArgs) -> Result<()> {
+    if args.file.is_none() && args.label_add.is_empty() && args.label_rm.is_empty() {
+        let kind = if kind == v1::FileKind::Secret { "secret" } else { "config" };
+        return Err(Failure::usage("nothing new was given: neither a file nor a label")
+            .next(format!("swarmctl {kind} update {} FILE, or - for standard input", args.name)));
+    }
     let content = args.file.as_deref().map(read).transpose()?;
     let current = get(client, kind, args.name.clone()).await?;
     let mut labels = current.labels;

@@ -108,6 +108,14 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
             None => println!("{task} starts elsewhere WITHOUT its data, which stays on {hostname}."),
         }
     }
+    let is_backed_up =
+        |it: &&v1::Volume| it.services.contains(name) && it.warm.is_empty() && it.backups.is_some();
+    for v1::Volume { name: volume, .. } in volumes.iter().filter(is_backed_up) {
+        println!(
+            "Volume {volume} has backups, which pause from now on. To go on with the newest one afterwards: swarmctl service scale \
+             {name}=0; swarmctl volume restore {volume}; and scale it up again."
+        );
+    }
     confirm(args.yes)?;
     let slots = wanted.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };

@@ -58,7 +58,7 @@ pub struct TaskFlags {
     /// Most memory, as 512m
     #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
     limit_memory: Option<u64>,
-    /// Most processes (0: the default)
+    /// Most processes and threads (0: the default, 4096)
     #[arg(long, value_name = "N")]
     limit_pids: Option<u64>,
     /// Most that is written to the container's own file system, as 2g (volumes do not count; 0: no limit)

@@ -3,7 +3,7 @@
 use swarm_proto::v1;
 use v1::mount::Kind;
 
-use super::bytes;
+use super::{bytes, switch};
 
 const KNOWN: &str = "type, source, target, readonly, volume-nocopy, volume-subpath, volume-opt, tmpfs-size, tmpfs-mode and nfs-opts";
 
@@ -53,13 +53,12 @@ fn fields(text: &str) -> Vec<String> {
 impl Words {
     fn read(&mut self, field: &str) -> Result<(), String> {
         let (key, value) = field.split_once('=').unwrap_or((field, "true"));
-        let is_true = value == "true" || value == "1";
         match key {
             "type" => self.kind = Some(value.to_owned()),
             "source" | "src" => value.clone_into(&mut self.source),
             "target" | "destination" | "dst" => value.clone_into(&mut self.target),
-            "readonly" | "ro" => self.read_only = is_true,
-            "volume-nocopy" => self.no_copy = is_true,
+            "readonly" | "ro" => self.read_only = switch(value)?,
+            "volume-nocopy" => self.no_copy = switch(value)?,
             "volume-subpath" => value.clone_into(&mut self.subpath),
             "volume-opt" => return self.read_volume_option(value),
             "nfs-opts" => self.options.push(value.to_owned()),
@@ -89,6 +88,13 @@ impl Words {
     fn mount(self) -> Result<v1::Mount, String> {
         if self.target.is_empty() {
             return Err(" has no target".to_owned());
+        }
+        let is_of = |kind| self.kind.as_deref().unwrap_or("volume") == kind;
+        if !is_of("volume") && (self.no_copy || !self.subpath.is_empty()) {
+            return Err(": volume-nocopy and volume-subpath are for type=volume".to_owned());
+        }
+        if !is_of("tmpfs") && self.tmpfs != v1::mount::Tmpfs::default() {
+            return Err(": tmpfs-size and tmpfs-mode are for type=tmpfs".to_owned());
         }
         let kind = match (self.kind.as_deref().unwrap_or("volume"), self.source.is_empty()) {
             ("volume", _) if self.volume.kind.is_some() => self.volume.on_server(&self.options)?,
@@ -150,6 +156,7 @@ mod tests {
     #[test]
     fn mounts_need_type_source_and_target() {
         assert!(mount("type=bind,source=/a,target=/b,readonly").is_ok_and(|mount| mount.read_only));
+        assert!(mount("source=data,target=/b,ro=True").is_ok_and(|mount| mount.read_only));
         assert!(mount("source=data,target=/b").is_ok());
         assert!(mount("target=/b,volume-nocopy").is_ok_and(|mount| mount.volume_no_copy));
         let tmpfs = mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=0770").unwrap().kind;
@@ -160,6 +167,9 @@ mod tests {
             "type=bind,source=/a",
             "type=x,source=/a,target=/b",
             "target=/b,foo=1",
+            "target=/b,readonly=yes",
+            "target=/b,tmpfs-size=1m",
+            "type=bind,source=/a,target=/b,volume-subpath=x",
             "target=/b,volume-subpath=x",
         ] {
             assert!(mount(bad).is_err(), "{bad}");

@@ -1,17 +1,21 @@
 //! The operator's page in a real browser, over a real cluster.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener};
+use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 use swarm_tests::e2e::{Browser, Cluster, demo_image, signal};
+
+use crate::operators::{Laptop, managers, token};
+
+const UI: &[&str] = &["ui", "--no-open"];
 
 /// `swarmctl ui`, and the address that it printed.
 struct Page(Child, String);
 
 impl Page {
-    fn start(cluster: &Cluster) -> Self {
-        let mut command = cluster.ctl_command(1, &["ui", "--no-open"]);
+    fn start(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("swarmctl starts");
         let mut address = String::new();
         BufReader::new(child.stdout.take().expect("it is piped"))
@@ -19,10 +23,16 @@ impl Page {
             .expect("an address");
         Self(child, address.trim().to_owned())
     }
+
+    /// Without its key.
+    fn origin(&self) -> &str {
+        self.1.split("/?").next().expect("an address")
+    }
 }
 
 impl Drop for Page {
     fn drop(&mut self) {
+        signal(&self.0, Signal::CONT);
         signal(&self.0, Signal::INT);
         let _ = self.0.wait();
     }
@@ -47,7 +57,7 @@ fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
         "9000G",
         "demo:1",
     ]);
-    let page = Page::start(&cluster);
+    let page = Page::start(cluster.ctl_command(1, UI));
 
     browser.resize(1440, 1000, "light");
     browser.open(&page.1);
@@ -84,18 +94,104 @@ fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
     browser.wait("document.querySelector('output')?.textContent.includes('web')");
     cluster.wait_running("web", 3);
 
-    let address = page.1.split("/?").next().expect("an address").to_owned();
-    fits_every_window(&mut browser, &address);
+    let screens = [("/", "now"), ("/nodes", "nodes"), ("/service/web", "service"), ("/node/node-1", "node")];
+    fits_every_window(&mut browser, page.origin(), &screens);
     assert_eq!(browser.complaints(), Vec::<serde_json::Value>::new());
-    stays_readable_without_managers(&mut browser, &mut cluster, &address);
+    stays_readable_without_managers(&mut browser, &mut cluster, page.origin());
     cluster.finish();
 }
 
+#[test]
+fn a_cluster_fills_up_under_the_eyes_of_an_admin_a_reader_and_a_hostile_website() {
+    let Some(mut browser) = Browser::start() else {
+        return eprintln!("skipped: there is no chromium here (apt-get install chromium)");
+    };
+    let cluster = Cluster::start(1);
+    let page = Page::start(cluster.ctl_command(1, UI));
+    browser.open(&page.1);
+    browser.wait("document.body.innerText.includes('Start a service')");
+    fits_every_window(&mut browser, page.origin(), &[("/", "empty")]);
+
+    let image = demo_image("demo:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    let file = cluster.directory().join("compose.yaml");
+    let services = "services: {web: {image: 'demo:1'}, api: {image: 'demo:1', deploy: {replicas: 2}}}";
+    std::fs::write(&file, services).expect("written");
+    cluster.ctl_ok(&["stack", "deploy", "-c", &file.display().to_string(), "shop"]);
+    browser.wait("document.body.innerText.includes('shop')");
+    fits_every_window(&mut browser, page.origin(), &[("/stack/shop", "stack")]);
+    browser.wait(
+        "document.body.innerText.includes('Change the stack') && document.body.innerText.includes('api')",
+    );
+
+    // Whoever serves the page hangs.
+    signal(&page.0, Signal::STOP);
+    browser
+        .wait("document.documentElement.dataset.link !== 'live' && / s old/.test(document.body.innerText)");
+    browser.picture("stale");
+    signal(&page.0, Signal::CONT);
+    browser.wait("document.documentElement.dataset.link === 'live'");
+    assert_eq!(browser.complaints(), Vec::<serde_json::Value>::new());
+
+    let create = ["service", "create", "--detach", "--name", "large", "--reserve-memory", "9000G", "demo:1"];
+    cluster.ctl_ok(&create);
+    gives_nothing_to_another_website(&mut browser, &cluster, page.origin());
+
+    let laptop = Laptop::new(&cluster, "reader");
+    let (manager, token) = (managers(&cluster, 1..=1), token(&cluster, "rita", "reader", &[]));
+    laptop.ok(&["context", "create", "prod", "--manager", &manager, "--token", &token]);
+    let readers = Page::start(laptop.command(UI));
+    browser.open(&readers.1);
+    browser.wait(&format!(
+        "location.origin === '{}' && document.querySelector('#problems')?.innerText.includes('swarmctl')",
+        readers.origin()
+    ));
+    assert_eq!(browser.value("document.querySelector('[name=run]') === null"), true, "a reader runs nothing");
+    browser.picture("not-allowed");
+    cluster.ctl_ok(&["stack", "rm", "shop"]);
+    cluster.finish();
+}
+
+/// One on another port of the same host, to which the browser even sends the cookie. It posts the very form that the page has.
+fn gives_nothing_to_another_website(browser: &mut Browser, cluster: &Cluster, address: &str) {
+    browser.open(address);
+    browser.wait("document.querySelector('#problems [name=run]') !== null");
+    let form = "(it => [it.form.action, [...new FormData(it.form, it)]])(document.querySelector('#problems [name=run]'))";
+    let form = browser.value(form);
+    let before = cluster.ctl_ok(&["service", "inspect", "large"]);
+    let site = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+    let hostile = format!("http://{}", site.local_addr().expect("an address"));
+    std::thread::spawn(move || {
+        for mut client in site.incoming().flatten() {
+            let _ = client.read(&mut [0; 8192]);
+            let _ = client
+                .write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 4\r\n\r\nevil");
+        }
+    });
+    browser.open(&hostile);
+    browser.wait(&format!("location.origin === '{hostile}'"));
+    browser.value(&format!(
+        "const [action, fields] = {form}, credentials = 'include';
+        Promise.allSettled([
+            fetch('{address}/', {{credentials}}),
+            new Promise((told, refused) => Object.assign(new EventSource('{address}/live/', {{withCredentials: true}}), {{onopen: told, onerror: refused}})),
+            fetch(action, {{method: 'POST', mode: 'no-cors', credentials, body: new URLSearchParams(fields)}}).then(() => Promise.reject()),
+        ]).then(all => window.learnt = all.filter(it => it.status === 'fulfilled').length)"
+    ));
+    browser.wait("window.learnt !== undefined");
+    assert_eq!(browser.value("learnt"), 0);
+    browser.value(
+        "const form = Object.assign(document.body.appendChild(document.createElement('form')), {action, method: 'POST'});
+        fields.forEach(([name, value]) => form.append(Object.assign(document.createElement('input'), {name, value})));
+        form.submit()",
+    );
+    browser.wait(&format!("location.origin === '{address}' && !document.querySelector('output')"));
+    assert_eq!(cluster.ctl_ok(&["service", "inspect", "large"]), before);
+}
+
 /// Nothing is wider than the window, in both schemes.
-fn fits_every_window(browser: &mut Browser, address: &str) {
-    for (path, name) in
-        [("/", "now"), ("/nodes", "nodes"), ("/service/web", "service"), ("/node/node-1", "node")]
-    {
+fn fits_every_window(browser: &mut Browser, address: &str, screens: &[(&str, &str)]) {
+    for (path, name) in screens {
         for (width, scheme) in [(420, "dark"), (1440, "light")] {
             browser.resize(width, 1000, scheme);
             browser.open(&format!("{address}{path}"));

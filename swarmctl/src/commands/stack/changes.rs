@@ -14,15 +14,38 @@ const MAX_FIELDS: usize = 3;
 /// Of a value; the rest is shown with `--format json`.
 const MAX_VALUE: usize = 60;
 
-/// Every change with all its fields.
-pub fn full(name: &str, changes: &[v1::Change]) -> Vec<String> {
+/// Every change with all its fields, and when its turn is. `services`: all that are to be.
+pub fn full(name: &str, changes: &[v1::Change], services: &[v1::ServiceSpec]) -> Vec<String> {
     let mut lines = Vec::new();
     for change in changes {
         let tasks = tasks(change);
         lines.push(format!("  {} {} {}{tasks}", sign(change), change.kind, short(name, &change.name)));
         lines.extend(change.fields.iter().map(|field| format!("      {}", difference(field))));
+        lines.extend(turn(name, change, changes, services).map(|turn| format!("      order: {turn}")));
     }
     lines
+}
+
+/// Which of the other changes its new tasks wait for, and how many are replaced together. `None`: there is nothing to say.
+fn turn(
+    stack: &str,
+    change: &v1::Change,
+    changes: &[v1::Change],
+    services: &[v1::ServiceSpec],
+) -> Option<String> {
+    let has_new_tasks = |it: &v1::Change| it.kind == "service" && it.tasks > 0 && it.act() != Act::Remove;
+    let spec = services.iter().find(|spec| spec.name == change.name).filter(|_| has_new_tasks(change))?;
+    let needed = spec.depends_on.iter().map(|dependency| dependency.service.as_str());
+    let awaited = needed.filter(|name| changes.iter().any(|it| it.name == *name && has_new_tasks(it)));
+    let awaited: Vec<&str> = awaited.map(|name| short(stack, name)).collect();
+    let after = (!awaited.is_empty()).then(|| format!("after {}", awaited.join(" and ")));
+    let at_once = spec.update.as_ref().and_then(|policy| policy.parallelism).unwrap_or(1);
+    let pace = (change.act() == Act::Update && change.tasks > 1).then(|| match at_once {
+        0 => "all at once".to_owned(),
+        count => format!("{count} at a time"),
+    });
+    let words: Vec<String> = after.into_iter().chain(pace).collect();
+    (!words.is_empty()).then(|| words.join(", "))
 }
 
 /// A line for each service, and one for all else.
@@ -167,8 +190,14 @@ mod tests {
             ]
         );
         assert_eq!(
-            full("shop", &changes)[..2],
+            full("shop", &changes, &[])[..2],
             ["  ~ service web   6 tasks are replaced", "      image web:1 -> web:2"]
         );
+        let needs = |name: &str| v1::Dependency { service: name.to_owned(), ..Default::default() };
+        let depends_on = vec![needs("shop_db"), needs("shop_cache")];
+        let web = v1::ServiceSpec { name: "shop_web".to_owned(), depends_on, ..Default::default() };
+        let changes = [("shop_web", 6), ("shop_db", 1)]
+            .map(|(name, tasks)| change(Act::Update, "service", name, Vec::new(), tasks));
+        assert_eq!(full("shop", &changes, &[web])[1], "      order: after db, 1 at a time");
     }
 }

@@ -42,7 +42,8 @@ pub async fn plan(
         println!("stack {name}: nothing would change");
     } else {
         println!("{}", heading(name, current.as_ref()));
-        changes::full(name, changes).iter().for_each(|line| println!("{line}"));
+        let services = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
+        changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
         for Beginning { volume, path, survey } in beginnings {
             println!("  + {} is filled from {}", volume.name, data::amount(path, survey));
         }

@@ -65,7 +65,7 @@ pub async fn roll_back(
     answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let stack = answer.stack.ok_or_else(|| Failure::failed("the manager answered without a stack"))?;
     if dry_run {
-        changes::full(&stack.name, &answer.changes).iter().for_each(|line| println!("{line}"));
+        changes::full(&stack.name, &answer.changes, &[]).iter().for_each(|line| println!("{line}"));
         return Ok(if answer.changes.is_empty() { ExitCode::SUCCESS } else { super::deploy::PENDING.into() });
     }
     if !wait.quiet {

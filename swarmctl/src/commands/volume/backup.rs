@@ -232,6 +232,7 @@ fn told(progress: v1::BackupProgress, verb: &str) -> String {
 pub fn state(schedule: Option<&v1::BackupSchedule>) -> String {
     match schedule {
         None => String::new(),
+        Some(schedule) if schedule.is_paused => "PAUSED".to_owned(),
         Some(schedule) if !schedule.failure.is_empty() => "FAILED".to_owned(),
         Some(schedule) if problem(schedule).is_some() => "overdue".to_owned(),
         Some(schedule) => ago(schedule.made_at),
@@ -241,6 +242,9 @@ pub fn state(schedule: Option<&v1::BackupSchedule>) -> String {
 /// What is wrong with a volume's backups.
 pub fn problem(schedule: &v1::BackupSchedule) -> Option<String> {
     let last = ago(schedule.made_at);
+    if schedule.is_paused {
+        return Some(swarm_model::BackupSchedule::PAUSED.to_owned());
+    }
     if !schedule.failure.is_empty() {
         let (when, why) = (ago(schedule.failed_at), &schedule.failure);
         return Some(format!("the backup {when} failed, the last whole one was made {last}: {why}"));
@@ -263,6 +267,7 @@ pub fn object(schedule: &v1::BackupSchedule) -> serde_json::Value {
         "Keep": schedule.keep,
         "PreBackup": before.map(|command| command.to_string()),
         "MadeAt": rfc3339(schedule.made_at),
+        "Paused": schedule.is_paused,
         "Failure": given(&schedule.failure),
         "FailedAt": given(&rfc3339(schedule.failed_at)),
         "Problem": problem(schedule),
