@@ -23,6 +23,8 @@ pub enum Purpose {
     Leases = 11,
     Networks = 12,
     Stacks = 13,
+    Ailments = 14,
+    Drills = 15,
 }
 
 #[derive(Debug)]

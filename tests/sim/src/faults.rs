@@ -30,6 +30,9 @@ impl World {
                 self.schedule(Duration::from_millis(100 * host as u64), Happening::RenewLeases { host });
             }
         }
+        if self.plan.ailments {
+            self.schedule(Duration::from_secs(1), Happening::Ail);
+        }
         if self.plan.maintenance {
             self.schedule(Duration::from_secs(1), Happening::Maintain);
         }
@@ -75,6 +78,8 @@ impl World {
                 cut_off.into_iter().for_each(|host| self.block_all(host));
             }
             Cure::DiskSpace { manager } => self.managers[manager].disk.full = false,
+            Cure::HostDiskSpace { host } => self.set_disk_full(host, false),
+            Cure::Operations { host } => self.resume_operations(host),
         }
         self.resume_streams();
     }
@@ -89,6 +94,7 @@ impl World {
         self.network.spikes = 0;
         self.network.unblock_all();
         for host in 0..self.hosts.len() {
+            self.end_ailments(host);
             self.hosts[host].runtime.network_failures = 0;
             self.managers[host].disk.full = false;
             self.managers[host].paused_until = self.now;
@@ -231,7 +237,7 @@ impl World {
         self.hosts[host].cut_off_until > self.now
     }
 
-    fn block_all(&mut self, host: usize) {
+    pub fn block_all(&mut self, host: usize) {
         for other in 0..self.hosts.len() {
             self.block(host, other);
             self.block(other, host);

@@ -49,6 +49,10 @@ pub struct Host {
     pub has_left: bool,
     /// When it joins again it does so as a manager.
     pub joins_as_manager: bool,
+    /// Microseconds that its clock is ahead.
+    pub clock_error: i64,
+    /// What its agent asks for may not return.
+    pub hangs: bool,
     before_reboot: BTreeSet<TaskId>,
     batch_at: Option<Timestamp>,
 }
@@ -65,6 +69,7 @@ pub struct Agent {
     pub ways: BTreeMap<MoveKey, Way>,
     /// What waits for its first lease.
     pub starts: BTreeMap<TaskId, Start>,
+    pub hanging: Vec<agent::Operation>,
 }
 
 impl Host {
@@ -85,6 +90,8 @@ impl Host {
             is_ending: false,
             has_left: false,
             joins_as_manager: false,
+            clock_error: 0,
+            hangs: false,
             before_reboot: BTreeSet::new(),
             batch_at: None,
         }
@@ -118,7 +125,7 @@ impl World {
         if self.tampering.strikes(Mutation::ForgetContainer) {
             Runtime::forget_in(&mut recovered);
         }
-        let clock = Clock::start(0, drift, now);
+        let clock = Clock::start(it.clock_error, drift, now);
         let core = AgentCore::new(config, recovered, clock.local(now));
         it.agent = Some(Box::new(Agent {
             core,
@@ -127,10 +134,14 @@ impl World {
             stream: None,
             ways: BTreeMap::new(),
             starts: BTreeMap::new(),
+            hanging: Vec::new(),
         }));
         self.tell(&format!("agent {host} starts"));
         self.agent_batch_at(host, now);
         self.name_own_manager(host);
+        if self.hosts[host].runtime.is_full {
+            self.check_disk(host);
+        }
     }
 
     /// Kill -9 of the agent; containers run on.
@@ -266,10 +277,9 @@ impl World {
                     return self.see_hosts(host, asked);
                 }
                 let operation = self.tamper_operation(operation);
-                let Some(operation) = self.operate_on_volumes(host, operation) else { return };
-                let Some(operation) = self.await_lease(host, operation) else { return };
-                let later = self.hosts[host].runtime.operate(local, operation);
-                self.do_later(host, life, later);
+                if let Some(operation) = self.unless_it_hangs(host, operation) {
+                    self.operate_on(host, local, operation);
+                }
             }
             agent::Effect::Connect { session, manager } => {
                 let up = self.manager_at(&manager).is_some_and(|it| self.connects(host, it));
@@ -292,6 +302,13 @@ impl World {
                 }
             }
         }
+    }
+
+    pub fn operate_on(&mut self, host: usize, local: Timestamp, operation: agent::Operation) {
+        let Some(operation) = self.operate_on_volumes(host, operation) else { return };
+        let Some(operation) = self.await_lease(host, operation) else { return };
+        let later = self.hosts[host].runtime.operate(local, operation);
+        self.do_later(host, self.hosts[host].life, later);
     }
 
     pub fn do_later(&mut self, host: usize, life: u32, later: Vec<(Duration, Later)>) {
@@ -443,7 +460,7 @@ impl World {
             there.is_some_and(|there| self.connects(host, there))
         };
         let nodes: Vec<NodeId> = asked.iter().filter(answers).map(|question| question.node).collect();
-        if !nodes.is_empty() {
+        if !nodes.is_empty() && !self.tampering.is(Mutation::IgnoreHostAnswers) {
             self.push_up(stream, Up::Message(AgentMessage::HostsAnswered(nodes)));
         }
     }

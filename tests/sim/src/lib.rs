@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod ailments;
 mod blindness;
 pub mod campaign;
 mod checks;
@@ -17,6 +18,7 @@ mod copies;
 mod damage;
 mod dice;
 mod disk;
+mod drills;
 mod faults;
 mod history;
 mod host;
@@ -99,6 +101,9 @@ pub fn run(seed: u64, mutation: Option<Mutation>, aloud: bool) -> Outcome {
 impl World {
     fn run(&mut self) {
         self.tell(&format!("seed {}: {:?}", self.seed, self.plan));
+        if self.plan.wrong_clocks {
+            self.set_clocks_wrong();
+        }
         self.form();
         if self.violation.is_some() {
             return;
@@ -121,7 +126,7 @@ impl World {
         if !matches!(self.ask(FORMATION_LIMIT, &create), Some(Ok(_))) {
             return self.violate("formation", "no cluster was created".to_owned());
         }
-        if let Some(NodeLoss { host, agent, many }) = self.plan.node_loss {
+        if let Some(NodeLoss { host, agent, many }) = self.tamper_node_loss(self.plan.node_loss) {
             let set = SetNodeLoss { host: Some(host), agent: Some(agent), many: Some(many) };
             let set = Request::command(set);
             if !matches!(self.ask(FORMATION_LIMIT, &set), Some(Ok(_))) {

@@ -86,7 +86,8 @@ impl World {
             return;
         }
         self.jump_clock(index);
-        let (skew, drift) = (self.managers[index].clock_offset, self.drift());
+        let (skew, drift) =
+            (self.managers[index].clock_offset + self.manager_clock_error(index), self.drift());
         let seed = self.core_dice.seed();
         let now = self.now;
         self.tamper_disk(index);

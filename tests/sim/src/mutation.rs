@@ -146,6 +146,12 @@ mutations! {
     ForgetDeparture,
     /// a node is told that it may leave before its tasks run elsewhere
     LeaveAtOnce,
+    /// that a host answers counts for nothing while its agent is silent
+    IgnoreHostAnswers,
+    /// hosts are given up at once though half of them are silent
+    HoldNobody,
+    /// a node whose disk was full never gets tasks again
+    ShunNodeForEver,
 }
 
 /// What tampers.

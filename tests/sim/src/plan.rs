@@ -43,6 +43,10 @@ pub struct Plan {
     pub maintenance: bool,
     /// Services keep data on storage that all hosts have, and hosts are cut off for long.
     pub shared_storage: bool,
+    /// Disks of hosts fill, and operations hang.
+    pub ailments: bool,
+    /// Clocks are hours off from the first day, and corrected one after the other.
+    pub wrong_clocks: bool,
 }
 
 impl Plan {
@@ -68,6 +72,8 @@ impl Plan {
             node_loss: dice.per_mille(300).then_some(SOON),
             maintenance: dice.per_mille(400),
             shared_storage: dice.per_mille(100),
+            ailments: dice.per_mille(250),
+            wrong_clocks: dice.per_mille(150),
         };
         if plan.shared_storage {
             // Services live for longer than it takes until a lost host's leases are over.

@@ -130,6 +130,8 @@ pub struct Runtime {
     kept_networks: Networks,
     /// Operations of the kernel's network that fail, of a thousand.
     pub network_failures: u64,
+    /// No image finds space.
+    pub is_full: bool,
     /// What no agent may do, and did.
     pub wrongs: Vec<String>,
     failed_pulls: BTreeMap<TaskId, u32>,
@@ -153,6 +155,7 @@ impl Runtime {
             networks: Networks::new(),
             kept_networks: Networks::new(),
             network_failures: 0,
+            is_full: false,
             wrongs: Vec::new(),
             failed_pulls: BTreeMap::new(),
             sick: BTreeSet::new(),
@@ -241,7 +244,7 @@ impl Runtime {
             | Operation::DropCopy(_)
             | Operation::FinishSending(_)
             | Operation::EndMove(_)
-            | Operation::DeleteVolume(_)
+            | Operation::DeleteVolume { .. }
             | Operation::EndProbe { .. }
             | Operation::AnswerBalancers(_)
             | Operation::CancelPrepare(_)
@@ -258,6 +261,7 @@ impl Runtime {
 
     fn prepare(&mut self, assignment: &Assignment) -> Result<Option<Check>, PrepareFailure> {
         match Behaviour::of(&assignment.spec.container.args) {
+            _ if self.is_full => Err(PrepareFailure::Transient("no space left on device".to_owned())),
             Behaviour::CannotBePrepared => Err(PrepareFailure::Final("no such image".to_owned())),
             Behaviour::FlakyImage if self.pulls_fail(assignment.task) => {
                 Err(PrepareFailure::Transient("the registry does not answer".to_owned()))
@@ -346,6 +350,18 @@ impl Runtime {
     pub fn end(&mut self, task: TaskId, exit: &Exit) -> bool {
         let container = self.containers.get_mut(&task).filter(|container| container.is_running());
         container.map(|container| container.found = Found::Exited(exit.clone())).is_some()
+    }
+
+    /// The clock was set by so many microseconds. The agent's shell counts from the machine's boot, and so finds all times moved.
+    pub fn shift_times(&mut self, micros: i64) {
+        let shift =
+            |at: &mut Timestamp| *at = Timestamp::from_micros(at.as_micros().saturating_add_signed(micros));
+        self.records.values_mut().filter_map(|record| record.stopping_since.as_mut()).for_each(shift);
+        for container in self.containers.values_mut() {
+            if let Found::Running { since, .. } = &mut container.found {
+                shift(since);
+            }
+        }
     }
 
     /// The machine is made anew.

@@ -24,6 +24,8 @@ const CONVERGENCE_LIMIT: Duration = Duration::from_secs(30);
 const UPDATES_LIMIT: Duration = Duration::from_secs(150 * 60);
 /// For volumes to arrive, or to be given up; and for what they left behind to be deleted.
 const MOVES_LIMIT: Duration = Duration::from_secs(15 * 60);
+/// Of a restart, with its jitter.
+const LONGEST_DELAY: Duration = Duration::from_secs(6 * 60);
 const QUIET: Duration = Duration::from_secs(60);
 /// Longer than a node that was down comes last.
 const SPREAD_ROUND: Duration = Duration::from_secs(40);
@@ -208,6 +210,9 @@ impl World {
             self.violate("acknowledged writes", text);
         }
         self.compare_all();
+        if !waits && self.truth.volumes.values().all(|volume| volume.moving.is_none()) {
+            self.drill();
+        }
     }
 
     fn compare_all(&mut self) {
@@ -346,9 +351,10 @@ impl World {
         service.spec.mode.is_global() && !node.is_some_and(|node| is_there(node))
     }
 
-    /// It backs off, for longer than is waited for here.
+    /// It backs off, for longer than is waited for here; but not for hours, by a clock that was ahead.
     fn waits_for_its_time(&self, task: &Task) -> bool {
-        task.desired == DesiredState::Ready && task.not_before.is_some_and(|at| at > self.now)
+        task.desired == DesiredState::Ready
+            && task.not_before.is_some_and(|at| at > self.now && at < self.now + LONGEST_DELAY)
     }
 
     /// By a slow rule of its own: whether a task would fit on a node.

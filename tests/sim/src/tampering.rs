@@ -12,8 +12,8 @@ use swarm_manager_core::api::{
 };
 use swarm_manager_core::interface::{Checkpoint, Persist};
 use swarm_model::{
-    AgentMessage, AssignmentsDelta, DesiredState, ManagerMessage, MoveState, NetworkChange, Registration,
-    TaskState,
+    AgentMessage, AssignmentsDelta, DesiredState, ManagerMessage, MoveState, NetworkChange, NodeLoss,
+    Registration, TaskState,
 };
 
 use super::disk::Disk;
@@ -244,6 +244,15 @@ impl World {
         match &operation {
             Operation::Stop(_) | Operation::Kill(_) if self.tampering.is(Mutation::IgnoreStops) => nothing,
             _ => operation,
+        }
+    }
+
+    pub fn tamper_node_loss(&self, loss: Option<NodeLoss>) -> Option<NodeLoss> {
+        let usual = loss.unwrap_or_default();
+        if self.tampering.is(Mutation::HoldNobody) {
+            Some(NodeLoss { many: usual.host, ..usual })
+        } else {
+            loss
         }
     }
 

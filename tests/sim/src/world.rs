@@ -108,6 +108,8 @@ pub enum Happening {
     /// The next fault, or the end of one.
     Fault,
     Heal(Cure),
+    /// The next ailment of a host.
+    Ail,
     /// Nodes look at what they are to be.
     Members,
     /// The operator announces something.
@@ -128,6 +130,8 @@ pub enum Cure {
     Link { from: usize, to: usize },
     Network,
     DiskSpace { manager: usize },
+    HostDiskSpace { host: usize },
+    Operations { host: usize },
 }
 
 pub struct World {
@@ -152,6 +156,8 @@ pub struct World {
     pub lease_dice: Dice,
     pub network_dice: Dice,
     pub stack_dice: Dice,
+    pub ailment_dice: Dice,
+    pub drill_dice: Dice,
     pub questions: BTreeMap<RequestId, Question>,
     pub operator: Operator,
     /// Faults happen, and the operator acts.
@@ -194,6 +200,8 @@ impl World {
             lease_dice: dice(Purpose::Leases),
             network_dice: dice(Purpose::Networks),
             stack_dice: dice(Purpose::Stacks),
+            ailment_dice: dice(Purpose::Ailments),
+            drill_dice: dice(Purpose::Drills),
             questions: BTreeMap::new(),
             operator: Operator::new(dice(Purpose::Operator)),
             is_chaos: false,
@@ -305,6 +313,7 @@ impl World {
             Happening::Ask { manager, id } => self.ask_manager(manager, id),
             Happening::Fault => self.fault(),
             Happening::Heal(cure) => self.cure(cure),
+            Happening::Ail => self.ail(),
             Happening::Members => self.look_at_members(),
             Happening::Maintain => self.maintain(),
             Happening::SwitchOff { host, boot } => self.switch_off(host, boot),

@@ -40,7 +40,7 @@ impl World {
             | Operation::DropCopy(_)
             | Operation::FinishSending(_)
             | Operation::EndMove(_)
-            | Operation::DeleteVolume(_)
+            | Operation::DeleteVolume { .. }
             | Operation::CollectGarbage { .. } => None,
         };
         if let Some(text) = wrong {

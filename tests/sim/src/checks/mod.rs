@@ -98,7 +98,7 @@ impl World {
     }
 
     fn check_step(&mut self, before: &Truth) {
-        let Self { truth, checks, hosts, now, operator, is_chaos, .. } = self;
+        let Self { truth, checks, hosts, now, operator, is_chaos, plan, .. } = self;
         let step = Step { before, after: truth, hosts, now: *now };
         for task in truth.tasks.values() {
             if let Some(node) = task.node {
@@ -118,7 +118,8 @@ impl World {
             ("guests", guests::check(&step)),
             ("reservations", reservations::check(&step)),
             ("placement", placement::check(&step, &mut checks.placement)),
-            ("restarts", restarts::check(&step)),
+            // A delay is cut short or begins anew where the next leader's clock is hours from the last one's.
+            ("restarts", if plan.wrong_clocks { Vec::new() } else { restarts::check(&step) }),
             ("updates", updates::check(&step, &checks.seen, &mut checks.updates)),
             ("outcomes", outcomes::check(&step)),
             ("harm", if *is_chaos { harm::check(&step) } else { Vec::new() }),

@@ -1,5 +1,7 @@
 //! Invariant 3: states only rise. What is desired of a task, where it is, and how it ended never goes back.
 
+use swarm_model::Outcome;
+
 use super::Step;
 
 pub fn check(step: &Step<'_>) -> Vec<String> {
@@ -14,7 +16,11 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
         if before.node.is_some() && (after.node, after.address) != (before.node, before.address) {
             violations.push(format!("task {id} moved from {:?} to {:?}", before.node, after.node));
         }
-        if before.outcome.is_some() && after.outcome != before.outcome {
+        if before
+            .outcome
+            .as_ref()
+            .is_some_and(|it| !after.outcome.as_ref().is_some_and(|now| is_same(it, now)))
+        {
             violations.push(format!("the outcome of task {id} changed"));
         }
         if (after.service, after.slot, after.revision) != (before.service, before.slot, before.revision) {
@@ -22,4 +28,10 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
         }
     }
     violations
+}
+
+/// Its times are brought back when a clock that was ahead is corrected.
+fn is_same(before: &Outcome, after: &Outcome) -> bool {
+    let is_earlier = after.at <= before.at && after.ran_since <= before.ran_since;
+    is_earlier && *before == Outcome { at: before.at, ran_since: before.ran_since, ..after.clone() }
 }
