@@ -1,21 +1,25 @@
 //! Benchmarks of `swarm-bench`, one module each. A benchmark checks its own results and fails if they are wrong.
 
+pub mod balance;
 pub mod build;
 mod calls;
 pub mod commit;
 pub mod exec;
 pub mod failover;
 pub mod fleet;
+pub mod idle;
 pub mod moves;
 pub mod network;
 pub mod node_loss;
 pub mod overview;
 pub mod scheduler;
 pub mod secret;
+pub mod shop;
 pub mod spread;
 pub mod start;
 pub mod store;
 pub mod submit;
+pub mod up;
 pub mod volume;
 
 pub mod figures;

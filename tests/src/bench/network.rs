@@ -1,22 +1,29 @@
-//! Requests between two tasks of a network on two hosts (network namespaces), through the service's address and past it; and how
-//! long a node takes to learn of changes.
+//! Requests between two tasks of a network on two hosts (network namespaces), through the service's address and past it; through a
+//! published port and through HAProxy; and how long a node takes to learn of changes.
+
+mod boot;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use nix::sched::{CloneFlags, setns, unshare};
+use nix::sched::{CloneFlags, unshare};
 use swarm_model::in_ipv6;
-use swarm_network::{DevNetwork, FirewallSocket, Mesh, NodeNetwork, NodeNetworkConfig, Overlay};
+use swarm_network::{
+    DevNetwork, FirewallSocket, Mesh, NodeNetwork, NodeNetworkConfig, Overlay, Protocol, Target,
+};
 
 use super::Report;
 use super::figures::{Times, milliseconds, rounded};
-use super::process::load_average;
+use super::process::{load_average, within};
+use crate::e2e::eventually;
 
 const NUMBER: u16 = 1;
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 10);
@@ -43,6 +50,9 @@ pub struct Options {
     /// Services on the network, of ten tasks each, when one of them changes
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=6_000))]
     services: u32,
+    /// Tasks of a node that has just booted, ten on each network
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(10..=1_000))]
+    tasks: u32,
 }
 
 /// # Errors
@@ -52,7 +62,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     thread::scope(|scope| {
         let bench = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).context("run this as root")?;
-            let hosts = DevNetwork::create("bench", 2)?;
+            let hosts = DevNetwork::create("bench", 3)?;
             let report = measure(&hosts, options);
             hosts.destroy()?;
             report
@@ -62,9 +72,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 }
 
 fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
-    let nodes = [1, 2].map(|i| open(hosts, i));
-    let [one, two] = nodes;
-    let (one, two) = (one?, two?);
+    let (one, two) = (open(hosts, 1)?, open(hosts, 2)?);
     let mut overlay = Overlay {
         subnet: "10.0.0.0/8".parse()?,
         ipv6_subnet: Some(IPV6.parse()?),
@@ -77,44 +85,83 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
     let mut report = Report::new(&["NETWORK", "FIGURE", "OF"]);
     let client = join(&one, &overlay, 1, CLIENT)?;
     let server = join(&two, &overlay, 2, SERVER)?;
+    two.set_targets("task", &[Target { protocol: Protocol::Tcp, target_port: PORT }])?;
     let listener = within(&server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)))??;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| serve(&listener, &stop));
-        let requests = compare(&client, options, &mut report);
+        let mut requests = || {
+            let [direct, balanced] = [SERVER, SERVICE].map(|address| SocketAddr::from((address, PORT)));
+            let ipv6 = (in_ipv6(IPV6.parse()?, SERVICE), PORT).into();
+            let mut ways = Ways { client: &client, options, report: &mut report };
+            ways.compare("service address to direct", "vip_{}_ratio", [direct, balanced])?;
+            ways.compare("service address in IPv6 to IPv4", "ipv6_{}_ratio", [balanced, ipv6])?;
+            changes(&one, &mut overlay, options, ways.report)?;
+            ways.compare("the first beside all those services", "crowded_vip_{}_ratio", [direct, balanced])?;
+            mesh_to_haproxy(hosts, &one, options, &mut report)
+        };
+        let requests = requests();
         stop.store(true, Ordering::Relaxed);
         // It wakes the listener up.
         let _ = within(&client, || TcpStream::connect((SERVER, PORT)));
         requests
     })?;
-    changes(&one, &mut overlay, options, &mut report)?;
+    boot::measure(hosts, options, &mut report)?;
     Ok(report)
+}
+
+/// From outside through the first node to the task on the second one. HAProxy has the same way there, through the tunnel.
+fn mesh_to_haproxy(
+    hosts: &DevNetwork,
+    node: &NodeNetwork,
+    options: &Options,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let [proxied, published] = [8081, 8080].map(|port| SocketAddr::from((hosts.address(1), port)));
+    let backend = SocketAddrV4::new(gateway_address(2, 0), PORT);
+    let ports = [((Protocol::Tcp, published.port()), vec![backend])].into();
+    node.apply_mesh(&Mesh { ports, ..mesh(hosts) })?;
+    let mut config = tempfile::NamedTempFile::new()?;
+    let timeouts = "timeout connect 3s\ntimeout client 1m\ntimeout server 1m";
+    writeln!(
+        config,
+        "global\nmaxconn 4096\nlisten all\nmode tcp\n{timeouts}\nbind {proxied}\nserver task {backend}"
+    )?;
+    let mut haproxy = Command::new("haproxy");
+    let Ok(mut haproxy) = hosts.spawn(1, haproxy.arg("-f").arg(config.path())) else {
+        report.row("published port to HAProxy", "left out".to_owned(), "apt-get install haproxy".to_owned());
+        return Ok(());
+    };
+    eventually("HAProxy listens", || TcpStream::connect(proxied).map_err(|error| error.to_string()));
+    let outside = File::open("/proc/thread-self/ns/net")?.into();
+    let mut ways = Ways { client: &outside, options, report };
+    let compared = ways.compare("published port to HAProxy", "mesh_vs_haproxy_{}", [proxied, published]);
+    haproxy.kill()?;
+    haproxy.wait()?;
+    compared
+}
+
+fn mesh(hosts: &DevNetwork) -> Mesh {
+    Mesh { nodes: (1..=hosts.nodes()).map(|i| (i, hosts.address(i))).collect(), ..Mesh::default() }
+}
+
+/// Of a node's task, numbered from 0.
+fn gateway_address(node: u32, task: u32) -> Ipv4Addr {
+    (NodeNetworkConfig::DEFAULT_POOL.network().to_bits() + node * 1024 + 11 + task).into()
 }
 
 fn open(hosts: &DevNetwork, i: u16) -> anyhow::Result<NodeNetwork> {
     let config = NodeNetworkConfig { prepared: 1, ..NodeNetworkConfig::new(i, hosts.address(i)) };
     let node = hosts.within(i, || NodeNetwork::open(config, FirewallSocket::open()?))??;
-    let nodes = (1..=hosts.nodes()).map(|i| (i, hosts.address(i))).collect();
-    node.apply_mesh(&Mesh { nodes, ..Mesh::default() })?;
+    node.apply_mesh(&mesh(hosts))?;
     Ok(node)
 }
 
 fn join(node: &NodeNetwork, overlay: &Overlay, index: u32, address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
-    let pool = NodeNetworkConfig::DEFAULT_POOL.network().to_bits();
     node.apply_overlay(NUMBER, Some(overlay))?;
-    let netns = node.attach("task", (pool + index * 1024 + 11).into())?;
+    let netns = node.attach("task", gateway_address(index, 0))?;
     node.join("task", NUMBER, address)?;
     Ok(netns)
-}
-
-fn within<T: Send>(netns: &OwnedFd, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
-    thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            setns(netns, CloneFlags::CLONE_NEWNET)?;
-            Ok(work())
-        });
-        thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
-    })
 }
 
 fn serve(listener: &TcpListener, stop: &AtomicBool) {
@@ -132,55 +179,36 @@ fn serve(listener: &TcpListener, stop: &AtomicBool) {
     });
 }
 
-/// All ways in turns, so that each has the same of what else the machine does.
-fn compare(client: &OwnedFd, options: &Options, report: &mut Report) -> anyhow::Result<()> {
-    let in_ipv6 = in_ipv6(IPV6.parse()?, SERVICE);
-    let ways = [SERVER.into(), SERVICE.into(), IpAddr::from(in_ipv6)];
-    let kinds = [
-        ("keep-alive", ["vip_keepalive_ratio", "ipv6_keepalive_ratio"], true),
-        ("a connection each", ["vip_new_connection_ratio", "ipv6_new_connection_ratio"], false),
-    ];
-    for (what, figures, keeps) in kinds {
-        let mut rounds = Vec::new();
-        for _ in 0..options.rounds {
-            let [direct, balanced, ipv6] =
-                ways.map(|address| count(client, (address, PORT).into(), keeps, options));
-            rounds.push([direct?, balanced?, ipv6?]);
-        }
-        compare_ways(
-            &rounds,
-            [0, 1],
-            &format!("service address to direct, {what}"),
-            figures[0],
-            options,
-            report,
-        );
-        let name = format!("service address in IPv6 to IPv4, {what}");
-        compare_ways(&rounds, [1, 2], &name, figures[1], options, report);
-    }
-    Ok(())
+/// Ways from one client to the server.
+struct Ways<'a> {
+    client: &'a OwnedFd,
+    options: &'a Options,
+    report: &'a mut Report,
 }
 
-/// Of the second way to the first: the median.
-fn compare_ways(
-    rounds: &[[u64; 3]],
-    ways: [usize; 2],
-    name: &str,
-    figure: &'static str,
-    options: &Options,
-    report: &mut Report,
-) {
-    let [one, other] = ways;
-    let mut ratios: Vec<f64> =
-        rounds.iter().map(|counts| counts[other] as f64 / counts[one] as f64).collect();
-    ratios.sort_by(f64::total_cmp);
-    let ratio = rounded(ratios[ratios.len() / 2]);
-    let most =
-        |way: usize| rounds.iter().map(|counts| counts[way]).max().unwrap_or(0) * 1_000 / options.millis;
-    let load = load_average();
-    let of = format!("{} to {} requests/s at best, load average {load}", most(other), most(one));
-    report.row(name, ratio.to_string(), of);
-    report.figure(figure, ratio);
+impl Ways<'_> {
+    /// The second way to the first, the median. In turns, so that each has the same of what else the machine does. `figure` has
+    /// a place for the kind of request.
+    fn compare(&mut self, what: &str, figure: &str, ways: [SocketAddr; 2]) -> anyhow::Result<()> {
+        for (kind, key, keeps) in
+            [("keep-alive", "keepalive", true), ("a connection each", "new_connection", false)]
+        {
+            let (mut ratios, mut best) = (Vec::new(), [0; 2]);
+            for _ in 0..self.options.rounds {
+                let [one, other] = ways.map(|to| count(self.client, to, keeps, self.options));
+                let (one, other) = (one?, other?);
+                ratios.push(other as f64 / one as f64);
+                best = [best[0].max(one), best[1].max(other)];
+            }
+            ratios.sort_by(f64::total_cmp);
+            let ratio = rounded(ratios[ratios.len() / 2]);
+            let [one, other] = best.map(|count| count * 1_000 / self.options.millis);
+            let of = format!("{other} to {one} requests/s at best, load average {}", load_average());
+            self.report.row(&format!("{what}, {kind}"), ratio.to_string(), of);
+            self.report.figure(figure.replace("{}", key), ratio);
+        }
+        Ok(())
+    }
 }
 
 /// Requests that are answered in the time. One that fails ends the benchmark.

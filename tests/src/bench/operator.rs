@@ -113,13 +113,24 @@ impl Operator {
     /// # Errors
     /// It is refused, or its tasks do not come up.
     pub async fn scale(&self, service: &mut Service, replicas: u32) -> anyhow::Result<Duration> {
+        let begin = Instant::now();
+        self.set_replicas(&service.id, replicas).await?;
+        service.replicas = replicas;
+        service.wait(|running| running >= replicas).await?;
+        Ok(begin.elapsed())
+    }
+
+    /// Waits for no task.
+    ///
+    /// # Errors
+    /// It is refused.
+    pub async fn set_replicas(&self, service: &str, replicas: u32) -> anyhow::Result<()> {
         let mut services = v1::services_client::ServicesClient::new(self.channel.clone());
-        let current = services.get(v1::GetServiceRequest { service: service.id.clone() }).await?.into_inner();
+        let current = services.get(v1::GetServiceRequest { service: service.to_owned() }).await?.into_inner();
         let mut spec = current.spec.context("a service has a spec")?;
         let mode = v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas });
         spec.mode = Some(v1::ServiceMode { mode: Some(mode) });
         let version = current.meta.map_or(0, |meta| meta.version);
-        let begin = Instant::now();
         let update = v1::UpdateServiceRequest {
             service_id: current.id,
             version,
@@ -128,9 +139,7 @@ impl Operator {
             at_once: false,
         };
         services.update(update).await?;
-        service.replicas = replicas;
-        service.wait(|running| running >= replicas).await?;
-        Ok(begin.elapsed())
+        Ok(())
     }
 
     /// Proves that no task of the service ended on the way: one that did was replaced, and its replacement counted.

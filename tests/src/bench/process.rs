@@ -1,9 +1,11 @@
 //! What processes use, as the kernel counts it.
 
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::Context;
+use nix::sched::{CloneFlags, setns};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// What a process has used and uses.
@@ -56,6 +58,17 @@ pub fn written(pid: u32, thread: &str) -> anyhow::Result<Written> {
 pub fn load_average() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_ascii_whitespace().next().unwrap_or("unknown").to_owned()
+}
+
+/// Does something in a network namespace.
+pub fn within<T: Send>(netns: &OwnedFd, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            setns(netns, CloneFlags::CLONE_NEWNET)?;
+            Ok(work())
+        });
+        thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
+    })
 }
 
 fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {

@@ -3,8 +3,8 @@
 use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
-    build, commit, exec, failover, fleet, moves, network, node_loss, overview, scheduler, secret, spread,
-    start, store, submit, volume,
+    balance, build, commit, exec, failover, fleet, idle, moves, network, node_loss, overview, scheduler,
+    secret, shop, spread, start, store, submit, up, volume,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -53,6 +53,16 @@ enum Benchmark {
     Network(network::Options),
     /// What it costs a leader to say what is wrong, of a large cluster: once, and while a view stays open
     Overview(overview::Options),
+    /// Failed requests in updates and random changes of a service; how soon balancers and names follow; how evenly they spread (root)
+    Balance(balance::Options),
+    /// Memory of a manager and an agent while nothing happens (root)
+    Idle(idle::Options),
+    /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
+    Steady(fleet::steady::Options),
+    /// `up` of many services of which nothing has changed (root)
+    Up(up::Options),
+    /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
+    Shop(shop::Options),
     #[command(hide = true)]
     FleetManager(fleet::ServeOptions),
 }
@@ -88,6 +98,11 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Spread(options) => spread::run(options)?,
         Benchmark::Network(options) => network::run(options)?,
         Benchmark::Overview(options) => overview::run(options)?,
+        Benchmark::Balance(options) => balance::run(options)?,
+        Benchmark::Idle(options) => idle::run(options)?,
+        Benchmark::Steady(options) => fleet::steady::run(options)?,
+        Benchmark::Up(options) => up::run(options)?,
+        Benchmark::Shop(options) => shop::run(options)?,
         Benchmark::FleetManager(options) => return fleet::serve(options),
     };
     println!("{}", report.table);

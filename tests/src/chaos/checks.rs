@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
+use serde_json::Value;
 
 use super::{MANAGERS, NODES, REPLICAS, SERVICE};
 use crate::e2e::Cluster;
@@ -45,6 +46,20 @@ pub fn wait_writable(cluster: &Cluster, managers: &[u16]) -> anyhow::Result<()> 
                 cluster.ctl_at(*number, &["service", "update", "-d", "--label-add", "written=1", SERVICE]);
             ensure!(output.code == 0, "node {number} takes no write: {}", output.stderr.trim());
         }
+        Ok(())
+    })
+}
+
+/// Waits until the first thing that `swarmctl status` shows at a manager is about this node: a problem, or else what is under way.
+pub fn wait_named(cluster: &Cluster, at: u16, node: u16) -> anyhow::Result<()> {
+    patiently(|| {
+        let output = cluster.ctl_at(at, &["status", "--format", "json"]);
+        let status: Value = serde_json::from_str(&output.stdout).with_context(|| output.stderr.clone())?;
+        let first = status[0]["Problems"].get(0).unwrap_or(&status[0]["UnderWay"][0]);
+        ensure!(
+            first.to_string().contains(&format!("node-{node}")),
+            "the status does not name node {node}: {first}"
+        );
         Ok(())
     })
 }

@@ -77,21 +77,19 @@ impl Fault {
         match self {
             Self::KillLeader => {
                 cluster.kill(leader);
-                checks::wait_leader(cluster, others, Some(leader))?;
+                succeed(cluster, &others, leader)?;
                 cluster.restart(leader);
             }
             Self::KillDaemon => {
                 let number = random.random_range(1..=NODES);
                 cluster.kill(number);
+                checks::wait_named(cluster, number % MANAGERS + 1, number)?;
                 cluster.restart(number);
             }
-            Self::KillAll => {
-                (1..=NODES).for_each(|number| cluster.kill(number));
-                (1..=NODES).for_each(|number| cluster.restart(number));
-            }
+            Self::KillAll => kill_all(cluster)?,
             Self::StopLeader => {
                 cluster.terminate(leader);
-                checks::wait_leader(cluster, others, Some(leader))?;
+                succeed(cluster, &others, leader)?;
                 cluster.restart(leader);
             }
             Self::PauseLeader => {
@@ -101,7 +99,7 @@ impl Fault {
             }
             Self::HangLeader => {
                 cluster.pause(leader);
-                checks::wait_leader(cluster, others, Some(leader))?;
+                succeed(cluster, &others, leader)?;
                 std::thread::sleep(LONG);
                 cluster.resume(leader);
             }
@@ -114,13 +112,14 @@ impl Fault {
             }
             Self::UnplugLeader => {
                 cluster.cut_off(leader);
-                checks::wait_leader(cluster, others, Some(leader))?;
+                succeed(cluster, &others, leader)?;
                 std::thread::sleep(LONG);
                 cluster.reconnect(leader);
             }
             Self::UnplugWorker => {
                 let worker = random.random_range(MANAGERS + 1..=NODES);
                 cluster.cut_off(worker);
+                checks::wait_named(cluster, leader, worker)?;
                 std::thread::sleep(LONG);
                 cluster.reconnect(worker);
             }
@@ -128,12 +127,13 @@ impl Fault {
                 let number = random.random_range(1..=NODES);
                 cluster.crash_host(number);
                 let others: Vec<u16> = (1..=MANAGERS).filter(|other| *other != number).collect();
-                checks::wait_leader(cluster, others, Some(number))?;
+                succeed(cluster, &others, number)?;
                 cluster.restart(number);
             }
             Self::FillDisk => {
                 cluster.fill_disk(leader);
                 checks::wait_writable(cluster, &others)?;
+                checks::wait_named(cluster, others[0], leader)?;
                 std::thread::sleep(BRIEFLY);
                 cluster.free_disk(leader);
                 // A manager that cannot write any more stops, and the service manager starts it again.
@@ -144,13 +144,27 @@ impl Fault {
     }
 }
 
+fn kill_all(cluster: &mut Cluster) -> anyhow::Result<()> {
+    (1..=NODES).for_each(|number| cluster.kill(number));
+    let status = cluster.ctl(&["status"]);
+    ensure!(status.code != 0 && status.stderr.contains("swarmd"), "the status says {status:?}");
+    (1..=NODES).for_each(|number| cluster.restart(number));
+    Ok(())
+}
+
+/// Until these managers follow another leader than the node that was struck, and name that one to whoever asks what is wrong.
+fn succeed(cluster: &Cluster, managers: &[u16], struck: u16) -> anyhow::Result<()> {
+    let leader = checks::wait_leader(cluster, managers.iter().copied(), Some(struck))?;
+    checks::wait_named(cluster, leader, struck)
+}
+
 /// Until a leader is there that all other managers follow, none of `from` can send to any of `to`.
 fn cut(cluster: &Cluster, from: &[u16], to: &[u16]) -> anyhow::Result<()> {
     drop_packets(cluster, from, to, "add")?;
     let (leader, others) = if from.len() == 1 { (from[0], to) } else { (to[0], from) };
-    let result = checks::wait_leader(cluster, others.iter().copied(), Some(leader));
+    let result = succeed(cluster, others, leader);
     drop_packets(cluster, from, to, "del")?;
-    result.map(drop)
+    result
 }
 
 /// Adds or removes rules that drop the cluster's own traffic; that of containers passes.

@@ -1,0 +1,138 @@
+//! What the manager of a large fleet spends while little happens: with a view open, and with tasks that come and go on many networks.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::future::try_join_all;
+use swarm_proto::v1;
+use swarm_proto::v1::networks_client::NetworksClient;
+use swarm_proto::v1::overview_client::OverviewClient;
+use tokio::time::{Instant, interval_at, sleep};
+
+use super::agents::Fleet;
+use super::manager::ManagerProcess;
+use crate::bench::Report;
+use crate::bench::figures::{milliseconds, rounded};
+use crate::bench::operator::{Operator, service_spec};
+use crate::bench::process::{self, Usage};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Until what was made has been written to a checkpoint, and its memory given back.
+const CALM_DOWN: Duration = Duration::from_secs(10);
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Nodes, each with an agent and a certificate of its own
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(1..=4_000))]
+    agents: u16,
+    /// Services, each on a network of its own
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    services: u32,
+    /// Tasks of each
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    replicas: u32,
+    /// The same without networks, to compare
+    #[arg(long)]
+    no_networks: bool,
+    /// Length of each phase
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3_600))]
+    seconds: u32,
+}
+
+/// # Errors
+/// Nodes cannot join, or a task does not run.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    process::allow_open_files(u64::from(options.agents) * 4 + 1_024)?;
+    tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(measure(options))
+}
+
+async fn measure(options: &Options) -> anyhow::Result<Report> {
+    let home = tempfile::Builder::new().prefix("swarm-bench-").tempdir()?;
+    let manager = ManagerProcess::start(home.path())?;
+    let operator = Operator::connect(manager.socket()).await?;
+    let token = operator.worker_token().await?;
+    let fleet = Fleet::join(&token, &[manager.address().to_owned()], options.agents).await?;
+    operator.wait_for_nodes(usize::from(options.agents)).await?;
+    for number in 0..options.services {
+        create(&operator, number, options).await?;
+    }
+    sleep(CALM_DOWN).await;
+    let mut phases = Phases { pid: manager.pid(), report: Report::new(&["MANAGER", "FIGURE", "OF"]) };
+    let wait = || async {
+        sleep(SECOND * options.seconds).await;
+        anyhow::Ok(())
+    };
+    phases.measure("at rest", "rest", wait()).await?;
+
+    let (begun, request) = (Instant::now(), v1::GetOverviewRequest::default());
+    let mut client = OverviewClient::new(operator.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut views = client.watch(request).await?.into_inner();
+    views.message().await?.context("a first view")?;
+    let opens = milliseconds(begun.elapsed());
+    phases.report.row(
+        "a view opens",
+        format!("{opens} ms"),
+        format!("{} tasks", options.services * options.replicas),
+    );
+    phases.report.figure("view_opens_ms", opens);
+    let view = tokio::spawn(async move { while let Ok(Some(_)) = views.message().await {} });
+    phases.measure("with that view open", "view", wait()).await?;
+    view.abort();
+
+    let changes = try_join_all((0..options.services).map(|number| change(&operator, number, options)));
+    phases.measure("a change a second of each service", "changes", changes).await?;
+    fleet.stop().await;
+    manager.stop()?;
+    Ok(phases.report)
+}
+
+struct Phases {
+    pid: u32,
+    report: Report,
+}
+
+impl Phases {
+    async fn measure<T>(
+        &mut self,
+        what: &str,
+        key: &str,
+        phase: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<()> {
+        let (begun, before) = (Instant::now(), Usage::of(self.pid)?);
+        phase.await?;
+        let (usage, seconds) = (Usage::of(self.pid)?.since(before), begun.elapsed().as_secs_f64());
+        let percent = rounded(usage.cpu.as_secs_f64() * 100.0 / seconds);
+        let of = format!("{seconds:.0} s, {} MiB resident", usage.resident_bytes >> 20);
+        self.report.row(what, format!("{percent} % of a core"), of);
+        self.report.figure(format!("{key}_cpu_percent"), percent);
+        self.report.figure(format!("{key}_rss_bytes"), usage.resident_bytes);
+        Ok(())
+    }
+}
+
+fn name(number: u32) -> String {
+    format!("web-{number}")
+}
+
+async fn create(operator: &Operator, number: u32, options: &Options) -> anyhow::Result<()> {
+    let image = v1::ImageRef { name: "shop/web:1".to_owned(), no_resolve: true, ..v1::ImageRef::default() };
+    let mut spec = service_spec(&name(number), image, options.replicas);
+    if !options.no_networks {
+        let network = v1::CreateNetworkRequest { name: name(number), ..v1::CreateNetworkRequest::default() };
+        NetworksClient::new(operator.channel()).create(network).await?;
+        let container = spec.task.get_or_insert_default().container.get_or_insert_default();
+        container.networks.push(v1::NetworkUse { name: name(number), ..v1::NetworkUse::default() });
+    }
+    operator.run(spec, options.replicas).await.map(drop)
+}
+
+/// One task more, and one less again. Each service has its own moment in the second.
+async fn change(operator: &Operator, number: u32, options: &Options) -> anyhow::Result<()> {
+    let mut turns = interval_at(Instant::now() + SECOND * number / options.services, SECOND);
+    for turn in 1..=options.seconds {
+        turns.tick().await;
+        operator.set_replicas(&name(number), options.replicas + turn % 2).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! A node that has just booted makes all its networks, and a namespace on one of them for each of its tasks. Containers are no part of it.
+
+use std::net::Ipv4Addr;
+use std::thread;
+use std::time::Instant;
+
+use swarm_network::{DevNetwork, NodeNetwork, Overlay};
+
+use super::{Options, gateway_address, open};
+use crate::bench::Report;
+use crate::bench::figures::milliseconds;
+use crate::bench::process::allow_open_files;
+
+const NODE: u16 = 3;
+/// Of each network: on this node, and as many on another one.
+const TASKS: u32 = 10;
+/// As an agent on two processors starts containers.
+const AT_ONCE: u32 = 4;
+
+pub fn measure(hosts: &DevNetwork, options: &Options, report: &mut Report) -> anyhow::Result<()> {
+    allow_open_files(u64::from(options.tasks) * 8 + 1_024)?;
+    let networks = options.tasks / TASKS;
+    let begun = Instant::now();
+    let node = open(hosts, NODE)?;
+    for network in 1..=networks {
+        node.apply_overlay(u16::try_from(network)?, Some(&overlay(network)?))?;
+    }
+    let made = milliseconds(begun.elapsed());
+    report.row("after a boot, all networks", format!("{made} ms"), networks.to_string());
+    report.figure("boot_networks_ms", made);
+    thread::scope(|scope| {
+        let (node, tasks) = (&node, networks * TASKS);
+        let start = |first| {
+            scope
+                .spawn(move || (first..tasks).step_by(AT_ONCE as usize).try_for_each(|task| join(node, task)))
+        };
+        let threads: Vec<_> = (0..AT_ONCE).map(start).collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
+    })?;
+    let whole = milliseconds(begun.elapsed());
+    report.row("  and all tasks on them", format!("{whole} ms"), (networks * TASKS).to_string());
+    report.figure("boot_whole_ms", whole);
+    Ok(())
+}
+
+fn address(network: u32, number: u32) -> Ipv4Addr {
+    (Ipv4Addr::new(10, 128, 0, 0).to_bits() + (network << 8) + number).into()
+}
+
+fn overlay(network: u32) -> anyhow::Result<Overlay> {
+    let tasks =
+        || (0..2 * TASKS).map(|task| (address(network, 10 + task), if task < TASKS { NODE } else { 2 }));
+    Ok(Overlay {
+        subnet: format!("{}/24", address(network, 0)).parse()?,
+        ipv6_subnet: None,
+        encrypted: false,
+        mtu: None,
+        endpoints: tasks().collect(),
+        services: [(address(network, 2), tasks().map(|(address, _)| address).collect())].into(),
+        by_client: [].into(),
+    })
+}
+
+fn join(node: &NodeNetwork, task: u32) -> anyhow::Result<()> {
+    let (name, network) = (task.to_string(), 1 + task / TASKS);
+    node.attach(&name, gateway_address(NODE.into(), task))?;
+    node.join(&name, u16::try_from(network)?, address(network, 10 + task % TASKS))?;
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! The example's shop on three hosts, while customers order at each: deployed, updated, its hosts killed one after the other and all at
+//! once, its database moved. No order that was confirmed may be lost.
+
+mod customers;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+
+use super::Report;
+use super::figures::{Times, rounded};
+use crate::e2e::{Cluster, Options as Hosts, eventually};
+use customers::Customers;
+
+const NODES: u16 = 3;
+/// After a fault, until it is certain that orders are answered again.
+const AFTERMATH: Duration = Duration::from_secs(12);
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Archive with the image debian:bookworm-slim, where Docker Hub is not to be asked
+    #[arg(long, value_name = "FILE")]
+    base: Option<PathBuf>,
+    /// Deployments in a row, each with another image of the web application
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    deployments: u32,
+}
+
+struct Shop {
+    cluster: Cluster,
+    source: PathBuf,
+    report: Report,
+}
+
+/// # Errors
+/// A request fails during a deployment, or an order is lost.
+///
+/// # Panics
+/// The cluster or the shop does not come up, or a host holds something afterwards.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    let cluster = Cluster::with(Hosts { nodes: NODES, managers: NODES, ..Hosts::default() });
+    if let Some(base) = &options.base {
+        cluster.ctl_ok(&["image", "load", "-i", base.to_str().context("a path in UTF-8")?]);
+    }
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/shop");
+    ensure!(
+        Command::new("cp").arg("-r").arg(example).arg(cluster.directory()).status()?.success(),
+        "no copy"
+    );
+    let source = cluster.directory().join("shop");
+    let mut shop = Shop { cluster, source, report: Report::new(&["SHOP", "FIGURE", "OF"]) };
+    shop.deploy()?;
+    let customers = Customers::start(&shop.cluster, NODES)?;
+    shop.update(&customers, options.deployments)?;
+    (1..=NODES).for_each(|node| shop.kill(&customers, node));
+    shop.move_database(&customers);
+    shop.cut_power();
+    let confirmed = customers.stop();
+    shop.check_orders(&confirmed)?;
+    shop.ctl(&["down", "--volumes"])?;
+    shop.cluster.finish();
+    Ok(shop.report)
+}
+
+impl Shop {
+    /// In its directory. Gives how long it took.
+    fn ctl(&self, arguments: &[&str]) -> anyhow::Result<Duration> {
+        let begun = Instant::now();
+        let output = self.cluster.ctl_command(1, arguments).current_dir(&self.source).output()?;
+        ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(begun.elapsed())
+    }
+
+    fn note(&mut self, what: &str, figure: &str, time: Duration, of: String) {
+        self.report.row(what, format!("{:.2} s", time.as_secs_f64()), of);
+        self.report.figure(figure, rounded(time.as_secs_f64()));
+    }
+
+    fn deploy(&mut self) -> anyhow::Result<()> {
+        self.note("up, with all its builds", "first_s", self.ctl(&["up"])?, String::new());
+        self.ctl(&["down", "--volumes"])?;
+        self.note("up, images are there", "up_s", self.ctl(&["up"])?, "with a new database".to_owned());
+        self.note("up, nothing changed", "unchanged_s", self.ctl(&["up"])?, String::new());
+        Ok(())
+    }
+
+    fn update(&mut self, customers: &Customers, deployments: u32) -> anyhow::Result<()> {
+        let (begun, mut times) = (Instant::now(), Vec::new());
+        for version in 0..deployments {
+            std::fs::write(self.source.join("web/version"), version.to_string())?;
+            times.push(self.ctl(&["up"])?);
+        }
+        let (orders, failed) = customers.count(begun);
+        ensure!(failed.is_empty(), "of {orders} orders these failed during deployments: {failed:?}");
+        let median = Duration::from_secs_f64(Times::of(times).context("no deployment")?.median_s());
+        self.note(
+            "up, another image, median",
+            "update_s",
+            median,
+            format!("{deployments} times, {orders} orders, 0 failed"),
+        );
+        Ok(())
+    }
+
+    fn database(&self) -> String {
+        self.cluster.wait_running("shop_db", 1).remove(0).node
+    }
+
+    fn kill(&mut self, customers: &Customers, node: u16) {
+        let had =
+            |service| self.cluster.running(service).iter().any(|task| task.node == format!("node-{node}"));
+        let had: Vec<&str> =
+            ["shop_db", "shop_cache", "shop_proxy"].into_iter().filter(|it| had(it)).collect();
+        let mut since = Instant::now();
+        self.cluster.crash_host(node);
+        std::thread::sleep(AFTERMATH);
+        let others: Vec<u16> = (1..=NODES).filter(|other| *other != node).collect();
+        let (what, gap) = if had.contains(&"shop_db") {
+            since = Instant::now();
+            self.cluster.restart(node);
+            self.await_well();
+            ("is back, until orders are answered", customers.longest_gap(since, &others))
+        } else {
+            let gap = customers.longest_gap(since, &others);
+            self.cluster.restart(node);
+            self.await_well();
+            ("is killed, the others answer no order for", gap)
+        };
+        self.note(&format!("node-{node} {what}"), &format!("node_{node}_s"), gap, had.join(" "));
+    }
+
+    fn move_database(&mut self, customers: &Customers) {
+        let (since, to) = (Instant::now(), if self.database() == "node-1" { "node-2" } else { "node-1" });
+        self.cluster.ctl_ok(&["volume", "move", "shop_database", to]);
+        self.await_well();
+        let gap = customers.longest_gap(since, &(1..=NODES).collect::<Vec<_>>());
+        self.note("its database moves, no order for", "move_s", gap, String::new());
+    }
+
+    fn cut_power(&mut self) {
+        (1..=NODES).for_each(|node| self.cluster.crash_host(node));
+        let since = Instant::now();
+        (1..=NODES).for_each(|node| self.cluster.restart(node));
+        self.await_well();
+        self.note("all hosts boot, until all is well", "power_cut_s", since.elapsed(), String::new());
+    }
+
+    fn await_well(&self) {
+        eventually("all is well, and all replicas run", || {
+            let status = self.cluster.ctl(&["status"]);
+            let services = self.cluster.ctl(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]).stdout;
+            let is_whole =
+                ["shop_web 3/3", "shop_proxy 2/2", "shop_db 1/1"].iter().all(|it| services.contains(it));
+            if status.code == 0 && is_whole { Ok(()) } else { Err(format!("{status:?} {services}")) }
+        });
+    }
+
+    fn check_orders(&mut self, confirmed: &[String]) -> anyhow::Result<()> {
+        let ask = "PGPASSWORD=$(cat /run/secrets/database-password) psql -h /tmp -U shop -Atc 'select article from orders'";
+        let kept = self.cluster.ctl_ok(&["exec", "shop_db", "sh", "-c", ask]);
+        let kept: std::collections::BTreeSet<&str> = kept.lines().collect();
+        let lost: Vec<_> = confirmed.iter().filter(|order| !kept.contains(order.as_str())).collect();
+        ensure!(lost.is_empty(), "these orders were confirmed, and are lost: {lost:?}");
+        self.report.row("orders lost", "0".to_owned(), confirmed.len().to_string());
+        Ok(())
+    }
+}

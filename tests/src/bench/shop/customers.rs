@@ -1,0 +1,119 @@
+//! One customer at each node, who orders all the time, with `curl`.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use parking_lot::Mutex;
+
+use crate::e2e::Cluster;
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub struct Customers {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    stop: AtomicBool,
+    orders: Mutex<Vec<Order>>,
+}
+
+struct Order {
+    node: u16,
+    article: String,
+    ended: Instant,
+    outcome: Result<(), String>,
+}
+
+impl Customers {
+    pub fn start(cluster: &Cluster, nodes: u16) -> anyhow::Result<Self> {
+        let (shared, mut threads) = (Arc::new(Shared::default()), Vec::new());
+        for node in 1..=nodes {
+            let (address, cookies) =
+                (cluster.address(node), cluster.directory().join(format!("cookies-{node}")));
+            post(address, &cookies, "login", "name=ada")
+                .map_err(anyhow::Error::msg)
+                .context("a customer logs in")?;
+            let shared = Arc::clone(&shared);
+            threads.push(thread::spawn(move || {
+                for number in (0..).take_while(|_: &u32| !shared.stop.load(Ordering::Relaxed)) {
+                    let article = format!("{node}-{number}");
+                    let outcome = post(address, &cookies, "orders", &format!("article={article}"));
+                    shared.orders.lock().push(Order { node, article, ended: Instant::now(), outcome });
+                    thread::sleep(PAUSE);
+                }
+            }));
+        }
+        Ok(Self { shared, threads })
+    }
+
+    /// Orders since then, and why some of them failed.
+    pub fn count(&self, since: Instant) -> (usize, Vec<String>) {
+        let orders = self.shared.orders.lock();
+        let orders = || orders.iter().filter(|order| order.ended > since);
+        (orders().count(), orders().filter_map(|order| order.outcome.clone().err()).collect())
+    }
+
+    /// Since then, the longest time in which one of these nodes confirmed no order.
+    pub fn longest_gap(&self, since: Instant, nodes: &[u16]) -> Duration {
+        let orders = self.shared.orders.lock();
+        let gap = |node: &u16| {
+            let confirmed =
+                orders.iter().filter(|it| it.node == *node && it.ended > since && it.outcome.is_ok());
+            let times: Vec<Instant> =
+                [since].into_iter().chain(confirmed.map(|it| it.ended)).chain([Instant::now()]).collect();
+            times.windows(2).map(|pair| pair[1] - pair[0]).max()
+        };
+        nodes.iter().filter_map(gap).max().unwrap_or_default()
+    }
+
+    /// The articles of all orders that were confirmed.
+    pub fn stop(mut self) -> Vec<String> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        let orders = self.shared.orders.lock();
+        orders.iter().filter(|order| order.outcome.is_ok()).map(|order| order.article.clone()).collect()
+    }
+}
+
+impl Drop for Customers {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// As a browser, which tries again soon where nobody answers; a request that was taken has its time.
+fn post(address: Ipv4Addr, cookies: &Path, path: &str, form: &str) -> Result<(), String> {
+    let mut curl = Command::new("curl");
+    curl.args([
+        "-sSk",
+        "--noproxy",
+        "*",
+        "--connect-timeout",
+        "1",
+        "--max-time",
+        "10",
+        "-o",
+        "/dev/null",
+        "-w",
+        "%{http_code}",
+    ]);
+    curl.arg("--resolve")
+        .arg(format!("shop.localhost:443:{address}"))
+        .arg("-b")
+        .arg(cookies)
+        .arg("-c")
+        .arg(cookies);
+    let output = curl.args(["-d", form]).arg(format!("https://shop.localhost/{path}")).output();
+    let output = output.map_err(|error| format!("curl: {error}"))?;
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if said == "302" { Ok(()) } else { Err(said) }
+}

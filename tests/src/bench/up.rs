@@ -1,0 +1,59 @@
+//! `swarmctl up` of an application with many services, of which nothing has changed.
+
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+
+use super::Report;
+use super::figures::Times;
+use super::process::load_average;
+use crate::e2e::{Cluster, busybox_image};
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=500))]
+    services: u32,
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    rounds: u32,
+}
+
+/// # Errors
+/// A task was touched.
+///
+/// # Panics
+/// The cluster or the application does not come up, or a host holds something afterwards.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    let cluster = Cluster::start(3);
+    let archive = busybox_image("app:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", archive.to_str().context("a path in UTF-8")?]);
+    let service = |number| {
+        format!("  s{number}: {{image: 'app:1', stop_signal: SIGKILL, environment: {{N: {number}}}}}\n")
+    };
+    let file = cluster.directory().join("compose.yaml");
+    std::fs::write(
+        &file,
+        format!("name: many\nservices:\n{}", (0..options.services).map(service).collect::<String>()),
+    )?;
+    let up = || {
+        let begun = Instant::now();
+        cluster.ctl_ok(&["up", "-f", &file.display().to_string()]);
+        begun.elapsed()
+    };
+    let first = up();
+    let tasks = || cluster.ctl_ok(&["stack", "ps", "many", "--format", "{{.ID}} {{.State}}"]);
+    let before = tasks();
+    let times = Times::of((0..options.rounds).map(|_| up()).collect()).context("no round")?;
+    ensure!(tasks() == before, "tasks were touched");
+    cluster.ctl_ok(&["stack", "rm", "many"]);
+    cluster.finish();
+    let mut report = Report::new(&["UP", "FIGURE", "OF"]);
+    let of = format!("{} services, load average {}", options.services, load_average());
+    report.row("from nothing", format!("{:.1} s", first.as_secs_f64()), of);
+    report.row(
+        "nothing changed, median",
+        format!("{:.0} ms", times.median_ms()),
+        format!("{} times", times.count()),
+    );
+    report.figure("unchanged_ms", times.median_ms());
+    Ok(report)
+}
