@@ -215,7 +215,7 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         keeps_data: false,
         is_fenced: false,
         bind_paths: Vec::new(),
-        volume_epoch: 0,
+        volume_epochs: BTreeMap::new(),
         given_names: [].into(),
         networks: [].into(),
         network_of: None,

@@ -108,7 +108,10 @@ fn records(zones: &[Arc<Zone>], query: &Query) -> Option<Vec<Record>> {
         return places(zones, text)
             .map(|places| places.into_iter().map(|it| record(RData::SRV(it))).collect());
     }
-    let (zone, found) = zones.iter().find_map(|zone| Some((zone, zone.find(text)?)))?;
+    let known = zones.iter().find_map(|zone| Some((zone, zone.find(text)?)));
+    // Last, so that a host name takes nothing from a service, on whichever network that is.
+    let (zone, found) =
+        known.or_else(|| zones.iter().find_map(|zone| Some((zone, zone.find_host(text)?))))?;
     let ipv4 = || found.iter().map(|it| record(RData::A(A(*it))));
     let ipv6 = || zone.in_ipv6(found).map(|it| record(RData::AAAA(AAAA(it))));
     Some(match query.query_type() {

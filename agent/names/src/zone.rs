@@ -15,17 +15,22 @@ pub struct Zone {
     table: Arc<NetworkTable>,
     network: String,
     addresses: HashMap<String, Vec<Ipv4Addr>>,
+    /// By what containers call themselves: members of a cluster tell each other that.
+    hosts: HashMap<String, Vec<Ipv4Addr>>,
     owners: HashMap<Ipv4Addr, String>,
 }
 
 impl Zone {
     pub fn new(table: &Arc<NetworkTable>) -> Self {
-        let (addresses, owners) = (HashMap::new(), HashMap::new());
+        let (addresses, hosts, owners) = (HashMap::new(), HashMap::new(), HashMap::new());
         let mut zone =
-            Self { table: Arc::clone(table), network: table.name.to_lowercase(), addresses, owners };
+            Self { table: Arc::clone(table), network: table.name.to_lowercase(), addresses, hosts, owners };
         for (&address, endpoint) in &table.endpoints {
             zone.add(&endpoint.name, [address]);
             zone.owners.insert(address, endpoint.name.to_lowercase());
+            if !["", "localhost"].contains(&&*endpoint.hostname) {
+                zone.hosts.entry(endpoint.hostname.to_lowercase()).or_default().push(address);
+            }
         }
         for service in table.services.values() {
             let tasks = || service.backends.iter().copied();
@@ -40,10 +45,6 @@ impl Zone {
                 zone.owners.insert(address, service.name.to_lowercase());
             }
         }
-        // Members of a cluster tell each other their host names. One that is called as a service takes nothing from that.
-        let is_new = |name: &str| !name.is_empty() && !zone.addresses.contains_key(&name.to_lowercase());
-        let hosts: Vec<_> = table.endpoints.iter().filter(|(_, it)| is_new(&it.hostname)).collect();
-        hosts.into_iter().for_each(|(&address, endpoint)| zone.add(&endpoint.hostname, [address]));
         zone
     }
 
@@ -62,9 +63,17 @@ impl Zone {
 
     /// Addresses of a name, with the network's name behind it or without; `None`: there is no such name.
     pub fn find(&self, name: &str) -> Option<&[Ipv4Addr]> {
+        self.find_in(&self.addresses, name)
+    }
+
+    /// The same of a container's host name.
+    pub fn find_host(&self, name: &str) -> Option<&[Ipv4Addr]> {
+        self.find_in(&self.hosts, name)
+    }
+
+    fn find_in<'a>(&self, names: &'a HashMap<String, Vec<Ipv4Addr>>, name: &str) -> Option<&'a [Ipv4Addr]> {
         let short = || name.strip_suffix(&*self.network)?.strip_suffix('.');
-        let found = self.addresses.get(name).or_else(|| self.addresses.get(short()?));
-        found.map(Vec::as_slice)
+        names.get(name).or_else(|| names.get(short()?)).map(Vec::as_slice)
     }
 
     /// Addresses of the tasks of a service.

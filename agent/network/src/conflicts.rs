@@ -30,6 +30,14 @@ pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
     })
 }
 
+/// [`Examined::firewalls`] alone.
+///
+/// # Errors
+/// The kernel cannot be asked.
+pub fn firewalls() -> Result<Vec<String>, NetlinkError> {
+    machine::firewalls(&mut Socket::open(Subsystem::Netfilter)?)
+}
+
 fn missing(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<String>, NetlinkError> {
     let Some(tunnel) = link::find(route, TUNNEL)? else { return Ok(Vec::new()) };
     let rules = rule::own(route)?;

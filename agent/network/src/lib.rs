@@ -31,7 +31,7 @@ pub mod tunnels;
 
 pub use address_plan::{AddressPlan, PlanError};
 pub use config::NodeNetworkConfig;
-pub use conflicts::{Examined, addresses, examine};
+pub use conflicts::{Examined, addresses, examine, firewalls};
 pub use dev::DevNetwork;
 pub use error::{DevError, MeshError, OpenError, TaskError};
 pub use firewall::FirewallSocket;

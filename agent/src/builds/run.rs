@@ -300,11 +300,12 @@ impl Build {
         let repository =
             self.request.names.first().map_or("", |name| name.rsplit_once(':').map_or(name, |it| it.0));
         let id = format!("{repository}\0{id}");
-        let is_emptied = self.request.no_cache && self.caches.lock().insert(id.clone());
         loop {
             // Nobody sees a cache before it has what it begins with.
             let filling = self.store.filling.lock();
-            match self.store.use_cache(&id, sharing, is_emptied) {
+            let is_emptied = self.request.no_cache && !self.caches.lock().contains(&id);
+            let cache = self.store.use_cache(&id, sharing, is_emptied);
+            match cache.inspect(|_| _ = self.caches.lock().insert(id.clone())) {
                 Ok((cache, false)) => return Ok(cache),
                 Ok((cache, true)) => {
                     let filled = self.fill_cache(&cache.path, from, access, done, scratch);

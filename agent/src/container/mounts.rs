@@ -49,7 +49,7 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
     assignment.spec.container.mounts.iter().try_for_each(|Mount { kind, target, .. }| {
         let MountKind::Volume { name, .. } = kind else { return Ok(()) };
         let failed = |source| MountError::Volume { target: target.clone(), name: name.clone(), source };
-        volumes.check_epoch(name, assignment.volume_epoch).map_err(failed)
+        volumes.check_epoch(name, assignment.volume_epochs.get(name).copied().unwrap_or(0)).map_err(failed)
     })
 }
 

@@ -226,6 +226,13 @@ pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
         left.set(u64::MAX);
         is_empty = false;
         let path = entry.path()?.display().to_string();
+        if path.contains("GNUSparseFile.") {
+            // It would be stored with its list of holes as its content.
+            let advice = "make the archive with --format=gnu, or without --sparse";
+            return Err(io::Error::other(format!(
+                "{path}: sparse files of the pax format are not read; {advice}"
+            )));
+        }
         unpacker
             .take(&mut entry, found.take())
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {}", reason(&error))))?;

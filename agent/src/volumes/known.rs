@@ -67,18 +67,19 @@ impl KnownVolumes {
         fs::write(self.gone_path(name), epoch.to_string())
     }
 
-    /// Managers that were restored from a backup may take a node for the owner that has handed the volume on since.
+    /// Managers that were restored from a backup may take a node for the owner that has handed the volume on or deleted it since.
     ///
     /// # Errors
     /// So it is, for a task that knows of this epoch (0: of none); the text is for operators.
     pub fn check_epoch(&self, name: &str, epoch: u64) -> io::Result<()> {
         let gone = fs::read_to_string(self.gone_path(name)).ok().and_then(|text| text.parse::<u64>().ok());
-        if gone.is_none_or(|gone| epoch == 0 || epoch >= gone) || self.directory.join(name).exists() {
+        if gone.is_none_or(|gone| epoch == 0 || epoch > gone) || self.directory.join(name).exists() {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "it left this node after the backup that the managers were restored from. To go on where it is now: swarmctl volume \
-             move {name} NODE (volume inspect lists them); to begin with an empty one, type on this node: rm {}",
+            "it left this node after the backup that the managers were restored from. If it moved: swarmctl volume \
+             move --adopt {name} NODE (volume inspect lists them). If it was removed: scale its service to 0, then swarmctl volume \
+             restore {name}. To begin with an empty one, type on this node: rm {}",
             self.gone_path(name).display()
         )))
     }
@@ -150,7 +151,7 @@ mod tests {
         known.note_gone("data", 20).unwrap();
         assert_eq!(
             [0, 10, 20, 30].map(|epoch| known.check_epoch("data", epoch).is_ok()),
-            [true, false, true, true]
+            [true, false, false, true]
         );
         known.open("data").unwrap();
         known.check_epoch("data", 10).expect("it came back");

@@ -55,11 +55,13 @@ impl Volumes for Operations {
     }
 
     async fn r#move(&self, request: Request<v1::MoveVolumeRequest>) -> Reply<v1::Volume> {
-        let (by, v1::MoveVolumeRequest { name, node, max_pause_ms, force, max_rate_bytes }) = asked(request);
+        let (by, v1::MoveVolumeRequest { name, node, max_pause_ms, force, max_rate_bytes, adopt }) =
+            asked(request);
         let max_rate_bytes = (max_rate_bytes > 0).then_some(max_rate_bytes);
         let max_pause = (max_pause_ms > 0).then(|| Duration::from_millis(max_pause_ms));
-        let volume =
-            self.command(by, MoveVolume { volume: name, node, max_pause, max_rate_bytes, force }).await?;
+        let volume = self
+            .command(by, MoveVolume { volume: name, node, max_pause, max_rate_bytes, force, adopt })
+            .await?;
         Ok(Response::new(views::volume(&volume)))
     }
 }

@@ -225,9 +225,9 @@ pub struct Assignment {
     /// from other nodes, and none leads out.
     #[serde(default)]
     pub bind_paths: Vec<String>,
-    /// The newest epoch of the owners of its single volumes; 0: it has none. A node that has handed one on since begins none anew.
+    /// Of the owners of its single volumes. A node that has handed one on since does not begin it anew.
     #[serde(default)]
-    pub volume_epoch: u64,
+    pub volume_epochs: BTreeMap<String, u64>,
     #[serde(default)]
     pub given_names: GivenNames,
     /// Those that it is on, beside the gateway network.

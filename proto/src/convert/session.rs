@@ -453,7 +453,7 @@ fn assignment(
         keeps_data: assignment.keeps_data,
         is_fenced: assignment.is_fenced,
         bind_paths: assignment.bind_paths,
-        volume_epoch: assignment.volume_epoch,
+        volume_epochs: assignment.volume_epochs,
         given_names: assignment
             .generic_resources
             .into_iter()
@@ -488,7 +488,7 @@ impl From<&model::AssignmentsDelta> for wire::AssignmentsDelta {
                 keeps_data: assignment.keeps_data,
                 is_fenced: assignment.is_fenced,
                 bind_paths: assignment.bind_paths.clone(),
-                volume_epoch: assignment.volume_epoch,
+                volume_epochs: assignment.volume_epochs.clone(),
                 generic_resources: wire_given_names(&assignment.given_names),
                 networks: wire_task_networks(&assignment.networks),
                 network_of: assignment.network_of.map(|id| id.to_string()).unwrap_or_default(),

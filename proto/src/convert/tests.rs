@@ -171,7 +171,7 @@ fn assignments_share_specs_on_the_wire() {
         keeps_data: true,
         is_fenced: true,
         bind_paths: vec!["/srv".to_owned()],
-        volume_epoch: 7,
+        volume_epochs: [("data".to_owned(), 7)].into(),
         given_names: [("gpu".to_owned(), vec!["a".to_owned()])].into(),
         networks: [(
             model::NetworkId::from_u128(5),

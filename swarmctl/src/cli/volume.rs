@@ -134,6 +134,9 @@ pub enum VolumeCommand {
         /// Even if the service leaves other data behind, or the other node has an old copy, which is deleted
         #[arg(short, long)]
         force: bool,
+        /// Copy nothing, and go on with what the other node has: for a volume that moved there after the backup of a cluster restore
+        #[arg(long, conflicts_with = "force")]
+        adopt: bool,
     },
     /// Show the volumes that no service uses; with --all, remove them and delete their data
     Prune(PruneArgs),

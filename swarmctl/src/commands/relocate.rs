@@ -112,7 +112,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
         |it: &&v1::Volume| it.services.contains(name) && it.warm.is_empty() && it.backups.is_some();
     for v1::Volume { name: volume, .. } in volumes.iter().filter(is_backed_up) {
         println!(
-            "Volume {volume} has backups, which pause from now on. To go on with the newest one afterwards: swarmctl service scale \
+            "Volume {volume} has backups, which pause from now on (unless a manager still runs an older swarmd). To go on with the newest one afterwards: swarmctl service scale \
              {name}=0; swarmctl volume restore {volume}; and scale it up again."
         );
     }

@@ -52,8 +52,8 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             .await
         }
         VolumeCommand::Prune(args) => prune(client, &args).await,
-        VolumeCommand::Move { name, node, detach, max_pause, max_rate, force } => {
-            moving::run(client, moving::Move { name, node, detach, max_pause, max_rate, force }).await
+        VolumeCommand::Move { name, node, detach, max_pause, max_rate, force, adopt } => {
+            moving::run(client, moving::Move { name, node, detach, max_pause, max_rate, force, adopt }).await
         }
         VolumeCommand::Backup(args) => backup::run(client, args).await,
         VolumeCommand::Backups { name, from, store, node, format, quiet } => match name {

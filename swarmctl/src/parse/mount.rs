@@ -53,8 +53,8 @@ fn fields(text: &str) -> Vec<String> {
 impl Words {
     fn read(&mut self, field: &str) -> Result<(), String> {
         let (key, value) = field.split_once('=').unwrap_or((field, "true"));
-        match key {
-            "type" => self.kind = Some(value.to_owned()),
+        match &*key.to_lowercase() {
+            "type" => self.kind = Some(value.to_lowercase()),
             "source" | "src" => value.clone_into(&mut self.source),
             "target" | "destination" | "dst" => value.clone_into(&mut self.target),
             "readonly" | "ro" => self.read_only = switch(value)?,
@@ -90,8 +90,8 @@ impl Words {
             return Err(" has no target".to_owned());
         }
         let is_of = |kind| self.kind.as_deref().unwrap_or("volume") == kind;
-        if !is_of("volume") && (self.no_copy || !self.subpath.is_empty()) {
-            return Err(": volume-nocopy and volume-subpath are for type=volume".to_owned());
+        if !is_of("volume") && (self.no_copy || !self.subpath.is_empty() || self.volume.kind.is_some()) {
+            return Err(": volume-nocopy, volume-subpath and volume-opt are for type=volume".to_owned());
         }
         if !is_of("tmpfs") && self.tmpfs != v1::mount::Tmpfs::default() {
             return Err(": tmpfs-size and tmpfs-mode are for type=tmpfs".to_owned());

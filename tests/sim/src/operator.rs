@@ -335,7 +335,7 @@ impl World {
         // Some hardly ever find the moment.
         let max_pause = dice.per_mille(200).then(|| Duration::from_millis(1));
         let force = dice.coin();
-        self.command(MoveVolume { volume, node, max_pause, max_rate_bytes: None, force });
+        self.command(MoveVolume { volume, node, max_pause, max_rate_bytes: None, force, adopt: false });
     }
 
     /// What is in use is not removed, and nothing is imported where it cannot be.

@@ -426,8 +426,8 @@ fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
     };
     says(&["service", "ps", "--no-trunc", "db"], "it left this node after the backup");
     assert_eq!(on_disk(&cluster, "data").len(), 1);
-    says(&["volume", "move", "data", to], "repeat it with --force");
-    eventually("it is taken up", || match cluster.ctl(&["volume", "move", "--force", "data", to]) {
+    says(&["volume", "move", "data", to], "repeat it with --adopt");
+    eventually("it is taken up", || match cluster.ctl(&["volume", "move", "--adopt", "data", to]) {
         output if output.code == 0 => Ok(()),
         output => Err(format!("{output:?}")),
     });

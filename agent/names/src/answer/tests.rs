@@ -67,6 +67,15 @@ fn check(name: &str, kind: RecordType, expect: &[&str]) {
 }
 
 #[test]
+fn a_host_name_on_one_network_hid_a_service_on_another() {
+    let mut other = NetworkTable { name: "other".to_owned(), services: BTreeMap::new(), ..table() };
+    other.endpoints.values_mut().for_each(|endpoint| "web".clone_into(&mut endpoint.hostname));
+    let zones = [other, table()].map(|table| Arc::new(Zone::new(&Arc::new(table))));
+    let found = records(&zones, &Query::query(Name::from_ascii("web.").unwrap(), RecordType::A)).unwrap();
+    assert_eq!(found.iter().map(|record| record.data.to_string()).collect::<Vec<_>>(), ["10.128.0.2"]);
+}
+
+#[test]
 fn services_and_tasks_are_found_by_all_their_names() {
     check("web.", RecordType::A, &["10.128.0.2"]);
     check("WeB.", RecordType::A, &["10.128.0.2"]);

@@ -161,14 +161,14 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Stri
             continue;
         }
         let rules = read::rules_from(socket, &chain)?;
-        let naming = |name: &str| {
-            let name = name.trim_end_matches('*').as_bytes();
-            rules.iter().filter(|rule| rule.windows(name.len()).any(|part| part == name)).count()
-        };
+        let naming = |name: &str| rules.iter().filter(|rule| names(rule, name)).count();
         // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them. firewalld
-        // lets what is translated through by itself.
-        let directions = if chain.table == FIREWALLD { 1 } else { 2 };
-        if devices.iter().all(|device| naming(device) >= directions) {
+        // lets what is translated through by itself, and the rest from its zone `trusted`.
+        let is_let_through = |device: &&str| match &*chain.table {
+            FIREWALLD => rules.iter().any(|rule| names(rule, device) && names(rule, "trusted")),
+            _ => naming(device) >= 2,
+        };
+        if devices.iter().all(is_let_through) {
             continue;
         }
         let (table, name) = (chain.table, chain.name);
@@ -188,6 +188,11 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Stri
     Ok(found)
 }
 
+fn names(rule: &[u8], name: &str) -> bool {
+    let name = name.trim_end_matches('*').as_bytes();
+    rule.windows(name.len()).any(|part| part == name)
+}
+
 fn open_chain(place: &str, devices: &[&str]) -> String {
     let commands =
         |device| ["iifname", "oifname"].map(|way| format!("nft insert rule {place} {way} '{device}' accept"));
@@ -205,7 +210,7 @@ fn open_ufw(devices: &[&str]) -> String {
 /// Trusting them opens nothing: what tasks may reach of their host, our own table decides.
 fn open_firewalld(devices: &[&str]) -> String {
     let devices: Vec<String> =
-        devices.iter().map(|device| format!("--add-interface={}", device.replace('*', "+"))).collect();
+        devices.iter().map(|device| format!("--change-interface={}", device.replace('*', "+"))).collect();
     format!("firewall-cmd --permanent --zone=trusted {}; firewall-cmd --reload", devices.join(" "))
 }
 

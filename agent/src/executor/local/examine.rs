@@ -100,6 +100,10 @@ fn ports(network: &NodeNetwork, report: &mut wire::NodeNetworks) -> Vec<wire::Co
         Ok(differences) => report.findings.extend(differs("published ports", &differences)),
         Err(error) => report.findings.push(unknown("published ports", &error)),
     }
+    for text in swarm_network::firewalls().unwrap_or_default() {
+        let (found, advice) = text.split_once("; ").unwrap_or((&text, ""));
+        report.findings.push(failure("published ports", found.to_owned(), advice));
+    }
     let figures = network.port_figures().unwrap_or_else(|error| {
         report.findings.push(unknown("published ports", &error));
         Vec::new()

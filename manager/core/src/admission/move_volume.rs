@@ -26,6 +26,8 @@ pub struct MoveVolume {
     pub max_rate_bytes: Option<u64>,
     /// Even if other data of these services stays behind, or the other node has an earlier copy.
     pub force: bool,
+    /// Where its owner has nothing of it, what the other node has is the data.
+    pub adopt: bool,
 }
 
 impl Command for MoveVolume {
@@ -68,9 +70,8 @@ impl Command for MoveVolume {
         if volume.moving.is_none() && store.node(owner).is_none() {
             return admission.take_up(&together, to, subject);
         }
-        let is_there = admission.volumes.size(to.id, name).is_some() && !volume.leftovers.contains(&to.id);
-        if volume.moving.is_none() && is_there && admission.volumes.lacks(owner, name) {
-            admission.check_instead_of(&together, owner, to, self.force)?;
+        if self.adopt || admission.is_only_on(name, owner, to.id) {
+            admission.check_adoption(&together, owner, to, self.adopt)?;
             return admission.take_up(&together, to, subject);
         }
         if volume.moving.is_none() {
@@ -91,25 +92,36 @@ impl Command for MoveVolume {
 }
 
 impl Admission<'_> {
-    /// The owner has nothing of them, and this node has: they moved after the backup that the managers were restored from. Or the
-    /// owner's disk is missing, and what is here is old: only an operator can tell.
-    fn check_instead_of(
+    /// So it is if it moved after the backup that the managers were restored from. Or the owner's disk is missing, and what the other
+    /// node has is old: only an operator can tell.
+    fn is_only_on(&self, name: &str, owner: NodeId, other: NodeId) -> bool {
+        self.store.volume(name).is_some_and(|it| it.moving.is_none() && !it.leftovers.contains(&other))
+            && self.volumes.size(other, name).is_some()
+            && self.volumes.lacks(owner, name)
+    }
+
+    fn check_adoption(
         &self,
         volumes: &BTreeSet<String>,
         owner: NodeId,
         to: &Node,
-        force: bool,
+        is_asked_for: bool,
     ) -> Result<(), ApiError> {
         let (names, there, here) =
             (Vec::from_iter(volumes.iter().cloned()).join(", "), self.hostname(owner), &to.engine.hostname);
-        let refusal = if self.store.format() < 11 {
+        let refusal = if let Some(name) = volumes.iter().find(|name| !self.is_only_on(name, owner, to.id)) {
+            format!(
+                "volume {names} can go on at {here} without a copy if {here} has it and {there} has nothing of it; of {name} that is \
+                 not so, or not known yet: swarmctl volume inspect {name}"
+            )
+        } else if self.store.format() < 11 {
             format!(
                 "{there} has nothing of volume {names}; what {here} has can be taken up once all nodes are upgraded"
             )
-        } else if !force {
+        } else if !is_asked_for {
             format!(
-                "{there} has nothing of volume {names}, so nothing can be copied. If what {here} has is the data, as after a cluster \
-                 restore, go on with that: repeat it with --force"
+                "{there} has nothing of volume {names}, so nothing can be copied. If a disk is missing there, mount it. If what {here} \
+                 has is the data, as after a cluster restore, go on with that: repeat it with --adopt"
             )
         } else if volumes.iter().any(|name| self.store.may_be_mounted_on(owner, name)) {
             format!("a task with volume {names} is being tried on {there}: repeat it in a moment")
@@ -119,7 +131,7 @@ impl Admission<'_> {
         Err(ApiError::FailedPrecondition(refusal))
     }
 
-    /// The node that had them is gone for good: there is nothing to copy, but this one may have brought its own copies along.
+    /// The node that had them is gone for good or has nothing of them: there is nothing to copy, but this one may have copies of its own.
     fn take_up(&self, volumes: &BTreeSet<String>, to: &Node, subject: Subject) -> Result<Decision, ApiError> {
         let known = || volumes.iter().filter_map(|name| self.store.volume(name));
         if let Some(volume) = known().find(|volume| !volume.nodes.contains(&to.id)) {

@@ -78,7 +78,7 @@ impl Command for CreateService {
             networks: networks(&spec),
             ..Claims::default()
         };
-        let data = admission.data_left_behind(&spec);
+        let data = admission.data_left_behind(&spec)?;
         let service = Service {
             id,
             version: 0,
@@ -213,15 +213,32 @@ impl Admission<'_> {
 
     /// Where slots find what those of an earlier service wrote to volumes that are named after them (`data-{{.Task.Slot}}`). These
     /// are no objects of the cluster, so only their nodes know.
-    fn data_left_behind(&self, spec: &ServiceSpec) -> BTreeMap<u32, DataOwner> {
-        let names: Vec<&str> = spec.task.container.volumes_per_task().collect();
-        let slots = spec.mode.slots().filter(|_| spec.keeps_data() && !names.is_empty());
-        let owner = |slot| {
-            let facts = TaskFacts { slot, ..TaskFacts::example(spec) };
-            let node = names.iter().find_map(|name| self.volumes.holder(&facts.fill_fields(name)?))?;
-            Some((slot, DataOwner { node: Some(node), epoch: 0 }))
-        };
-        (1..=slots.unwrap_or(0).min(MAX_SLOTS_SOUGHT)).filter_map(owner).collect()
+    fn data_left_behind(&self, spec: &ServiceSpec) -> Result<BTreeMap<u32, DataOwner>, ApiError> {
+        let name_in = |slot, name| TaskFacts { slot, ..TaskFacts::example(spec) }.fill_fields(name);
+        let names = spec.task.container.volumes_per_task();
+        let names: Vec<&str> =
+            names.filter(|name| !name.contains(".Node") && name_in(1, *name) != name_in(2, *name)).collect();
+        // Also slots that it gets when it is scaled up.
+        let has_slots = spec.mode.slots().is_some() && spec.keeps_data() && !names.is_empty();
+        let mut owners = BTreeMap::new();
+        for slot in (1..=MAX_SLOTS_SOUGHT).filter(|_| has_slots) {
+            for name in names.iter().filter_map(|name| name_in(slot, name)) {
+                let holders = self.volumes.holders(&name).filter(|node| self.store.node(*node).is_some());
+                match holders.collect::<Vec<_>>()[..] {
+                    [] => {}
+                    [node] => _ = owners.entry(slot).or_insert(DataOwner { node: Some(node), epoch: 0 }),
+                    [one, other, ..] => {
+                        return Err(ApiError::FailedPrecondition(format!(
+                            "both {} and {} have a volume {name} of an earlier service, and only one can be the data of slot {slot}. \
+                             Move the other out of volumes/ in its node's data directory, or remove that node if it is gone",
+                            self.hostname(one),
+                            self.hostname(other)
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(owners)
     }
 
     /// How many tasks that are to run it may have at the same time.

@@ -132,7 +132,7 @@ impl Assignments {
             desired,
             address: reached.address?,
             bind_paths: bind_paths(store, &spec),
-            volume_epoch: volume_epoch(store, &spec),
+            volume_epochs: volume_epochs(store, &spec),
             spec,
             ports: ports(service, task.revision),
             keeps_data: service.spec.keeps_data() || service.spec.is_fenced(),
@@ -144,10 +144,10 @@ impl Assignments {
     }
 }
 
-fn volume_epoch(store: &Store, spec: &TaskSpec) -> u64 {
+fn volume_epochs(store: &Store, spec: &TaskSpec) -> BTreeMap<String, u64> {
     let volumes = spec.container.volumes().filter_map(|name| store.volume(name));
     let single = volumes.filter(|volume| volume.scope == swarm_model::VolumeScope::Single);
-    single.map(|volume| volume.owner.epoch).max().unwrap_or(0)
+    single.map(|volume| (volume.name.clone(), volume.owner.epoch)).collect()
 }
 
 fn networks(store: &Store, task: &Task) -> BTreeMap<NetworkId, TaskNetwork> {

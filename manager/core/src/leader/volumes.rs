@@ -57,10 +57,9 @@ impl Volumes {
         self.nodes.get(&node)?.sizes.get(volume).copied()
     }
 
-    /// The node that says that it has the most of a volume.
-    pub fn holder(&self, volume: &str) -> Option<NodeId> {
-        let sizes = self.nodes.iter().filter_map(|(node, said)| Some((said.sizes.get(volume)?.bytes, *node)));
-        sizes.max().map(|(_, node)| node)
+    /// The nodes that say that they have a volume.
+    pub fn holders(&self, volume: &str) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter(move |(_, said)| said.sizes.contains_key(volume)).map(|(node, _)| *node)
     }
 
     /// Whether the node has said which volumes it has, and this is none of them.
@@ -216,6 +215,7 @@ impl Leader {
         let drained = store.nodes().filter(|node| node.spec.availability == Availability::DrainWithData);
         let next = drained.filter_map(|node| destinations.next(node));
         next.map(|(volume, to)| MoveVolume {
+            adopt: false,
             volume,
             node: to.to_string(),
             max_pause: None,

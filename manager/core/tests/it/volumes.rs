@@ -240,6 +240,7 @@ pub fn move_to(volume: &str, node: NodeId) -> MoveVolume {
         node: node.to_string(),
         max_pause: None,
         max_rate_bytes: None,
+        adopt: false,
         force: false,
     }
 }

@@ -25,10 +25,11 @@ pub struct Move {
     pub max_pause: Option<Duration>,
     pub max_rate: Option<u64>,
     pub force: bool,
+    pub adopt: bool,
 }
 
 pub async fn run(client: &Client, wanted: Move) -> Result<()> {
-    let Move { name, node: to, detach, max_pause, max_rate, force } = wanted;
+    let Move { name, node: to, detach, max_pause, max_rate, force, adopt } = wanted;
     let max_pause_ms =
         max_pause.map_or(0, |pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX).max(1));
     let request = v1::MoveVolumeRequest {
@@ -36,6 +37,7 @@ pub async fn run(client: &Client, wanted: Move) -> Result<()> {
         node: to,
         max_pause_ms,
         force,
+        adopt,
         max_rate_bytes: max_rate.unwrap_or(0),
     };
     // Asked again, it goes on with the same move.
