@@ -27,6 +27,12 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("DefaultPathEnvOnWindows", "there are no nodes with Windows"),
     ("shell-test", "its image has a bash"),
     ("WorkdirUser", "its image has another adduser"),
+    // These end as they did with Docker's builder: their files are not all as in the tests that they are from.
+    ("mount-targets-new", "it copies a program that is not there"),
+    ("mount-targets-old", "as above"),
+    ("replace-directory-with-symlink-subdir", "a directory does not take the place of a file"),
+    ("replace-symlink-with-directory-subdir", "nor a file that of a directory"),
+    ("WildcardRenameCache-2", "its file was not renamed"),
 ];
 
 #[test]

@@ -190,6 +190,11 @@ impl Leader {
         leader
     }
 
+    /// Has everything looked at anew.
+    pub fn sweep_at(&mut self, time: Timestamp) {
+        self.timers.set(Timer::Sweep, Some(time));
+    }
+
     pub fn term(&self) -> u64 {
         self.term
     }

@@ -72,8 +72,12 @@ impl ManagerCore {
                 );
             }
         };
-        let format = self.store.format();
+        let (format, clock) = (self.store.format(), self.store.clock());
         let applied = self.store.apply(entry.index, payload);
+        if let Some(leader) = self.leader.as_mut().filter(|_| self.store.clock() < clock) {
+            // Its timers are set by times that a wrong clock had noted.
+            leader.sweep_at(self.now);
+        }
         if self.store.format() != format {
             // So that an earlier version does not start from a state that looks like one of its own.
             self.checkpoints.hurry();

@@ -210,7 +210,7 @@ fn a_network_took_the_subnet_of_the_hosts() {
         subnet: "192.168.0.0/24".parse().ok(),
         ..NetworkSpec::default()
     };
-    let refused = world.command(CreateNetwork(spec)).expect_err("it is refused").to_string();
+    let refused = format!("{:?}", world.command(CreateNetwork(spec)).expect_err("it is refused"));
     assert!(refused.contains("host-0 has the address 192.168.0.1 in 192.168.0.0/24"), "{refused}");
 }
 

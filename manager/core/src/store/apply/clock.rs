@@ -13,6 +13,11 @@ use crate::store::Store;
 const TOLERATED: Duration = Duration::from_secs(60);
 
 impl Store {
+    /// The time of the newest entry.
+    pub(crate) fn clock(&self) -> Timestamp {
+        self.tables.clock()
+    }
+
     pub(super) fn keep_time(&mut self, at: Timestamp) {
         let mut last = self.tables.clock();
         if self.format() >= 1 && last.since(at) > TOLERATED {

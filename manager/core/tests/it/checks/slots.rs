@@ -28,7 +28,13 @@ pub fn check(mirror: &Mirror) -> Vec<String> {
                         .and_then(|node| mirror.nodes.get(&node))
                         .is_some_and(|it| it.state == NodeState::Down)
                 });
-            let most = if lost || starts_first(spec) { 2 } else { 1 };
+            // One of a version without mounts serves until its successor has gone back to the data.
+            let revisions = &mirror.services.get(&service)?.service.revisions;
+            let has_no_data = mirror.tasks.values().map(|view| &view.task).any(|task| {
+                (task.service, task.slot, task.desired) == (service, slot, DesiredState::Running)
+                    && revisions.get(&task.revision).is_some_and(|it| it.task.container.mounts.is_empty())
+            });
+            let most = if lost || starts_first(spec) || spec.keeps_data() && has_no_data { 2 } else { 1 };
             (count > most).then(|| format!("{count} tasks of {}.{slot} are desired running", spec.name))
         })
         .collect()
