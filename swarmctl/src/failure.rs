@@ -133,6 +133,11 @@ impl From<tonic::Status> for Failure {
                 .why("it may be restarting, or not accept this context's certificate any more: the cluster's root was replaced")
                 .next("repeat it; then: swarmctl cluster operator-token (on a manager) makes a new context");
         }
+        if message.starts_with("h2 protocol error") {
+            return Self::new(Code::Unreachable, "the connection to swarmd broke off")
+                .why("it was stopped or is restarting, or the network is cut; containers go on without it")
+                .next("repeat it in a moment");
+        }
         let what = if message.is_empty() {
             format!("the manager answered {:?}", status.code())
         } else {

@@ -174,6 +174,8 @@ pub fn exit_code(code: i32) -> ExitCode {
 
 pub fn broke_off() -> Failure {
     Failure::new(Code::Unreachable, "the manager ended the stream before the command had ended")
+        .why("a swarmd on the way was stopped or is restarting; containers go on without it")
+        .next("repeat it in a moment")
 }
 
 /// Writes a piece of output, and makes room for the next one.

@@ -67,7 +67,9 @@ impl Browser {
             message.pop();
             let mut message: Value = serde_json::from_slice(&message).expect("the browser goes on");
             if message["id"] == self.number {
-                assert!(message["error"].is_null(), "{method}: {message}");
+                // A page that is left while it is asked has no answer.
+                let was_left = message["error"]["message"] == "Inspected target navigated or closed";
+                assert!(message["error"].is_null() || was_left, "{method}: {message}");
                 return message["result"].take();
             }
             if ["Runtime.exceptionThrown", "Log.entryAdded"]

@@ -138,7 +138,7 @@ fn a_cluster_fills_up_under_the_eyes_of_an_admin_a_reader_and_a_hostile_website(
     gives_nothing_to_another_website(&mut browser, &cluster, page.origin());
 
     let laptop = Laptop::new(&cluster, "reader");
-    let (manager, token) = (managers(&cluster, 1..=1), token(&cluster, "rita", "reader", &[]));
+    let (manager, token) = (managers(&cluster, 1..=1), token(&cluster, "rita", "read-only", &[]));
     laptop.ok(&["context", "create", "prod", "--manager", &manager, "--token", &token]);
     let readers = Page::start(laptop.command(UI));
     browser.open(&readers.1);

@@ -1,9 +1,10 @@
 //! `volume move`: whether tasks that mount the volume can go on at the other node, with all that they have.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{Node, NodeId, VolumeScope};
+use swarm_model::{Node, NodeId, Volume, VolumeScope};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::api::{ApiError, VolumeView};
@@ -95,7 +96,9 @@ impl Admission<'_> {
     /// So it is if it moved after the backup that the managers were restored from. Or the owner's disk is missing, and what the other
     /// node has is old: only an operator can tell.
     fn is_only_on(&self, name: &str, owner: NodeId, other: NodeId) -> bool {
-        self.store.volume(name).is_some_and(|it| it.moving.is_none() && !it.leftovers.contains(&other))
+        // What nodes say may be from before a move that has just ended.
+        let is_found = |it: &Arc<Volume>| it.nodes.contains(&other) && !it.leftovers.contains(&other);
+        self.store.volume(name).is_some_and(|it| it.moving.is_none() && is_found(it))
             && self.volumes.size(other, name).is_some()
             && self.volumes.lacks(owner, name)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{SelectAll, StreamExt, select_all};
 use swarm_proto::v1;
@@ -18,6 +18,8 @@ use crate::failure::{Failure, Result};
 use crate::output::{Format, Row, memory, print, size};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A new leader knows that tasks run only once their nodes have told it.
+const NEW_LEADER_PATIENCE: Duration = Duration::from_secs(5);
 /// One stream goes to each node; managers have room for twice as many.
 const MAX_NODES: usize = 64;
 /// Moves to the corner of a terminal and clears it.
@@ -70,6 +72,22 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
 
 /// Tasks that run, of these services and tasks; of all where none are named.
 async fn running(client: &Client, targets: &[String]) -> Result<BTreeMap<String, Seen>> {
+    use v1::TaskState::{Assigned, New, Running, Starting};
+    let state = |task: &v1::Task| task.status.as_ref().map_or(New, |status| status.state());
+    let end = Instant::now() + NEW_LEADER_PATIENCE;
+    let mut tasks = named(client, targets).await?;
+    while tasks.iter().any(|task| state(task) == Assigned) && Instant::now() < end {
+        tokio::time::sleep(INTERVAL / 5).await;
+        tasks = named(client, targets).await?;
+    }
+    tasks.retain(|task| (Starting..=Running).contains(&state(task)));
+    if tasks.is_empty() {
+        return Err(Failure::failed("nothing of that runs").next("swarmctl service ls"));
+    }
+    Ok(tasks.into_iter().map(|task| (task.id.clone(), Seen { task, before: None, now: None })).collect())
+}
+
+async fn named(client: &Client, targets: &[String]) -> Result<Vec<v1::Task>> {
     let mut tasks = Vec::new();
     if targets.is_empty() {
         tasks = client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks;
@@ -86,14 +104,7 @@ async fn running(client: &Client, targets: &[String]) -> Result<BTreeMap<String,
             Err(status) => return Err(status.into()),
         }
     }
-    tasks.retain(|task| {
-        let state = task.status.as_ref().map_or(v1::TaskState::New, |status| status.state());
-        (v1::TaskState::Starting..=v1::TaskState::Running).contains(&state)
-    });
-    if tasks.is_empty() {
-        return Err(Failure::failed("nothing of that runs").next("swarmctl service ls"));
-    }
-    Ok(tasks.into_iter().map(|task| (task.id.clone(), Seen { task, before: None, now: None })).collect())
+    Ok(tasks)
 }
 
 type Figures = SelectAll<Streaming<v1::FromTask>>;
