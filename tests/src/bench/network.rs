@@ -34,6 +34,7 @@ const IPV6: &str = "fd00:9::/64";
 const PORT: u16 = 80;
 /// A small request, and its answer.
 const MESSAGE: [u8; 64] = [b'x'; 64];
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 const CHANGES: u8 = 200;
 
 #[derive(Debug, clap::Args)]
@@ -74,7 +75,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
     let (one, two) = (open(hosts, 1)?, open(hosts, 2)?);
     let mut overlay = Overlay {
-        subnet: "10.0.0.0/8".parse()?,
+        subnet: "10.0.0.0/10".parse()?,
         ipv6_subnet: Some(IPV6.parse()?),
         encrypted: false,
         mtu: None,
@@ -98,7 +99,7 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
             ways.compare("service address in IPv6 to IPv4", "ipv6_{}_ratio", [balanced, ipv6])?;
             changes(&one, &mut overlay, options, ways.report)?;
             ways.compare("the first beside all those services", "crowded_vip_{}_ratio", [direct, balanced])?;
-            mesh_to_haproxy(hosts, &one, options, &mut report)
+            mesh_to_haproxy(hosts, [&one, &two], options, &mut report)
         };
         let requests = requests();
         stop.store(true, Ordering::Relaxed);
@@ -110,22 +111,26 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// From outside through the first node to the task on the second one. HAProxy has the same way there, through the tunnel.
+/// From outside through the first node to the task on the second one. HAProxy goes to the second one's port, and needs no tunnel.
 fn mesh_to_haproxy(
     hosts: &DevNetwork,
-    node: &NodeNetwork,
+    nodes: [&NodeNetwork; 2],
     options: &Options,
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let [proxied, published] = [8081, 8080].map(|port| SocketAddr::from((hosts.address(1), port)));
     let backend = SocketAddrV4::new(gateway_address(2, 0), PORT);
     let ports = [((Protocol::Tcp, published.port()), vec![backend])].into();
-    node.apply_mesh(&Mesh { ports, ..mesh(hosts) })?;
+    let mesh = Mesh { ports, ..mesh(hosts) };
+    for node in nodes {
+        node.apply_mesh(&mesh)?;
+    }
+    let second = SocketAddr::from((hosts.address(2), published.port()));
     let mut config = tempfile::NamedTempFile::new()?;
     let timeouts = "timeout connect 3s\ntimeout client 1m\ntimeout server 1m";
     writeln!(
         config,
-        "global\nmaxconn 4096\nlisten all\nmode tcp\n{timeouts}\nbind {proxied}\nserver task {backend}"
+        "global\nmaxconn 4096\nlisten all\nmode tcp\n{timeouts}\nbind {proxied}\nserver task {second}"
     )?;
     let mut haproxy = Command::new("haproxy");
     let Ok(mut haproxy) = hosts.spawn(1, haproxy.arg("-f").arg(config.path())) else {
@@ -219,7 +224,7 @@ fn count(client: &OwnedFd, to: SocketAddr, keeps: bool, options: &Options) -> an
         while Instant::now() < end {
             let mut stream = match open.take().filter(|_| keeps) {
                 Some(stream) => stream,
-                None => TcpStream::connect(to)?,
+                None => TcpStream::connect_timeout(&to, CONNECT_LIMIT).context(to)?,
             };
             stream.set_nodelay(true)?;
             let mut answer = [0; MESSAGE.len()];
@@ -250,7 +255,7 @@ fn changes(
         let tasks: BTreeSet<Ipv4Addr> =
             (0..10).map(|task| (0x0a01_0000 + service * 10 + task).into()).collect();
         overlay.endpoints.extend(tasks.iter().map(|&task| (task, 2)));
-        overlay.services.insert((0x0a80_0000 + service).into(), tasks);
+        overlay.services.insert((0x0a20_0000 + service).into(), tasks);
     }
     let begun = Instant::now();
     node.apply_overlay(NUMBER, Some(overlay))?;
@@ -260,9 +265,9 @@ fn changes(
     report.figure("network_from_nothing_ms", took);
     let mut times = Vec::new();
     for change in 0..CHANGES {
-        let backends = overlay.services.entry(0x0a80_0000.into()).or_default();
+        let backends = overlay.services.entry(0x0a20_0000.into()).or_default();
         backends.pop_first();
-        backends.insert(Ipv4Addr::new(10, 200, 0, change));
+        backends.insert(Ipv4Addr::new(10, 48, 0, change));
         let begun = Instant::now();
         node.apply_overlay(NUMBER, Some(overlay))?;
         times.push(begun.elapsed());
