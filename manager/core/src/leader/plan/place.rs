@@ -90,6 +90,11 @@ impl Leader {
                 continue;
             }
             match draft.store.home(spec) {
+                // A global service that was made at the same moment as another one with this volume.
+                Home::Node(home) if only.is_some_and(|node| node != home) => {
+                    self.plan.refusals.insert(service.id, volumes_apart(draft.store, spec).into());
+                    continue;
+                }
                 Home::Anywhere | Home::Node(_) => {}
                 Home::Moving => {
                     self.plan.refusals.insert(service.id, volumes_moving(draft.store, spec).into());
@@ -164,7 +169,8 @@ fn volumes_apart(store: &Store, spec: &ServiceSpec) -> Reason {
         Some(format!("{} on {}", volume.name, node.engine.hostname))
     };
     let places: Vec<String> = store.single_volumes(spec).filter_map(place).collect();
-    Reason::of(format!("its volumes are on different nodes: {}", places.join(", ")))
+    let what = if places.len() == 1 { "volume is on another node" } else { "volumes are on different nodes" };
+    Reason::of(format!("its {what}: {}", places.join(", ")))
 }
 
 fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
