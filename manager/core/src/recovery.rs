@@ -15,7 +15,7 @@ use crate::api::{Capture, NewNode};
 use crate::interface::{CheckpointState, LogEntry, Recovered, StoredObject};
 use crate::store::{Action, ApplyError, DecodeError, Payload, PayloadError, Store, clock_of};
 
-/// What index and term rise by: more than the entries and elections that can have happened since. One election every
+/// What index and term rise by at the least: more than the entries and elections that can have happened since. One election every
 /// 0.3 s takes 40 years to come so far, 10,000 entries a second five days of which the state knows nothing.
 const LEAP: u64 = 1 << 32;
 
@@ -164,7 +164,10 @@ impl Salvage {
         };
         let others = self.managers().filter(|node| node.id != id).map(|node| node.id);
         actions.extend(others.map(|node| Action::RemoveNode { node }));
-        let index = self.store.applied() + LEAP;
+        // By the clock, too: nodes may have followed an earlier restore, of this backup or of another one.
+        let age = now.as_micros().saturating_sub(self.store.clock().as_micros());
+        let leap = |from: u64| (from + LEAP + age).max(now.as_micros());
+        let index = leap(self.store.applied());
         let applied = self.store.apply(index, Payload { at: now, by: None, actions });
         if let Some((_, error)) = applied.errors.into_iter().next() {
             return Err(match error {
@@ -176,7 +179,7 @@ impl Salvage {
         self.store.forget_deletions();
         let own = self.store.node(id).filter(|node| node.spec.role == NodeRole::Manager);
         let raft_id = own.and_then(|node| node.raft_id).ok_or(SalvageError::NotAManager(id))?;
-        let term = self.term + LEAP;
+        let term = leap(self.term);
         let conf_state = ConfState { voters: vec![raft_id], ..ConfState::default() };
         let hard_state = HardState { term, vote: 0, commit: index };
         Ok(Refounded {
@@ -292,6 +295,15 @@ mod tests {
         let (core, effects) = start(refounded, own);
         assert_eq!(members(&effects), [own]);
         assert!(core.fingerprint().0 > LEAP);
+    }
+
+    #[test]
+    fn nodes_took_the_second_restore_of_a_backup_for_the_first() {
+        let [first, second] = [NOW, NOW + Duration::from_secs(60)].map(|now| {
+            let salvage = Salvage::of_disk(&disk()).expect("readable");
+            salvage.refound(&Survivor::Member(NodeId::from_u128(2)), now).expect("it is a manager").state
+        });
+        assert!(second.index > first.index + 1_000_000 && second.term > first.term + 1_000_000);
     }
 
     /// The move may have ended since: then the copy of the other node is the only one.

@@ -45,7 +45,7 @@ pub async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
             said = figures.next() => match said {
                 Some(Ok(v1::FromTask { message: Some(Said::Figures(figures)) })) => learn(&mut seen, figures.tasks),
                 // Of one node; the others go on.
-                Some(Err(status)) => eprintln!("{}", status.message()),
+                Some(Err(status)) => eprintln!("{}", Failure::from(status)),
                 Some(Ok(_)) => {}
                 None => return Ok(()),
             },
