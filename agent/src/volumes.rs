@@ -75,7 +75,10 @@ impl Sizes {
         let begun = Instant::now();
         for name in names {
             if begun.elapsed() >= LOOK_FOR {
-                break;
+                // Managers would take it for missing.
+                let size = VolumeSize { bytes: 0, is_whole: false };
+                self.0.entry(name).or_insert(Measured { size, next: begun });
+                continue;
             }
             if self.0.get(&name).is_none_or(|measured| measured.next <= Instant::now()) {
                 let began = Instant::now();

@@ -7,7 +7,10 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
+
+use tokio::sync::Notify;
 
 use super::{make_directory, names};
 use crate::state_store::VOLUME_NOTE;
@@ -18,11 +21,12 @@ pub struct KnownVolumes {
     directory: PathBuf,
     /// Where a file for each says when its directory was made.
     notes: PathBuf,
+    changed: Arc<Notify>,
 }
 
 impl KnownVolumes {
     pub fn new(directory: PathBuf, notes: PathBuf) -> Self {
-        Self { directory, notes }
+        Self { directory, notes, changed: Arc::default() }
     }
 
     /// In which all of them are.
@@ -40,8 +44,18 @@ impl KnownVolumes {
         let path = self.directory.join(name);
         match fs::create_dir(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(path),
-            made => made.map(|()| path),
+            made => made.map(|()| path).inspect(|_| self.note_change()),
         }
+    }
+
+    /// A volume may have come or gone.
+    pub fn note_change(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Until that was noted, since the last time that this returned. Only one can wait.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// # Errors
@@ -91,6 +105,7 @@ impl KnownVolumes {
 
     /// Something else takes the volume's place, or nothing. Operators do the same by hand.
     pub fn forget(&self, name: &str) -> io::Result<()> {
+        self.note_change();
         match fs::remove_file(self.note_path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,

@@ -187,3 +187,9 @@ fn name_taken(name: &str, holder: &str) -> ApiError {
         advice: "choose another name, or remove that service first",
     }
 }
+
+fn being_changed(what: &str) -> ApiError {
+    ApiError::Unavailable(format!(
+        "{what} is being changed at this moment; nothing was done, repeat the command"
+    ))
+}

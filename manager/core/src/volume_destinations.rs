@@ -90,10 +90,29 @@ impl<'a> Destinations<'a> {
             ));
         }
         let elsewhere = |it: &&Arc<Volume>| it.owner.node.is_some_and(|node| node != from);
-        match self.known(volumes).find(elsewhere) {
-            Some(other) => Err(format!("volume {} belongs with it, and is on another node", other.name)),
-            None => self.check_is_there(from),
+        if let Some(other) = self.known(volumes).find(elsewhere) {
+            return Err(format!("volume {} belongs with it, and is on another node", other.name));
         }
+        self.check_is_there(from)?;
+        self.check_has_said(from)?;
+        // Nothing would arrive, and pass for the data. One without an owner is empty indeed.
+        let is_missing = |it: &&Arc<Volume>| it.owner.node.is_some() && self.volumes.lacks(from, &it.name);
+        let Some(Volume { name, leftovers, .. }) = self.known(volumes).find(is_missing).map(|it| &**it)
+        else {
+            return Ok(());
+        };
+        let keeps = |node: &NodeId| self.volumes.has(*node, name) && !leftovers.contains(node);
+        let way_out = match self.volumes.holders(name).find(keeps) {
+            Some(other) => format!(
+                "If what {0} has is the data, as after a cluster restore, go on with that: swarmctl volume move --adopt {name} {0}",
+                self.hostname(other)
+            ),
+            None => "To begin elsewhere with an empty one: swarmctl service relocate SERVICE".to_owned(),
+        };
+        Err(format!(
+            "{} has nothing of volume {name}, so nothing can be copied. If a disk is missing there, mount it. {way_out}",
+            self.hostname(from)
+        ))
     }
 
     /// Whether nothing else of these services stays behind.
@@ -167,8 +186,14 @@ impl<'a> Destinations<'a> {
                 mib(needs.disk_bytes)
             ));
         }
-        let is_old =
-            |it: &&Arc<Volume>| it.nodes.contains(&to.id) && !it.leftovers.contains(&to.id) && !force;
+        if force {
+            return Ok(());
+        }
+        // Whatever is there under the name is deleted if the move is given up. After a restore only the node knows of it.
+        self.check_has_said(to.id)?;
+        let is_old = |it: &&Arc<Volume>| {
+            (it.nodes.contains(&to.id) || self.volumes.has(to.id, &it.name)) && !it.leftovers.contains(&to.id)
+        };
         match self.known(volumes).find(is_old).map(|volume| &volume.name) {
             Some(name) => Err(format!(
                 "{hostname} still has what volume {name} held there before it was given up; to keep that: swarmctl volume \
@@ -182,10 +207,20 @@ impl<'a> Destinations<'a> {
         match (self.node_state)(node) {
             NodeState::Ready => Ok(()),
             NodeState::Unknown | NodeState::Down => {
-                let name = self.store.node(node).map_or("its node", |node| &node.engine.hostname);
-                Err(format!("{name} is not there: see swarmctl node ls"))
+                Err(format!("{} is not there: see swarmctl node ls", self.hostname(node)))
             }
         }
+    }
+
+    fn check_has_said(&self, node: NodeId) -> Check {
+        if self.volumes.has_said(node) {
+            return Ok(());
+        }
+        Err(format!("{} has not said yet which volumes it has: repeat it in a moment", self.hostname(node)))
+    }
+
+    fn hostname(&self, node: NodeId) -> &str {
+        self.store.node(node).map_or("its node", |node| &node.engine.hostname)
     }
 
     fn known<'b>(&'b self, names: &'b BTreeSet<String>) -> impl Iterator<Item = &'a Arc<Volume>> + 'b {

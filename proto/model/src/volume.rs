@@ -232,7 +232,7 @@ pub struct CopyProgress {
 }
 
 /// How often a volume exists. Fixed when it is made.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum VolumeScope {
     /// Once: all tasks that mount it run on one node.
     Single,

@@ -65,6 +65,8 @@ pub struct Agent {
     inbox: VecDeque<agent::Event>,
     /// The world's number of the current stream.
     stream: Option<u64>,
+    /// Which volumes its manager was told of.
+    pub told_volumes: Option<Vec<String>>,
     /// Volumes that move.
     pub ways: BTreeMap<MoveKey, Way>,
     /// What waits for its first lease.
@@ -132,6 +134,7 @@ impl World {
             clock,
             inbox: VecDeque::new(),
             stream: None,
+            told_volumes: None,
             ways: BTreeMap::new(),
             starts: BTreeMap::new(),
             hanging: Vec::new(),
@@ -250,6 +253,7 @@ impl World {
         for effect in effects {
             self.perform_for_agent(host, local, effect);
         }
+        self.report_volumes(host, false);
         self.follow_departure(host);
         self.plan_agent_batch(host);
         let wrongs = std::mem::take(&mut self.hosts[host].runtime.wrongs);
@@ -289,6 +293,7 @@ impl World {
             agent::Effect::Register { registration, .. } => {
                 let registration = self.tamper_registration(registration);
                 self.say(host, Up::Register(registration));
+                self.report_volumes(host, true);
             }
             agent::Effect::Send { message, .. } => {
                 if let Some(message) = self.tamper_up(message) {
@@ -346,6 +351,7 @@ impl World {
         self.next_stream += 1;
         let id = self.next_stream;
         agent.stream = Some(id);
+        agent.told_volumes = None;
         self.tell(&format!("agent {host} has a session with manager {manager}"));
         let manager_life = self.managers[manager].life;
         let (up, down) = Default::default();

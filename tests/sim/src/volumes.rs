@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use swarm_agent_core::{Event, MoveFailure, Operation};
-use swarm_model::{CopyProgress, MoveKey, NodeId};
+use swarm_model::{AgentMessage, CopyProgress, MoveKey, NodeId, NodeVolumes, VolumeSize};
 
+use super::streams::Up;
 use super::world::{Happening, World};
 
 /// What an agent's process does about a volume that moves. It ends with the process.
@@ -62,6 +63,18 @@ impl World {
             other => return self.operate_on_copies(host, other),
         }
         None
+    }
+
+    /// To a new session, and after a change.
+    pub fn report_volumes(&mut self, host: usize, is_new_session: bool) {
+        let it = &mut self.hosts[host];
+        let (Some(agent), names) = (&mut it.agent, it.runtime.volumes.keys()) else { return };
+        if !is_new_session && agent.told_volumes.as_ref().is_none_or(|told| told.iter().eq(names.clone())) {
+            return;
+        }
+        agent.told_volumes = Some(names.clone().cloned().collect());
+        let sizes = names.map(|name| (name.clone(), VolumeSize { bytes: 1 << 20, is_whole: true })).collect();
+        self.say(host, Up::Message(AgentMessage::Volumes(NodeVolumes { sizes, free_bytes: None })));
     }
 
     fn delete_volume(&mut self, host: usize, volume: &str) {

@@ -417,6 +417,12 @@ fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
     cluster.restart(1);
     let address = cluster.address(1).to_string();
     cluster.ctl_ok(&["cluster", "restore", "--yes", "--advertise-addr", &address, &backup]);
+    // Whatever the nodes have told by then, no move begins: it would send nothing, and make room for that.
+    eventually("the way out is named", || {
+        let output = cluster.ctl(&["volume", "move", "data", to]);
+        assert_ne!(output.code, 0, "{output:?}");
+        if output.stderr.contains("repeat it with --adopt") { Ok(()) } else { Err(format!("{output:?}")) }
+    });
     cluster.ctl_ok(&["image", "load", "-i", &image]);
     let says = |command: &[&str], words: &str| {
         eventually(words, || match cluster.ctl(command) {

@@ -54,6 +54,7 @@ pub(super) fn receive(node: Arc<Local>, key: MoveKey, from: NodeId, images: Vec<
         clean.map_err(io::Error::other).flatten().map_err(|error| MoveFailure::Transient(chain(&error)))?;
         let expected = ExpectedVolume { key, from, directory };
         let received = moves.receive(expected, fetch(&node, &images), way.given_up).await;
+        node.volumes.note_change();
         received.map_err(MoveFailure::Transient)
     });
 }

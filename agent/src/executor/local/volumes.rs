@@ -25,8 +25,10 @@ pub(super) async fn report_sizes(node: Arc<Local>, managers: Managers) {
         let Ok((known, back)) = look.await else { return };
         sizes = back;
         managers.set_volumes(known);
-        if !node.rest(LOOK_EVERY).await {
-            return;
+        // Managers allow a move by what they hear: a volume that has just come must not be missing from it.
+        tokio::select! {
+            () = node.volumes.changed() => {}
+            goes_on = node.rest(LOOK_EVERY) => if !goes_on { return },
         }
     }
 }

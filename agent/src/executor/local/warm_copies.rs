@@ -98,6 +98,8 @@ pub(super) fn refresh(node: Arc<Local>, key: MoveKey, (to, index): (NodeId, u16)
         let stream = moves.call(&key, to, address, way.given_up.clone()).await.map_err(transient)?;
         let runtime = Handle::current();
         let copy = in_own_thread(move || {
+            // An empty one would replace the copy, and have tasks begin anew.
+            node.volumes.check_epoch(&key.volume, epoch).map_err(transient)?;
             // No task may have mounted it yet.
             let volume = node.volumes.open(&key.volume).map_err(transient)?;
             let options = Options { memory: node.copy_memory.clone(), ..Options::default() };

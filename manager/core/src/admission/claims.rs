@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{FileKind, HostPort, ServiceId};
+use swarm_model::{FileKind, HostPort, ServiceId, VolumeScope};
 
 /// Taken by one write.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub(crate) struct Claims {
     pub used_files: Vec<(FileKind, String)>,
     /// Networks that its service is on.
     pub networks: Vec<String>,
+    /// Volumes that it makes.
+    pub new_volumes: Vec<(String, VolumeScope)>,
     /// Whether a node is removed.
     pub removes_node: bool,
 }
@@ -35,18 +37,22 @@ pub(crate) struct PendingClaims {
     used_files: BTreeMap<(FileKind, String), usize>,
     /// The same.
     networks: BTreeMap<String, usize>,
+    /// The same.
+    new_volumes: BTreeMap<(String, VolumeScope), usize>,
 }
 
 impl Claims {
     /// What belongs to the same write.
     pub fn add(&mut self, others: Self) {
-        let Self { ports, node_index, services, files, used_files, networks, removes_node } = others;
+        let Self { ports, node_index, services, files, used_files, networks, new_volumes, removes_node } =
+            others;
         self.ports.extend(ports);
         self.node_index = self.node_index.or(node_index);
         self.services.extend(services);
         self.files.extend(files);
         self.used_files.extend(used_files);
         self.networks.extend(networks);
+        self.new_volumes.extend(new_volumes);
         self.removes_node |= removes_node;
     }
 }
@@ -64,6 +70,9 @@ impl PendingClaims {
         }
         for network in &claims.networks {
             *self.networks.entry(network.clone()).or_default() += 1;
+        }
+        for volume in &claims.new_volumes {
+            *self.new_volumes.entry(volume.clone()).or_default() += 1;
         }
         self.node_removals += usize::from(claims.removes_node);
     }
@@ -86,6 +95,9 @@ impl PendingClaims {
         }
         for network in &claims.networks {
             count_down(&mut self.networks, network);
+        }
+        for volume in &claims.new_volumes {
+            count_down(&mut self.new_volumes, volume);
         }
         self.node_removals -= usize::from(claims.removes_node);
     }
@@ -110,6 +122,10 @@ impl PendingClaims {
 
     pub fn writes_with_network(&self, name: &str) -> usize {
         self.networks.get(name).copied().unwrap_or_default()
+    }
+
+    pub fn makes_volume(&self, name: &str, scope: VolumeScope) -> bool {
+        self.new_volumes.contains_key(&(name.to_owned(), scope))
     }
 
     pub fn removes_node(&self) -> bool {

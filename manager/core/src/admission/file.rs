@@ -9,7 +9,7 @@ use swarm_model::{
     TaskFacts, file_name,
 };
 
-use super::{Admission, Admitted, Claims, Command, Decision, Subject};
+use super::{Admission, Admitted, Claims, Command, Decision, Subject, being_changed};
 use crate::api::{ApiError, FileView, Kind};
 use crate::lookup;
 use crate::orchestrator::did_its_work;
@@ -368,12 +368,6 @@ pub(crate) fn not_found(store: &Store, kind: FileKind, query: &str) -> ApiError 
     let names = store.files().filter(|file| file.kind == kind).map(|file| file.name.as_str());
     let candidates = lookup::similar(query, names);
     ApiError::NotFound { kind: kind.into(), query: query.chars().take(128).collect(), candidates }
-}
-
-fn being_changed(what: &str) -> ApiError {
-    ApiError::Unavailable(format!(
-        "{what} is being changed at this moment; nothing was done, repeat the command"
-    ))
 }
 
 impl From<FileKind> for Kind {

@@ -99,7 +99,7 @@ impl Admission<'_> {
         // What nodes say may be from before a move that has just ended.
         let is_found = |it: &Arc<Volume>| it.nodes.contains(&other) && !it.leftovers.contains(&other);
         self.store.volume(name).is_some_and(|it| it.moving.is_none() && is_found(it))
-            && self.volumes.size(other, name).is_some()
+            && self.volumes.has(other, name)
             && self.volumes.lacks(owner, name)
     }
 

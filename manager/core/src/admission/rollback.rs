@@ -53,7 +53,7 @@ impl Command for RollbackService {
             update.update = service.update.clone();
         }
         admission.choose_files(&mut update.spec)?;
-        Ok(propose_update(service, update))
+        Ok(propose_update(admission, service, update))
     }
 }
 

@@ -76,6 +76,7 @@ impl Command for CreateService {
             ports: ingress(&ports),
             used_files: used_files(&spec),
             networks: networks(&spec),
+            new_volumes: admission.new_volumes(&spec),
             ..Claims::default()
         };
         let data = admission.data_left_behind(&spec)?;
@@ -158,6 +159,7 @@ impl Command for UpdateService {
             None => admission.begun(service, revision).map(|update| UpdateStatus { at_once, ..update }),
         };
         Ok(propose_update(
+            admission,
             service,
             ServiceUpdate { service: service.id, base: version, spec, revision, ports, update },
         ))
@@ -314,7 +316,11 @@ fn check_follow_tag(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result
     Err(ApiError::Invalid(SpecError::Invalid { field: "follow-tag", reason }))
 }
 
-pub(super) fn propose_update(service: &Service, update: ServiceUpdate) -> Decision {
+pub(super) fn propose_update(
+    admission: &Admission<'_>,
+    service: &Service,
+    update: ServiceUpdate,
+) -> Decision {
     let held: BTreeSet<HostPort> = ingress(&service.ports).into_iter().collect();
     let new = ingress(&update.ports).into_iter().filter(|port| !held.contains(port)).collect();
     Decision::Propose(Admitted {
@@ -324,6 +330,7 @@ pub(super) fn propose_update(service: &Service, update: ServiceUpdate) -> Decisi
             services: vec![service.id],
             used_files: used_files(&update.spec),
             networks: networks(&update.spec),
+            new_volumes: admission.new_volumes(&update.spec),
             ..Claims::default()
         },
         actions: vec![Action::UpdateService(Box::new(update))],

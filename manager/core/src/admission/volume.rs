@@ -7,7 +7,9 @@ use swarm_model::{
     Mount, NodeId, NodeState, OnNodeLoss, Service, ServiceSpec, SpecError, Volume, VolumeScope, volume_name,
 };
 
-use super::{Admission, Admitted, Claims, Command, Decision, MAX_VOLUMES, Subject, name_taken};
+use super::{
+    Admission, Admitted, Claims, Command, Decision, MAX_VOLUMES, Subject, being_changed, name_taken,
+};
 use crate::api::{ApiError, VolumeView};
 use crate::lookup;
 pub use crate::store::VolumeVisit;
@@ -53,7 +55,11 @@ impl Command for CreateVolume {
         admission.check_volume_count(1)?;
         let new = Volume::new(name.clone(), scope);
         let volume = Volume { created_at: admission.now, labels, warm_copies, ..new };
-        Ok(Decision::one(Action::CreateVolume(Box::new(volume)), Subject::Volume(name)))
+        Ok(Decision::Propose(Admitted {
+            actions: vec![Action::CreateVolume(Box::new(volume))],
+            claims: Claims { new_volumes: vec![(name.clone(), scope)], ..Claims::default() },
+            subject: Subject::Volume(name),
+        }))
     }
 }
 
@@ -222,6 +228,12 @@ impl Admission<'_> {
         Err(ApiError::FailedPrecondition(format!("the data of volume {name} is being deleted; {way_out}")))
     }
 
+    /// Those that are made for the spec, since nobody made them before.
+    pub(super) fn new_volumes(&self, spec: &ServiceSpec) -> Vec<(String, VolumeScope)> {
+        let new = spec.task.container.volumes().filter(|name| self.store.volume(name).is_none());
+        new.map(|name| (name.to_owned(), VolumeScope::for_service(spec))).collect()
+    }
+
     /// Whether one task can have all that the spec mounts, and nothing that it mounts already stays behind.
     pub(super) fn check_volumes(
         &self,
@@ -240,7 +252,16 @@ impl Admission<'_> {
                  shared directory with --mount type=bind"
             )));
         }
-        self.check_volume_count(volumes.iter().filter(|name| self.store.volume(name).is_none()).count())?;
+        let new = self.new_volumes(spec);
+        self.check_volume_count(new.len())?;
+        // What follows would judge by a volume that the service is not going to get.
+        let is_made_otherwise = |(name, scope): &&(String, VolumeScope)| {
+            let mut others = [VolumeScope::Single, VolumeScope::PerNode].into_iter().filter(|it| it != scope);
+            others.any(|other| self.claims.makes_volume(name, other))
+        };
+        if let Some((name, _)) = new.iter().find(is_made_otherwise) {
+            return Err(being_changed(&format!("volume {name}")));
+        }
         for volume in volumes.iter().filter_map(|name| self.store.volume(name)) {
             self.check_is_kept(volume)?;
         }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{
-    Availability, CopyProgress, ManagerMessage, MoveKey, MoveOrder, MoveStage, MoveState, NodeId,
-    NodeVolumes, SendStage, ServiceSpec, TableVersion, Task, TaskState, Timestamp, Volume, VolumeMove,
-    VolumeOrders, VolumeSize,
+    AgentMessage, Availability, CopyProgress, DataOwner, ManagerMessage, MoveKey, MoveOrder, MoveStage,
+    MoveState, NodeId, NodeVolumes, SendStage, ServiceSpec, TableVersion, Task, TaskState, Timestamp, Volume,
+    VolumeMove, VolumeOrders, VolumeSize,
 };
 
 use super::moves::pause;
@@ -36,6 +36,8 @@ pub(crate) struct Volumes {
     deleted: BTreeSet<(NodeId, String, u64)>,
     /// Of it, what they may not have left out yet of what they say that they have.
     gone: BTreeSet<(NodeId, String)>,
+    /// Volumes that this leader has given to a node, which has not named them yet: they are coming, or empty.
+    expected: BTreeMap<String, NodeId>,
     /// Copies that the cluster does not know of: their node joined with them.
     found: BTreeSet<(NodeId, String)>,
     /// Whether another one may have to leave a node that is drained with its data.
@@ -52,9 +54,13 @@ impl Volumes {
         Self { busy: named(is_busy), copied: named(has_copies), leaving_changed: true, ..Self::default() }
     }
 
-    /// `None`: the node did not say, or has none.
+    /// `None`: the node has none, or has not measured it yet.
     pub fn size(&self, node: NodeId, volume: &str) -> Option<VolumeSize> {
-        self.nodes.get(&node)?.sizes.get(volume).copied()
+        self.nodes.get(&node)?.sizes.get(volume).copied().filter(|size| size.is_whole || size.bytes > 0)
+    }
+
+    fn is_named(&self, node: NodeId, volume: &str) -> bool {
+        self.nodes.get(&node).is_some_and(|said| said.sizes.contains_key(volume))
     }
 
     /// The nodes that say that they have a volume.
@@ -62,9 +68,32 @@ impl Volumes {
         self.nodes.iter().filter(move |(_, said)| said.sizes.contains_key(volume)).map(|(node, _)| *node)
     }
 
-    /// Whether the node has said which volumes it has, and this is none of them.
+    /// Whether the node has told this leader which volumes it has.
+    pub fn has_said(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
+    /// Whether the node says that it has the volume, and has not deleted it since.
+    pub fn has(&self, node: NodeId, volume: &str) -> bool {
+        self.is_named(node, volume) && !self.gone.contains(&(node, volume.to_owned()))
+    }
+
+    /// Whether the node has named all volumes that it has, and this is none of them, nor one that it was just given.
     pub fn lacks(&self, node: NodeId, volume: &str) -> bool {
-        self.nodes.get(&node).is_some_and(|said| !said.sizes.contains_key(volume))
+        let sizes = self.nodes.get(&node).map(|said| &said.sizes);
+        sizes.is_some_and(|sizes| sizes.len() < AgentMessage::MAX_VOLUMES && !sizes.contains_key(volume))
+            && self.expected.get(volume) != Some(&node)
+    }
+
+    /// The entry that was just applied may have given the volume an owner, or removed it.
+    fn note_owner(&mut self, name: &str, store: &Store) {
+        match store.volume(name).filter(|volume| !volume.removed).map(|volume| volume.owner) {
+            Some(DataOwner { epoch, .. }) if epoch != store.applied() => {}
+            Some(DataOwner { node: Some(node), .. }) if !self.has(node, name) => {
+                self.expected.insert(name.to_owned(), node);
+            }
+            Some(_) | None => drop(self.expected.remove(name)),
+        }
     }
 
     /// What volumes may still take of its disk; `None`: the node did not say.
@@ -74,11 +103,19 @@ impl Volumes {
 
     pub fn note_volumes(&mut self, node: NodeId, volumes: NodeVolumes, store: &Store) {
         self.gone.retain(|(of, name)| *of != node || volumes.sizes.contains_key(name));
+        for name in volumes.sizes.keys() {
+            if self.expected.get(name) == Some(&node) {
+                self.expected.remove(name);
+            }
+        }
         let unknown = volumes.sizes.keys().filter(|name| {
             store.volume(name).is_some_and(|volume| volume.may_be_found_on(node))
                 && !self.gone.contains(&(node, (*name).clone()))
         });
         self.found.extend(unknown.map(|name| (node, name.clone())));
+        // A move may have waited for that.
+        self.leaving_changed |=
+            self.nodes.get(&node).is_none_or(|before| !before.sizes.keys().eq(volumes.sizes.keys()));
         self.nodes.insert(node, volumes);
     }
 
@@ -145,7 +182,8 @@ impl Volumes {
     }
 
     pub fn note_deleted(&mut self, node: NodeId, volumes: BTreeMap<String, u64>) {
-        self.gone.extend(volumes.keys().map(|volume| (node, volume.clone())));
+        let still_named = volumes.keys().filter(|volume| self.is_named(node, volume));
+        self.gone.extend(still_named.map(|volume| (node, volume.clone())).collect::<Vec<_>>());
         self.deleted.extend(volumes.into_iter().map(|(volume, epoch)| (node, volume, epoch)));
     }
 
@@ -257,6 +295,7 @@ impl Leader {
 
     fn volumes_named(&mut self, volumes: impl IntoIterator<Item = String>, store: &Store) {
         for volume in volumes {
+            self.volumes.note_owner(&volume, store);
             for service in store.services_mounting(&volume) {
                 self.plan.retry_service(service.id);
                 self.dirty_slots.forget(service.id);

@@ -10,7 +10,7 @@ use swarm_manager_core::api::{
 };
 use swarm_model::{
     AgentMessage, Availability, Constraint, Departure, Mount, MountKind, NodeId, NodeSpec, NodeState,
-    NodeVolumes, OnNodeLoss, ServiceSpec, VolumeScope, VolumeSize,
+    NodeVolumes, OnNodeLoss, ServiceMode, ServiceSpec, VolumeScope, VolumeSize,
 };
 
 use crate::data::host_of;
@@ -358,6 +358,50 @@ fn what_a_node_brings_along_can_be_taken_up() {
     assert_eq!(world.running("db").len(), 0, "whether it is the right one, an operator knows");
     world.command(move_to("data", to)).unwrap();
     world.run_until("it goes on with that", |world| world.hosts("db") == BTreeSet::from([to]));
+}
+
+/// So it is for managers that were restored from before a move. An empty volume was sent, and the data deleted to make room for it.
+#[test]
+fn a_move_from_a_node_that_has_nothing_deleted_the_only_copy() {
+    let mut world = World::with_agents(93, 1, 4);
+    create(&mut world, &mounting("db", 1, &["data"]));
+    world.wait_running("db", 1);
+    let home = *world.hosts("db").first().expect("it runs");
+    world.command(RemoveService("db".to_owned())).unwrap();
+    world.run_for(Duration::from_secs(1));
+    let others: Vec<NodeId> = world.nodes().iter().map(|it| it.node.id).filter(|it| *it != home).collect();
+    let (holder, third) = (others[0], others[1]);
+    let (from, to) = (host_of(&world, home), host_of(&world, holder));
+    world.agents[from].volumes.clear();
+    world.run_for(Duration::from_secs(2));
+    // The other node has not told yet.
+    let forced = MoveVolume { force: true, ..move_to("data", holder) };
+    let text = world.command(forced).unwrap_err().to_string();
+    assert!(text.contains("has nothing of volume data") && text.contains("service relocate"), "{text}");
+    world.agents[to].volumes.insert("data".to_owned());
+    world.run_for(Duration::from_secs(2));
+    let text = world.command(move_to("data", third)).unwrap_err().to_string();
+    assert!(text.contains("swarmctl volume move --adopt data"), "{text}");
+    set_availability(&mut world, home, Availability::DrainWithData);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(volume(&mut world, "data").volume.owner.node, Some(home));
+    world.command(MoveVolume { adopt: true, ..move_to("data", holder) }).unwrap();
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(volume(&mut world, "data").volume.owner.node, Some(holder));
+    assert!(world.agents[to].volumes.contains("data"));
+}
+
+/// The global one was judged by the volume that it would have made, and got the other one's.
+#[test]
+fn two_services_made_at_once_gave_a_global_one_a_single_volume() {
+    let mut world = World::with_agents(94, 3, 3);
+    let global = ServiceSpec { mode: ServiceMode::Global, ..mounting("logs", 1, &["data"]) };
+    let [first, second] = [mounting("db", 1, &["data"]), global.clone()]
+        .map(|spec| world.send(CreateService { spec: Arc::new(spec), request_id: None }));
+    world.run_for(Duration::from_secs(1));
+    let made = [first, second].map(|id| world.take_reply(id).expect("it is answered").is_ok());
+    assert_eq!(made, [true, false]);
+    assert!(refused(&mut world, global).contains("volume data exists once"));
 }
 
 #[test]

@@ -10,8 +10,8 @@ use swarm_model::{
     AgentMessage, Assignment, AssignmentsDelta, Certificate, CopyMoment, CopyProgress, Departure,
     DepartureAnswer, DesiredState, EngineDescription, FileKey, FileVersion, FilesDelta, HealthState,
     ManagerMessage, MeshDelta, MoveKey, MoveOrder, MoveState, NetworkChange, NetworkId, NetworkTable,
-    NetworksDelta, NodeId, Protocol, Refresh, Registration, SendStage, TableVersion, TaskId, TaskState,
-    TaskStatus, Timestamp,
+    NetworksDelta, NodeId, NodeVolumes, Protocol, Refresh, Registration, SendStage, TableVersion, TaskId,
+    TaskState, TaskStatus, Timestamp, VolumeOrders, VolumeSize,
 };
 
 /// From one state of a task to the next.
@@ -55,6 +55,9 @@ pub struct Agent {
     pub files: BTreeMap<FileKey, FileVersion>,
     networked: TableVersion,
     pub networks: BTreeMap<NetworkId, Arc<NetworkTable>>,
+    /// On its disk, and whether the manager was told so.
+    pub volumes: BTreeSet<String>,
+    told_volumes: Option<BTreeSet<String>>,
     heartbeat: Duration,
     next_beat: Timestamp,
     due: Timestamp,
@@ -101,6 +104,8 @@ impl Agent {
             files: BTreeMap::new(),
             networked: TableVersion::default(),
             networks: BTreeMap::new(),
+            volumes: BTreeSet::new(),
+            told_volumes: None,
             heartbeat: Duration::from_secs(1),
             next_beat: Timestamp::ZERO,
             due: Timestamp::ZERO,
@@ -168,6 +173,7 @@ impl Agent {
         self.link = Some((manager, session));
         self.next_beat = now + self.heartbeat;
         self.unreported.clear();
+        self.told_volumes = None;
         let statuses = self.tasks.iter().map(|(id, held)| (*id, held.status(now))).collect();
         let (engine, departure) = (self.engine.clone(), self.departure);
         Registration { engine, statuses, state_format: self.state_format, departure }
@@ -242,10 +248,7 @@ impl Agent {
                 let root = roots.lines().last().unwrap_or_default().to_owned();
                 vec![AgentMessage::Certified(Certificate { root, ..self.certificate.clone() })]
             }
-            ManagerMessage::Volumes(orders) => vec![
-                AgentMessage::VolumesDeleted(orders.delete.clone()),
-                AgentMessage::Moves(orders.moves.into_iter().map(moved).collect()),
-            ],
+            ManagerMessage::Volumes(orders) => self.follow(orders),
             ManagerMessage::SubscribeLogs(_)
             | ManagerMessage::CancelLogs(_)
             | ManagerMessage::Managers(_)
@@ -253,6 +256,16 @@ impl Agent {
             | ManagerMessage::OpenTaskStream(_)
             | ManagerMessage::Heartbeat { .. } => Vec::new(),
         }
+    }
+
+    fn follow(&mut self, orders: VolumeOrders) -> Vec<AgentMessage> {
+        self.volumes.retain(|name| !orders.delete.contains_key(name));
+        let comes = |order: &MoveOrder| matches!(order, MoveOrder::Receive { .. } | MoveOrder::TakeOver);
+        self.volumes.extend(orders.moves.iter().filter(|it| comes(it.1)).map(|(key, _)| key.volume.clone()));
+        vec![
+            AgentMessage::VolumesDeleted(orders.delete),
+            AgentMessage::Moves(orders.moves.into_iter().map(moved).collect()),
+        ]
     }
 
     fn assign(&mut self, delta: AssignmentsDelta, now: Timestamp) -> Vec<AgentMessage> {
@@ -288,6 +301,7 @@ impl Agent {
                 held.assignment = assignment;
             }
             None => {
+                self.volumes.extend(assignment.spec.container.volumes().map(str::to_owned));
                 let held = Held {
                     assignment,
                     state: TaskState::Accepted,
@@ -411,6 +425,12 @@ impl Agent {
         }
         if self.link.is_some() && !self.last_words.is_empty() {
             messages.push(AgentMessage::Statuses(std::mem::take(&mut self.last_words).into_iter().collect()));
+        }
+        if self.link.is_some() && self.told_volumes.as_ref() != Some(&self.volumes) {
+            let size = VolumeSize { bytes: 7, is_whole: true };
+            let sizes = self.volumes.iter().map(|name| (name.clone(), size)).collect();
+            messages.push(AgentMessage::Volumes(NodeVolumes { sizes, free_bytes: None }));
+            self.told_volumes = Some(self.volumes.clone());
         }
         if self.next_beat <= now {
             self.next_beat = now + self.heartbeat;
