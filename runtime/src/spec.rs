@@ -148,6 +148,9 @@ pub enum Mount {
         /// Its permissions.
         #[serde(default = "everybody")]
         mode: u32,
+        /// It holds nothing but the places of what is mounted below it.
+        #[serde(default)]
+        readonly: bool,
     },
     /// What is at a path of directories that lie one over the other, bottom first. What is written there disappears with the
     /// container.

@@ -252,6 +252,7 @@ impl Build {
                 }
                 MountKind::Tmpfs { size_bytes } => {
                     around.mounts.push(Mount::Tmpfs {
+                        readonly: false,
                         target,
                         size_bytes: size_bytes.unwrap_or(0),
                         mode: 0o1777,

@@ -93,6 +93,7 @@ fn one(
             target,
             size_bytes: size_bytes.unwrap_or(0),
             mode: mode.unwrap_or(TMPFS_MODE),
+            readonly,
         },
     })
 }

@@ -53,6 +53,8 @@ pub struct MountPoint {
     pub changes: Vec<MountChange>,
     /// If it is an empty directory, it gets what the image has at the target.
     pub from_image: bool,
+    /// It becomes read-only once all that is mounted below it has its place.
+    pub is_sealed: bool,
 }
 
 #[derive(Debug)]

@@ -238,6 +238,7 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     standard.mount_console(&root)?;
     given_files::mount(&root, &blueprint.given_files, &directory, users)?;
     let workdir = root.make_workdir(&process.cwd)?;
+    mounts.seal(&blueprint.mounts)?;
     umask(Mode::from_raw_mode(process.umask));
     if blueprint.read_only_root {
         root.make_read_only()?;

@@ -104,6 +104,17 @@ impl Mounts {
         Ok(mounts)
     }
 
+    /// `points`: those that it was made of.
+    pub fn seal(&self, points: &[MountPoint]) -> Result<(), Failure> {
+        let read_only =
+            sys::MountChange { set: MountAttrFlags::MOUNT_ATTR_RDONLY, ..sys::MountChange::NOTHING };
+        for (point, (_, mount)) in points.iter().zip(&self.0).filter(|(point, _)| point.is_sealed) {
+            let refused = |error| Failure::Mount { target: point.target.clone(), reason: reason(error) };
+            mount.change(read_only).map_err(refused)?;
+        }
+        Ok(())
+    }
+
     /// Makes settings of the kernel.
     pub fn set(&self, settings: &[(String, String)]) -> Result<(), Failure> {
         for (name, value) in settings {

@@ -142,20 +142,21 @@ fn given(mount: &Mount) -> MountPoint {
             let content = Content::Layers { layers: layers.clone(), path: path.clone() };
             mount_point(target, content, read_only_if(*readonly))
         }
-        Mount::Tmpfs { target, size_bytes, mode } => {
+        Mount::Tmpfs { target, size_bytes, mode, readonly } => {
             let mut options = vec![("mode".to_owned(), format!("{mode:o}"))];
             // The kernel takes 0 for "without limit".
             if *size_bytes > 0 {
                 options.push(("size".to_owned(), size_bytes.to_string()));
             }
-            mount_point(target, Content::New { filesystem: "tmpfs".to_owned(), options }, INERT)
+            let point = mount_point(target, Content::New { filesystem: "tmpfs".to_owned(), options }, INERT);
+            MountPoint { is_sealed: *readonly, ..point }
         }
     }
 }
 
 fn mount_point(target: &str, content: Content, attributes: MountAttrFlags) -> MountPoint {
     let changes = vec![MountChange::of_copy(attributes)];
-    MountPoint { target: target.to_owned(), content, changes, from_image: false }
+    MountPoint { target: target.to_owned(), content, changes, from_image: false, is_sealed: false }
 }
 
 fn read_only_if(read_only: bool) -> MountAttrFlags {

@@ -135,7 +135,13 @@ fn mount_point(mount: &Mount, bundle: &Path, sources: &mut Vec<Source>) -> Resul
         }
         Content::New { filesystem: mount.kind.clone(), options: data }
     };
-    Ok(MountPoint { target, content, changes: options.changes.to_vec(), from_image: options.fill })
+    Ok(MountPoint {
+        target,
+        content,
+        changes: options.changes.to_vec(),
+        from_image: options.fill,
+        is_sealed: false,
+    })
 }
 
 fn node(device: &Device) -> Result<Node, String> {

@@ -116,6 +116,42 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
     cluster.finish();
 }
 
+#[test]
+fn a_directory_that_git_tracks_is_content() {
+    let cluster = Cluster::start(1);
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    let shop = Application(&cluster);
+    let web = "image: busybox:1, stop_signal: KILL, volumes: ['./html:/html', './uploads:/html/uploads']";
+    shop.write(
+        "compose.yaml",
+        &format!("services: {{web: {{{web}, deploy: {{update_config: {{monitor: 500ms}}}}}}}}"),
+    );
+    shop.write("html/page", "one");
+    shop.write("uploads/.gitkeep", "");
+    for arguments in [["init", "--quiet"], ["add", "."]] {
+        let mut git = std::process::Command::new("git");
+        assert!(
+            git.current_dir(cluster.directory().join("shop")).args(arguments).status().unwrap().success()
+        );
+    }
+    let up = shop.run_ok(&["up"]);
+    assert!(up.stderr.contains("./html: tracked by git, so sent along"), "{up:?}");
+    let written =
+        cluster.ctl(&["exec", "shop_web", "sh", "-c", "echo kept > /html/uploads/a; echo lost > /html/b"]);
+    assert!(written.stderr.contains("/html/b: Read-only file system"), "{written:?}");
+    shop.write("html/page", "two");
+    // What has become a volume stays one.
+    fs::rename(cluster.directory().join("shop/uploads/.gitkeep"), cluster.directory().join("shop/uploads/b"))
+        .unwrap();
+    shop.run_ok(&["up"]);
+    assert_eq!(
+        [shop.shown("shop_web", "/html/page"), shop.shown("shop_web", "/html/uploads/a")],
+        ["two", "kept\n"]
+    );
+    cluster.finish();
+}
+
 /// One line is changed, and taken back: only its service's tasks are replaced.
 fn change_under_load(cluster: &Cluster, shop: &Application<'_>) {
     let address = cluster.endpoint(3, 8080);

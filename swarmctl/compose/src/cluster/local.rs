@@ -1,6 +1,6 @@
 //! Files and directories beside the Compose file, which nodes do not have. What is content is sent along; what is data begins a volume.
 //!
-//! Nothing that a service writes may get lost: what it may write to is data, but for text files. These nobody can write to.
+//! Nothing that a service writes may get lost: nobody can write to content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +16,8 @@ const MAX_NAME: usize = 63;
 const SENT: &str = "sent along with each deployment: changes come with the next one";
 const READ_ONLY: &str =
     "sent along with each deployment, and read-only: for a service that writes there, mount its directory";
+const TRACKED: &str = "tracked by git, so sent along with each deployment, and read-only: for a service that writes there, put a file \
+                       .gitkeep into it";
 
 /// Paths that some service may write to.
 pub fn written(project: &Project) -> BTreeSet<String> {
@@ -47,13 +49,13 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, look: &dyn
             Local::Files(files) => {
                 // What the image has there is hidden, as it would be by the directory.
                 let kind = MountKind::Tmpfs { size_bytes: None, mode: Some(0o755) };
-                draft.container().mounts.push(Mount { kind, target: target.clone(), read_only: false });
+                draft.container().mounts.push(Mount { kind, target: target.clone(), read_only: true });
                 for (below, permissions) in files {
                     let name = self::name(&project.name, format!("{path}/{below}").trim_start_matches('/'));
                     let (source, target) = (format!("{source}/{below}"), format!("{target}/{below}"));
                     give(draft, stack, Given { name, source, target, permissions });
                 }
-                SENT.to_owned()
+                if read_only { SENT.to_owned() } else { TRACKED.to_owned() }
             }
             Local::Data { why } => {
                 volume(stack, Some(source), String::new());

@@ -1,6 +1,6 @@
 //! What a deployment changes: a line for each thing, with what is different about it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use swarm_compose::cluster::Note;
@@ -36,7 +36,10 @@ fn turn(
     let has_new_tasks = |it: &v1::Change| it.kind == "service" && it.tasks > 0 && it.act() != Act::Remove;
     let spec = services.iter().find(|spec| spec.name == change.name).filter(|_| has_new_tasks(change))?;
     let needed = spec.depends_on.iter().map(|dependency| dependency.service.as_str());
-    let awaited = needed.filter(|name| changes.iter().any(|it| it.name == *name && has_new_tasks(it)));
+    let carrier = spec.task.iter().flat_map(|task| &task.container).map(|it| it.network_of.as_str());
+    let needed: BTreeSet<&str> = needed.chain(carrier).collect();
+    let awaited =
+        needed.into_iter().filter(|name| changes.iter().any(|it| it.name == *name && has_new_tasks(it)));
     let awaited: Vec<&str> = awaited.map(|name| short(stack, name)).collect();
     let after = (!awaited.is_empty()).then(|| format!("after {}", awaited.join(" and ")));
     let at_once = spec.update.as_ref().and_then(|policy| policy.parallelism).unwrap_or(1);

@@ -80,8 +80,8 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
 async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: bool) -> Result<Prepared> {
     let mut project = project::open(&wish.project)?;
     project.select(services).map_err(project::failure)?;
-    let mut stack = cluster::Stack::new(&project, &local::look).map_err(project::failure)?;
     let volumes = data::volumes(client).await?;
+    let mut stack = local::stack(&project, |name| volumes.contains_key(name)).map_err(project::failure)?;
     mark(&mut stack, &origin::of(client, &project, &volumes).await?);
     data::check_external(&stack, &volumes)?;
     data::check_written(&stack, &volumes)?;

@@ -1,11 +1,14 @@
 //! What lies beside Compose files: content, which is sent along with each deployment, or data, which a volume begins with once.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use swarm_compose::cluster::{Local, Permissions};
+use swarm_compose::Project;
+use swarm_compose::cluster::{Local, Permissions, Stack};
 use swarm_model::FileKind;
 
 /// Of a directory that is sent along. Each is a mount of its own.
@@ -13,9 +16,52 @@ const MAX_FILES: usize = 200;
 const MAX_BYTES: u64 = 2 << 20;
 /// What one might not want to have in a volume.
 const PRIVATE: [&str; 2] = [".env", ".git"];
+/// Who puts one of these into a directory expects more to come there.
+const MARKS_OF_DATA: [&str; 4] = [".git", ".gitignore", ".gitkeep", ".keep"];
+/// What git ignores, and no service has written.
+const LITTER: [&str; 2] = [".DS_Store", "__pycache__"];
+
+/// What the application asks of a cluster. `is_there`: whether that has a volume of this name.
+pub fn stack(project: &Project, is_there: impl Fn(&str) -> bool) -> Result<Stack, swarm_compose::Error> {
+    let stack = Stack::new(project, &look)?;
+    // What has become a volume stays one, whatever git says of it by now.
+    let new = stack.volumes.iter().filter(|(name, _)| !is_there(name));
+    let paths = new.filter_map(|(_, volume)| volume.begins_with.as_deref());
+    let content: BTreeMap<&str, Local> = paths.filter_map(|path| Some((path, tracked(path)?))).collect();
+    if content.is_empty() {
+        return Ok(stack);
+    }
+    Stack::new(project, &|path, is_written| {
+        content.get(path).cloned().unwrap_or_else(|| look(path, is_written))
+    })
+}
+
+/// A directory that git tracks, as content; `None` where anything says that a service writes there.
+fn tracked(path: &str) -> Option<Local> {
+    let is_named = |path: &str, names: &[&str]| path.split('/').any(|name| names.contains(&name));
+    let mut content = Content::default();
+    content.add_all(Path::new(path), "").ok()?;
+    let mut files = content.files;
+    files.retain(|(path, _)| !is_named(path, &LITTER));
+    let is_content = !files.iter().any(|(path, _)| is_named(path, &MARKS_OF_DATA))
+        && !git_files(path, &["--cached"])?.is_empty()
+        && git_files(path, &["--others", "--ignored", "--exclude-standard"])?
+            .iter()
+            .all(|it| is_named(it, &LITTER));
+    is_content.then_some(Local::Files(files))
+}
+
+/// `None`: there is no git, or no repository.
+fn git_files(directory: &str, which: &[&str]) -> Option<Vec<String>> {
+    // A repository's own settings may name a program to be asked.
+    let list = ["-C", directory, "-c", "core.fsmonitor=false", "ls-files", "-z"];
+    let output = Command::new("git").args(list).args(which).stdin(Stdio::null()).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    output.status.success().then(|| text.split_terminator('\0').map(str::to_owned).collect())
+}
 
 /// `is_written`: a service may write there. Files are mostly mounted so although nobody does: those with text, which people write, are content.
-pub fn look(path: &str, is_written: bool) -> Local {
+fn look(path: &str, is_written: bool) -> Local {
     let found = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Local::Nothing,
         // Whoever reads it says why that cannot be.
@@ -116,6 +162,35 @@ fn is_text(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_git_tracks_is_content_unless_something_is_to_be_written_there() {
+        let home = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| home.path().join(name).display().to_string();
+        let write = |name: &str, text: &str| {
+            fs::create_dir_all(home.path().join(name).parent().expect("it has one")).expect("made");
+            fs::write(path(name), text).expect("written");
+        };
+        let git = |arguments: &[&str]| {
+            let status = Command::new("git").arg("-C").arg(home.path()).args(arguments).status();
+            assert!(status.expect("git is installed").success());
+        };
+        write(".gitignore", "*.db\n.DS_Store\n");
+        for name in ["html/index", "uploads/.gitkeep", "app/settings", "app/state.db"] {
+            write(name, "x");
+        }
+        assert_eq!(tracked(&path("html")), None, "there is no repository");
+        git(&["init", "--quiet"]);
+        git(&["add", "."]);
+        for name in ["html/new", "html/.DS_Store", "postgres/PG_VERSION"] {
+            write(name, "x");
+        }
+        let Some(Local::Files(files)) = tracked(&path("html")) else { panic!("it is content") };
+        assert_eq!(files.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["index", "new"]);
+        for data in ["uploads", "app", "postgres", ".", "html/index"] {
+            assert_eq!(tracked(&path(data)), None, "{data}");
+        }
+    }
 
     #[test]
     fn what_a_service_may_write_is_data_but_for_text_files() {
