@@ -5,8 +5,8 @@
 //! last sync left it, and the log goes on from there. A copy that cannot be read, of a power cut or of rot, is made anew
 //! from the other.
 
+mod database;
 mod error;
-mod replica;
 
 use std::fs;
 use std::io;
@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use swarm_manager_core::interface::{Checkpoint, CheckpointState};
 use tracing::{info, warn};
 
+use database::{Database, SEGMENT_BYTES};
 pub use error::CheckpointError;
-use replica::{Replica, SEGMENT_BYTES};
 
 use crate::keys::DataKey;
 use crate::raft_log::disk::{make_directory, sync_directory};
@@ -28,8 +28,8 @@ const TEMPORARY: &str = "copy.tmp";
 
 #[derive(Debug)]
 pub struct CheckpointStore {
-    first: Replica,
-    second: Replica,
+    first: Database,
+    second: Database,
 }
 
 impl CheckpointStore {
@@ -56,9 +56,9 @@ impl CheckpointStore {
         let copy = |from: &Path, to: &Path| {
             copy_directory(from, &directory.join(TEMPORARY), to).map_err(io("repair"))
         };
-        let open = |path: &Path| Replica::open(path, segment_bytes, key);
+        let open = |path: &Path| Database::open(path, segment_bytes, key);
         for path in [&first_path, &second_path] {
-            Replica::give_way(path);
+            Database::give_way(path);
         }
         // While the first one is opened, and written by that, the second one is left alone; and the other way round.
         let first = match open(&first_path) {
@@ -74,7 +74,7 @@ impl CheckpointStore {
                 })?
             }
         };
-        let index = |replica: &Replica| replica.head().map(|head| head.index);
+        let index = |database: &Database| database.head().map(|head| head.index);
         let newest = index(&first);
         let (first, second) = match open(&second_path) {
             Ok(second) if index(&second) == newest => (first, second),

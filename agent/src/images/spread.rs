@@ -1,15 +1,15 @@
 //! Images that several nodes need: one has it from its source, the others have it from that one and from each other, piece by
 //! piece, while it still comes (docs/adr/0026).
 //!
-//! Managers say who has pieces and what their hashes are (`guide`); pieces go from node to node (`wire`). Whatever fails there, the
+//! Managers say who has pieces and what their hashes are (`tracker`); pieces go from node to node (`wire`). Whatever fails there, the
 //! image comes from its source as if this node were the only one. What other nodes send is believed only where the hashes
 //! agree, and the whole of each layer is checked against the image's manifest.
 
 mod announce;
 mod download;
-mod guide;
 mod pieces;
 mod serve;
+mod tracker;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -27,9 +27,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::cluster::stored_document;
 use crate::managers::Managers;
-use guide::{Guide, News};
 use pieces::{Layout, Stock};
 use serve::MAX_GIVING;
+use tracker::{News, Tracker};
 pub use wire::IMAGE_CALL;
 
 /// Nodes that are answered at the same time: several times as many as managers tell of one.
@@ -82,13 +82,13 @@ struct Parts {
 /// A fetch that the managers know of.
 pub struct Joint {
     image: Arc<SharedImage>,
-    guide: Guide,
+    tracker: Tracker,
     news: News,
 }
 
 /// An image that comes from its source, and goes on to others.
 pub struct Giving {
-    guide: Guide,
+    tracker: Tracker,
     announcing: AbortOnDropHandle<()>,
 }
 
@@ -100,7 +100,7 @@ impl Giving {
         } else {
             drop(self.announcing);
             // If they are not told, they notice after a while.
-            let _ = self.guide.ask(Stage::Failed, 0, &[]).await;
+            let _ = self.tracker.ask(Stage::Failed, 0, &[]).await;
         }
     }
 }
@@ -125,22 +125,22 @@ impl Spread {
     /// Tells the managers that this node needs an image. `None`: it is to see for itself.
     pub async fn join(&self, image: Digest) -> Option<Joint> {
         self.way.lock().as_ref()?;
-        let mut guide = Guide::new(self.managers.clone(), image);
-        let news = guide.ask(Stage::Fetching, 0, &[]).await.ok()??;
+        let mut tracker = Tracker::new(self.managers.clone(), image);
+        let news = tracker.ask(Stage::Fetching, 0, &[]).await.ok()??;
         let image = self.remember(image);
-        *image.ticket.lock() = guide.ticket.clone();
-        Some(Joint { image, guide, news })
+        *image.ticket.lock() = tracker.ticket.clone();
+        Some(Joint { image, tracker, news })
     }
 
     /// Gives other nodes what comes of the image from its source, from now on until the end is told or this is dropped.
     pub fn pull(self: &Arc<Self>, joint: Joint) -> Giving {
-        let Joint { image, guide, .. } = joint;
+        let Joint { image, tracker, .. } = joint;
         if let Some(parts) = image.parts.get() {
             // What had come from other nodes of other layers is gone.
             *parts.stock.lock() = parts.layout.stock(&self.content);
         }
-        let announcing = tokio::spawn(Arc::clone(self).announce(image, guide.clone()));
-        Giving { guide, announcing: AbortOnDropHandle::new(announcing) }
+        let announcing = tokio::spawn(Arc::clone(self).announce(image, tracker.clone()));
+        Giving { tracker, announcing: AbortOnDropHandle::new(announcing) }
     }
 
     /// What was removed from this node is forgotten here, too.
@@ -192,12 +192,12 @@ impl Spread {
             return is_it();
         }
         *asked = Some(Instant::now());
-        let mut guide = Guide::new(self.managers.clone(), image.digest);
+        let mut tracker = Tracker::new(self.managers.clone(), image.digest);
         let pieces = image.parts(&self.content).map_or(0, |parts| parts.layout.pieces());
-        if let Ok(Some(news)) = guide.ask(Stage::Pulling, pieces, &[]).await {
-            *image.ticket.lock() = guide.ticket.clone();
+        if let Ok(Some(news)) = tracker.ask(Stage::Pulling, pieces, &[]).await {
+            *image.ticket.lock() = tracker.ticket.clone();
             if news.total < pieces {
-                tokio::spawn(Arc::clone(self).announce(Arc::clone(image), guide));
+                tokio::spawn(Arc::clone(self).announce(Arc::clone(image), tracker));
             }
         }
         is_it()

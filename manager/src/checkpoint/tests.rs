@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use swarm_manager_core::interface::{ObjectKey, StoredObject};
 use tempfile::TempDir;
 
-use super::replica::Step;
+use super::database::Step;
 use super::*;
 
 /// Small, so that sled uses its segments again and again. Pieces of these tests are far below a quarter.
@@ -169,9 +169,9 @@ fn written(seed: u64, rounds: usize) -> (Vec<Option<CheckpointState>>, Witness) 
             seen.now = seen.durable.clone();
         }
     }
-    for replica in [&mut store.first, &mut store.second] {
+    for database in [&mut store.first, &mut store.second] {
         let witness = Arc::clone(&witness);
-        replica.probe = Some(Arc::new(move |path: &Path, step| {
+        database.probe = Some(Arc::new(move |path: &Path, step| {
             witness.lock().expect("whole").step(path, step);
         }));
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use swarm_image::{ContentStore, Digest};
 use swarm_proto::v1::share_image_request::Stage;
 
-use super::guide::{Guide, MAX_HASHES};
 use super::pieces::Pieces;
+use super::tracker::{MAX_HASHES, Tracker};
 use super::{Parts, SharedImage, Spread};
 
 /// Between two looks at what has come.
@@ -20,7 +20,7 @@ const AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 impl Spread {
     /// Publishes pieces as they come from the image's source, until all are there.
-    pub(super) async fn announce(self: Arc<Self>, image: Arc<SharedImage>, mut guide: Guide) {
+    pub(super) async fn announce(self: Arc<Self>, image: Arc<SharedImage>, mut tracker: Tracker) {
         let (mut published, mut told, mut failures) = (Pieces::default(), Instant::now(), 0);
         while failures < MAX_FAILURES {
             let (this, shared) = (Arc::clone(&self), Arc::clone(&image));
@@ -46,10 +46,10 @@ impl Spread {
                 continue;
             }
             let stage = if is_all { Stage::Complete } else { Stage::Pulling };
-            match guide.ask(stage, pieces, &hashes).await {
+            match tracker.ask(stage, pieces, &hashes).await {
                 Ok(Some(news)) => {
                     (told, failures) = (Instant::now(), 0);
-                    *image.ticket.lock() = guide.ticket.clone();
+                    *image.ticket.lock() = tracker.ticket.clone();
                     if news.is_new && news.total < pieces {
                         // All that was said before is forgotten.
                         published = Pieces::default();

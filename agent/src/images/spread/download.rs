@@ -20,8 +20,8 @@ use swarm_proto::v1::share_image_request::Stage;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::progress::Meter;
-use super::guide::News;
 use super::pieces::Pieces;
+use super::tracker::News;
 use super::wire::{Holder, MAX_DOCUMENTS};
 use super::{Joint, Parts, SharedImage, Spread};
 use crate::text::chain;
@@ -103,7 +103,7 @@ impl Joint {
 impl Spread {
     /// Has the image from other nodes. `false`: it is to come from its source, by whatever reason.
     pub async fn download(&self, joint: &mut Joint, meter: &Meter) -> bool {
-        let Joint { image, guide, news } = joint;
+        let Joint { image, tracker, news } = joint;
         let image: &SharedImage = image;
         let download = Download {
             spread: self,
@@ -121,21 +121,21 @@ impl Spread {
             }),
         };
         let first = News { hashes: std::mem::take(&mut news.hashes), peers: news.peers.clone(), ..*news };
-        let asking = stream::unfold((&mut *guide, first.pause), |(guide, pause)| async move {
+        let asking = stream::unfold((&mut *tracker, first.pause), |(tracker, pause)| async move {
             sleep(pause).await;
-            let news = guide.ask(Stage::Fetching, 0, &[]).await.ok().flatten();
+            let news = tracker.ask(Stage::Fetching, 0, &[]).await.ok().flatten();
             if news.is_some() {
-                *image.ticket.lock() = guide.ticket.clone();
+                *image.ticket.lock() = tracker.ticket.clone();
             }
             let pause = news.as_ref().map_or(ASK_AGAIN, |news| news.pause);
-            Some((news, (guide, pause)))
+            Some((news, (tracker, pause)))
         });
         if !download.run(first, asking).await {
             return false;
         }
         // Others may have it from here now. It is no matter if they are not told.
         let pieces = image.parts(&self.content).map_or(0, |parts| parts.layout.pieces());
-        let _ = guide.ask(Stage::Complete, pieces, &[]).await;
+        let _ = tracker.ask(Stage::Complete, pieces, &[]).await;
         true
     }
 }

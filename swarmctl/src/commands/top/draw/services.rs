@@ -27,7 +27,11 @@ pub fn options(state: &State) -> Vec<Vec<Row>> {
             "none yet: swarmctl up, where a Compose file is; or swarmctl service create --name web IMAGE";
         return vec![vec![heading(begin.to_owned())]; 2];
     }
-    let well = services.iter().filter(|service| !service.has_problem).count();
+    let is_coming = |service: &v1::ServiceSummary| {
+        let mut changing = state.overview.under_way.iter().filter_map(|it| it.subject.as_ref());
+        service.running < service.desired && changing.any(|subject| subject.id == service.id)
+    };
+    let well = services.iter().filter(|service| !service.has_problem && !is_coming(service)).count();
     let summary = format!("{well} of {} run as asked", services.len());
     let more = if state.printed { "" } else { ", Tab lists them" };
     vec![all(state, heading(summary.clone())), vec![heading(summary + more)]]

@@ -25,7 +25,7 @@ pub const MAX_HASHES: usize = 4_096;
 
 /// The talk with the managers about one image.
 #[derive(Clone)]
-pub struct Guide {
+pub struct Tracker {
     managers: Managers,
     image: Digest,
     pub ticket: Bytes,
@@ -49,7 +49,7 @@ pub struct News {
     pub is_new: bool,
 }
 
-impl Guide {
+impl Tracker {
     pub fn new(managers: Managers, image: Digest) -> Self {
         Self { managers, image, ticket: Bytes::new(), known: 0 }
     }

@@ -51,7 +51,7 @@ pub enum Step {
 #[cfg(test)]
 pub type Probe = std::sync::Arc<dyn Fn(&Path, Step) + Send + Sync>;
 
-pub struct Replica {
+pub struct Database {
     path: PathBuf,
     key: DataKey,
     database: sled::Db,
@@ -73,13 +73,13 @@ pub struct Head {
     pub conf_state: Bytes,
 }
 
-impl std::fmt::Debug for Replica {
+impl std::fmt::Debug for Database {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replica").field("path", &self.path).field("head", &self.head).finish_non_exhaustive()
+        f.debug_struct("Database").field("path", &self.path).field("head", &self.head).finish_non_exhaustive()
     }
 }
 
-impl Replica {
+impl Database {
     /// Opens the copy in `directory`, which is made if it does not exist, and checks it. Durable when this returns:
     /// sled tidies up when it opens.
     ///
@@ -107,7 +107,7 @@ impl Replica {
             source,
         })?;
         let file = File::options().read(true).write(true).open(directory.join("db")).map_err(io("open"))?;
-        let mut replica = Self {
+        let mut database = Self {
             path: path.clone(),
             key: key.clone(),
             database,
@@ -118,12 +118,12 @@ impl Replica {
             #[cfg(test)]
             probe: None,
         };
-        replica.check()?;
-        replica.file.sync_all().and_then(|()| sync_directory(directory)).map_err(io("sync"))?;
-        Ok(replica)
+        database.check()?;
+        database.file.sync_all().and_then(|()| sync_directory(directory)).map_err(io("sync"))?;
+        Ok(database)
     }
 
-    /// Gives back what [`Replica::reserve`] took, so that a store can be opened on a full disk: sled writes small files then.
+    /// Gives back what [`Database::reserve`] took, so that a store can be opened on a full disk: sled writes small files then.
     pub fn give_way(directory: &Path) {
         if let Ok(file) = File::options().write(true).open(directory.join("db"))
             && let Ok(metadata) = file.metadata()
