@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -26,6 +27,9 @@ pub struct Options {
     /// Builds of each kind
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     builds: u32,
+    /// The same builds by the `docker` command, too, at the engine that it reaches; its images `bench/…` are replaced
+    #[arg(long)]
+    docker: bool,
 }
 
 /// # Errors
@@ -70,6 +74,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         served.push(began.elapsed());
         ensure!(build.wait()?.success(), "the update failed");
     }
+    let [docker_unchanged, docker_built] =
+        if options.docker { by_docker(&archive, &source, options.builds)? } else { [vec![], vec![]] };
     cluster.finish();
     let mut report = Report::new(&["BUILD", "FIGURE", "OF"]);
     let of = format!("{FILES} files, {} MB, load average {}", FILES * FILE_BYTES / 1_000_000, load_average());
@@ -78,12 +84,35 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         ("nothing changed, median", "unchanged_s", unchanged),
         ("one line changed, until it is built", "built_s", built),
         ("one line changed, until all answer so", "served_s", served),
+        ("Docker: nothing changed", "docker_unchanged_s", docker_unchanged),
+        ("Docker: one line changed, until it is built", "docker_built_s", docker_built),
     ] {
-        let times = Times::of(times).context("no build")?;
+        let Some(times) = Times::of(times) else { continue };
         report.row(what, format!("{:.2} s", times.median_s()), format!("{} builds", times.count()));
         report.figure(key, times.median_s());
     }
     Ok(report)
+}
+
+/// How long builds take of which nothing changed, and those of which one line did.
+fn by_docker(base: &Path, source: &Path, builds: u32) -> anyhow::Result<[Vec<Duration>; 2]> {
+    let docker = |arguments: &[&str], path: &Path| {
+        let began = Instant::now();
+        let output = Command::new("docker").args(arguments).arg(path).env("DOCKER_BUILDKIT", "1").output();
+        let output = output.context("docker")?;
+        ensure!(output.status.success(), "docker: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(began.elapsed())
+    };
+    let build = || docker(&["build", "-q", "-t", "bench/web"], source);
+    docker(&["load", "-i"], base)?;
+    build()?;
+    let unchanged = (0..builds).map(|_| build()).collect::<anyhow::Result<_>>()?;
+    let changed = (0..builds).map(|_| {
+        // Its cache has the builds of earlier runs.
+        fs::write(source.join("index.html"), rand::random::<u64>().to_string())?;
+        build()
+    });
+    Ok([unchanged, changed.collect::<anyhow::Result<_>>()?])
 }
 
 fn write_source(source: &Path) -> anyhow::Result<()> {

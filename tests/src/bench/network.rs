@@ -2,18 +2,19 @@
 //! published port and through HAProxy; and how long a node takes to learn of changes.
 
 mod boot;
+mod load;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use nix::sched::{CloneFlags, unshare};
 use swarm_model::in_ipv6;
 use swarm_network::{
@@ -31,10 +32,8 @@ const SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 11);
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 /// Where they have IPv6 addresses besides.
 const IPV6: &str = "fd00:9::/64";
-const PORT: u16 = 80;
-/// A small request, and its answer.
-const MESSAGE: [u8; 64] = [b'x'; 64];
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+/// One for each way. Two ways to one port share the client's ports: after some 30,000 connections the kernel searches for free ones.
+const PORTS: Range<u16> = 80..88;
 const CHANGES: u8 = 200;
 
 #[derive(Debug, clap::Args)]
@@ -86,27 +85,20 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
     let mut report = Report::new(&["NETWORK", "FIGURE", "OF"]);
     let client = join(&one, &overlay, 1, CLIENT)?;
     let server = join(&two, &overlay, 2, SERVER)?;
-    two.set_targets("task", &[Target { protocol: Protocol::Tcp, target_port: PORT }])?;
-    let listener = within(&server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)))??;
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| serve(&listener, &stop));
-        let mut requests = || {
-            let [direct, balanced] = [SERVER, SERVICE].map(|address| SocketAddr::from((address, PORT)));
-            let ipv6 = (in_ipv6(IPV6.parse()?, SERVICE), PORT).into();
-            let mut ways = Ways { client: &client, options, report: &mut report };
-            ways.compare("service address to direct", "vip_{}_ratio", [direct, balanced])?;
-            ways.compare("service address in IPv6 to IPv4", "ipv6_{}_ratio", [balanced, ipv6])?;
-            changes(&one, &mut overlay, options, ways.report)?;
-            ways.compare("the first beside all those services", "crowded_vip_{}_ratio", [direct, balanced])?;
-            mesh_to_haproxy(hosts, [&one, &two], options, &mut report)
-        };
-        let requests = requests();
-        stop.store(true, Ordering::Relaxed);
-        // It wakes the listener up.
-        let _ = within(&client, || TcpStream::connect((SERVER, PORT)));
-        requests
-    })?;
+    let targets: Vec<Target> =
+        PORTS.map(|target_port| Target { protocol: Protocol::Tcp, target_port }).collect();
+    two.set_targets("task", &targets)?;
+    let _server = within(&server, || load::serve(PORTS))??;
+    let ipv6 = in_ipv6(IPV6.parse()?, SERVICE);
+    let mut ports = PORTS;
+    let mut to = |address: IpAddr| SocketAddr::new(address, ports.next().expect("there is one for each way"));
+    let mut ways = Ways { client: &client, options, report: &mut report };
+    ways.compare("service address to direct", "vip_{}_ratio", [to(SERVER.into()), to(SERVICE.into())])?;
+    ways.compare("service address in IPv6 to IPv4", "ipv6_{}_ratio", [to(SERVICE.into()), to(ipv6.into())])?;
+    changes(&one, &mut overlay, options, ways.report)?;
+    let crowded = [to(SERVER.into()), to(SERVICE.into())];
+    ways.compare("the first beside all those services", "crowded_vip_{}_ratio", crowded)?;
+    mesh_to_haproxy(hosts, [&one, &two], options, &mut report)?;
     boot::measure(hosts, options, &mut report)?;
     Ok(report)
 }
@@ -119,13 +111,15 @@ fn mesh_to_haproxy(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let [proxied, published] = [8081, 8080].map(|port| SocketAddr::from((hosts.address(1), port)));
-    let backend = SocketAddrV4::new(gateway_address(2, 0), PORT);
-    let ports = [((Protocol::Tcp, published.port()), vec![backend])].into();
+    let second = SocketAddr::from((hosts.address(2), 8082));
+    let lead = |from: SocketAddr, to| {
+        ((Protocol::Tcp, from.port()), vec![SocketAddrV4::new(gateway_address(2, 0), to)])
+    };
+    let ports = [lead(published, PORTS.end - 1), lead(second, PORTS.end - 2)].into();
     let mesh = Mesh { ports, ..mesh(hosts) };
     for node in nodes {
         node.apply_mesh(&mesh)?;
     }
-    let second = SocketAddr::from((hosts.address(2), published.port()));
     let mut config = tempfile::NamedTempFile::new()?;
     let timeouts = "timeout connect 3s\ntimeout client 1m\ntimeout server 1m";
     writeln!(
@@ -169,21 +163,6 @@ fn join(node: &NodeNetwork, overlay: &Overlay, index: u32, address: Ipv4Addr) ->
     Ok(netns)
 }
 
-fn serve(listener: &TcpListener, stop: &AtomicBool) {
-    thread::scope(|scope| {
-        while let Ok((mut stream, _)) = listener.accept() {
-            if stop.load(Ordering::Relaxed) {
-                return;
-            }
-            scope.spawn(move || {
-                let mut message = MESSAGE;
-                let _ = stream.set_nodelay(true);
-                while stream.read_exact(&mut message).is_ok() && stream.write_all(&message).is_ok() {}
-            });
-        }
-    });
-}
-
 /// Ways from one client to the server.
 struct Ways<'a> {
     client: &'a OwnedFd,
@@ -200,7 +179,8 @@ impl Ways<'_> {
         {
             let (mut ratios, mut best) = (Vec::new(), [0; 2]);
             for _ in 0..self.options.rounds {
-                let [one, other] = ways.map(|to| count(self.client, to, keeps, self.options));
+                let [one, other] =
+                    ways.map(|to| within(self.client, || load::count(to, keeps, self.options))?);
                 let (one, other) = (one?, other?);
                 ratios.push(other as f64 / one as f64);
                 best = [best[0].max(one), best[1].max(other)];
@@ -214,35 +194,6 @@ impl Ways<'_> {
         }
         Ok(())
     }
-}
-
-/// Requests that are answered in the time. One that fails ends the benchmark.
-fn count(client: &OwnedFd, to: SocketAddr, keeps: bool, options: &Options) -> anyhow::Result<u64> {
-    let (answered, end) = (AtomicU64::new(0), Instant::now() + Duration::from_millis(options.millis));
-    let ask = || -> anyhow::Result<()> {
-        let mut open = None;
-        while Instant::now() < end {
-            let mut stream = match open.take().filter(|_| keeps) {
-                Some(stream) => stream,
-                None => TcpStream::connect_timeout(&to, CONNECT_LIMIT).context(to)?,
-            };
-            stream.set_nodelay(true)?;
-            let mut answer = [0; MESSAGE.len()];
-            stream.write_all(&MESSAGE)?;
-            stream.read_exact(&mut answer)?;
-            ensure!(answer == MESSAGE, "another answer came");
-            answered.fetch_add(1, Ordering::Relaxed);
-            open = Some(stream);
-        }
-        Ok(())
-    };
-    thread::scope(|scope| {
-        let clients: Vec<_> = (0..options.clients).map(|_| scope.spawn(|| within(client, ask)?)).collect();
-        let ends =
-            clients.into_iter().map(|it| it.join().map_err(|_| anyhow::anyhow!("a client panicked"))?);
-        ends.collect::<anyhow::Result<Vec<()>>>()
-    })?;
-    Ok(answered.into_inner().max(1))
 }
 
 fn changes(

@@ -58,6 +58,21 @@ pub struct Overlay {
     pub by_client: BTreeSet<Ipv4Addr>,
 }
 
+impl Overlay {
+    /// As a copy of `after`, of which only `changes` and, if `is_moved`, the endpoints are made: all of it takes longer than the kernel does.
+    fn brought_to(self, after: &Self, is_moved: bool, changes: &ServiceChanges<'_>) -> Self {
+        let mut services = self.services;
+        for (address, backends) in changes {
+            match backends {
+                Some(backends) => services.insert(*address, (*backends).clone()),
+                None => services.remove(address),
+            };
+        }
+        let endpoints = if is_moved { after.endpoints.clone() } else { self.endpoints };
+        Self { endpoints, services, by_client: after.by_client.clone(), ..*after }
+    }
+}
+
 /// Programming a network, or joining a task to one.
 #[derive(Debug, Error)]
 pub enum OverlayError {
@@ -243,8 +258,11 @@ impl Overlays {
         if let Some(remote) = &remote {
             segment.add(remote)?;
         }
-        let before = segment.overlay.replace(overlay.clone());
-        let services = changed(before.as_ref(), overlay);
+        let services = changed(segment.overlay.as_ref(), overlay);
+        segment.overlay = Some(match segment.overlay.take() {
+            Some(before) => before.brought_to(overlay, is_moved, &services),
+            None => overlay.clone(),
+        });
         let mut gone = BTreeSet::new();
         for (task, member) in self.members.iter_mut().filter(|(_, it)| it.ports.contains_key(&number)) {
             let was_whole = !member.balancer.is_stale();
