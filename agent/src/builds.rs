@@ -32,7 +32,7 @@ use swarm_image::Platform;
 use swarm_model::{ImageRef, PullSource};
 use swarm_network::NodeNetwork;
 use swarm_runtime::{MergedLayers, Runtime};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::images::{Images, ReadyImage};
@@ -69,6 +69,8 @@ pub struct BuildRequest {
     pub names: Vec<String>,
     /// Do every step, whatever was done before.
     pub no_cache: bool,
+    /// Is given the lower layers of the image as one of their own, whenever there are more while later steps run.
+    pub finished_layers: Option<watch::Sender<Arc<BuiltImage>>>,
 }
 
 /// How a build goes on. Steps count from 1.

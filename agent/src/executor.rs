@@ -12,6 +12,7 @@ use std::time::SystemTime;
 use futures_util::future::BoxFuture;
 
 use swarm_agent_core::{Change, Event, Operation};
+use swarm_model::ImageRef;
 use swarm_model::TaskId;
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::Container;
@@ -60,6 +61,9 @@ pub trait Executor: Send + Sync + 'static {
         events: mpsc::Sender<BuildEvent>,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Result<BuiltImage, BuildError>>;
+
+    /// Fetches and unpacks an image that no task needs yet. The error is for operators.
+    fn fetch_image(&self, image: ImageRef) -> BoxFuture<'static, Result<(), String>>;
 
     /// What the node has of published ports and networks, against what it should.
     fn examine_networks(&self, wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks>;

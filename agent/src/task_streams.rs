@@ -122,6 +122,7 @@ impl Node {
                 Some(What::RestoreVolume(wanted)) => backup::restore(self, wanted, ends).await,
                 Some(What::ListBackups(wanted)) => backup::list(self, wanted, ends).await,
                 Some(What::ExamineNetworks(wanted)) => self.examine_networks(wanted, ends).await,
+                Some(What::FetchLayers(wanted)) => build::fetch_layers(self, wanted, ends).await,
                 Some(What::Build(wanted)) => {
                     let manager = build::Manager { client, stream: call.stream };
                     build::build(self, manager, wanted, ends).await
@@ -148,6 +149,7 @@ impl Node {
                 | What::ListBackups(_)
                 | What::RestoreVolume(_)
                 | What::Build(_)
+                | What::FetchLayers(_)
                 | What::ExamineNetworks(_),
             )
             | None => refuse(ends, not_tried("this version of swarmd cannot do that".to_owned())).await,

@@ -32,7 +32,7 @@ use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
 use crate::engine::Engine;
 use crate::peers::Peers;
-pub use built::HeldLayers;
+pub use built::{HeldLayers, NamelessImage};
 pub use error::ImageError;
 pub use garbage::clean_up_once;
 pub use outgoing::Inspected;
@@ -137,11 +137,8 @@ impl Images {
         names: Names,
         known: KnownLayers,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
-        let _room = self.0.incoming.try_acquire().map_err(|_| ImageError::Busy)?;
         let _collecting = self.0.collecting.read().await;
-        let store = self.0.content.clone();
-        let import = tokio::task::spawn_blocking(move || archive::import_rest(source, &store, known)).await;
-        let mut import = import.map_err(|_| ImageError::Interrupted)?.map_err(ImageError::Import)?;
+        let mut import = self.read_archive(source, known).await?;
         if let Names::Given(names) = names {
             match import.images.as_mut_slice() {
                 [only] => only.names = names,
@@ -157,6 +154,18 @@ impl Images {
             }
         }
         if loaded.is_empty() { Err(ImageError::Nameless) } else { Ok(loaded) }
+    }
+
+    /// What comes has no name: who calls it keeps that from being collected.
+    async fn read_archive(
+        &self,
+        source: impl Read + Send + 'static,
+        known: KnownLayers,
+    ) -> Result<archive::Import, ImageError> {
+        let _room = self.0.incoming.try_acquire().map_err(|_| ImageError::Busy)?;
+        let store = self.0.content.clone();
+        let import = tokio::task::spawn_blocking(move || archive::import_rest(source, &store, known)).await;
+        import.map_err(|_| ImageError::Interrupted)?.map_err(ImageError::Import)
     }
 
     /// Brings in an image from its registry, for this manager's platform.

@@ -13,11 +13,11 @@ use swarm_proto::v1::begin_task_stream::What;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::Streaming;
 
-use crate::images::HeldLayers;
+use crate::images::{HeldLayers, NamelessImage};
 
 /// Streams at the same time. Each may have 1 MiB on its way.
 const MAX_STREAMS: usize = 128;
-/// Streams of figures, one for each node that somebody looks at. They carry some KiB, and leave the others their room.
+/// Streams of which there is one for each node, mostly of figures. They carry some KiB, and leave the others their room.
 const MAX_FIGURES: usize = 4_096;
 /// Images that one build begins with or copies from.
 const MAX_BASES: usize = 256;
@@ -33,6 +33,8 @@ struct Shared {
     waiting: Mutex<BTreeMap<Id, Operator>>,
     /// Builds under way.
     builds: Mutex<BTreeMap<Id, Build>>,
+    /// Nodes that fetch what builds have finished.
+    fetches: Mutex<BTreeMap<Id, (NodeId, Digest)>>,
 }
 
 /// A build that an operator waits for at this manager.
@@ -45,6 +47,8 @@ struct Build {
     bases: BTreeSet<Base>,
     /// Layers that the node does not send, until the image has come.
     held: Option<HeldLayers>,
+    /// The layers that have come so far.
+    finished: Option<NamelessImage>,
 }
 
 /// An image that a build begins with, or copies from.
@@ -74,7 +78,13 @@ pub struct Place {
 impl Default for TaskStreams {
     fn default() -> Self {
         let [room, room_for_figures] = [MAX_STREAMS, MAX_FIGURES].map(|most| Arc::new(Semaphore::new(most)));
-        Self(Arc::new(Shared { room, room_for_figures, waiting: Mutex::default(), builds: Mutex::default() }))
+        Self(Arc::new(Shared {
+            room,
+            room_for_figures,
+            waiting: Mutex::default(),
+            builds: Mutex::default(),
+            fetches: Mutex::default(),
+        }))
     }
 }
 
@@ -86,7 +96,9 @@ impl TaskStreams {
         says: Streaming<v1::ToTask>,
     ) -> Option<(Place, oneshot::Receiver<Streaming<v1::FromTask>>)> {
         let room = match begin.what {
-            Some(What::Stats(_) | What::Top(_) | What::ExamineNetworks(_)) => &self.0.room_for_figures,
+            Some(What::Stats(_) | What::Top(_) | What::ExamineNetworks(_) | What::FetchLayers(_)) => {
+                &self.0.room_for_figures
+            }
             Some(
                 What::Exec(_)
                 | What::Attach(_)
@@ -117,7 +129,13 @@ impl TaskStreams {
         if let Some(What::Build(wanted)) = &operator.begin.what {
             let names = wanted.names.clone();
             // While the lock is held: a place that is given up takes both with it.
-            self.builds().insert(id, Build { node, names, bases: BTreeSet::new(), held: None });
+            self.builds()
+                .insert(id, Build { node, names, bases: BTreeSet::new(), held: None, finished: None });
+        }
+        if let Some(What::FetchLayers(v1::FetchLayers { image: Some(image), .. })) = &operator.begin.what
+            && let Ok(digest) = image.digest.parse()
+        {
+            self.fetches().insert(id, (node, digest));
         }
         Some(operator)
     }
@@ -138,6 +156,15 @@ impl TaskStreams {
         self.builds().get_mut(&id)?.held.take()
     }
 
+    /// Until more of them have come, or the build has ended. False: it has.
+    pub fn keep_finished_layers(&self, id: Id, image: NamelessImage) -> bool {
+        self.builds().get_mut(&id).map(|build| build.finished = Some(image)).is_some()
+    }
+
+    pub fn finished_layers(&self, id: Id) -> Option<Digest> {
+        Some(self.builds().get(&id)?.finished.as_ref()?.digest)
+    }
+
     /// Lets the node read it until the build has ended. False: it has, or has read too many.
     pub fn allow_base(&self, id: Id, base: Base) -> bool {
         match self.builds().get_mut(&id) {
@@ -149,13 +176,17 @@ impl TaskStreams {
         }
     }
 
-    /// Images that a node needs for what it builds.
+    /// Images that a node needs for what it builds, or fetches of what another one builds.
     pub fn bases_of(&self, node: NodeId) -> Vec<Base> {
-        self.builds()
-            .values()
-            .filter(|build| build.node == node)
-            .flat_map(|build| build.bases.clone())
-            .collect()
+        let fetched = |(_, digest): &(NodeId, Digest)| Base { digest: Some(*digest), registry: None };
+        let mut bases: Vec<Base> =
+            self.fetches().values().filter(|(of, _)| *of == node).map(fetched).collect();
+        bases.extend(self.builds().values().filter(|it| it.node == node).flat_map(|it| it.bases.clone()));
+        bases
+    }
+
+    fn fetches(&self) -> MutexGuard<'_, BTreeMap<Id, (NodeId, Digest)>> {
+        self.0.fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn builds(&self) -> MutexGuard<'_, BTreeMap<Id, Build>> {
@@ -180,5 +211,6 @@ impl Drop for Place {
     fn drop(&mut self) {
         self.streams.waiting().remove(&self.id);
         self.streams.builds().remove(&self.id);
+        self.streams.fetches().remove(&self.id);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use swarm_build::{Plan, Source};
-use swarm_image::{Descriptor, Digest, MAX_LAYERS, archive};
+use swarm_image::{Descriptor, Digest, MAX_LAYERS, Platform, archive};
 
 use super::store::Layer;
 use super::{Build, Done};
@@ -32,12 +32,33 @@ impl BuiltImage {
     ///
     /// # Errors
     /// It cannot be written, or a layer not be read.
-    pub fn write(self, out: impl Write, is_there: impl Fn(&Digest) -> bool) -> io::Result<()> {
+    pub fn write(&self, out: impl Write, is_there: impl Fn(&Digest) -> bool) -> io::Result<()> {
         archive::write(out, &self.names, &self.config, &self.layers, is_there).map(drop)
     }
 }
 
 impl Build {
+    /// To whom the request names, unless it is all of them.
+    pub(super) fn offer_finished_layers(&self, plan: &Plan, done: &Done) {
+        let Some(offered) = &self.request.finished_layers else { return };
+        let layers: Vec<usize> = plan.layers().collect();
+        let top = layers.into_iter().rev().take_while(|step| done.is_packed(*step)).last();
+        let Some(result) = top.map(Source::Step).filter(|top| *top != plan.result) else { return };
+        let Platform { os, architecture, .. } = Platform::current();
+        let config = json!({ "os": os, "architecture": architecture, "history": [] }).to_string();
+        // What fails here fails again at the end, and is told then.
+        let Ok(image) = self.pack(&Plan { steps: Vec::new(), result, config, epoch: None }, done) else {
+            return;
+        };
+        offered.send_if_modified(|before| {
+            let is_more = image.layers.len() > before.layers.len();
+            if is_more {
+                *before = Arc::new(image);
+            }
+            is_more
+        });
+    }
+
     /// Packs what was not packed by an earlier build.
     pub(super) fn pack(&self, plan: &Plan, done: &Done) -> io::Result<BuiltImage> {
         let (mut image, mut diff_ids) = (BuiltImage::default(), Vec::new());

@@ -14,6 +14,12 @@ use super::{Build, BuildError, BuildEvent, Failed, Finished, STEPS_AT_ONCE};
 /// What steps have left, by their places in the plan.
 pub(super) struct Done(Vec<OnceLock<Finished>>);
 
+impl Done {
+    pub fn is_packed(&self, step: usize) -> bool {
+        self.0[step].get().is_some_and(|finished| finished.layer.packed().is_some())
+    }
+}
+
 impl Index<usize> for Done {
     type Output = Finished;
 
@@ -46,6 +52,7 @@ impl Build {
                         if is_packed {
                             // What fails here fails again at the end, and is told then.
                             let _ = done[step].layer.pack(|| self.proceed());
+                            self.offer_finished_layers(plan, done);
                         }
                     });
                 }

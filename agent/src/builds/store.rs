@@ -116,20 +116,22 @@ impl Layer {
 
     /// Packs it unless that was done before.
     pub fn pack(&self, proceed: impl Fn() -> io::Result<()>) -> io::Result<PackedLayer> {
-        let (archive, record) = (self.directory.join("archive"), self.directory.join("packed.json"));
-        if let Ok(text) = fs::read(&record)
-            && let Ok(packed) = serde_json::from_slice(&text)
-            && archive.exists()
-        {
+        if let Some(packed) = self.packed() {
             return Ok(packed);
         }
         // Two builds may do it at the same time, with the same outcome.
         let fresh = self.directory.join(format!("archive.{:?}", std::thread::current().id()));
         let packed = pack_layer(&self.files(), File::create(&fresh)?, proceed);
         let packed = packed.inspect_err(|_| drop(fs::remove_file(&fresh)))?;
-        fs::rename(&fresh, archive)?;
-        fs::write(&record, serde_json::to_vec(&packed)?)?;
+        fs::rename(&fresh, self.directory.join("archive"))?;
+        fs::write(self.directory.join("packed.json"), serde_json::to_vec(&packed)?)?;
         Ok(packed)
+    }
+
+    /// `None`: it is not, or not yet.
+    pub fn packed(&self) -> Option<PackedLayer> {
+        let record = fs::read(self.directory.join("packed.json")).ok()?;
+        serde_json::from_slice(&record).ok().filter(|_| self.directory.join("archive").exists())
     }
 }
 

@@ -130,6 +130,10 @@ impl Executor for FakeExecutor {
         std::future::ready(Err(BuildError::Node { action: "build", source })).boxed()
     }
 
+    fn fetch_image(&self, _image: swarm_model::ImageRef) -> BoxFuture<'static, Result<(), String>> {
+        std::future::ready(Ok(())).boxed()
+    }
+
     fn examine_networks(&self, _wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {
         std::future::ready(NodeNetworks::default()).boxed()
     }

@@ -355,6 +355,12 @@ impl Executor for LocalExecutor {
         self.node.work.track_future(build).boxed()
     }
 
+    fn fetch_image(&self, image: swarm_model::ImageRef) -> BoxFuture<'static, Result<(), String>> {
+        let images = self.node.images.clone();
+        async move { images.ensure(&image, |_| {}).await.map(drop).map_err(|error| error.to_string()) }
+            .boxed()
+    }
+
     fn examine_networks(&self, wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {
         examine::examine(Arc::clone(&self.node), wanted).boxed()
     }

@@ -8,21 +8,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join;
+use bytes::Bytes;
+use futures_util::future::join3;
+use futures_util::{StreamExt, stream};
 use swarm_build::{Answer, Context};
 use swarm_image::{Descriptor, Digest, Platform, Reference};
-use swarm_model::ImageRef;
+use swarm_model::{ImageRef, PullSource};
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter};
 use swarm_proto::v1 as wire;
 use swarm_proto::v1::build_news::News;
 use swarm_proto::v1::from_task::Message as Said;
 use swarm_proto::v1::task_streams_client::TaskStreamsClient;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::volume::{begin, receive};
+use super::volume::{begin, end, receive};
 use super::{Ends, Node, not_tried, refuse, say, see_out};
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, BuiltImage};
 use crate::text::chain;
@@ -35,6 +39,8 @@ const MAX_MARKS: usize = 8_192;
 const MAX_PIECES: usize = 4;
 /// For a manager to say which layers it lacks. Without an answer it gets all.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Steps that end within this time are not worth sending anything ahead of them.
+const HEAD_START: Duration = Duration::from_millis(500);
 
 /// The manager where the operator waits: it knows what the images are that a Dockerfile names, and gets the one that is built.
 pub struct Manager {
@@ -82,6 +88,8 @@ async fn run(
     (inbound, outbound): (&mut Streaming<wire::ToTask>, &mpsc::Sender<wire::FromTask>),
 ) -> Result<Built, Status> {
     begin(node, wanted.names.first().map_or("", String::as_str), outbound).await;
+    let (offered, offers) = watch::channel(Arc::default());
+    let offered = wanted.tells_finished_layers.then_some(offered);
     let mut request = match request(wanted, &files.top()) {
         Ok(request) => request,
         Err(reason) => return Ok(Some(Err(failure(0, reason)))),
@@ -90,6 +98,7 @@ async fn run(
         Ok(images) => images,
         Err(failure) => return Ok(Some(Err(failure))),
     };
+    request.finished_layers = offered;
     tell_marks(&files, outbound).await;
     let count = request.contexts.len() + 1;
     let update = move |pieces| files.update(pieces, count).map(|()| files);
@@ -102,7 +111,13 @@ async fn run(
     let (events, happened) = mpsc::channel(MAX_EVENTS);
     let building = node.executor.build(request, events, CancellationToken::new());
     let work = async {
-        match join(building, pass(happened, outbound)).await.0 {
+        let ended = CancellationToken::new();
+        let building = async {
+            let _ended = ended.drop_guard_ref();
+            building.await
+        };
+        let ahead = manager.take_finished_layers(offers, &ended, outbound);
+        match join3(building, pass(happened, outbound), ahead).await.0 {
             Ok(image) => manager.take(image, outbound).await.map_err(|error| failure(0, error.to_string())),
             Err(error) => Err(explain(error)),
         }
@@ -158,6 +173,7 @@ fn request(wanted: wire::BuildImage, files: &Path) -> Result<BuildRequest, Strin
         secrets,
         no_cache,
         files_id: _,
+        tells_finished_layers: _,
     } = wanted;
     let in_full = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(in_full).collect::<Result<_, _>>().map_err(|error| chain(&error))?;
@@ -177,7 +193,16 @@ fn request(wanted: wire::BuildImage, files: &Path) -> Result<BuildRequest, Strin
         contexts: directories.chain(images).collect(),
     };
     let secrets = secrets.into_iter().map(|(id, secret)| (id, secret.to_vec())).collect();
-    Ok(BuildRequest { request, context, contexts, images: BTreeMap::new(), secrets, names, no_cache })
+    Ok(BuildRequest {
+        request,
+        context,
+        contexts,
+        images: BTreeMap::new(),
+        secrets,
+        names,
+        no_cache,
+        finished_layers: None,
+    })
 }
 
 impl Manager {
@@ -207,11 +232,7 @@ impl Manager {
         let is_sent = |blob: &&Descriptor| missing.as_ref().is_none_or(|them| them.contains(&blob.digest));
         let (layers, bytes) =
             image.layers().filter(is_sent).fold((0, 0), |(count, bytes), it| (count + 1, bytes + it.size));
-        let (pieces, mut archive) = mpsc::channel(MAX_PIECES);
-        let writing = tokio::task::spawn_blocking(move || {
-            let is_there = |blob: &Digest| missing.as_ref().is_some_and(|them| !them.contains(blob));
-            image.write(BufWriter::with_capacity(PIECE_BYTES, PieceWriter(pieces)), is_there)
-        });
+        let (writing, mut archive) = write(Arc::new(image), missing);
         while let Some(piece) = archive.recv().await {
             say(outbound, Said::Stdout(piece)).await;
         }
@@ -223,6 +244,38 @@ impl Manager {
             "sent what managers lacked of an image"
         );
         Ok(())
+    }
+
+    /// Until the build has `ended`; what is on its way then is sent to its end, as the image needs it. Whatever fails here, the image brings it.
+    async fn take_finished_layers(
+        &mut self,
+        mut offers: watch::Receiver<Arc<BuiltImage>>,
+        ended: &CancellationToken,
+        outbound: &mpsc::Sender<wire::FromTask>,
+    ) {
+        loop {
+            let next = async {
+                offers.changed().await.ok()?;
+                tokio::time::sleep(HEAD_START).await;
+                Some(Arc::clone(&offers.borrow_and_update()))
+            };
+            let Some(Some(image)) = ended.run_until_cancelled(next).await else { return };
+            // Without news it is what the nodes run already.
+            let Some(missing) = self.missing_layers(&image).await.filter(|it| !it.is_empty()) else {
+                continue;
+            };
+            let (_, archive) = write(image, Some(missing));
+            let first = wire::FinishedLayersPiece { stream_id: self.stream.clone(), data: Bytes::new() };
+            let rest = ReceiverStream::new(archive)
+                .map(|data| wire::FinishedLayersPiece { stream_id: String::new(), data });
+            match self.client.load_finished_layers(stream::iter([first]).chain(rest)).await {
+                Ok(image) => {
+                    let news = Some(News::FinishedLayers(image.into_inner()));
+                    say(outbound, Said::Build(wire::BuildNews { news })).await;
+                }
+                Err(status) => return tracing::debug!(%status, "finished layers are not sent ahead"),
+            }
+        }
     }
 
     /// `None`: it does not say, as managers of earlier versions.
@@ -243,6 +296,34 @@ impl Manager {
             }
         }
     }
+}
+
+/// As an archive in pieces, with the `missing` layers; `None`: with all.
+fn write(
+    image: Arc<BuiltImage>,
+    missing: Option<BTreeSet<Digest>>,
+) -> (JoinHandle<io::Result<()>>, mpsc::Receiver<Bytes>) {
+    let (pieces, archive) = mpsc::channel(MAX_PIECES);
+    let writing = tokio::task::spawn_blocking(move || {
+        let is_there = |blob: &Digest| missing.as_ref().is_some_and(|them| !them.contains(blob));
+        image.write(BufWriter::with_capacity(PIECE_BYTES, PieceWriter(pieces)), is_there)
+    });
+    (writing, archive)
+}
+
+/// Of an image that another node is building, until they are here or the operator is gone.
+pub async fn fetch_layers(node: &Node, wanted: wire::FetchLayers, ends: Ends) -> Result<(), Status> {
+    let (mut inbound, outbound) = ends;
+    let image = ImageRef { source: PullSource::Cluster, ..wanted.image.unwrap_or_default().into() };
+    let name = image.name.clone();
+    let fetched = tokio::select! {
+        fetched = node.executor.fetch_image(image) => fetched,
+        () = gone(&mut inbound) => return Ok(()),
+    };
+    if fetched.is_ok() {
+        tracing::info!(image = name, "the finished layers of an image that is being built are here");
+    }
+    end(fetched.map_err(io::Error::other), (inbound, outbound)).await
 }
 
 async fn pass(mut happened: mpsc::Receiver<BuildEvent>, outbound: &mpsc::Sender<wire::FromTask>) {

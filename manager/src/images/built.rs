@@ -23,7 +23,30 @@ pub struct HeldLayers {
     collecting: OwnedRwLockReadGuard<()>,
 }
 
+/// The lower layers of an image that is being built. While this is there, nothing is removed from the store.
+pub struct NamelessImage {
+    pub digest: Digest,
+    _collecting: OwnedRwLockReadGuard<()>,
+}
+
 impl Images {
+    /// Brings in the one image of an archive.
+    ///
+    /// # Errors
+    /// As [`Self::load_built`].
+    pub async fn load_nameless(
+        &self,
+        source: impl Read + Send + 'static,
+        held: Option<HeldLayers>,
+    ) -> Result<NamelessImage, ImageError> {
+        let collecting = Arc::clone(&self.0.collecting).read_owned().await;
+        let import = self.read_archive(source, held.map(|held| held.layers).unwrap_or_default()).await?;
+        match import.images.as_slice() {
+            [only] => Ok(NamelessImage { digest: only.target.digest, _collecting: collecting }),
+            images => Err(ImageError::NotOne { images: images.len() }),
+        }
+    }
+
     /// The layers that a node need not send of an image which it has built under these names: those of earlier versions, and those of
     /// `images`, which it may read anyway. So a digest that a node has heard of gives it nothing.
     ///

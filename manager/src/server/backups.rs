@@ -54,6 +54,7 @@ pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<Vo
         | What::Stats(_)
         | What::Top(_)
         | What::ExamineNetworks(_)
+        | What::FetchLayers(_)
         | What::Kill(_)
         | What::Build(_) => return Ok(None),
     };

@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures_util::stream::StreamExt;
 use swarm_image::Reference;
 use swarm_manager_core::api::NoteFailedBuild;
-use swarm_model::{Actor, Id, NodeId, PullSource};
+use swarm_model::{Actor, Id, ImageRef, NodeId, PullSource};
 use swarm_proto::task_stream::QUEUE;
 use swarm_proto::v1;
 use swarm_proto::v1::build_news::News;
@@ -14,9 +14,9 @@ use swarm_proto::v1::from_task::Message as Said;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Response, Status};
+use tonic::{Response, Status, Streaming};
 
-use super::images::{Piece, Upload, images_of_tasks};
+use super::images::{Piece, Upload, images_of_tasks, upload};
 use super::{Answers, Reply, views};
 use crate::images::{AskRegistry, ResolvedImage, new_name};
 use crate::operations::{OperationError, Operations};
@@ -146,12 +146,34 @@ pub async fn find_missing_layers(
     let platform = platform.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
     let mut images = images_of_tasks(operations, node).await?;
     images.extend(operations.task_streams.bases_of(node).into_iter().filter_map(|base| base.digest));
+    images.extend(operations.task_streams.finished_layers(build));
     let held = operations.images.hold_layers(&names, images, base_documents, platform).await;
     let held = held.map_err(OperationError::from)?;
     let is_held = |layer: &String| layer.parse().is_ok_and(|layer| held.layers.contains(&layer));
     let missing = layers.into_iter().filter(|layer| !is_held(layer)).collect();
     operations.task_streams.hold_layers(build, held);
     Ok(Response::new(v1::FindMissingLayersResponse { missing }))
+}
+
+/// Brings in the lower layers of an image that is still being built.
+pub async fn load_finished_layers(
+    operations: &Operations,
+    node: NodeId,
+    stream: &str,
+    pieces: Streaming<v1::FinishedLayersPiece>,
+) -> Reply<v1::ImageRef> {
+    let (build, names) = find_build(operations, stream, node)?;
+    operations.engine.check_space().map_err(OperationError::from)?;
+    let (sender, archive) = Upload::begin();
+    let _uploading = AbortOnDropHandle::new(tokio::spawn(upload(pieces, |piece| piece.data, sender)));
+    let loaded = operations.images.load_nameless(archive, operations.task_streams.take_layers(build)).await;
+    let loaded = loaded.map_err(OperationError::from)?;
+    let (name, digest) = (names.into_iter().next().unwrap_or_default(), Some(loaded.digest.to_string()));
+    if !operations.task_streams.keep_finished_layers(build, loaded) {
+        operations.images.collect_garbage();
+        return Err(Status::not_found("nobody waits for this build any more"));
+    }
+    Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }
 
 /// A build of an operator who waits here, and what its image is to be called.

@@ -63,7 +63,7 @@ impl Images for ImageCalls {
     async fn load(&self, request: Request<Streaming<v1::LoadImageRequest>>) -> Reply<v1::LoadImageResponse> {
         let (sender, archive) = Upload::begin();
         let by = actor(&request);
-        let uploading = tokio::spawn(upload(request.into_inner(), sender));
+        let uploading = tokio::spawn(upload(request.into_inner(), |request| request.chunk, sender));
         let loaded = self.operations.load_images(by, archive).await;
         uploading.abort();
         Ok(Response::new(v1::LoadImageResponse { images: views::images(&loaded?) }))
@@ -288,10 +288,10 @@ fn send_blob(
 pub type Piece = Result<Bytes, &'static str>;
 
 /// Takes the archive from the caller, as fast as it is read.
-async fn upload(mut stream: Streaming<v1::LoadImageRequest>, pieces: mpsc::Sender<Piece>) {
+pub async fn upload<T>(mut stream: Streaming<T>, data: fn(T) -> Bytes, pieces: mpsc::Sender<Piece>) {
     loop {
         let piece = match tokio::time::timeout(UPLOAD_TIMEOUT, stream.message()).await {
-            Ok(Ok(Some(request))) => Ok(request.chunk),
+            Ok(Ok(Some(request))) => Ok(data(request)),
             Ok(Ok(None)) => return,
             Ok(Err(_)) => Err("the upload broke off"),
             Err(_) => Err("nothing more of the upload came in time"),

@@ -41,6 +41,7 @@ impl TaskStreams for TaskStreamCalls {
     type AttachStream = Answers<v1::FromTask>;
     type CopyStream = Answers<v1::FromTask>;
     type BuildStream = Answers<v1::FromTask>;
+    type FetchLayersStream = Answers<v1::FromTask>;
     type StatsStream = Answers<v1::FromTask>;
     type TopStream = Answers<v1::FromTask>;
     type AnswerStream = Answers<v1::ToTask>;
@@ -78,6 +79,20 @@ impl TaskStreams for TaskStreamCalls {
             }
             _ => unreachable!("it was looked at"),
         }
+    }
+
+    async fn fetch_layers(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::FetchLayersStream> {
+        self.visit(request, |what| matches!(what, What::FetchLayers(_))).await
+    }
+
+    async fn load_finished_layers(
+        &self,
+        request: Request<Streaming<v1::FinishedLayersPiece>>,
+    ) -> Reply<v1::ImageRef> {
+        let (node, _) = calling_member(&request)?;
+        let mut pieces = request.into_inner();
+        let build = first(&mut pieces).await?.stream_id;
+        builds::load_finished_layers(&self.operations, node, &build, pieces).await
     }
 
     async fn find_base_image(&self, request: Request<v1::FindBaseImageRequest>) -> Reply<v1::ImageRef> {
@@ -128,9 +143,11 @@ impl TaskStreams for TaskStreamCalls {
                 let call = BuildCall { names, platform, stream: stream_id, manager };
                 self.operations.call_builder(by, call).await?
             }
-            (None, What::ExamineNetworks(v1::ExamineNetworks { node, .. })) => {
-                self.operations.call_node(node, stream_id, manager).await?
-            }
+            (
+                None,
+                What::ExamineNetworks(v1::ExamineNetworks { node, .. })
+                | What::FetchLayers(v1::FetchLayers { node, .. }),
+            ) => self.operations.call_node(node, stream_id, manager).await?,
             (None, what) => {
                 let visit = Visit { task, noted: noted(what), stream: stream_id, manager };
                 self.operations.call_agent(by, visit).await?
@@ -254,6 +271,7 @@ fn noted(what: What) -> Option<(&'static str, String)> {
         What::Stats(_)
         | What::Top(_)
         | What::ExamineNetworks(_)
+        | What::FetchLayers(_)
         | What::ExportVolume(_)
         | What::ImportVolume(_)
         | What::BackUpVolume(_)

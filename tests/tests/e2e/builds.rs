@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
@@ -123,6 +124,52 @@ fn a_build_that_is_killed_leaves_nothing_and_the_next_one_uses_what_was_finished
         let again = cluster.ctl(&build("WAIT=0"));
         assert!(again.code == 0 && again.stderr.contains("#1 cached"), "after {killed}: {again:?}");
     }
+    cluster.finish();
+}
+
+#[test]
+fn nodes_of_the_service_fetch_finished_layers_while_later_steps_run() {
+    let cluster = Cluster::start(3);
+    let base = busybox_image("base:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &base]);
+    cluster.ctl_ok(&[
+        "service",
+        "create",
+        "--name",
+        "web",
+        "--mode",
+        "global",
+        "--stop-signal",
+        "KILL",
+        "base:1",
+    ]);
+    let source = cluster.directory().join("source");
+    fs::create_dir(&source).expect("made");
+    let dockerfile = "FROM base:1\nRUN head -c 3000000 /dev/urandom > /large\nARG WAIT\nRUN sleep $WAIT\n";
+    fs::write(source.join("Dockerfile"), dockerfile).expect("written");
+    let path = source.display().to_string();
+    let build = |wait| ["image", "build", "-q", "--deploy", "web", "--build-arg", wait, &path];
+    let has_large = |blobs: PathBuf| {
+        let blobs = fs::read_dir(blobs.join("blobs/sha256")).expect("a store").flatten();
+        blobs.filter_map(|blob| blob.metadata().ok()).any(|blob| blob.len() > 3_000_000)
+    };
+    let mut client = cluster.ctl_command(1, &build("WAIT=1000")).spawn().expect("it runs");
+    for node in 1..=3 {
+        eventually("it has the first layer", || {
+            match fs::read_to_string(cluster.log(node)).expect("a log") {
+                log if log.contains("finished layers of an image that is being built are here") => Ok(()),
+                _ => Err(cluster.logs()),
+            }
+        });
+        assert!(has_large(cluster.data(node).join("agent/images/content")));
+    }
+    let kept = || has_large(cluster.data(1).join("manager/images"));
+    assert!(kept());
+    client.kill().expect("it runs");
+    client.wait().expect("a child");
+    eventually("the manager keeps nothing of it", || if kept() { Err(cluster.logs()) } else { Ok(()) });
+    cluster.ctl_ok(&build("WAIT=2"));
+    assert_eq!(cluster.ctl_ok(&["exec", "web.1", "stat", "-c", "%s", "/large"]), "3000000\n");
     cluster.finish();
 }
 

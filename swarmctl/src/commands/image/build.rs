@@ -1,5 +1,6 @@
 //! `image build`: the files go to a node, and it is shown what becomes of them. The node builds, and a manager keeps the image.
 
+mod ahead;
 mod changes;
 mod drawing;
 pub mod dry_run;
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
 use std::io::BufWriter;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +24,7 @@ use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::build_news::News;
 use swarm_proto::v1::from_task::Message as Said;
 use swarm_proto::v1::to_task::{InputEnd, Message as Say};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::super::exec::{Says, begin_with, broke_off, say};
 use super::super::service;
@@ -120,6 +122,8 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
 }
 
 async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Result<v1::BuiltImage> {
+    let (finished, layers) = watch::channel(v1::ImageRef::default());
+    let mut ahead = pin!(ahead::fetch(client, args.deploy.clone(), layers));
     let (wanted, source) = read(args)?;
     let text = source.dockerfile.clone();
     for name in swarm_build::unused(&text, wanted.arguments.keys()) {
@@ -149,6 +153,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
                     Some(News::Output(output)) => drawing.output(&output),
                     Some(News::Work(work)) => drawing.work(work),
                     Some(News::Ended(step)) => drawing.end(&step),
+                    Some(News::FinishedLayers(image)) => drop(finished.send_replace(image)),
                     Some(News::Built(built)) => break built,
                     Some(News::Failed(failure)) => {
                         drawing.fail(&failure, &text);
@@ -162,6 +167,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
                 _ => return Err(broke_off()),
             },
             failed = &mut sending => match failed.map_err(|error| Failure::failed(error.to_string()))?? {},
+            never = &mut ahead => match never {},
             _ = ticks.tick() => drawing.redraw(),
         }
     };
@@ -197,6 +203,7 @@ fn read(args: BuildArgs) -> Result<(v1::BuildImage, Source)> {
         secrets: secrets(args.secret)?,
         no_cache: args.no_cache,
         files_id: source.id().into(),
+        tells_finished_layers: args.deploy.is_some(),
     };
     Ok((wanted, source))
 }
