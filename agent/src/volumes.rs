@@ -32,6 +32,9 @@ const REST: u32 = 100;
 /// After measuring for so long, what is known is told first.
 const LOOK_FOR: Duration = Duration::from_secs(1);
 
+/// Nothing of it is counted yet.
+const UNMEASURED: VolumeSize = VolumeSize { bytes: 0, is_whole: false };
+
 /// What a volume leaves free on its new disk: for logs, images, and other volumes' next hours.
 pub(crate) const KEEP_FREE_BYTES: u64 = 1 << 30;
 /// Told in such steps: it changes all the time.
@@ -74,23 +77,18 @@ impl Sizes {
         self.0.retain(|name, _| names.contains(name));
         let begun = Instant::now();
         for name in names {
-            if begun.elapsed() >= LOOK_FOR {
-                // Managers would take it for missing.
-                let size = VolumeSize { bytes: 0, is_whole: false };
-                self.0.entry(name).or_insert(Measured { size, next: begun });
+            // Managers would take one that is left out for missing.
+            let known = self.0.entry(name.clone()).or_insert(Measured { size: UNMEASURED, next: begun });
+            let began = Instant::now();
+            if began - begun >= LOOK_FOR || began < known.next {
                 continue;
             }
-            if self.0.get(&name).is_none_or(|measured| measured.next <= Instant::now()) {
-                let began = Instant::now();
-                // One that is being deleted is gone the next time.
-                let Ok((bytes, is_whole)) = swarm_runtime::stored_bytes(&volumes.join(&name), FILES_LIMIT)
-                else {
-                    continue;
-                };
+            // One that is being deleted is gone the next time.
+            if let Ok((bytes, is_whole)) = swarm_runtime::stored_bytes(&volumes.join(&name), FILES_LIMIT) {
                 // The first files of a new one come just now.
-                let least = if self.0.contains_key(&name) { LEAST_REST } else { Duration::ZERO };
+                let least = if known.size == UNMEASURED { Duration::ZERO } else { LEAST_REST };
                 let next = Instant::now() + least.max(began.elapsed() * REST);
-                self.0.insert(name, Measured { size: VolumeSize { bytes, is_whole }, next });
+                *known = Measured { size: VolumeSize { bytes, is_whole }, next };
             }
         }
         self.known()

@@ -66,8 +66,12 @@ impl<'a> Destinations<'a> {
     /// other data of these services stays behind, or the other node has an earlier copy.
     pub fn check(&self, volumes: &BTreeSet<String>, from: NodeId, to: &Node, force: bool) -> Check {
         self.check_departure(volumes, from)?;
-        self.check_rest(volumes, force)?;
-        self.check_arrival(volumes, &self.needs(volumes, from), to, &self.load(to.id), force)
+        let arrival = self.check_arrival(volumes, &self.needs(volumes, from), to, &self.load(to.id), force);
+        match (self.check_rest(volumes, force), arrival) {
+            // Who is told to force the one must know that this deletes data.
+            (Err(rest), Err(arrival)) => Err(format!("{rest}. Besides, {arrival}")),
+            (rest, arrival) => rest.and(arrival),
+        }
     }
 
     /// The same once they were copied, which can take hours: whether their tasks still find room there.
@@ -196,8 +200,8 @@ impl<'a> Destinations<'a> {
         };
         match self.known(volumes).find(is_old).map(|volume| &volume.name) {
             Some(name) => Err(format!(
-                "{hostname} still has what volume {name} held there before it was given up; to keep that: swarmctl volume \
-                 export {name} --node {hostname}; to delete it, move the volume with --force"
+                "{hostname} still has a volume {name} of its own, from before it was given up or the cluster restored; to keep that: \
+                 swarmctl volume export {name} --node {hostname}; to go on with it: --adopt; to delete it, move the volume with --force"
             )),
             None => Ok(()),
         }

@@ -134,7 +134,7 @@ pub enum VolumeCommand {
         /// Even if the service leaves other data behind, or the other node has an old copy, which is deleted
         #[arg(short, long)]
         force: bool,
-        /// Copy nothing, and go on with what the other node has: for a volume that moved there after the backup of a cluster restore
+        /// Go on with what the other node has of it, as after a cluster restore; nothing is copied or deleted
         #[arg(long, conflicts_with = "force")]
         adopt: bool,
     },

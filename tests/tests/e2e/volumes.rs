@@ -321,6 +321,13 @@ fn a_service_goes_on_with_the_copy_of_its_volume_and_the_lost_host_writes_no_mor
     };
     let other = if number == 2 { "node-3" } else { "node-2" };
     is_copied(other);
+    // The first copy may be of the moment before the task began.
+    eventually("the copy has what it wrote", || {
+        let volumes = cluster.data(if number == 2 { 3 } else { 2 }).join("volumes");
+        let copies: Vec<_> = fs::read_dir(volumes).unwrap().flatten().map(|copy| copy.path()).collect();
+        let has_it = copies.iter().any(|copy| copy.join("volume/now").exists());
+        if has_it { Ok(()) } else { Err(format!("{copies:?}")) }
+    });
 
     let on_disk =
         |file: &str| fs::read_to_string(cluster.data(number).join("volumes/data").join(file)).unwrap();
@@ -432,7 +439,6 @@ fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
     };
     says(&["service", "ps", "--no-trunc", "db"], "it left this node after the backup");
     assert_eq!(on_disk(&cluster, "data").len(), 1);
-    says(&["volume", "move", "data", to], "repeat it with --adopt");
     eventually("it is taken up", || match cluster.ctl(&["volume", "move", "--adopt", "data", to]) {
         output if output.code == 0 => Ok(()),
         output => Err(format!("{output:?}")),

@@ -27,7 +27,7 @@ pub struct MoveVolume {
     pub max_rate_bytes: Option<u64>,
     /// Even if other data of these services stays behind, or the other node has an earlier copy.
     pub force: bool,
-    /// Where its owner has nothing of it, what the other node has is the data.
+    /// What the other node has of it is the data. Nothing is copied, and nothing deleted.
     pub adopt: bool,
 }
 
@@ -96,11 +96,14 @@ impl Admission<'_> {
     /// So it is if it moved after the backup that the managers were restored from. Or the owner's disk is missing, and what the other
     /// node has is old: only an operator can tell.
     fn is_only_on(&self, name: &str, owner: NodeId, other: NodeId) -> bool {
+        self.is_kept_on(name, other) && self.volumes.lacks(owner, name)
+    }
+
+    fn is_kept_on(&self, name: &str, node: NodeId) -> bool {
         // What nodes say may be from before a move that has just ended.
-        let is_found = |it: &Arc<Volume>| it.nodes.contains(&other) && !it.leftovers.contains(&other);
+        let is_found = |it: &Arc<Volume>| it.nodes.contains(&node) && !it.leftovers.contains(&node);
         self.store.volume(name).is_some_and(|it| it.moving.is_none() && is_found(it))
-            && self.volumes.has(other, name)
-            && self.volumes.lacks(owner, name)
+            && self.volumes.has(node, name)
     }
 
     fn check_adoption(
@@ -112,22 +115,22 @@ impl Admission<'_> {
     ) -> Result<(), ApiError> {
         let (names, there, here) =
             (Vec::from_iter(volumes.iter().cloned()).join(", "), self.hostname(owner), &to.engine.hostname);
-        let refusal = if let Some(name) = volumes.iter().find(|name| !self.is_only_on(name, owner, to.id)) {
+        let refusal = if let Some(name) = volumes.iter().find(|name| !self.is_kept_on(name, to.id)) {
             format!(
-                "volume {names} can go on at {here} without a copy if {here} has it and {there} has nothing of it; of {name} that is \
-                 not so, or not known yet: swarmctl volume inspect {name}"
+                "volume {names} can go on at {here} without a copy if {here} has it; of {name} that is not so, \
+                 or not known yet: swarmctl volume inspect {name}"
             )
         } else if self.store.format() < 11 {
-            format!(
-                "{there} has nothing of volume {names}; what {here} has can be taken up once all nodes are upgraded"
-            )
+            format!("what {here} has of volume {names} can be taken up once all nodes are upgraded")
         } else if !is_asked_for {
             format!(
                 "{there} has nothing of volume {names}, so nothing can be copied. If a disk is missing there, mount it. If what {here} \
                  has is the data, as after a cluster restore, go on with that: repeat it with --adopt"
             )
         } else if volumes.iter().any(|name| self.store.may_be_mounted_on(owner, name)) {
-            format!("a task with volume {names} is being tried on {there}: repeat it in a moment")
+            format!(
+                "a task with volume {names} runs or is being tried on {there}: scale its service to 0, and repeat it"
+            )
         } else {
             return Ok(());
         };

@@ -80,6 +80,7 @@ impl Command for CreateService {
             ..Claims::default()
         };
         let data = admission.data_left_behind(&spec)?;
+        let mut actions = admission.take_in_found_volumes(&spec)?;
         let service = Service {
             id,
             version: 0,
@@ -93,7 +94,7 @@ impl Command for CreateService {
             data,
             addresses: BTreeMap::new(),
         };
-        let actions = vec![Action::CreateService(Box::new(service))];
+        actions.push(Action::CreateService(Box::new(service)));
         Ok(Decision::Propose(Admitted { actions, claims, subject: Subject::Service(id) }))
     }
 }

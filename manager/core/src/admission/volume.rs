@@ -1,10 +1,11 @@
 //! Volumes: made and removed by operators, made on demand by services; and which of them one task can mount together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    Mount, NodeId, NodeState, OnNodeLoss, Service, ServiceSpec, SpecError, Volume, VolumeScope, volume_name,
+    DataOwner, Mount, NodeId, NodeState, OnNodeLoss, Service, ServiceSpec, SpecError, Volume, VolumeScope,
+    volume_name,
 };
 
 use super::{
@@ -53,7 +54,7 @@ impl Command for CreateVolume {
             };
         }
         admission.check_volume_count(1)?;
-        let new = Volume::new(name.clone(), scope);
+        let new = admission.found(&name, scope)?.unwrap_or_else(|| Volume::new(name.clone(), scope));
         let volume = Volume { created_at: admission.now, labels, warm_copies, ..new };
         Ok(Decision::Propose(Admitted {
             actions: vec![Action::CreateVolume(Box::new(volume))],
@@ -228,10 +229,40 @@ impl Admission<'_> {
         Err(ApiError::FailedPrecondition(format!("the data of volume {name} is being deleted; {way_out}")))
     }
 
+    /// A new volume whose data a node has already: it was made after the backup that the managers were restored from, or the node
+    /// joined with it. It lives there.
+    fn found(&self, name: &str, scope: VolumeScope) -> Result<Option<Volume>, ApiError> {
+        let has = |node: &NodeId| self.store.node(*node).is_some() && self.volumes.has(*node, name);
+        match self.volumes.holders(name).filter(has).collect::<Vec<_>>()[..] {
+            _ if scope == VolumeScope::PerNode => Ok(None),
+            [] => Ok(None),
+            [node] => {
+                let owner = DataOwner { node: Some(node), epoch: self.store.applied() };
+                Ok(Some(Volume { owner, nodes: [node].into(), ..Volume::new(name.to_owned(), scope) }))
+            }
+            [one, other, ..] => Err(ApiError::FailedPrecondition(format!(
+                "both {} and {} have a volume {name} that the cluster does not know of, and only one can be its data. Move the other \
+                 out of volumes/ in its node's data directory, or take another name",
+                self.hostname(one),
+                self.hostname(other)
+            ))),
+        }
+    }
+
+    /// Makes those of a new service's volumes that are [`Self::found`]; the service makes the others.
+    pub(super) fn take_in_found_volumes(&self, spec: &ServiceSpec) -> Result<Vec<Action>, ApiError> {
+        let mut actions = Vec::new();
+        for (name, scope) in self.new_volumes(spec).into_iter().filter(|_| self.store.knows_volumes()) {
+            actions.extend(self.found(&name, scope)?.map(|volume| Action::CreateVolume(Box::new(volume))));
+        }
+        Ok(actions)
+    }
+
     /// Those that are made for the spec, since nobody made them before.
     pub(super) fn new_volumes(&self, spec: &ServiceSpec) -> Vec<(String, VolumeScope)> {
-        let new = spec.task.container.volumes().filter(|name| self.store.volume(name).is_none());
-        new.map(|name| (name.to_owned(), VolumeScope::for_service(spec))).collect()
+        let new: BTreeSet<&str> =
+            spec.task.container.volumes().filter(|name| self.store.volume(name).is_none()).collect();
+        new.into_iter().map(|name| (name.to_owned(), VolumeScope::for_service(spec))).collect()
     }
 
     /// Whether one task can have all that the spec mounts, and nothing that it mounts already stays behind.

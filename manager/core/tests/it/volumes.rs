@@ -391,6 +391,47 @@ fn a_move_from_a_node_that_has_nothing_deleted_the_only_copy() {
     assert!(world.agents[to].volumes.contains("data"));
 }
 
+/// As after a restore from before it was made.
+#[test]
+fn a_new_service_began_with_an_empty_volume_while_a_node_had_its_data() {
+    let mut world = World::with_agents(95, 1, 4);
+    for (host, name) in [(2, "data"), (3, "files"), (1, "twice"), (2, "twice")] {
+        world.agents[host].volumes.insert(name.to_owned());
+    }
+    world.run_for(Duration::from_secs(2));
+    for (service, name, host) in [("db", "data", 2), ("web", "files", 3)] {
+        create(&mut world, &mounting(service, 1, &[name]));
+        world.wait_running(service, 1);
+        assert_eq!(world.hosts(service), BTreeSet::from([specs::node_id(host)]));
+    }
+    assert!(refused(&mut world, mounting("other", 1, &["twice"])).contains("only one can be its data"));
+}
+
+/// `--force` was proposed for the bind mount alone, and deleted the other node's copy too.
+#[test]
+fn another_node_s_copy_is_named_before_a_move_is_forced_and_can_be_adopted() {
+    let mut world = World::with_agents(96, 1, 3);
+    let mut spec = mounting("db", 1, &["data"]);
+    let kind = MountKind::Bind { source: "/srv".to_owned() };
+    spec.task.container.mounts.push(Mount { kind, target: "/srv".to_owned(), read_only: false });
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    let home = *world.hosts("db").first().expect("it runs");
+    let to = another_node(&mut world, home);
+    let hosts = [home, to].map(|node| host_of(&world, node));
+    world.agents[hosts[1]].volumes.insert("data".to_owned());
+    world.run_for(Duration::from_secs(2));
+    let text = world.command(move_to("data", to)).unwrap_err().to_string();
+    assert!(text.contains("would stay behind") && text.contains("to delete it"), "{text}");
+    let adopt = MoveVolume { adopt: true, ..move_to("data", to) };
+    assert!(world.command(adopt.clone()).unwrap_err().to_string().contains("scale its service to 0"));
+    world.command(RemoveService("db".to_owned())).unwrap();
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(world.command(adopt).unwrap().volume.owner.node, Some(to));
+    world.run_for(Duration::from_secs(5));
+    assert!(hosts.iter().all(|host| world.agents[*host].volumes.contains("data")));
+}
+
 /// The global one was judged by the volume that it would have made, and got the other one's.
 #[test]
 fn two_services_made_at_once_gave_a_global_one_a_single_volume() {

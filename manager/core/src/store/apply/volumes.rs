@@ -12,7 +12,7 @@ type Check = std::result::Result<(), ApplyError>;
 
 impl Store {
     /// Whether every manager knows of volumes.
-    fn knows_volumes(&self) -> bool {
+    pub fn knows_volumes(&self) -> bool {
         self.format() >= 3
     }
 
@@ -123,7 +123,7 @@ impl Store {
             self.volume(name).is_some_and(|volume| {
                 let is_lost = match volume.owner.node {
                     Some(owner) if !self.tables.nodes.contains_key(&owner) => true,
-                    // It has nothing of it, as the leader saw.
+                    // An operator has said that the data is not there.
                     Some(owner) => self.format() >= 11 && !self.may_be_mounted_on(owner, name),
                     None => self.takes_up_what_was_given_up(),
                 };
