@@ -128,6 +128,8 @@ fn a_directory_that_git_tracks_is_content() {
         &format!("services: {{web: {{{web}, deploy: {{update_config: {{monitor: 500ms}}}}}}}}"),
     );
     shop.write("html/page", "one");
+    shop.write("html/uploads/a", "hidden by what is mounted there");
+    shop.write(".gitignore", "*.swp");
     shop.write("uploads/.gitkeep", "");
     for arguments in [["init", "--quiet"], ["add", "."]] {
         let mut git = std::process::Command::new("git");
@@ -141,6 +143,13 @@ fn a_directory_that_git_tracks_is_content() {
         cluster.ctl(&["exec", "shop_web", "sh", "-c", "echo kept > /html/uploads/a; echo lost > /html/b"]);
     assert!(written.stderr.contains("/html/b: Read-only file system"), "{written:?}");
     shop.write("html/page", "two");
+    shop.write("html/.page.swp", "");
+    let refused = shop.run(&["up"]);
+    assert!(
+        refused.code == 1 && refused.stderr.contains("it has .page.swp, which git ignores"),
+        "{refused:?}"
+    );
+    fs::remove_file(cluster.directory().join("shop/html/.page.swp")).unwrap();
     // What has become a volume stays one.
     fs::rename(cluster.directory().join("shop/uploads/.gitkeep"), cluster.directory().join("shop/uploads/b"))
         .unwrap();
@@ -149,6 +158,11 @@ fn a_directory_that_git_tracks_is_content() {
         [shop.shown("shop_web", "/html/page"), shop.shown("shop_web", "/html/uploads/a")],
         ["two", "kept\n"]
     );
+    shop.run_ok(&["down"]);
+    cluster.ctl_ok(&["volume", "rm", "shop.uploads"]);
+    shop.write("uploads/.gitkeep", "");
+    // While its node is still deleting it.
+    shop.run_ok(&["up"]);
     cluster.finish();
 }
 

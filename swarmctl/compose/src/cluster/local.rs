@@ -30,6 +30,7 @@ pub fn written(project: &Project) -> BTreeSet<String> {
 }
 
 pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, look: &dyn Fn(&str) -> Local) {
+    let targets = targets(draft);
     for local in std::mem::take(&mut draft.local) {
         let path = path_in_files(project, &local);
         let name = name(&project.name, &path);
@@ -50,7 +51,10 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, look: &dyn
                 // What the image has there is hidden, as it would be by the directory.
                 let kind = MountKind::Tmpfs { size_bytes: None, mode: Some(0o755) };
                 draft.container().mounts.push(Mount { kind, target: target.clone(), read_only: true });
-                for (below, permissions) in files {
+                let deeper = || targets.iter().filter(|other| **other != target && is_within(other, &target));
+                let is_hidden =
+                    |below: &str| deeper().any(|other| is_within(&format!("{target}/{below}"), other));
+                for (below, permissions) in files.into_iter().filter(|(below, _)| !is_hidden(below)) {
                     let name = self::name(&project.name, format!("{path}/{below}").trim_start_matches('/'));
                     let (source, target) = (format!("{source}/{below}"), format!("{target}/{below}"));
                     give(draft, stack, Given { name, source, target, permissions });
@@ -72,6 +76,25 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, look: &dyn
         };
         stack.notes.push(Note { place, key: shown, text });
     }
+}
+
+/// Of all that is mounted. What lies deeper hides what a directory has in its place.
+fn targets(draft: &mut Draft) -> Vec<String> {
+    let mut targets: Vec<String> = draft.local.iter().map(|local| local.target.clone()).collect();
+    let container = draft.container();
+    targets.extend(container.mounts.iter().map(|mount| mount.target.clone()));
+    for usage in &container.files {
+        if let FileTarget::Path { path, .. } = &usage.target {
+            targets.push(path.clone());
+        }
+    }
+    targets
+}
+
+/// Or is it.
+fn is_within(path: &str, directory: &str) -> bool {
+    let parts = |path| str::split(path, '/').filter(|part| !part.is_empty()).collect::<Vec<_>>();
+    parts(path).starts_with(&parts(directory))
 }
 
 /// A file that is sent along.

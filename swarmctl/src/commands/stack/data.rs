@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use swarm_compose::cluster;
-use swarm_model::Stack;
+use swarm_model::{Mount, MountKind, Stack};
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter};
 use swarm_proto::v1;
 
@@ -21,7 +21,7 @@ const DIGEST_LABEL: &str = "swarm.path.digest";
 /// Between two words about how far it is.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
-/// For an empty volume to be gone.
+/// For a volume that was removed to be gone.
 const DELETION: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -39,6 +39,20 @@ pub async fn volumes(client: &Client) -> Result<Volumes> {
     let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
     let volumes = volumes.into_iter().filter(|volume| !volume.removed);
     Ok(volumes.map(|volume| (volume.name.clone(), volume)).collect())
+}
+
+/// After `down --volumes` the nodes need a moment. If they take longer, the managers say why nothing can be deployed.
+pub async fn await_deletions(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let is_new = |name: &String| stack.volumes.contains_key(name) && !there.contains_key(name);
+    let until = Instant::now() + DELETION;
+    while stack.volumes.keys().any(is_new) && Instant::now() < until {
+        let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+        if !volumes.iter().any(|volume| volume.removed && is_new(&volume.name)) {
+            break;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(())
 }
 
 /// What the files call external, somebody has made: an empty one would look as if its data were lost.
@@ -64,6 +78,41 @@ pub fn check_written(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
             ))),
         None => Ok(()),
     }
+}
+
+/// Content does not become data by accident, such as an editor's file that git ignores: no later change of it would be deployed.
+pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let path_of = |mount: &Mount| match &mount.kind {
+        MountKind::Volume { name, .. } if !there.contains_key(name) => {
+            stack.volumes.get(name)?.begins_with.clone()
+        }
+        _ => None,
+    };
+    let specs = stack.services.values().map(|member| &member.spec);
+    let mounts = specs.flat_map(|spec| spec.task.container.mounts.iter().map(|mount| (&spec.name, mount)));
+    let new: Vec<_> =
+        mounts.filter_map(|(service, mount)| Some((service, &mount.target, path_of(mount)?))).collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    for (service, target, path) in new {
+        let specs = services.iter().filter_map(|it| it.spec.as_ref()).filter(|spec| spec.name == *service);
+        let mut mounts =
+            specs.filter_map(|spec| spec.task.as_ref()?.container.as_ref()).flat_map(|it| &it.mounts);
+        let is_content = |it: &v1::Mount| it.read_only && matches!(it.kind, Some(v1::mount::Kind::Tmpfs(_)));
+        if mounts.any(|mount| mount.target == *target && is_content(mount))
+            && let Some(why) = super::local::why_data_unasked(&path)
+        {
+            let path = shown(&path);
+            return Err(Failure::failed(format!(
+                "{path} was sent along so far, and would become a volume that no later change reaches"
+            ))
+            .why(why)
+            .next(format!("undo that; or, if services are to write there: touch {path}/.gitkeep")));
+        }
+    }
+    Ok(())
 }
 
 /// Those that nobody has filled yet, and that no task has seen. One whose filling broke off is among them.

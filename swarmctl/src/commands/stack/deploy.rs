@@ -85,6 +85,7 @@ async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: b
     mark(&mut stack, &origin::of(client, &project, &volumes).await?);
     data::check_external(&stack, &volumes)?;
     data::check_written(&stack, &volumes)?;
+    data::check_content_stays(client, &stack, &volumes).await?;
     content::scale(&mut stack, &wish.scale)?;
     if !wish.images.no_build {
         images::build(client, &mut stack, quiet).await?;
@@ -92,6 +93,7 @@ async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: b
     if wish.force_recreate {
         force(client, &mut stack, services).await?;
     }
+    data::await_deletions(client, &stack, &volumes).await?;
     let spec = content::spec(&project.name, &stack)?;
     let mut request = v1::DeployStackRequest {
         spec: Some(spec),

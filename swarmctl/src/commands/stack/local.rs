@@ -16,8 +16,8 @@ const MAX_FILES: usize = 200;
 const MAX_BYTES: u64 = 2 << 20;
 /// What one might not want to have in a volume.
 const PRIVATE: [&str; 2] = [".env", ".git"];
-/// Who puts one of these into a directory expects more to come there.
-const MARKS_OF_DATA: [&str; 4] = [".git", ".gitignore", ".gitkeep", ".keep"];
+/// Who puts one of these into a directory says that it is data.
+const PLACEHOLDERS: [&str; 2] = [".gitkeep", ".keep"];
 /// What git ignores, and no service has written.
 const LITTER: [&str; 2] = [".DS_Store", "__pycache__"];
 
@@ -27,7 +27,7 @@ pub fn stack(project: &Project, is_there: impl Fn(&str) -> bool) -> Result<Stack
     // What has become a volume stays one, whatever git says of it by now.
     let new = stack.volumes.iter().filter(|(name, _)| !is_there(name));
     let paths = new.filter_map(|(_, volume)| volume.begins_with.as_deref());
-    let content: BTreeMap<&str, Local> = paths.filter_map(|path| Some((path, tracked(path)?))).collect();
+    let content: BTreeMap<&str, Local> = paths.filter_map(|path| Some((path, tracked(path).ok()?))).collect();
     if content.is_empty() {
         return Ok(stack);
     }
@@ -36,28 +36,55 @@ pub fn stack(project: &Project, is_there: impl Fn(&str) -> bool) -> Result<Stack
     })
 }
 
-/// A directory that git tracks, as content; `None` where anything says that a service writes there.
-fn tracked(path: &str) -> Option<Local> {
-    let is_named = |path: &str, names: &[&str]| path.split('/').any(|name| names.contains(&name));
-    let mut content = Content::default();
-    content.add_all(Path::new(path), "").ok()?;
-    let mut files = content.files;
-    files.retain(|(path, _)| !is_named(path, &LITTER));
-    let is_content = !files.iter().any(|(path, _)| is_named(path, &MARKS_OF_DATA))
-        && !git_files(path, &["--cached"])?.is_empty()
-        && git_files(path, &["--others", "--ignored", "--exclude-standard"])?
-            .iter()
-            .all(|it| is_named(it, &LITTER));
-    is_content.then_some(Local::Files(files))
+/// Why a directory is data although nobody has said so; `None`: somebody has.
+pub fn why_data_unasked(path: &str) -> Option<String> {
+    let is_asked = PLACEHOLDERS.iter().any(|name| Path::new(path).join(name).exists());
+    tracked(path).err().filter(|_| !is_asked)
 }
 
-/// `None`: there is no git, or no repository.
-fn git_files(directory: &str, which: &[&str]) -> Option<Vec<String>> {
+/// A directory that git tracks, as content. The error is why it is data: above all, whatever says that a service writes there.
+fn tracked(path: &str) -> Result<Local, String> {
+    let has = |path: &str, names: &[&str]| path.split('/').any(|name| names.contains(&name));
+    let mut content = Content::default();
+    content.add_all(Path::new(path), "")?;
+    let Content { mut files, empty, .. } = content;
+    files.retain(|(file, _)| !has(file, &LITTER));
+    let is_sign = |file: &&String| {
+        has(file, &PLACEHOLDERS)
+            || has(file, &PRIVATE)
+            || has(file, &[".gitignore"])
+            || is_database(&Path::new(path).join(file))
+    };
+    if let Some(sign) = files.iter().map(|(file, _)| file).find(is_sign) {
+        return Err(format!("it has {sign}"));
+    }
+    if git_files(path, &["--cached"])?.is_empty() {
+        return Err("git tracks nothing in it".to_owned());
+    }
+    let ignored = git_files(path, &["--others", "--ignored", "--exclude-standard"])?;
+    match (ignored.iter().find(|file| !has(file, &LITTER)), empty) {
+        (Some(file), _) => Err(format!("it has {file}, which git ignores")),
+        (None, Some(empty)) => Err(format!("it has the empty directory {empty}")),
+        (None, None) => Ok(Local::Files(files)),
+    }
+}
+
+fn is_database(path: &Path) -> bool {
+    let mut beginning = [0; 16];
+    File::open(path).and_then(|mut file| file.read_exact(&mut beginning)).is_ok()
+        && &beginning == b"SQLite format 3\0"
+}
+
+fn git_files(directory: &str, which: &[&str]) -> Result<Vec<String>, String> {
     // A repository's own settings may name a program to be asked.
     let list = ["-C", directory, "-c", "core.fsmonitor=false", "ls-files", "-z"];
-    let output = Command::new("git").args(list).args(which).stdin(Stdio::null()).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    output.status.success().then(|| text.split_terminator('\0').map(str::to_owned).collect())
+    let output = Command::new("git").args(list).args(which).stdin(Stdio::null()).output();
+    let output = output.map_err(|error| format!("git cannot be asked: {error}"))?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("git says: {}", said.lines().next().unwrap_or_default()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).split_terminator('\0').map(str::to_owned).collect())
 }
 
 /// `is_written`: a service may write there. Files are mostly mounted so although nobody does: those with text, which people write, are content.
@@ -92,6 +119,8 @@ fn look(path: &str, is_written: bool) -> Local {
 struct Content {
     files: Vec<(String, Permissions)>,
     bytes: u64,
+    /// A directory in it that has nothing.
+    empty: Option<String>,
 }
 
 impl Content {
@@ -103,6 +132,9 @@ impl Content {
             })
             .map_err(|error| format!("{below} cannot be read: {error}"))?;
         names.sort();
+        if names.is_empty() {
+            self.empty = Some(below.to_owned());
+        }
         for name in names {
             let name = name.to_str().ok_or("a name in it is no text")?;
             let path = if below.is_empty() { name.to_owned() } else { format!("{below}/{name}") };
@@ -179,17 +211,27 @@ mod tests {
         for name in ["html/index", "uploads/.gitkeep", "app/settings", "app/state.db"] {
             write(name, "x");
         }
-        assert_eq!(tracked(&path("html")), None, "there is no repository");
+        write("seeded/app.sqlite", "SQLite format 3\0");
+        write("site/index", "x");
+        fs::create_dir(path("site/logs")).expect("made");
         git(&["init", "--quiet"]);
         git(&["add", "."]);
         for name in ["html/new", "html/.DS_Store", "postgres/PG_VERSION"] {
             write(name, "x");
         }
-        let Some(Local::Files(files)) = tracked(&path("html")) else { panic!("it is content") };
+        let Ok(Local::Files(files)) = tracked(&path("html")) else { panic!("it is content") };
         assert_eq!(files.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["index", "new"]);
-        for data in ["uploads", "app", "postgres", ".", "html/index"] {
-            assert_eq!(tracked(&path(data)), None, "{data}");
+        for (data, why) in [
+            ("uploads", "it has .gitkeep"),
+            ("app", "it has state.db, which git ignores"),
+            ("postgres", "git tracks nothing in it"),
+            ("seeded", "it has app.sqlite"),
+            ("site", "it has the empty directory logs"),
+        ] {
+            assert_eq!(tracked(&path(data)), Err(why.to_owned()));
+            assert_eq!(why_data_unasked(&path(data)).is_none(), data == "uploads");
         }
+        assert!(tracked(&path(".")).is_err() && tracked(&path("html/index")).is_err());
     }
 
     #[test]
