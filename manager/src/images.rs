@@ -17,7 +17,7 @@ pub mod spread;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -75,6 +75,8 @@ struct Shared {
     /// Held for reading while content comes in that has no name yet, or goes out; for writing while content is removed. Nobody waits to
     /// write: who reads may do so twice.
     collecting: Arc<RwLock<()>>,
+    /// See [`NamelessImage`].
+    nameless: Mutex<Vec<Weak<Digest>>>,
     /// One collection at a time.
     collector: Mutex<()>,
     /// A name was given.
@@ -104,6 +106,7 @@ impl Images {
             peers,
             fetching: Semaphore::new(MAX_FETCHING),
             collecting: Arc::default(),
+            nameless: Mutex::default(),
             collector: Mutex::new(()),
             named: Notify::new(),
             spread: std::sync::Mutex::default(),

@@ -18,7 +18,7 @@ use crate::images::{HeldLayers, NamelessImage};
 /// Streams at the same time. Each may have 1 MiB on its way.
 const MAX_STREAMS: usize = 128;
 /// Streams of which there is one for each node, mostly of figures. They carry some KiB, and leave the others their room.
-const MAX_FIGURES: usize = 4_096;
+const MAX_NODE_STREAMS: usize = 4_096;
 /// Images that one build begins with or copies from.
 const MAX_BASES: usize = 256;
 
@@ -28,7 +28,7 @@ pub struct TaskStreams(Arc<Shared>);
 
 struct Shared {
     room: Arc<Semaphore>,
-    room_for_figures: Arc<Semaphore>,
+    room_for_nodes: Arc<Semaphore>,
     /// Operators whose agents are being called.
     waiting: Mutex<BTreeMap<Id, Operator>>,
     /// Builds under way.
@@ -77,10 +77,11 @@ pub struct Place {
 
 impl Default for TaskStreams {
     fn default() -> Self {
-        let [room, room_for_figures] = [MAX_STREAMS, MAX_FIGURES].map(|most| Arc::new(Semaphore::new(most)));
+        let [room, room_for_nodes] =
+            [MAX_STREAMS, MAX_NODE_STREAMS].map(|most| Arc::new(Semaphore::new(most)));
         Self(Arc::new(Shared {
             room,
-            room_for_figures,
+            room_for_nodes,
             waiting: Mutex::default(),
             builds: Mutex::default(),
             fetches: Mutex::default(),
@@ -97,7 +98,7 @@ impl TaskStreams {
     ) -> Option<(Place, oneshot::Receiver<Streaming<v1::FromTask>>)> {
         let room = match begin.what {
             Some(What::Stats(_) | What::Top(_) | What::ExamineNetworks(_) | What::FetchLayers(_)) => {
-                &self.0.room_for_figures
+                &self.0.room_for_nodes
             }
             Some(
                 What::Exec(_)
@@ -162,7 +163,7 @@ impl TaskStreams {
     }
 
     pub fn finished_layers(&self, id: Id) -> Option<Digest> {
-        Some(self.builds().get(&id)?.finished.as_ref()?.digest)
+        Some(*self.builds().get(&id)?.finished.as_ref()?.digest)
     }
 
     /// Lets the node read it until the build has ended. False: it has, or has read too many.
@@ -177,7 +178,7 @@ impl TaskStreams {
     }
 
     /// Images that a node needs for what it builds, or fetches of what another one builds.
-    pub fn bases_of(&self, node: NodeId) -> Vec<Base> {
+    pub fn readable_by(&self, node: NodeId) -> Vec<Base> {
         let fetched = |(_, digest): &(NodeId, Digest)| Base { digest: Some(*digest), registry: None };
         let mut bases: Vec<Base> =
             self.fetches().values().filter(|(of, _)| *of == node).map(fetched).collect();

@@ -38,7 +38,7 @@ impl BuiltImage {
 }
 
 impl Build {
-    /// To whom the request names, unless it is all of them.
+    /// Offers the lower layers that are packed by now to [`super::BuildRequest::finished_layers`], unless they are the whole image.
     pub(super) fn offer_finished_layers(&self, plan: &Plan, done: &Done) {
         let Some(offered) = &self.request.finished_layers else { return };
         let layers: Vec<usize> = plan.layers().collect();

@@ -260,11 +260,8 @@ impl Manager {
                 Some(Arc::clone(&offers.borrow_and_update()))
             };
             let Some(Some(image)) = ended.run_until_cancelled(next).await else { return };
-            // Without news it is what the nodes run already.
-            let Some(missing) = self.missing_layers(&image).await.filter(|it| !it.is_empty()) else {
-                continue;
-            };
-            let (_, archive) = write(image, Some(missing));
+            let missing = self.missing_layers(&image).await;
+            let (_, archive) = write(image, missing);
             let first = wire::FinishedLayersPiece { stream_id: self.stream.clone(), data: Bytes::new() };
             let rest = ReceiverStream::new(archive)
                 .map(|data| wire::FinishedLayersPiece { stream_id: String::new(), data });

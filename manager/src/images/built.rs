@@ -23,10 +23,9 @@ pub struct HeldLayers {
     collecting: OwnedRwLockReadGuard<()>,
 }
 
-/// The lower layers of an image that is being built. While this is there, nothing is removed from the store.
+/// The lower layers of an image that is being built. They stay in the store while this is there.
 pub struct NamelessImage {
-    pub digest: Digest,
-    _collecting: OwnedRwLockReadGuard<()>,
+    pub digest: Arc<Digest>,
 }
 
 impl Images {
@@ -39,12 +38,21 @@ impl Images {
         source: impl Read + Send + 'static,
         held: Option<HeldLayers>,
     ) -> Result<NamelessImage, ImageError> {
-        let collecting = Arc::clone(&self.0.collecting).read_owned().await;
+        let _collecting = self.0.collecting.read().await;
         let import = self.read_archive(source, held.map(|held| held.layers).unwrap_or_default()).await?;
-        match import.images.as_slice() {
-            [only] => Ok(NamelessImage { digest: only.target.digest, _collecting: collecting }),
-            images => Err(ImageError::NotOne { images: images.len() }),
-        }
+        let [only] = import.images.as_slice() else {
+            return Err(ImageError::NotOne { images: import.images.len() });
+        };
+        let digest = Arc::new(only.target.digest);
+        self.0.nameless.lock().await.push(Arc::downgrade(&digest));
+        Ok(NamelessImage { digest })
+    }
+
+    /// Those that are still held.
+    pub(super) async fn nameless(&self) -> Vec<Digest> {
+        let mut nameless = self.0.nameless.lock().await;
+        nameless.retain(|image| image.strong_count() > 0);
+        nameless.iter().filter_map(|image| image.upgrade().as_deref().copied()).collect()
     }
 
     /// The layers that a node need not send of an image which it has built under these names: those of earlier versions, and those of

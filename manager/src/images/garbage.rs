@@ -39,10 +39,11 @@ impl Images {
         let _turn = self.0.collector.lock().await;
         // While something comes in, nothing is removed: its end calls again.
         let Ok(_collecting) = self.0.collecting.try_write() else { return };
-        let roots = match self.roots().await {
+        let mut roots = match self.roots().await {
             Ok(roots) => roots,
             Err(error) => return warn!(error = chain(&error), "unused images are kept for now"),
         };
+        roots.extend(self.nameless().await);
         let content = self.0.content.clone();
         match tokio::task::spawn_blocking(move || remove_unreachable(&content, roots)).await {
             Ok(Ok((0, _))) => {}

@@ -145,7 +145,7 @@ pub async fn find_missing_layers(
     let (build, names) = find_build(operations, &stream_id, node)?;
     let platform = platform.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
     let mut images = images_of_tasks(operations, node).await?;
-    images.extend(operations.task_streams.bases_of(node).into_iter().filter_map(|base| base.digest));
+    images.extend(operations.task_streams.readable_by(node).into_iter().filter_map(|base| base.digest));
     images.extend(operations.task_streams.finished_layers(build));
     let held = operations.images.hold_layers(&names, images, base_documents, platform).await;
     let held = held.map_err(OperationError::from)?;
@@ -167,12 +167,15 @@ pub async fn load_finished_layers(
     let (sender, archive) = Upload::begin();
     let _uploading = AbortOnDropHandle::new(tokio::spawn(upload(pieces, |piece| piece.data, sender)));
     let loaded = operations.images.load_nameless(archive, operations.task_streams.take_layers(build)).await;
-    let loaded = loaded.map_err(OperationError::from)?;
-    let (name, digest) = (names.into_iter().next().unwrap_or_default(), Some(loaded.digest.to_string()));
-    if !operations.task_streams.keep_finished_layers(build, loaded) {
-        operations.images.collect_garbage();
-        return Err(Status::not_found("nobody waits for this build any more"));
-    }
+    let digest = loaded.map(|loaded| {
+        let digest = loaded.digest.to_string();
+        operations.task_streams.keep_finished_layers(build, loaded).then_some(digest)
+    });
+    // None was possible meanwhile, and the build may have ended.
+    operations.images.collect_garbage();
+    let digest = digest.map_err(OperationError::from)?;
+    let digest = Some(digest.ok_or_else(|| Status::not_found("nobody waits for this build any more"))?);
+    let name = names.into_iter().next().unwrap_or_default();
     Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }
 

@@ -174,7 +174,7 @@ impl Images for ImageCalls {
             hashes: &request.hashes,
             pieces: usize::try_from(request.pieces).unwrap_or(usize::MAX),
         };
-        let bases = self.operations.task_streams.bases_of(node);
+        let bases = self.operations.task_streams.readable_by(node);
         let is_built_on = bases.iter().any(|base| base.digest == Some(digest));
         let key = (digest, request.platform.clone());
         let answer = self.operations.images.share(&key, &ask, is_built_on).await?;
@@ -198,7 +198,7 @@ impl ImageCalls {
     /// A worker gets what its own tasks are of, and what it builds begins with, and nothing else; managers keep everything.
     async fn check_use(&self, node: NodeId, role: NodeRole, digest: Digest) -> Result<(), Status> {
         let mut roots = images_of_tasks(&self.operations, node).await?;
-        let bases = self.operations.task_streams.bases_of(node).into_iter();
+        let bases = self.operations.task_streams.readable_by(node).into_iter();
         roots.extend(bases.filter(|base| base.registry.is_none()).filter_map(|base| base.digest));
         if role == NodeRole::Manager || self.operations.images.is_part_of(digest, &roots).await {
             return Ok(());

@@ -45,7 +45,7 @@ impl Registries for Operations {
         let domain = request.into_inner().name;
         let needed = self.query(GetNodeRegistries(node)).await?;
         let is_it = |base: &Base| base.registry.as_ref() == Some(&domain);
-        let is_needed = needed.contains(&domain) || self.task_streams.bases_of(node).iter().any(is_it);
+        let is_needed = needed.contains(&domain) || self.task_streams.readable_by(node).iter().any(is_it);
         if role != NodeRole::Manager && !is_needed {
             return Err(Status::permission_denied(format!(
                 "no task or build of the calling node needs an image from {domain}"

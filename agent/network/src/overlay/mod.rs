@@ -59,7 +59,8 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// As a copy of `after`, of which only `changes` and, if `is_moved`, the endpoints are made: all of it takes longer than the kernel does.
+    /// Makes it equal to `after` by copying only what differs: a clone of 10,000 endpoints takes longer than the kernel's change.
+    /// `is_moved`: the endpoints differ.
     fn brought_to(self, after: &Self, is_moved: bool, changes: &ServiceChanges<'_>) -> Self {
         let mut services = self.services;
         for (address, backends) in changes {
