@@ -7,7 +7,8 @@ from pathlib import Path
 import psycopg2
 import redis
 
-cache = redis.Redis(os.environ["CACHE"], socket_timeout=10)
+# A connection to a host that is gone stays silent: only a time limit ends it.
+cache = redis.Redis(os.environ["CACHE"], socket_timeout=0.3)
 
 
 def secret(name):

@@ -1,8 +1,10 @@
 """Log in, order, and see what became of it."""
 
 import socket
+from contextlib import suppress
 
 from flask import Flask, redirect, render_template, request, session
+from redis import RedisError
 
 from shop import cache, database, secret
 
@@ -40,5 +42,6 @@ def order():
     with database() as rows:
         rows.execute("insert into orders (customer, article) values (%s, %s)", [session["name"], request.form["article"]])
     # The order is safe; this only wakes a worker up sooner.
-    cache.publish("orders", "new")
+    with suppress(RedisError):
+        cache.publish("orders", "new")
     return redirect("/")

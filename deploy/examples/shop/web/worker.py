@@ -1,5 +1,9 @@
 """Ships what was ordered."""
 
+import time
+
+from redis import RedisError
+
 from shop import cache, database
 
 
@@ -14,8 +18,13 @@ def ship():
 
 
 news = cache.pubsub(ignore_subscribe_messages=True)
-news.subscribe("orders")
 while True:
     while shipped := ship():
         print("shipped", *shipped, flush=True)
-    news.get_message(timeout=5)
+    try:
+        if not news.subscribed:
+            news.subscribe("orders")
+        news.get_message(timeout=5)
+    except RedisError:
+        # Orders are found without it, only later.
+        time.sleep(1)

@@ -1,4 +1,5 @@
-//! One customer at each node, who orders all the time, with `curl`.
+//! Customers at each node, who order all the time, with `curl`. None waits for another: an order that was on a host when it was killed
+//! hangs until its time is up.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::e2e::Cluster;
 
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(200);
 
 pub struct Customers {
     shared: Arc<Shared>,
@@ -43,13 +44,19 @@ impl Customers {
                 .map_err(anyhow::Error::msg)
                 .context("a customer logs in")?;
             let shared = Arc::clone(&shared);
+            let order = move |shared: &Shared, number: u32| {
+                let article = format!("{node}-{number}");
+                let outcome = post(address, &cookies, "orders", &format!("article={article}"));
+                shared.orders.lock().push(Order { node, article, ended: Instant::now(), outcome });
+            };
             threads.push(thread::spawn(move || {
-                for number in (0..).take_while(|_: &u32| !shared.stop.load(Ordering::Relaxed)) {
-                    let article = format!("{node}-{number}");
-                    let outcome = post(address, &cookies, "orders", &format!("article={article}"));
-                    shared.orders.lock().push(Order { node, article, ended: Instant::now(), outcome });
-                    thread::sleep(PAUSE);
-                }
+                let (order, shared) = (&order, &*shared);
+                thread::scope(|scope| {
+                    for number in (0..).take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
+                        scope.spawn(move || order(shared, number));
+                        thread::sleep(PAUSE);
+                    }
+                });
             }));
         }
         Ok(Self { shared, threads })
@@ -106,12 +113,8 @@ fn post(address: Ipv4Addr, cookies: &Path, path: &str, form: &str) -> Result<(),
         "-w",
         "%{http_code}",
     ]);
-    curl.arg("--resolve")
-        .arg(format!("shop.localhost:443:{address}"))
-        .arg("-b")
-        .arg(cookies)
-        .arg("-c")
-        .arg(cookies);
+    curl.arg("--resolve").arg(format!("shop.localhost:443:{address}"));
+    curl.arg(if path == "login" { "--cookie-jar" } else { "--cookie" }).arg(cookies);
     let output = curl.args(["-d", form]).arg(format!("https://shop.localhost/{path}")).output();
     let output = output.map_err(|error| format!("curl: {error}"))?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
