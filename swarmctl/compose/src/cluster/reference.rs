@@ -20,7 +20,7 @@ What is different from one machine:
   it is read-only in the container. What only its owner may read (a private key) is a secret, all else a config, which operators who may only look see, too. The rest is data
   (`./postgres_data`): a volume of the cluster, which begins with all that is in the directory when it is made, and is its own from
   then on. So is a tracked directory that looks as if it were written to (it has a `.gitkeep`, `.gitignore`, `.env`, an SQLite file, an empty directory or something
-  that git ignores), a submodule, and one that has become a volume before. What was deployed as content becomes data only with a `.gitkeep`. Later changes of such a
+  that git ignores), a submodule, and one that has become a volume before. What a service has as content at the moment becomes data only with a `.gitkeep`. Later changes of such a
   directory do not reach the volume, and `up` says so. Larger code belongs into the image (`build:`).
   An absolute path is the node's.
 - **Names.** Without `name:` at the top of a file, or `-p NAME`, an application is called like its directory. Such a stack belongs to the file and the machine that it was
