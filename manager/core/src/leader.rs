@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use swarm_model::{
     Certificate, EncryptionReport, EngineDescription, HostPort, NodeId, NodeRole, NodeState, Resources,
-    Service, ServiceId, Task, TaskId, Timestamp, TunnelKey,
+    Service, ServiceId, Task, TaskId, TaskStatus, Timestamp, TunnelKey,
 };
 
 use crate::dispatcher::{Assignments, Files, Gates, Mesh, Need, Networks};
@@ -115,6 +115,8 @@ pub(crate) struct Leader {
 struct NodeFacts {
     /// What it was told to be, on the session that is open.
     told_role: Option<NodeRole>,
+    /// Tasks that the registration of that session left out, with the end that they have if it is not out of date.
+    unreported: Vec<(TaskId, TaskStatus)>,
     certificate: Option<Certificate>,
     /// Newest format of the replicated state that its swarmd reads.
     reads_format: Option<u32>,

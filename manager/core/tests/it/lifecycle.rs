@@ -124,6 +124,21 @@ fn a_restarted_agent_moves_nothing() {
     assert_eq!(world.entries_written, written);
 }
 
+/// Tasks that had started since were taken for failed, and replaced while they ran.
+#[test]
+fn a_registration_that_arrives_after_a_newer_one_ends_no_task() {
+    let mut world = World::with_agents(1, 1, 1);
+    create(&mut world, &specs::service("web", 2));
+    world.wait_running("web", 2);
+    let before: Vec<_> = world.running("web").iter().map(|view| view.task.id).collect();
+    let written = world.entries_written;
+    world.register_late(0);
+    world.run_for(Duration::from_secs(10));
+    let after: Vec<_> = world.running("web").iter().map(|view| view.task.id).collect();
+    assert_eq!(before, after);
+    assert_eq!(world.entries_written, written);
+}
+
 /// It took its own silence for that of all nodes, and restarted every container of the cluster.
 #[test]
 fn a_manager_that_was_stopped_for_a_while_moves_nothing() {

@@ -11,7 +11,8 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
         let outcome = task.outcome.as_ref().filter(|outcome| outcome.state != TaskState::Orphaned)?;
         let (host, machine) = step.host(task.node?)?;
         let runs = machine.runtime.containers.get(&task.id).is_some_and(|container| container.is_running());
-        runs.then(|| format!("task {} is said to be {}, but runs on host {host}", task.id, outcome.state))
+        let (state, reason) = (outcome.state, &outcome.reason);
+        runs.then(|| format!("task {} is said to be {state} ({reason}), but runs on host {host}", task.id))
     })
     .collect()
 }

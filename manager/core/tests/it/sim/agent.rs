@@ -174,6 +174,10 @@ impl Agent {
         self.next_beat = now + self.heartbeat;
         self.unreported.clear();
         self.told_volumes = None;
+        self.registration(now)
+    }
+
+    pub fn registration(&self, now: Timestamp) -> Registration {
         let statuses = self.tasks.iter().map(|(id, held)| (*id, held.status(now))).collect();
         let (engine, departure) = (self.engine.clone(), self.departure);
         Registration { engine, statuses, state_format: self.state_format, departure }

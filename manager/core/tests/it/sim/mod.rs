@@ -396,6 +396,14 @@ impl World {
         self.schedule(Duration::from_millis(100), Happening::AgentStep { agent });
     }
 
+    /// A registration arrives that the agent sent before it held any task, on a session that it has given up since.
+    pub fn register_late(&mut self, agent: usize) {
+        self.next_session += 1;
+        let (session, node) = (SessionId(self.next_session), self.agents[agent].node);
+        let registration = Registration { statuses: Vec::new(), ..self.agents[agent].registration(self.now) };
+        self.deliver_in_order(agent, Event::SessionOpened { session, node, registration });
+    }
+
     fn agent_step(&mut self, agent: usize) {
         if self.agents[agent].is_gone() || self.agents[agent].stopped {
             return;
