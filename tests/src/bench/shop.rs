@@ -17,6 +17,8 @@ use customers::Customers;
 const NODES: u16 = 3;
 /// After a fault, until it is certain that orders are answered again.
 const AFTERMATH: Duration = Duration::from_secs(12);
+/// Between two words about what is not well yet.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -26,6 +28,9 @@ pub struct Options {
     /// Deployments in a row, each with another image of the web application
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     deployments: u32,
+    /// How often all hosts lose their power
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    power_cuts: u32,
 }
 
 struct Shop {
@@ -56,7 +61,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     shop.update(&customers, options.deployments)?;
     (1..=NODES).for_each(|node| shop.kill(&customers, node));
     shop.move_database(&customers);
-    shop.cut_power();
+    (1..=options.power_cuts).for_each(|number| shop.cut_power(number));
     let confirmed = customers.stop();
     shop.check_orders(&confirmed)?;
     shop.ctl(&["down", "--volumes"])?;
@@ -139,20 +144,27 @@ impl Shop {
         self.note("its database moves, no order for", "move_s", gap, String::new());
     }
 
-    fn cut_power(&mut self) {
+    fn cut_power(&mut self, number: u32) {
         (1..=NODES).for_each(|node| self.cluster.crash_host(node));
         let since = Instant::now();
         (1..=NODES).for_each(|node| self.cluster.restart(node));
         self.await_well();
-        self.note("all hosts boot, until all is well", "power_cut_s", since.elapsed(), String::new());
+        let figure = format!("power_cut_{number}_s");
+        self.note("all hosts boot, until all is well", &figure, since.elapsed(), String::new());
     }
 
+    /// Says what is missing if it takes long.
     fn await_well(&self) {
+        let mut next_word = Instant::now() + PATIENCE;
         eventually("all is well, and all replicas run", || {
             let status = self.cluster.ctl(&["status"]);
             let services = self.cluster.ctl(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]).stdout;
             let is_whole =
                 ["shop_web 3/3", "shop_proxy 2/2", "shop_db 1/1"].iter().all(|it| services.contains(it));
+            if next_word <= Instant::now() {
+                next_word += PATIENCE;
+                eprintln!("{}{}{services}", status.stdout, status.stderr);
+            }
             if status.code == 0 && is_whole { Ok(()) } else { Err(format!("{status:?} {services}")) }
         });
     }

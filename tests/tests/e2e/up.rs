@@ -166,6 +166,39 @@ fn a_directory_that_git_tracks_is_content() {
     cluster.finish();
 }
 
+/// As after a restore from before the application was deployed. The error proposed to replace the data.
+#[test]
+fn a_volume_that_a_node_has_already_is_not_filled() {
+    let mut cluster = Cluster::start(1);
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    for name in ["shop.data", "witness"] {
+        let volume = cluster.data(1).join("volumes").join(name);
+        fs::create_dir_all(&volume).unwrap();
+        fs::write(volume.join("rows"), "precious").unwrap();
+    }
+    // The node names both at once, at the latest when its agent starts.
+    cluster.ctl_ok(&["volume", "create", "witness"]);
+    cluster.kill(1);
+    cluster.restart(1);
+    eventually("the managers have heard of them", || {
+        match cluster.ctl(&["volume", "ls", "--format", "{{.Size}}"]) {
+            listed if listed.stdout.contains('B') => Ok(()),
+            listed => Err(format!("{listed:?}")),
+        }
+    });
+    let shop = Application(&cluster);
+    shop.write(
+        "compose.yaml",
+        "services: {db: {image: busybox:1, stop_signal: KILL, volumes: ['./data:/data']}}",
+    );
+    shop.write("data/rows", "seed");
+    let up = shop.run_ok(&["up"]);
+    assert!(up.stderr.contains("a node has data of volume shop.data already"), "{up:?}");
+    assert_eq!(shop.shown("shop_db", "/data/rows"), "precious");
+    cluster.finish();
+}
+
 /// One line is changed, and taken back: only its service's tasks are replaced.
 fn change_under_load(cluster: &Cluster, shop: &Application<'_>) {
     let address = cluster.endpoint(3, 8080);

@@ -198,7 +198,17 @@ pub async fn fill(
         let there = volumes(client).await?;
         // It is there if an earlier filling broke off.
         match there.get(&name) {
-            None => drop(client.volumes().create(volume).await?),
+            None => {
+                let made = client.volumes().create(volume).await?.into_inner();
+                if !made.owner_id.is_empty() {
+                    eprintln!(
+                        "warning: a node has data of volume {name} already, as after a cluster restore: services go on with that, not with {}. \
+                         Which node: swarmctl volume inspect {name}",
+                        shown(&path)
+                    );
+                    continue;
+                }
+            }
             Some(known) if is_outdated(known, &volume) => make_anew(client, volume).await?,
             Some(_) => {}
         }
