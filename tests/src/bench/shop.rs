@@ -119,7 +119,7 @@ impl Shop {
         let had: Vec<&str> =
             ["shop_db", "shop_cache", "shop_proxy"].into_iter().filter(|it| had(it)).collect();
         let mut since = Instant::now();
-        self.cluster.crash_host(node);
+        self.cluster.cut_power(node);
         std::thread::sleep(AFTERMATH);
         let others: Vec<u16> = (1..=NODES).filter(|other| *other != node).collect();
         let (what, gap) = if had.contains(&"shop_db") {
@@ -145,7 +145,7 @@ impl Shop {
     }
 
     fn cut_power(&mut self, number: u32) {
-        (1..=NODES).for_each(|node| self.cluster.crash_host(node));
+        (1..=NODES).for_each(|node| self.cluster.cut_power(node));
         let since = Instant::now();
         (1..=NODES).for_each(|node| self.cluster.restart(node));
         self.await_well();

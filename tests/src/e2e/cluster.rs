@@ -67,6 +67,21 @@ struct Node {
     child: Option<Child>,
     disk: Option<SmallDisk>,
     swarmd: PathBuf,
+    /// Once its host has booted anew: the file that it takes for the kernel's number of this boot.
+    boot_id: Option<PathBuf>,
+}
+
+impl Node {
+    fn daemon(&self) -> Command {
+        let Some(boot_id) = &self.boot_id else { return Command::new(&self.swarmd) };
+        let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "--propagation", "slave", "sh", "-c", script])
+            .arg(boot_id)
+            .arg(&self.swarmd);
+        command
+    }
 }
 
 /// What a command printed, and its exit code.
@@ -111,7 +126,7 @@ impl Cluster {
             let _one = MAKING.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             DevNetwork::create(&name, options.nodes).expect("networks for the hosts")
         };
-        let node = |_| Node { child: None, disk: None, swarmd: binary("swarmd") };
+        let node = |_| Node { child: None, disk: None, swarmd: binary("swarmd"), boot_id: None };
         let nodes = (0..options.nodes).map(node).collect();
         let registry = options.registry.then(|| Registry::start(&network, 1, &root));
         if let Some(registry) = &registry {
@@ -372,7 +387,7 @@ impl Cluster {
         let data = self.data(number);
         std::fs::create_dir_all(&data).expect("a directory");
         let log = File::options().create(true).append(true).open(self.log(number)).expect("a log file");
-        let mut command = Command::new(&self.node(number).swarmd);
+        let mut command = self.node(number).daemon();
         command
             .arg("--data-dir")
             .arg(&data)

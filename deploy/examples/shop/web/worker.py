@@ -2,6 +2,7 @@
 
 import time
 
+from psycopg2 import InterfaceError, OperationalError
 from redis import RedisError
 
 from shop import cache, database
@@ -19,12 +20,15 @@ def ship():
 
 news = cache.pubsub(ignore_subscribe_messages=True)
 while True:
-    while shipped := ship():
-        print("shipped", *shipped, flush=True)
     try:
+        while shipped := ship():
+            print("shipped", *shipped, flush=True)
         if not news.subscribed:
             news.subscribe("orders")
         news.get_message(timeout=5)
     except RedisError:
         # Orders are found without it, only later.
+        time.sleep(1)
+    except (InterfaceError, OperationalError) as error:
+        print("waiting for the database:", error, flush=True)
         time.sleep(1)

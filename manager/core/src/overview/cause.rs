@@ -19,7 +19,7 @@ const GIB: u64 = 1 << 30;
 
 impl Trouble {
     pub fn sentence(&self, service: &Service) -> String {
-        let Found { why, again, given_up, .. } = &self.found;
+        let Found { why, again, given_up, on_probation, .. } = &self.found;
         let short = words::short_name(&service.spec);
         let names: Vec<String> = self.slots.iter().map(|slot| format!("{short}.{slot}")).collect();
         let (who, is_one) = match names.len() {
@@ -28,7 +28,11 @@ impl Trouble {
         };
         let form = |one: &str, many: &str| if is_one { one.to_owned() } else { many.to_owned() };
         let again = if *again { " again and again" } else { "" };
-        let end = if *given_up { ", and no further try is made" } else { "" };
+        let end = match (given_up, on_probation) {
+            (true, _) => ", and no further try is made",
+            (false, true) => "; another try runs, and counts once it has lasted",
+            (false, false) => "",
+        };
         match why {
             Why::OutOfMemory { limit } => {
                 let limit = limit.map_or_else(

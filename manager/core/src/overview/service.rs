@@ -152,11 +152,11 @@ fn note(troubles: &mut Vec<Trouble>, found: Found, slot: u32) {
     all.since = all.since.min(found.since);
     all.again |= found.again;
     all.given_up |= found.given_up;
+    all.on_probation &= found.on_probation;
 }
 
 fn whole(why: Why, since: Timestamp, count: usize) -> Trouble {
-    let found = Found { why, since, again: false, given_up: false, lost: None };
-    Trouble { found, slots: Vec::new(), count }
+    Trouble { found: Found::new(why, since), slots: Vec::new(), count }
 }
 
 /// There are too few slots. The managers say why, where it is not a matter of moments.

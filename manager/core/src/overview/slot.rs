@@ -58,6 +58,14 @@ pub(super) struct Found {
     pub given_up: bool,
     /// It was on a node that is down now.
     pub lost: Option<NodeId>,
+    /// A task runs again, but not for so long yet that it is believed.
+    pub on_probation: bool,
+}
+
+impl Found {
+    pub fn new(why: Why, since: Timestamp) -> Self {
+        Self { why, since, again: false, given_up: false, lost: None, on_probation: false }
+    }
 }
 
 pub(super) type Verdict = (SlotState, Option<Found>);
@@ -125,9 +133,11 @@ impl<'a> Judge<'a> {
         if task.restarts >= 2
             && let Some(found) = self.failure(tasks, task.revision)
         {
-            let longest = ends(tasks, task.revision).map(|(_, end)| ran(end)).max().unwrap_or_default();
+            // How long the first one ran, before anything was wrong, says nothing of how soon the next will fail.
+            let restarted = ends(tasks, task.revision).filter(|(task, _)| task.restarts > 0);
+            let longest = restarted.map(|(_, end)| ran(end)).max().unwrap_or_default();
             if !self.is_due(since + (longest * 2).clamp(LEAST_PROOF, HEALTHY)) {
-                return (SlotState::Bad, Some(found));
+                return (SlotState::Bad, Some(Found { on_probation: true, ..found }));
             }
         }
         let state = match self.is_updated(task.revision) {
@@ -169,7 +179,7 @@ impl<'a> Judge<'a> {
         for pair in ends.windows(2).rev().take_while(|pair| ran(pair[1].1) < HEALTHY) {
             (since, count) = (pair[0].1.at, count + 1);
         }
-        Some(Found { why, since, again: count > 1 || task.restarts > 1, given_up: false, lost: None })
+        Some(Found { again: count > 1 || task.restarts > 1, ..Found::new(why, since) })
     }
 
     fn why(&self, task: &Task, end: &Outcome) -> Option<Why> {
@@ -212,10 +222,7 @@ impl<'a> Judge<'a> {
             .filter(|node| self.is_down(*node))
             .map_or(task.created_at, |node| view.leader.fleet.since(node));
         let lost = lost.filter(|node| self.is_down(*node));
-        (
-            SlotState::Bad,
-            Some(Found { why: Why::NoPlace(reason), since, again: false, given_up: false, lost }),
-        )
+        (SlotState::Bad, Some(Found { lost, ..Found::new(Why::NoPlace(reason), since) }))
     }
 
     fn is_down(&self, node: NodeId) -> bool {
@@ -228,7 +235,7 @@ impl<'a> Judge<'a> {
             NodeState::Down => {
                 let why = self.view.held_by_data(task).map_or(Why::NodeDown, Why::NoPlace);
                 let since = fleet.since(node);
-                let found = Found { why, since, again: false, given_up: false, lost: Some(node) };
+                let found = Found { lost: Some(node), ..Found::new(why, since) };
                 return (SlotState::Bad, Some(found));
             }
             // What is not known yet of nodes is told of the cluster.
@@ -244,7 +251,7 @@ impl<'a> Judge<'a> {
             let (other, reason) = other.split_once(": ").unwrap_or((other, ""));
             let why = Why::Awaits { other: other.to_owned(), reason: reason.to_owned() };
             let since = task.created_at;
-            return (SlotState::Waits, Some(Found { why, since, again: false, given_up: false, lost: None }));
+            return (SlotState::Waits, Some(Found::new(why, since)));
         }
         let observed = self.view.leader.observations.get(task.id);
         if observed.is_some_and(|it| it.status.state == TaskState::Starting && it.status.pid.is_some()) {
@@ -265,7 +272,7 @@ impl<'a> Judge<'a> {
             return (SlotState::Waits, None);
         }
         let why = Why::Late(doing());
-        (SlotState::Bad, Some(Found { why, since, again: false, given_up: false, lost: None }))
+        (SlotState::Bad, Some(Found::new(why, since)))
     }
 }
 

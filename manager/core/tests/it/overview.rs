@@ -192,6 +192,26 @@ fn an_update_that_paused_and_a_task_that_fails_again_and_again() {
     check(&mut world, "Two services need you. All 2 nodes are ready.", &[paused, fails]);
 }
 
+/// A worker that ended twice while its database was away was said not to run, for ten minutes in which it ran.
+#[test]
+fn a_task_that_runs_again_is_believed_once_it_outlasts_those_that_were_restarted() {
+    let mut world = World::with_agents(8, 1, 1);
+    create(&mut world, &specs::service("worker", 1));
+    world.wait_running("worker", 1);
+    world.run_for(Duration::from_secs(300));
+    for _ in 0..2 {
+        let (agent, task) = one_of(&mut world, "worker");
+        world.agents[agent].end(task, 1);
+        world.run_until("another one runs", |world| {
+            world.running("worker").iter().any(|view| view.task.id != task)
+        });
+    }
+    let problems = overview(&mut world).problems.clone();
+    assert!(problems[0].cause.ends_with("; another try runs, and counts once it has lasted"), "{problems:?}");
+    world.run_for(Duration::from_secs(11));
+    check(&mut world, "All is well. One service runs as asked. The node is ready.", &[]);
+}
+
 #[test]
 fn what_will_go_wrong_is_told_before() {
     let mut world = World::with_agents(7, 2, 3);

@@ -50,6 +50,15 @@ impl Cluster {
         });
     }
 
+    /// [`Self::crash_host`], after which its daemon knows that the host has booted: else it finds shims that somebody killed.
+    pub fn cut_power(&mut self, number: u16) {
+        self.crash_host(number);
+        let file = self.root.join(format!("{number}.boot_id"));
+        let new = std::fs::read("/proc/sys/kernel/random/uuid").expect("a random number");
+        std::fs::write(&file, new).expect("a file");
+        self.node(number).boot_id = Some(file);
+    }
+
     /// SIGTERM to a node's `swarmd`, and its start.
     pub fn restart_daemon(&mut self, number: u16) {
         self.terminate(number);
