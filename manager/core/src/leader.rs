@@ -18,6 +18,7 @@ mod managers;
 mod moves;
 mod networks;
 mod plan;
+mod registrations;
 mod serving;
 mod sessions;
 mod stacks;
@@ -30,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Certificate, EncryptionReport, EngineDescription, HostPort, NodeId, NodeRole, NodeState, Resources,
-    Service, ServiceId, Task, TaskId, TaskStatus, Timestamp, TunnelKey,
+    Certificate, EncryptionReport, EngineDescription, HostPort, NodeId, NodeRole, NodeState, Registration,
+    Resources, Service, ServiceId, Task, TaskId, Timestamp, TunnelKey,
 };
 
 use crate::dispatcher::{Assignments, Files, Gates, Mesh, Need, Networks};
@@ -92,6 +93,8 @@ pub(crate) struct Leader {
     looked_at: Timestamp,
     sweep: Duration,
     facts: BTreeMap<NodeId, NodeFacts>,
+    /// Registrations that may be out of date: one of each node at the most.
+    unconfirmed: BTreeMap<SessionId, (NodeId, Registration)>,
     /// `host:port` of the managers, as every node with a session was told.
     managers: BTreeMap<NodeId, String>,
     /// What nodes said about themselves that the store does not know yet.
@@ -115,8 +118,6 @@ pub(crate) struct Leader {
 struct NodeFacts {
     /// What it was told to be, on the session that is open.
     told_role: Option<NodeRole>,
-    /// Tasks that the registration of that session left out, with the end that they have if it is not out of date.
-    unreported: Vec<(TaskId, TaskStatus)>,
     certificate: Option<Certificate>,
     /// Newest format of the replicated state that its swarmd reads.
     reads_format: Option<u32>,
@@ -155,6 +156,7 @@ impl Leader {
             looked_at: now,
             sweep: config.sweep,
             facts: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
             managers: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             tunnel_keys: BTreeMap::new(),
@@ -207,7 +209,7 @@ impl Leader {
     }
 
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.fleet.sessions().chain(self.farewells())
+        self.fleet.sessions().chain(self.farewells()).chain(self.unconfirmed.keys().copied())
     }
 
     /// Which program of which ready node has a port, for the operator.

@@ -253,7 +253,7 @@ impl World {
         for effect in effects {
             self.perform_for_agent(host, local, effect);
         }
-        self.report_volumes(host, false);
+        self.report_volumes(host);
         self.follow_departure(host);
         self.plan_agent_batch(host);
         let wrongs = std::mem::take(&mut self.hosts[host].runtime.wrongs);
@@ -293,7 +293,6 @@ impl World {
             agent::Effect::Register { registration, .. } => {
                 let registration = self.tamper_registration(registration);
                 self.say(host, Up::Register(registration));
-                self.report_volumes(host, true);
             }
             agent::Effect::Send { message, .. } => {
                 if let Some(message) = self.tamper_up(message) {

@@ -66,10 +66,11 @@ impl World {
     }
 
     /// To a new session, and after a change.
-    pub fn report_volumes(&mut self, host: usize, is_new_session: bool) {
+    pub fn report_volumes(&mut self, host: usize) {
         let it = &mut self.hosts[host];
         let (Some(agent), names) = (&mut it.agent, it.runtime.volumes.keys()) else { return };
-        if !is_new_session && agent.told_volumes.as_ref().is_none_or(|told| told.iter().eq(names.clone())) {
+        let is_welcomed = matches!(agent.core.connection().link, swarm_agent_core::Link::Up { .. });
+        if !is_welcomed || agent.told_volumes.as_ref().is_some_and(|told| told.iter().eq(names.clone())) {
             return;
         }
         agent.told_volumes = Some(names.clone().cloned().collect());

@@ -37,6 +37,7 @@ impl Leader {
                 .map(|message| Effect::Session { session, message: ManagerMessage::Welcome(message) }),
         );
         effects.extend(self.trust(session, store));
+        self.assignments.open(node, session);
         self.files.open(node, session, registration.state_format, store);
         self.note_format(node, registration.state_format, store);
         self.connect_tables(node, session);
@@ -47,13 +48,7 @@ impl Leader {
         for (task, status) in registration.statuses {
             self.note_status(node, task, status, store, now, watch);
         }
-        let unreported = self.unreported(node, &reported, store, now);
-        if unreported.is_empty() {
-            self.assignments.open(node, session);
-        } else {
-            self.assignments.close(node);
-        }
-        self.facts.entry(node).or_default().unreported = unreported;
+        self.note_unreported(node, &reported, store, now, watch);
         self.note_moved(node);
         self.hear_departure(node, registration.departure, store, now, watch);
         if was_known {
@@ -67,7 +62,7 @@ impl Leader {
         }
     }
 
-    fn welcome(&mut self, node: NodeId, interval: Duration, store: &Store) -> Option<Welcome> {
+    pub(super) fn welcome(&mut self, node: NodeId, interval: Duration, store: &Store) -> Option<Welcome> {
         let cluster = store.cluster()?;
         let role = store.node(node)?.acting_role();
         self.facts.entry(node).or_default().told_role = Some(role);
@@ -96,10 +91,6 @@ impl Leader {
         // A session that was replaced or closed may still have had words on the way.
         let Some(heard) = self.fleet.heard(session, now) else { return };
         let node = self.broke_silence(heard, store, watch);
-        // No agent says one of these before it was welcomed.
-        if matches!(message, AgentMessage::Heartbeat { .. } | AgentMessage::MeshApplied(_)) {
-            self.believe_registration(node, session, store, now, watch);
-        }
         match message {
             AgentMessage::Heartbeat { disk_shortage, departure } => {
                 self.hear_departure(node, departure, store, now, watch);
@@ -162,6 +153,7 @@ impl Leader {
 
     /// The node keeps its state until its deadline, but gets nothing new while its agent is away.
     pub fn close_session(&mut self, session: SessionId, store: &Store, watch: &mut Watch) {
+        self.unconfirmed.remove(&session);
         let Some(node) = self.fleet.close(session) else { return };
         self.assignments.close(node);
         self.files.close(node);
@@ -240,37 +232,22 @@ impl Leader {
 
     /// A registration names every task that the agent holds anything of. What it held before and does not name is gone;
     /// what it was told to stop and does not name has stopped.
-    fn unreported(
-        &self,
+    fn note_unreported(
+        &mut self,
         node: NodeId,
         reported: &BTreeSet<TaskId>,
         store: &Store,
         now: Timestamp,
-    ) -> Vec<(TaskId, TaskStatus)> {
-        store
+        watch: &mut Watch,
+    ) {
+        let missing: Vec<(TaskId, TaskStatus)> = store
             .tasks_on_node(node)
             .filter(|task| task.outcome.is_none() && !reported.contains(&task.id))
             .filter_map(|task| Some((task.id, self.lost_status(task, now)?)))
-            .collect()
-    }
-
-    /// A registration may arrive long after its agent gave that session up, and started tasks on another one. So what it leaves out
-    /// is gone only once the agent has answered the welcome. Its assignments wait as long: it would start such a task again.
-    fn believe_registration(
-        &mut self,
-        node: NodeId,
-        session: SessionId,
-        store: &Store,
-        now: Timestamp,
-        watch: &mut Watch,
-    ) {
-        let Some(facts) = self.facts.get_mut(&node).filter(|facts| !facts.unreported.is_empty()) else {
-            return;
-        };
-        for (task, status) in std::mem::take(&mut facts.unreported) {
+            .collect();
+        for (task, status) in missing {
             self.note_status(node, task, status, store, now, watch);
         }
-        self.assignments.open(node, session);
     }
 
     fn lost_status(&self, task: &Task, at: Timestamp) -> Option<TaskStatus> {

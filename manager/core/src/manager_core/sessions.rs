@@ -14,6 +14,24 @@ impl ManagerCore {
         registration: Registration,
         effects: &mut Vec<Effect>,
     ) {
+        let believed = match &mut self.leader {
+            Some(leader) if self.store.node(node).is_some() => {
+                leader.screen(session, node, registration, &self.store, effects)
+            }
+            Some(_) | None => Some(registration),
+        };
+        if let Some(registration) = believed {
+            self.register(session, node, registration, effects);
+        }
+    }
+
+    fn register(
+        &mut self,
+        session: SessionId,
+        node: NodeId,
+        registration: Registration,
+        effects: &mut Vec<Effect>,
+    ) {
         let reason = match &mut self.leader {
             None => {
                 // The node may know only managers of the past, and there may be no leader for a while.
@@ -47,6 +65,10 @@ impl ManagerCore {
         message: AgentMessage,
         effects: &mut Vec<Effect>,
     ) {
+        if let Some((node, registration)) = self.leader.as_mut().and_then(|it| it.confirm(session, &message))
+        {
+            self.register(session, node, registration, effects);
+        }
         if let Some(leader) = &mut self.leader {
             leader.hear(session, message, &self.store, self.now, &mut self.watch, effects);
         }

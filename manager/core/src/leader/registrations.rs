@@ -1,0 +1,51 @@
+//! A registration may arrive long after its agent gave that session up, or was killed, and has started tasks on another session
+//! since. So one that would end or move tasks is only welcomed at first, and opens its session when its agent goes on speaking.
+
+use std::collections::BTreeSet;
+
+use swarm_model::{AgentMessage, Departure, ManagerMessage, NodeId, Registration, TaskId};
+
+use super::Leader;
+use crate::interface::{CloseReason, Effect, SessionId};
+use crate::store::Store;
+
+impl Leader {
+    /// Gives it back if it is believed at once. One that waited of the same node is given up.
+    pub fn screen(
+        &mut self,
+        session: SessionId,
+        node: NodeId,
+        registration: Registration,
+        store: &Store,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Registration> {
+        let earlier = self.unconfirmed.extract_if(.., |_, (of, _)| *of == node);
+        let reason = CloseReason::Superseded(node);
+        effects.extend(earlier.map(|(session, _)| Effect::CloseSession { session, reason: reason.clone() }));
+        if !would_end_tasks(node, &registration, store) {
+            return Some(registration);
+        }
+        let welcome = self.welcome(node, self.interval(store), store).map(ManagerMessage::Welcome);
+        effects.extend(welcome.map(|message| Effect::Session { session, message }));
+        self.unconfirmed.insert(session, (node, registration));
+        None
+    }
+
+    /// The registration that waited for this message.
+    pub fn confirm(&mut self, session: SessionId, message: &AgentMessage) -> Option<(NodeId, Registration)> {
+        let (_, registration) = self.unconfirmed.get_mut(&session)?;
+        // An agent says only these two without having been answered.
+        if let AgentMessage::Engine(engine) = message {
+            registration.engine = engine.clone();
+            return None;
+        }
+        (*message != AgentMessage::Leaving).then(|| self.unconfirmed.remove(&session))?
+    }
+}
+
+fn would_end_tasks(node: NodeId, registration: &Registration, store: &Store) -> bool {
+    let reported: BTreeSet<TaskId> = registration.statuses.iter().map(|(task, _)| *task).collect();
+    let leaves_out =
+        store.tasks_on_node(node).any(|task| task.outcome.is_none() && !reported.contains(&task.id));
+    leaves_out || matches!(registration.departure, Some(Departure::Shutdown | Departure::Leave))
+}
