@@ -45,6 +45,16 @@ const FLAG_PROTO_SOURCE_PORT: u32 = 1 << 4;
 const ANSWERED: u32 = 1 << 1;
 const TRANSLATED: u32 = 1 << 5;
 
+/// The kernel keeps a connection that its backend has reset, as one that is killed does, for ten seconds, and leads whoever gets the
+/// client's port meanwhile to the same backend. After one second, that attempt's first or second repetition is balanced anew.
+/// For the calling thread's namespace, once the kernel tracks connections anywhere. Where that cannot be set, such attempts wait longer.
+pub fn forget_resets_soon() {
+    const SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close";
+    if let Err(error) = std::fs::write(SETTING, "1") {
+        tracing::debug!(%error, "cannot set {SETTING}");
+    }
+}
+
 /// Whose tracked connections are out of date.
 #[derive(Debug, Default)]
 pub struct Senders {

@@ -126,6 +126,7 @@ impl NodeNetwork {
             tracing::warn!(node.index = config.index, "{warning}");
         }
         let state = State::load(route, firewall, tunnel, &config)?;
+        crate::conntrack::forget_resets_soon();
         let underlay = Underlay {
             route: Socket::open(Subsystem::Route)?,
             local: config.data_address,

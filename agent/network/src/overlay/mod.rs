@@ -360,8 +360,9 @@ impl Overlays {
     /// A task that may change its network may flush its tables, as VPNs do when they start. Each look goes on where the last one ended.
     fn audit_members(&mut self) {
         let end = Instant::now() + AUDIT_LIMIT;
-        let last = std::mem::take(&mut self.audited);
-        for (task, member) in self.members.iter_mut().filter(|(task, _)| **task > last) {
+        let (later, earlier): (Vec<_>, Vec<_>) =
+            self.members.iter_mut().partition(|(task, _)| **task > self.audited);
+        for (task, member) in later.into_iter().chain(earlier) {
             if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
                 tracing::warn!(task, "a task had changed its table of service addresses; restored it");
             }
@@ -431,7 +432,10 @@ fn chosen(client: &str, overlay: &Overlay, services: &ServiceChanges<'_>) -> Ser
 
 impl Member {
     fn open(netns: OwnedFd) -> Result<Self, OverlayError> {
-        let open = || Ok((Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?));
+        let open = || {
+            crate::conntrack::forget_resets_soon();
+            Ok((Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?))
+        };
         let sockets: Result<_, NetlinkError> =
             netns::within(netns.as_fd(), open).map_err(OverlayError::Namespace)?;
         let (route, netfilter) = sockets?;

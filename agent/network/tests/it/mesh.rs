@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use swarm_network::{Counted, Mesh, Protocol};
+use swarm_network::{Counted, Mesh, Protocol, Target};
 
 use crate::tools::has_nft;
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with, begin_stream,
-    bound_stream, host_port, is_connected, task_address, tcp, udp, with_nodes,
+    Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with, be_reset,
+    begin_stream, bound_stream, host_port, is_connected, task_address, tcp, udp, with_nodes,
 };
 
 const PORT: u16 = 8080;
@@ -246,6 +246,24 @@ fn an_attempt_to_connect_to_a_dead_host_goes_on_with_another_backend() {
             attempt.set_nonblocking(false).unwrap();
             assert_eq!(Connection::greet(attempt).unwrap().answer.name, "web.1");
         });
+    });
+}
+
+#[test]
+fn a_port_whose_last_connection_was_reset_is_not_led_to_the_same_backend_for_long() {
+    with_nodes(2, |world| {
+        let (killed, alive) = (world.task(2, 0, "web.1"), world.task(1, 0, "web.2"));
+        let (from, port) = (SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 45_000), TASK_PORT + 1);
+        let listener = killed.within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap());
+        world.node(2).set_targets("web.1", &[Target { protocol: Protocol::Tcp, target_port: port }]).unwrap();
+        let mut mesh = world.mesh(PORT, &[]);
+        mesh.ports.insert((Protocol::Tcp, PORT), vec![SocketAddrV4::new(task_address(2, 0), port)]);
+        world.apply(&mesh);
+        world.at_client(|| be_reset(from, world.endpoint(1, PORT), &listener));
+        world.publish(PORT, &[&alive]);
+        world.node(2).detach("web.1").unwrap();
+        let again = world.at_client(|| Connection::greet(bound_stream(from, world.endpoint(1, PORT))?));
+        assert_eq!(again.unwrap().answer.name, "web.2");
     });
 }
 

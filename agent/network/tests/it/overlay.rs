@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ use swarm_network::{Counted, Overlay};
 
 use crate::tools::has_nft;
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, eventually, tcp, udp, with_nodes,
-    within,
+    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, be_reset, bound_stream, eventually,
+    tcp, udp, with_nodes, within,
 };
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 2);
@@ -287,6 +287,24 @@ fn a_client_tries_another_task_when_one_never_answers() {
             net.serve(world, &[1]);
             assert_eq!(waiting.join().unwrap().unwrap().answer.name, "1.1");
         });
+    });
+}
+
+#[test]
+fn a_port_whose_last_connection_was_reset_is_not_led_to_the_same_task_for_long() {
+    with_mesh(1, |world| {
+        let mut net = Net::new(NUMBER);
+        let [client, killed, alive] = [0, 1, 2].map(|number| net.task(world, 1, number));
+        let (from, port) = (SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 45_000), TASK_PORT + 1);
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
+        let (listener, _other) = (killed.within(listen), alive.within(listen));
+        net.serve(world, &[1]);
+        client.within(|| be_reset(from, SocketAddrV4::new(SERVICE, port), &listener));
+        net.serve(world, &[2]);
+        world.node(1).detach("1.1").unwrap();
+        client
+            .within(|| bound_stream(from, SocketAddrV4::new(SERVICE, port)))
+            .expect("the other task answers");
     });
 }
 

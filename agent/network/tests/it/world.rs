@@ -406,6 +406,16 @@ pub fn bound_stream(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<TcpStrea
     Ok(socket.into())
 }
 
+/// Connects from a chosen port to what leads to the listener, which resets the connection as a program does that is killed.
+pub fn be_reset(from: SocketAddrV4, to: SocketAddrV4, listener: &TcpListener) {
+    let mut stream = bound_stream(from, to).unwrap();
+    let (accepted, _) = listener.accept().unwrap();
+    setsockopt(&accepted, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 }).unwrap();
+    drop(accepted);
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
 /// Begins to connect, and does not wait for it.
 pub fn begin_stream(to: SocketAddrV4) -> io::Result<TcpStream> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, connect, socket};
