@@ -240,7 +240,7 @@ impl TaskStreamCalls {
         });
         let stopping = self.operations.stopping.clone();
         let stops = stream::once(async move { stopping.is_cancelled() }).filter_map(move |stops| {
-            let text = format!("the manager that this went through stops; {broken}");
+            let text = format!("swarmd on the manager that this went through stops; {broken}");
             std::future::ready(stops.then(|| Err(Status::unavailable(text))))
         });
         says.take_until(self.operations.stopping.clone().cancelled_owned()).chain(stops).boxed()

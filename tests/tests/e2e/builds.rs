@@ -121,6 +121,11 @@ fn a_build_that_is_killed_leaves_nothing_and_the_next_one_uses_what_was_finished
             if left == [0; 2] { Ok(()) } else { Err(format!("{left:?} shims and directories")) }
         });
         cluster.wait_node(2, "Ready");
+        // It stays that for a while without its agent.
+        eventually("the node that builds has a manager", || match cluster.ctl_at(2, &["cluster", "info"]) {
+            info if info.stdout.contains("Connected    true") => Ok(()),
+            info => Err(format!("{info:?}")),
+        });
         let again = cluster.ctl(&build("WAIT=0"));
         assert!(again.code == 0 && again.stderr.contains("#1 cached"), "after {killed}: {again:?}");
     }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
-use swarm_tests::e2e::{Cluster, Output, TaskRow, binary, busybox_image, demo_image, get};
+use swarm_tests::e2e::{Cluster, Output, TaskRow, binary, busybox_image, demo_image, eventually, get};
 
 /// The migration finds rows that lie beside this file, and the web server waits for it.
 const COMPOSE: &str = "
@@ -172,13 +172,11 @@ fn a_volume_that_a_node_has_already_is_not_filled() {
     let mut cluster = Cluster::start(1);
     let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
     cluster.ctl_ok(&["image", "load", "-i", &image]);
-    for name in ["shop.data", "witness"] {
-        let volume = cluster.data(1).join("volumes").join(name);
-        fs::create_dir_all(&volume).unwrap();
-        fs::write(volume.join("rows"), "precious").unwrap();
-    }
-    // The node names both at once, at the latest when its agent starts.
-    cluster.ctl_ok(&["volume", "create", "witness"]);
+    cluster.ctl_ok(&["run", "--rm", "--mount", "type=volume,src=witness,dst=/w", "busybox:1", "true"]);
+    let volume = cluster.data(1).join("volumes/shop.data");
+    fs::create_dir(&volume).unwrap();
+    fs::write(volume.join("rows"), "precious").unwrap();
+    // The node names both at once when its agent starts.
     cluster.kill(1);
     cluster.restart(1);
     eventually("the managers have heard of them", || {
