@@ -47,10 +47,12 @@ const TRANSLATED: u32 = 1 << 5;
 
 /// The kernel keeps a connection that its backend has reset, as one that is killed does, for ten seconds, and leads whoever gets the
 /// client's port meanwhile to the same backend. After one second, that attempt's first or second repetition is balanced anew.
-/// For the calling thread's namespace, once the kernel tracks connections anywhere. Where that cannot be set, such attempts wait longer.
+/// For the calling thread's namespace, once the kernel tracks connections anywhere. What somebody else has set stays.
 pub fn forget_resets_soon() {
     const SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close";
-    if let Err(error) = std::fs::write(SETTING, "1") {
+    const KERNELS_OWN: &str = "10";
+    let is_chosen = std::fs::read_to_string(SETTING).is_ok_and(|seconds| seconds.trim() != KERNELS_OWN);
+    if !is_chosen && let Err(error) = std::fs::write(SETTING, "1") {
         tracing::debug!(%error, "cannot set {SETTING}");
     }
 }

@@ -151,7 +151,7 @@ pub struct WishArgs {
     /// Whether services that the files do not have any more are removed
     #[arg(long, visible_alias = "prune", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "true|false")]
     pub remove_orphans: bool,
-    /// Replace all tasks, also those that did not change; if services are named, those of these
+    /// Replace all tasks, also those that did not change; if services are named, those of these. A job with a schedule runs only if it is named
     #[arg(long)]
     pub force_recreate: bool,
 }

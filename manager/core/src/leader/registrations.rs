@@ -34,7 +34,7 @@ impl Leader {
     /// The registration that waited for this message.
     pub fn confirm(&mut self, session: SessionId, message: &AgentMessage) -> Option<(NodeId, Registration)> {
         let (_, registration) = self.unconfirmed.get_mut(&session)?;
-        // An agent says only these two without having been answered.
+        // An agent says only these two before this manager has taken its registration in.
         if let AgentMessage::Engine(engine) = message {
             registration.engine = engine.clone();
             return None;

@@ -347,6 +347,41 @@ fn a_long_job_does_not_hold_a_deployment_open() {
     assert_eq!(tasks(&mut world, "shop_import"), import);
 }
 
+/// It was killed half way, and the older migration ran on what it had left.
+#[test]
+fn a_job_that_is_at_work_goes_on_when_the_stack_goes_back() {
+    let mut world = World::with_agents(210, 1, 3);
+    let mut migrate = specs::service("shop_migrate", 1);
+    migrate.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+    migrate.task.restart.condition = RestartCondition::OnFailure;
+    let finish = |world: &mut World| {
+        let task = world.running("shop_migrate")[0].task.clone();
+        let agent = world.agents.iter_mut().find(|agent| Some(agent.node) == task.node);
+        agent.expect("it has a node").end(task.id, 0);
+    };
+    let mut spec = shop();
+    spec.services.push(migrate.clone());
+    deploy(&mut world, &spec);
+    world.wait_running("shop_migrate", 1);
+    finish(&mut world);
+    wait_for(&mut world, StackState::Done);
+
+    spec.services[0] = (*specs::with_image(&spec.services[0], "2")).clone();
+    spec.services[2] = (*specs::with_image(&migrate, "3")).clone();
+    deploy(&mut world, &spec);
+    world.wait_running("shop_migrate", 1);
+    let at_work = tasks(&mut world, "shop_migrate");
+    world.run_until("the stack goes back", |world| {
+        break_tasks(world, ":2");
+        get(world).stack.revision == 3
+    });
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(tasks(&mut world, "shop_migrate"), at_work);
+    finish(&mut world);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(tasks(&mut world, "shop_migrate"), [], "the older one does not run again");
+}
+
 /// A password that was changed since may be the only one that the database still takes.
 #[test]
 fn the_way_back_leads_to_what_was_there_and_not_to_what_was_deployed_once() {

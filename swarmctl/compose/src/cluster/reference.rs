@@ -27,7 +27,8 @@ What is different from one machine:
   first deployed from: another one of that name is refused, so that no application gets the data of another. Where several people or machines deploy one, write `name:`.
 - **Images** with `build:` are built by the cluster, and steps that did not change cost nothing.
 - **A service without `restart:`** is started again if it fails, and not if it has done its work.
-- **If a service fails**, the whole application goes back to what ran before; with `--keep-failed` only that service does.
+- **If a service fails**, the whole application goes back to what ran before; with `--keep-failed` only that service does. A job of both
+  versions that has ended well, or is at its first try, stays as it is. Where the newer version's failed, or it had none, the older one runs again: write migrations that can.
 - **Services that the files do not have any more** are removed, volumes never, and services of profiles that are not active stay as they are. `swarmctl down --volumes` removes those that the files name; what took the place of a
   directory only `swarmctl volume rm` does.
 - **Sidecars** (`network_mode: service:web`) share the network of a task of that service: `127.0.0.1` is the same for both, and `ports:` belong to the service. Its tasks

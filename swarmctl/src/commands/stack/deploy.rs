@@ -124,14 +124,15 @@ fn mark(stack: &mut cluster::Stack, origin: &str) {
     }
 }
 
-/// Has all tasks of these services replaced; where none are named, of all.
+/// Has all tasks of these services replaced; where none are named, of all but jobs with a schedule, which it would run now.
 async fn force(client: &Client, stack: &mut cluster::Stack, services: &[String]) -> Result<()> {
     let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
     let specs: Vec<_> = all.into_iter().filter_map(|service| service.spec).collect();
-    let is_meant = |name: &String| services.is_empty() || services.contains(name);
-    for (_, member) in
-        stack.services.iter_mut().filter(|(name, it)| is_meant(it.prepares.as_ref().unwrap_or(name)))
-    {
+    let is_meant = |name: &String, member: &cluster::Member| match services {
+        [] => member.spec.schedule.is_none(),
+        named => named.contains(member.prepares.as_ref().unwrap_or(name)),
+    };
+    for (_, member) in stack.services.iter_mut().filter(|(name, member)| is_meant(name, member)) {
         let current = specs.iter().find(|spec| spec.name == member.spec.name);
         let forced = current.and_then(|spec| spec.task.as_ref()).map_or(0, |task| task.force_update);
         member.spec.task.force_update = forced + 1;

@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use super::Cluster;
 use crate::e2e::disk::{SmallDisk, run};
-use crate::e2e::eventually;
 use crate::e2e::process::{kill, signal};
+use crate::e2e::{eventually, leaks};
 
 impl Cluster {
     /// SIGKILL to a node's `swarmd`, and to nothing else.
@@ -51,8 +51,17 @@ impl Cluster {
     }
 
     /// [`Self::crash_host`], after which its daemon knows that the host has booted: else it finds shims that somebody killed.
+    /// For a cluster that has the machine to itself: that daemon keeps copies of all mounts.
     pub fn cut_power(&mut self, number: u16) {
         self.crash_host(number);
+        let parent = self.cgroup_parent(number);
+        eventually("the host's containers are gone, and their cgroups", || {
+            leaks::remove_cgroups(&parent);
+            match leaks::cgroups_of(&parent) {
+                left if left.is_empty() => Ok(()),
+                left => Err(format!("{left:?}")),
+            }
+        });
         let file = self.root.join(format!("{number}.boot_id"));
         let new = std::fs::read("/proc/sys/kernel/random/uuid").expect("a random number");
         std::fs::write(&file, new).expect("a file");

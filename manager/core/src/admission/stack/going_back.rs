@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use swarm_model::{Service, ServiceSpec, Stack, StackRevision, StackState, StackStatus};
+use swarm_model::{DesiredState, Service, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task};
 
 use super::trial::{Ending, Trial};
 use crate::admission::{Admission, Command, Decision, Subject};
@@ -62,11 +62,12 @@ impl Admission<'_> {
 
 impl Trial<'_, '_> {
     fn return_to(&mut self, to: u64, old: &StackRevision) -> Result<StackRevision, ApiError> {
-        // What did its work is not done again: migrations of an older version refuse the newer database.
-        let did_its_work = |service: &&Arc<Service>| {
-            did_its_work(service, self.store.tasks_of_service(service.id).map(|task| &**task))
+        // What did its work is not done again: migrations of an older version refuse the newer database. Nor is one broken off.
+        let stays = |service: &&Arc<Service>| {
+            let tasks = || self.store.tasks_of_service(service.id).map(|task| &**task);
+            did_its_work(service, tasks()) || tasks().any(|task| is_at_work(service, task))
         };
-        let present = |name: &String| self.store.service_called(name).filter(did_its_work);
+        let present = |name: &String| self.store.service_called(name).filter(stays);
         let wanted =
             old.services.iter().map(|(name, spec)| present(name).map_or(spec, |service| &service.spec));
         let services: Vec<ServiceSpec> = wanted.map(|spec| (**spec).clone()).collect();
@@ -78,6 +79,13 @@ impl Trial<'_, '_> {
         let files = old.files.clone();
         Ok(StackRevision { services, networks, volumes, files, back_to: Some(to), ..self.new_revision() })
     }
+}
+
+/// Whether it is the first try of a job that runs once, and was told to start.
+fn is_at_work(service: &Service, task: &Task) -> bool {
+    let runs_once = service.spec.mode.is_job() && service.spec.schedule.is_none();
+    let was_started = task.is_live() && task.desired == DesiredState::Running && task.node.is_some();
+    runs_once && was_started && task.revision == service.revision && task.restarts == 0
 }
 
 /// Somebody else changes something of it at this moment: the next look finds the way free.
