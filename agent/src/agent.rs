@@ -22,7 +22,7 @@ use crate::devices::DeviceWatch;
 use crate::executor::{Answers, Executor};
 use crate::logs::LogStreams;
 use crate::managers::Managers;
-use crate::session::Sessions;
+use crate::session::{Asked, Sessions};
 use crate::task_streams::TaskStreams;
 use crate::tunnels::{Neighbour, Tunnels};
 
@@ -140,7 +140,8 @@ impl Agent {
         let clock = Clock::start();
         let core = AgentCore::new(core_config(config), recovered, clock.now());
         let (status, watch) = watch::channel(status_of(&core));
-        let sessions = Sessions::new(managers, answers.clone(), (logs, tasks));
+        let sessions =
+            Sessions::new(managers, answers.clone(), Asked { logs, tasks, executor: Arc::clone(&executor) });
         let (stop, leaves) = (CancellationToken::new(), CancellationToken::new());
         let node = Arc::clone(&executor);
         let driver =

@@ -5,6 +5,7 @@ mod local;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -13,7 +14,7 @@ use futures_util::future::BoxFuture;
 
 use swarm_agent_core::{Change, Event, Operation};
 use swarm_model::ImageRef;
-use swarm_model::TaskId;
+use swarm_model::{DataPort, TaskId};
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::Container;
 use tokio::sync::mpsc;
@@ -35,6 +36,9 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Begins an operation and returns at once. Its answer goes to the [`Answers`] that the executor was made with.
     fn begin(&self, operation: Operation);
+
+    /// Whether another host gives a sign of life at one of its addresses.
+    fn reaches(&self, addresses: Vec<Ipv4Addr>, port: DataPort) -> BoxFuture<'static, bool>;
 
     /// Opens the output of a task's container; `None` where there is none (yet, or any more).
     fn open_log(&self, task: TaskId, options: LogOptions) -> Option<Box<dyn LogReader>>;

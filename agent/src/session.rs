@@ -1,6 +1,7 @@
 //! The stream to a manager: one at a time, opened and closed as the core says.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_agent_core::{Closed, Event, SessionId};
@@ -13,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
-use crate::executor::Answers;
+use crate::executor::{Answers, Executor};
 use crate::logs::LogStreams;
 use crate::managers::Managers;
 use crate::task_streams::TaskStreams;
@@ -35,15 +36,16 @@ const REMOVED_TRAILER: &str = "swarm-removed";
 pub(crate) struct Sessions {
     managers: Managers,
     answers: Answers,
-    logs: LogStreams,
-    tasks: TaskStreams,
+    asked: Asked,
     current: Option<Current>,
 }
 
 /// What managers ask for beside the core's work.
-struct Asked {
-    logs: LogStreams,
-    tasks: TaskStreams,
+#[derive(Clone)]
+pub(crate) struct Asked {
+    pub logs: LogStreams,
+    pub tasks: TaskStreams,
+    pub executor: Arc<dyn Executor>,
 }
 
 struct Current {
@@ -53,14 +55,14 @@ struct Current {
 }
 
 impl Sessions {
-    pub fn new(managers: Managers, answers: Answers, (logs, tasks): (LogStreams, TaskStreams)) -> Self {
-        Self { managers, answers, logs, tasks, current: None }
+    pub fn new(managers: Managers, answers: Answers, asked: Asked) -> Self {
+        Self { managers, answers, asked, current: None }
     }
 
     pub fn connect(&mut self, session: SessionId, manager: String) {
         let (outbound, messages) = mpsc::channel(OUTBOUND_LIMIT);
         let (managers, answers) = (self.managers.clone(), self.answers.clone());
-        let asked = Asked { logs: self.logs.clone(), tasks: self.tasks.clone() };
+        let asked = self.asked.clone();
         let certified = outbound.clone();
         let task = tokio::spawn(async move {
             let run = run(session, &manager, (certified, messages), &managers, &answers, &asked);
@@ -99,7 +101,7 @@ impl Sessions {
     pub fn disconnect(&mut self, session: SessionId) {
         if self.current.as_ref().is_some_and(|current| current.session == session) {
             self.current = None;
-            self.logs.cancel_all();
+            self.asked.logs.cancel_all();
         }
     }
 }
@@ -124,7 +126,7 @@ async fn run(
         Ok(response) => response.into_inner(),
         Err(status) => return reason(manager, &status, managers),
     };
-    let mut witness = Witness::new(outbound.clone());
+    let mut witness = Witness::new(Arc::clone(&asked.executor), outbound.clone());
     let ended = tokio::select! {
         ended = receive(session, inbound, manager, managers, answers, asked, &mut witness) => ended,
         () = certify(managers, &outbound) => Ok(()),
@@ -188,7 +190,7 @@ async fn receive(
     manager: &str,
     managers: &Managers,
     answers: &Answers,
-    Asked { logs, tasks }: &Asked,
+    Asked { logs, tasks, .. }: &Asked,
     witness: &mut Witness,
 ) -> Result<(), SessionError> {
     let mut inbound = pin!(inbound);

@@ -15,6 +15,8 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
+use crate::executor::Executor;
+
 /// An answer that takes longer comes to the next question.
 const LIMIT: Duration = Duration::from_secs(1);
 /// Hosts that are asked at the same time, and addresses of each.
@@ -23,14 +25,20 @@ const MAX_ADDRESSES: usize = 4;
 
 /// Of one session: it ends with it.
 pub(crate) struct Witness {
+    executor: Arc<dyn Executor>,
     outbound: mpsc::Sender<wire::AgentMessage>,
     places: Arc<Semaphore>,
     port: DataPort,
 }
 
 impl Witness {
-    pub fn new(outbound: mpsc::Sender<wire::AgentMessage>) -> Self {
-        Self { outbound, places: Arc::new(Semaphore::new(HOSTS_AT_ONCE)), port: DataPort::default() }
+    pub fn new(executor: Arc<dyn Executor>, outbound: mpsc::Sender<wire::AgentMessage>) -> Self {
+        Self {
+            executor,
+            outbound,
+            places: Arc::new(Semaphore::new(HOSTS_AT_ONCE)),
+            port: DataPort::default(),
+        }
     }
 
     /// Told with the manager's welcome.
@@ -42,9 +50,10 @@ impl Witness {
     pub fn ask(&self, hosts: Vec<HostQuestion>) {
         for host in hosts {
             let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return };
-            let (outbound, port) = (self.outbound.clone(), self.port);
+            let (outbound, reaches) =
+                (self.outbound.clone(), self.executor.reaches(host.addresses, self.port));
             tokio::spawn(async move {
-                if tokio::time::timeout(LIMIT, lives(&host.addresses, port)).await == Ok(true) {
+                if tokio::time::timeout(LIMIT, reaches).await == Ok(true) {
                     let answer = AgentMessage::HostsAnswered(vec![host.node]);
                     // The session may have ended.
                     let _ = outbound.try_send((&answer).into());

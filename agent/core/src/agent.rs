@@ -27,6 +27,7 @@ use crate::interface::{
 use crate::lane::Lane;
 use crate::mesh_follower::MeshFollower;
 use crate::networks_follower::NetworksFollower;
+use crate::patience::Patience;
 use crate::probes::Probes;
 use crate::readiness::CheckResult;
 use crate::status_outbox::Outbox;
@@ -56,8 +57,7 @@ pub struct AgentCore {
     node: NodeRecord,
     node_on_disk: NodeRecord,
     heartbeat: Duration,
-    /// Heartbeats that were sent since the manager last said something.
-    unanswered: u32,
+    patience: Patience,
     assignments: Table,
     /// A manager has told this process everything that is assigned.
     confirmed: bool,
@@ -114,7 +114,7 @@ impl AgentCore {
             node: recovered.node.clone(),
             node_on_disk: recovered.node.clone(),
             heartbeat: Duration::ZERO,
-            unanswered: 0,
+            patience: Patience::default(),
             assignments: Table::default(),
             confirmed: false,
             tasks: BTreeMap::new(),

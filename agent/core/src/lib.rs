@@ -20,6 +20,7 @@ mod lane;
 mod mesh_follower;
 mod networks_follower;
 mod outcome;
+mod patience;
 mod probes;
 mod programming;
 mod readiness;

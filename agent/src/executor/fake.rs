@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use swarm_agent_core::fake::{Delays, FakeNode};
 use swarm_agent_core::{Change, Event, Exit, Operation, Recovered};
-use swarm_model::TaskId;
+use swarm_model::{DataPort, TaskId};
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::Container;
 use tokio::sync::mpsc;
@@ -87,6 +88,11 @@ impl FakeExecutor {
 }
 
 impl Executor for FakeExecutor {
+    /// It has no tunnel, and sends nothing into the networks of the machine that it is played on.
+    fn reaches(&self, _: Vec<Ipv4Addr>, _: DataPort) -> BoxFuture<'static, bool> {
+        Box::pin(async { false })
+    }
+
     fn persist(&self, changes: Vec<Change>) {
         self.shared.node.lock().persist(changes);
     }

@@ -30,6 +30,7 @@ mod warm_copies;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::DirBuilder;
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use swarm_agent_core::{Change, Event, ImageRefKey, Occasion, Operation, Recovered, TaskFile};
 use swarm_image::{ImageConfig, RegistryOptions};
-use swarm_model::{Assignment, EngineDescription, MoveKey, NodeId, TaskId};
+use swarm_model::{Assignment, DataPort, EngineDescription, MoveKey, NodeId, TaskId};
 use swarm_pki::Peers;
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::logs::{ReadOptions, Reader, Stream};
@@ -264,6 +265,10 @@ impl LocalExecutor {
 }
 
 impl Executor for LocalExecutor {
+    fn reaches(&self, addresses: Vec<Ipv4Addr>, port: DataPort) -> BoxFuture<'static, bool> {
+        Box::pin(async move { crate::witness::lives(&addresses, port).await })
+    }
+
     fn persist(&self, changes: Vec<Change>) {
         self.node.unwritten.put(changes);
     }

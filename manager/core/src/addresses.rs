@@ -85,16 +85,17 @@ impl AddressBook {
         store: &'s Store,
         claims: &PendingClaims,
     ) -> Option<&'s Network> {
-        let taken = |network: &Network| {
-            let joined = self.joined.get(&network.id).copied().unwrap_or_default();
-            joined + claims.writes_with_network(&network.spec.name)
-        };
         let chosen = &spec.task.container.chosen_addresses;
         store
             .networks_of(spec)
             .filter(|network| !chosen.contains_key(&network.spec.name))
-            .find(|network| store.free_addresses(network) <= taken(network))
+            .find(|network| self.is_full(network, store, claims))
             .map(|it| &**it)
+    }
+
+    pub fn is_full(&self, network: &Network, store: &Store, claims: &PendingClaims) -> bool {
+        let joined = self.joined.get(&network.id).copied().unwrap_or_default();
+        store.free_addresses(network) <= joined + claims.writes_with_network(&network.spec.name)
     }
 
     pub fn join(&mut self, spec: &ServiceSpec, store: &Store) {

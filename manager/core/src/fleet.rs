@@ -25,7 +25,8 @@ const RETURNS_PER_SECOND: u32 = 200;
 /// Heartbeats per second that one leader takes in: the interval grows so that the whole fleet stays below. Of 2,000 nodes
 /// one that is gone is found within 4 s.
 const MAX_BEATS_PER_SECOND: u64 = 1_500;
-/// Silent hosts that are asked per second: half of a large fleet behind a dead switch must not keep its leader busy.
+/// Hosts that are asked per second. Half of a large fleet behind a dead switch must not keep its leader busy; nor must agents that are
+/// late because it is busy already.
 const MAX_ASKED_PER_SECOND: u32 = 300;
 /// Nodes that ask a silent host, beside the leader's own.
 const WITNESSES: usize = 2;
@@ -56,7 +57,7 @@ struct Member {
     has_reported: bool,
     /// When its agent was heard, or the leader began to listen.
     last_heard: Timestamp,
-    /// The same of its host: of its agent, or of an answer to others.
+    /// The same of its host: of its agent, or of an answer to others. An answer holds until it is the host's turn again, which may lie ahead.
     host_heard: Timestamp,
     /// Since when others ask its host in vain.
     asked_since: Option<Timestamp>,
@@ -113,6 +114,8 @@ pub(crate) struct Fleet {
     unanswered: usize,
     expected: usize,
     many_until: Timestamp,
+    /// The last turn that was given to a host that answered.
+    last_turn: Timestamp,
 }
 
 /// What was found about silent nodes.
@@ -267,7 +270,8 @@ impl Fleet {
         if member.asked_since.take().is_none() {
             return false;
         }
-        member.host_heard = now;
+        self.last_turn = self.last_turn.max(now) + round_of(1);
+        member.host_heard = now + self.last_turn.since(now).saturating_sub(member.limits(self.loss).part());
         let Verdict::Here(silence) =
             member.limits(self.loss).judge(&member.silences(now, Duration::ZERO), false, true)
         else {
@@ -315,6 +319,7 @@ impl Fleet {
             let silences = member.silences(now, limits.part());
             let (fell_before, restarts) = (member.fell_with_many, member.is_restarting());
             let doubted = silences.agent >= limits.doubt();
+            let has_turn = now >= member.host_heard;
             let in_doubt_at = member.last_heard + limits.doubt();
             let many = limits.is_suspected(&silences)
                 && *many.get_or_insert_with(|| self.are_many_silent(now, limits.doubt()));
@@ -330,7 +335,7 @@ impl Fleet {
                     found.lost.push(self.lose(node, cause, now));
                 }
                 Verdict::Here(silence) => {
-                    found.doubted.extend(doubted.then_some(node));
+                    found.doubted.extend((doubted && has_turn).then_some(node));
                     self.deadlines.insert((next, node));
                     let Some(member) = self.members.get_mut(&node) else { continue };
                     member.deadline = Some(next);

@@ -17,8 +17,6 @@ use crate::timers::Timer;
 
 /// From the registration to the manager's welcome.
 const WELCOME_LIMIT: Duration = Duration::from_secs(5);
-/// Beats without an answer before a manager is left.
-const PATIENCE: u32 = 2;
 /// The interval told by a manager is taken within these bounds.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
@@ -49,6 +47,7 @@ impl AgentCore {
             departure: self.going.as_ref().map(|going| going.departure),
         };
         effects.push(Effect::Register { session, registration });
+        self.patience.registered(now);
         self.timers.set(Timer::Welcome, now + WELCOME_LIMIT);
     }
 
@@ -79,19 +78,16 @@ impl AgentCore {
         }
     }
 
-    /// A manager that left two beats unanswered cannot be heard: another one may lead by now, and would soon take this node
-    /// for lost. One may have more to do at the moment than answer at once, and dialling it anew is more work for it.
     pub(super) fn beat(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         let Some(session) = self.dialer.up() else { return };
-        if self.unanswered == PATIENCE {
-            self.hang_up(now, "the manager does not answer".to_owned(), effects);
-        } else {
-            self.unanswered += 1;
+        if self.patience.beat(now, self.heartbeat) {
             let disk_shortage = self.disk_shortage.clone();
             let departure = self.going.as_ref().map(|going| going.departure);
             let message = AgentMessage::Heartbeat { disk_shortage, departure };
             effects.push(Effect::Send { session, message });
             self.timers.set(Timer::Heartbeat, now + self.heartbeat);
+        } else {
+            self.hang_up(now, "the manager does not answer".to_owned(), effects);
         }
     }
 
@@ -106,7 +102,7 @@ impl AgentCore {
             return;
         }
         let welcomed = self.dialer.up().is_some();
-        self.unanswered = 0;
+        self.patience.answered(now);
         match message {
             ManagerMessage::Welcome(welcome) => self.welcomed(now, welcome, effects),
             ManagerMessage::Assignments(_)

@@ -27,6 +27,7 @@ struct Scene {
     hung: BTreeSet<u8>,
     gone: BTreeSet<u8>,
     lost: Vec<(u8, u64)>,
+    questions: u32,
 }
 
 impl Scene {
@@ -36,7 +37,15 @@ impl Scene {
             fleet.add(node(number), at(0), Duration::from_millis(BEAT), Duration::ZERO);
             fleet.open(node(number), SessionId(number.into()), at(0), Duration::from_millis(BEAT));
         }
-        Self { fleet, now: 0, nodes, hung: BTreeSet::new(), gone: BTreeSet::new(), lost: Vec::new() }
+        Self {
+            fleet,
+            now: 0,
+            nodes,
+            hung: BTreeSet::new(),
+            gone: BTreeSet::new(),
+            lost: Vec::new(),
+            questions: 0,
+        }
     }
 
     fn run_to(&mut self, end: u64) {
@@ -57,6 +66,7 @@ impl Scene {
         for doubted in found.doubted {
             if self.fleet.witnesses(node(1), doubted, at(self.now)).next().is_some() {
                 self.fleet.asked(doubted, Some(at(self.now)));
+                self.questions += 1;
                 if !self.gone.iter().any(|gone| node(*gone) == doubted) {
                     self.fleet.answered(doubted, at(self.now));
                 }
@@ -415,4 +425,19 @@ fn a_node_that_was_not_heard_lately_is_no_witness() {
     scene.gone.insert(2);
     scene.run_to(1_900);
     assert_eq!(witnesses(&scene), [1]);
+}
+
+#[test]
+fn hosts_of_late_agents_were_asked_so_often_that_the_leader_had_no_time_for_the_agents() {
+    let mut scene = Scene::new(250);
+    scene.hung = (10..=250).collect();
+    scene.run_to(5_000);
+    scene.questions = 0;
+    scene.run_to(15_000);
+    assert!(scene.questions <= MAX_ASKED_PER_SECOND * 10 + 250, "{}", scene.questions);
+    assert!((10..=250).all(|number| scene.fleet.silence(node(number)) == Silence::Agent));
+    // One that goes meanwhile is found.
+    scene.gone.insert(100);
+    scene.run_to(18_000);
+    assert_eq!(scene.lost(), [100]);
 }

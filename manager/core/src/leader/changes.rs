@@ -45,7 +45,6 @@ impl Leader {
             Changed::ServiceRemoved(service) => {
                 self.mesh.remove_service(service.id);
                 self.service_in_networks(service, store);
-                self.retry_in_networks(&service.addresses, store);
                 self.dirty_slots.forget(service.id);
                 self.dirty.insert(service.id);
                 self.wake_waiting(service.id, store);
@@ -223,7 +222,6 @@ impl Leader {
             self.observations.forget(task.id);
             self.gates.release(task.id);
             self.plan.end_task(task, store);
-            self.retry_in_networks(&task.networks, store);
             self.dirty.insert(task.service);
             self.wake_waiting(task.service, store);
         } else {

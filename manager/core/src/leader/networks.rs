@@ -1,9 +1,8 @@
 //! What nodes are told of networks follows from the store, and from which tasks serve.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
 
-use swarm_model::{NetworkId, NodeId, Service, ServiceId, Task, Timestamp};
+use swarm_model::{NodeId, Service, Task, Timestamp};
 
 use super::Leader;
 use crate::api::TablesView;
@@ -65,18 +64,6 @@ impl Leader {
         let networks: BTreeSet<_> = networks.map(|network| network.id).collect();
         for network in networks {
             self.networks.mark_service(network, service.id);
-        }
-    }
-
-    /// Tasks may have waited for these addresses, which are free now.
-    pub(super) fn retry_in_networks(&mut self, freed: &BTreeMap<NetworkId, Ipv4Addr>, store: &Store) {
-        for network in freed.keys().filter_map(|id| store.network(*id)) {
-            let is_on = |service: &ServiceId| {
-                let service = store.service(*service);
-                service.is_some_and(|it| it.spec.task.container.networks.contains_key(&network.spec.name))
-            };
-            let waiting: Vec<ServiceId> = self.plan.waiting_services().filter(is_on).collect();
-            waiting.into_iter().for_each(|service| self.plan.retry_service(service));
         }
     }
 }

@@ -107,6 +107,7 @@ impl Leader {
         }
         self.go_on(&mut draft);
         self.plan.wake();
+        self.wake_for_addresses(&draft);
         for service in self.plan.next_to_retry(store) {
             if draft.is_full() {
                 break;

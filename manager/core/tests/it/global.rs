@@ -12,7 +12,11 @@ fn global(name: &str) -> ServiceSpec {
     ServiceSpec { mode: ServiceMode::Global, ..specs::service(name, 1) }
 }
 
-fn change_node(world: &mut World, agent: usize, change: impl FnOnce(&mut swarm_model::NodeSpec)) -> NodeId {
+pub fn change_node(
+    world: &mut World,
+    agent: usize,
+    change: impl FnOnce(&mut swarm_model::NodeSpec),
+) -> NodeId {
     let id = world.agents[agent].node;
     let node =
         world.nodes().into_iter().find(|view| view.node.id == id).expect("it is a member").node.clone();

@@ -12,8 +12,8 @@ use swarm_pki::{Dialler, JoinRequest, JoinToken, join};
 
 /// Nodes that join at the same time.
 const JOINING: usize = 32;
-/// Data addresses of the nodes; nothing is ever sent there.
-const FIRST_DATA_ADDRESS: u32 = Ipv4Addr::new(198, 18, 0, 1).to_bits();
+/// Data addresses of the nodes. A manager's host that asks there for a sign of life answers itself, and nothing leaves it.
+const FIRST_DATA_ADDRESS: u32 = Ipv4Addr::new(127, 18, 0, 1).to_bits();
 
 /// A node's agent, and what it believes to be its node.
 pub struct Fleet {

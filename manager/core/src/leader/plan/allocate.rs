@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use swarm_model::{NodeId, NodeState, ServiceSpec, TaskId};
+use swarm_model::{NetworkId, NodeId, NodeState, ServiceSpec, TaskId};
 
 use super::Draft;
 use crate::leader::Leader;
@@ -16,8 +16,15 @@ pub(super) type Places = BTreeMap<TaskId, (NodeId, Ipv4Addr)>;
 pub(super) enum Full {
     /// Another one may.
     Node(String),
-    /// Until a task ends.
-    Network(String),
+    /// Until it has what is lacking.
+    Network(String, Lack),
+}
+
+/// The address that a task waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lack {
+    AnyIn(NetworkId),
+    Chosen(NetworkId, Ipv4Addr),
 }
 
 impl Leader {
@@ -33,15 +40,16 @@ impl Leader {
         for (task, node) in placed {
             if let Some(network) = draft.addresses.full_network(spec, draft.store, draft.claims) {
                 self.plan.scheduler.remove_task(task);
-                refusal = Some(Full::Network(format!(
+                let reason = format!(
                     "network {} has no free address; a new one with a larger --subnet has more",
                     network.spec.name
-                )));
+                );
+                refusal = Some(Full::Network(reason, Lack::AnyIn(network.id)));
                 continue;
             }
-            if let Some(reason) = self.awaited_address(spec, draft.store) {
+            if let Some(full) = self.awaited_address(spec, draft.store) {
                 self.plan.scheduler.remove_task(task);
-                refusal = Some(Full::Network(reason));
+                refusal = Some(full);
                 continue;
             }
             match draft.addresses.take(node, draft.store) {
@@ -60,14 +68,33 @@ impl Leader {
         refusal
     }
 
-    /// An address that an operator chose goes from task to task: once the one before has ended, or was lost with its node.
-    fn awaited_address(&self, spec: &ServiceSpec, store: &Store) -> Option<String> {
+    fn awaited_address(&self, spec: &ServiceSpec, store: &Store) -> Option<Full> {
         spec.task.container.chosen_addresses.iter().find_map(|(name, chosen)| {
-            let holder = store.task_at(store.network_called(name)?.id, chosen.ipv4)?;
-            let is_there =
-                |node: &NodeId| store.node(*node).is_some() && self.fleet.state(*node) != NodeState::Down;
-            holder.node.filter(is_there)?;
-            Some(format!("the task before still has the address {} in network {name}", chosen.ipv4))
+            let (network, address) = (store.network_called(name)?.id, chosen.ipv4);
+            self.is_held(network, address, store).then(|| {
+                let reason = format!("the task before still has the address {address} in network {name}");
+                Full::Network(reason, Lack::Chosen(network, address))
+            })
         })
+    }
+
+    /// An address that an operator chose goes from task to task: once the one before has ended, or was lost with its node.
+    fn is_held(&self, network: NetworkId, address: Ipv4Addr, store: &Store) -> bool {
+        let node = store.task_at(network, address).and_then(|holder| holder.node);
+        node.is_some_and(|node| store.node(node).is_some() && self.fleet.state(node) != NodeState::Down)
+    }
+
+    /// Addresses become free in many ways, also by a write that needed none after all. So it is looked whether they are.
+    pub(super) fn wake_for_addresses(&mut self, draft: &Draft<'_>) {
+        let Draft { store, claims, addresses, .. } = draft;
+        let is_over = |lack: &Lack| match *lack {
+            Lack::AnyIn(id) => store.network(id).is_none_or(|it| !addresses.is_full(it, store, claims)),
+            Lack::Chosen(network, address) => !self.is_held(network, address, store),
+        };
+        let over: Vec<Lack> = self.plan.lacking.keys().copied().filter(is_over).collect();
+        for lack in over {
+            let services = self.plan.lacking.remove(&lack).unwrap_or_default();
+            services.into_iter().for_each(|service| self.plan.retry_service(service));
+        }
     }
 }

@@ -128,7 +128,10 @@ impl Leader {
                     draft.still_waiting.push(service.id);
                     Some(Reason::of(reason).passing())
                 }
-                Some(Full::Network(reason)) => Some(Reason::of(reason)),
+                Some(Full::Network(reason, lack)) => {
+                    self.plan.lacking.entry(lack).or_default().insert(service.id);
+                    Some(Reason::of(reason))
+                }
                 None => None,
             };
             match full.map(Refused::from).or_else(|| plan.refusal.map(Refused::from)) {

@@ -9,6 +9,7 @@ use swarm_model::{
 };
 
 use super::Draft;
+use super::allocate::Lack;
 use crate::fleet::Fleet;
 use crate::orchestrator::{Remark, TaskAction};
 use crate::reason::{Reason, Refused};
@@ -30,6 +31,8 @@ pub struct PlanState {
     pub(super) refusals: BTreeMap<ServiceId, Refused>,
     /// Those of them that time alone does not lift: nodes that are busy starting tasks are not for long.
     pub(super) stuck: BTreeSet<ServiceId>,
+    /// Services whose tasks wait for an address.
+    pub(super) lacking: BTreeMap<Lack, BTreeSet<ServiceId>>,
     /// What the last decision about a service did not do, and why. For operators.
     remarks: BTreeMap<ServiceId, Vec<Remark>>,
     /// Services to decide about again when a task of theirs comes up.
@@ -180,6 +183,10 @@ impl PlanState {
         self.remarks.remove(&service);
         self.awaiting.remove(&service);
         self.rest.remove(&service);
+        self.lacking.retain(|_, services| {
+            services.remove(&service);
+            !services.is_empty()
+        });
     }
 
     /// Whether no node is in sight for tasks of the service.
@@ -227,11 +234,6 @@ impl PlanState {
         } else {
             self.awaiting.remove(&service);
         }
-    }
-
-    /// Those with tasks that have no node.
-    pub fn waiting_services(&self) -> impl Iterator<Item = ServiceId> {
-        self.waiting.keys().copied()
     }
 
     pub fn retry_service(&mut self, service: ServiceId) {
