@@ -16,6 +16,7 @@ mod copy;
 mod fetch;
 mod files;
 mod run;
+mod ssh;
 mod stages;
 mod store;
 mod tree;
@@ -39,6 +40,7 @@ use crate::images::{Images, ReadyImage};
 use crate::text::chain;
 pub use archive::BuiltImage;
 pub use files::BuildFiles;
+pub use ssh::{Asked, SshAgents};
 use stages::Done;
 use store::{Layer, Scratch, Store};
 use tree::{Digester, open_host};
@@ -65,6 +67,7 @@ pub struct BuildRequest {
     /// By the names that `FROM` and `--from` give them: images that the cluster has itself. All others come from their registry.
     pub images: BTreeMap<String, ImageRef>,
     pub secrets: BTreeMap<String, Vec<u8>>,
+    pub ssh_agents: Option<SshAgents>,
     /// Of the image, in full. The first one's repository is whom caches of `RUN --mount=type=cache` belong to.
     pub names: Vec<String>,
     /// Do every step, whatever was done before.

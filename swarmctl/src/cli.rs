@@ -22,7 +22,7 @@ use crate::flags::{CreateFlags, UpdateFlags};
 use crate::output::Format;
 use crate::parse;
 
-pub use build::{BuildArgs, BuildSecret, ProgressForm, SecretSource};
+pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 pub use cluster::{ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, SilenceArgs};
 pub use exec::{AttachArgs, CopyArgs, ExecArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};

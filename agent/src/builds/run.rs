@@ -23,6 +23,7 @@ use swarm_runtime::{
     Resources, Runtime,
 };
 
+use super::ssh::{MAX_SOCKETS, Socket};
 use super::store::{CacheUse, Scratch};
 use super::tree::{Copier, Dress, open};
 use super::{Build, BuildEvent, Done, Failed, LAST_LINES};
@@ -86,6 +87,23 @@ struct Surroundings {
     confidential: Confidential,
     /// Held until it has ended.
     caches: Vec<CacheUse>,
+    sockets: Vec<Socket>,
+}
+
+impl Surroundings {
+    fn add_socket(&mut self, socket: Socket, target: String) -> Result<(), Failed> {
+        if self.sockets.len() == MAX_SOCKETS {
+            return Err(format!("a command can have {MAX_SOCKETS} SSH agents at the most").into());
+        }
+        self.mounts.push(Mount::Bind {
+            source: socket.path.clone(),
+            target,
+            readonly: true,
+            from_image: false,
+        });
+        self.sockets.push(socket);
+        Ok(())
+    }
 }
 
 impl Build {
@@ -105,7 +123,7 @@ impl Build {
         scratch: &Scratch,
     ) -> Result<PathBuf, Failed> {
         let place = scratch.directory()?;
-        let Surroundings { mounts, confidential, caches } = self.surroundings(run, done, scratch)?;
+        let Surroundings { mounts, confidential, caches, sockets } = self.surroundings(run, done, scratch)?;
         let mut targets: Vec<String> = ETC_FILES.map(str::to_owned).to_vec();
         targets.extend(mounts.iter().map(|mount| mount.target().to_owned()));
         targets.extend(confidential.files.iter().map(|file| file.target.clone()));
@@ -148,7 +166,7 @@ impl Build {
             error => chain(&error),
         })?;
         self.watch(step, &container)?;
-        drop(caches);
+        drop((caches, sockets));
         let files = place.join("files");
         self.runtime.take_files(&id, &files)?;
         drop(running);
@@ -273,6 +291,11 @@ impl Build {
                         around.confidential.files.push(GivenFile { target, uid, gid, mode, content });
                     }
                 }
+                MountKind::Ssh { id, required, mode, uid, gid } => {
+                    if let Some(socket) = self.ssh_socket(id, *required, [*mode, *uid, *gid], scratch)? {
+                        around.add_socket(socket, target)?;
+                    }
+                }
                 MountKind::SecretVariable { id, name, required } => {
                     if let Some(content) = secret(id, *required)? {
                         let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'));
@@ -286,6 +309,22 @@ impl Build {
         // One inside of another comes after it, or it would be hidden.
         around.mounts.sort_by_key(|mount| Path::new(mount.target()).components().count());
         Ok(around)
+    }
+
+    fn ssh_socket(
+        &self,
+        id: &str,
+        required: bool,
+        access: [u32; 3],
+        scratch: &Scratch,
+    ) -> Result<Option<Socket>, Failed> {
+        match self.request.ssh_agents.as_ref().filter(|agents| agents.has(id)) {
+            Some(agents) => Ok(Some(agents.listen(id, &scratch.directory()?, access)?)),
+            None if required => {
+                Err(format!("SSH agent {id}: not found; it is required: give it with --ssh {id}").into())
+            }
+            None => Ok(None),
+        }
     }
 
     fn cache(

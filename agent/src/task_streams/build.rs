@@ -19,6 +19,7 @@ use swarm_proto::v1 as wire;
 use swarm_proto::v1::build_news::News;
 use swarm_proto::v1::from_task::Message as Said;
 use swarm_proto::v1::task_streams_client::TaskStreamsClient;
+use swarm_proto::v1::to_task::Message as Heard;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,7 +29,7 @@ use tonic::{Status, Streaming};
 
 use super::volume::{begin, end, receive};
 use super::{Ends, Node, not_tried, refuse, say, see_out};
-use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, BuiltImage};
+use crate::builds::{Asked, BuildError, BuildEvent, BuildFiles, BuildRequest, BuiltImage, SshAgents};
 use crate::text::chain;
 
 /// That the operator has not taken; more hold up the build.
@@ -90,6 +91,7 @@ async fn run(
     begin(node, wanted.names.first().map_or("", String::as_str), outbound).await;
     let (offered, offers) = watch::channel(Arc::default());
     let offered = wanted.tells_finished_layers.then_some(offered);
+    let (agents, questions) = SshAgents::new(wanted.ssh_agents.iter().cloned().collect());
     let mut request = match request(wanted, &files.top()) {
         Ok(request) => request,
         Err(reason) => return Ok(Some(Err(failure(0, reason)))),
@@ -99,6 +101,7 @@ async fn run(
         Err(failure) => return Ok(Some(Err(failure))),
     };
     request.finished_layers = offered;
+    request.ssh_agents = Some(agents);
     tell_marks(&files, outbound).await;
     let count = request.contexts.len() + 1;
     let update = move |pieces| files.update(pieces, count).map(|()| files);
@@ -124,7 +127,7 @@ async fn run(
     };
     Ok(tokio::select! {
         done = work => Some(done),
-        () = gone(inbound) => None,
+        () = ask(questions, inbound, outbound) => None,
     })
 }
 
@@ -135,6 +138,31 @@ async fn tell_marks(files: &BuildFiles, outbound: &mpsc::Sender<wire::FromTask>)
         marks.chunks(MAX_MARKS).map(|marks| wire::BuildFiles { marks: marks.to_vec(), is_last: false });
     for part in parts.chain([wire::BuildFiles { marks: Vec::new(), is_last: true }]) {
         say(outbound, Said::Build(wire::BuildNews { news: Some(News::Files(part)) })).await;
+    }
+}
+
+/// Passes on what commands ask of SSH agents, one question at a time, until the operator is gone.
+async fn ask(
+    mut questions: mpsc::Receiver<Asked>,
+    inbound: &mut Streaming<wire::ToTask>,
+    outbound: &mpsc::Sender<wire::FromTask>,
+) {
+    let mut waiting = None;
+    loop {
+        tokio::select! {
+            Some((question, reply)) = questions.recv(), if waiting.is_none() => {
+                waiting = Some(reply);
+                say(outbound, Said::Build(wire::BuildNews { news: Some(News::SshQuestion(question)) })).await;
+            }
+            heard = inbound.message() => match heard {
+                Ok(Some(wire::ToTask { message: Some(Heard::SshAnswer(answer)) })) => {
+                    // The command may have ended.
+                    let _ = waiting.take().map(|reply| reply.send(answer));
+                }
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => return,
+            },
+        }
     }
 }
 
@@ -174,6 +202,7 @@ fn request(wanted: wire::BuildImage, files: &Path) -> Result<BuildRequest, Strin
         no_cache,
         files_id: _,
         tells_finished_layers: _,
+        ssh_agents: _,
     } = wanted;
     let in_full = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(in_full).collect::<Result<_, _>>().map_err(|error| chain(&error))?;
@@ -199,6 +228,7 @@ fn request(wanted: wire::BuildImage, files: &Path) -> Result<BuildRequest, Strin
         contexts,
         images: BTreeMap::new(),
         secrets,
+        ssh_agents: None,
         names,
         no_cache,
         finished_layers: None,

@@ -65,6 +65,7 @@ pub async fn run(
                 }
                 Some(Heard::Detach(_)) => return session.detach().map_err(failed),
                 Some(Heard::Begin(_)) => return Err(Status::invalid_argument("the stream has begun already")),
+                Some(Heard::SshAnswer(_)) => {}
                 // The operator is gone. Whatever runs for them is hung up with the session.
                 None => return Ok(()),
             },

@@ -38,6 +38,7 @@ fn mount_key(mount: &Mount) -> Value {
         }
         MountKind::Tmpfs { size_bytes } => json!(["tmpfs", size_bytes]),
         MountKind::Secret { id, required, mode, uid, gid } => json!(["secret", id, required, mode, uid, gid]),
+        MountKind::Ssh { id, required, mode, uid, gid } => json!(["ssh", id, required, mode, uid, gid]),
         MountKind::SecretVariable { id, name, required } => json!(["secret variable", id, name, required]),
     };
     json!([kind, mount.target, mount.read_only])

@@ -49,6 +49,14 @@ pub enum MountKind {
         name: String,
         required: bool,
     },
+    /// The socket of an SSH agent of whoever builds.
+    Ssh {
+        id: String,
+        required: bool,
+        mode: u32,
+        uid: u32,
+        gid: u32,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,13 +127,9 @@ pub(crate) fn read(
             vec![(MountKind::Tmpfs { size_bytes }, absolute, false)]
         }
         "secret" => secret(&mut options, target.map(|_| absolute))?,
-        "ssh" => {
-            return Err(
-                "builds get no SSH agent; give the key as a secret: --mount=type=secret,id=…".to_owned()
-            );
-        }
+        "ssh" => vec![(ssh(&mut options)?, target.map(|_| absolute).unwrap_or_default(), true)],
         other => {
-            let suggestion = suggestion(other, ["bind", "cache", "tmpfs", "secret"]);
+            let suggestion = suggestion(other, ["bind", "cache", "tmpfs", "secret", "ssh"]);
             return Err(format!("unsupported mount type {other:?}{suggestion}"));
         }
     };
@@ -183,6 +187,29 @@ fn secret(options: &mut Options, target: Option<String>) -> Result<Vec<(MountKin
         mounts.push((MountKind::SecretVariable { id, name, required }, String::new(), true));
     }
     Ok(mounts)
+}
+
+fn ssh(options: &mut Options) -> Result<MountKind, String> {
+    Ok(MountKind::Ssh {
+        id: options.text("id").filter(|id| !id.is_empty()).unwrap_or_else(|| "default".to_owned()),
+        required: options.switch("required")?.unwrap_or(false),
+        mode: options.number("mode", 8)?.unwrap_or(0o600),
+        uid: options.number("uid", 10)?.unwrap_or(0),
+        gid: options.number("gid", 10)?.unwrap_or(0),
+    })
+}
+
+/// Sockets of SSH agents are numbered unless they have a target, as in Docker. Answers where the first one is.
+pub(crate) fn place_ssh_agents(mounts: &mut [Mount]) -> Option<String> {
+    let mut first = None;
+    let agents = mounts.iter_mut().filter(|mount| matches!(mount.kind, MountKind::Ssh { .. }));
+    for (number, mount) in agents.enumerate() {
+        if mount.target.is_empty() {
+            mount.target = format!("/run/buildkit/ssh_agent.{number}");
+        }
+        first.get_or_insert_with(|| mount.target.clone());
+    }
+    first
 }
 
 /// What is left when all is read that a kind of mount has was a mistake.

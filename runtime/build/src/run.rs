@@ -54,7 +54,7 @@ impl Builder<'_> {
             })?);
         }
         let (args, script) = command(state, line);
-        let env = self.environment(state);
+        let env = self.environment(state, mount::place_ssh_agents(&mut mounts));
         self.build
             .budget
             .spend(env.iter().chain(&args).map(|text| text.len() + size_of::<String>()).sum())?;
@@ -64,8 +64,11 @@ impl Builder<'_> {
         Ok((Run { args, script, env, directory, user, mounts, without_network }, history))
     }
 
-    fn environment(&self, state: &State) -> Vec<String> {
+    fn environment(&self, state: &State, ssh_agent: Option<String>) -> Vec<String> {
         let mut variables = state.variables.clone();
+        if let Some(socket) = ssh_agent {
+            variables.entry("SSH_AUTH_SOCK".to_owned()).or_insert(socket);
+        }
         for (name, value) in self.build.request.arguments.iter().filter(|(name, _)| is_proxy(name)) {
             for name in [name.to_ascii_lowercase(), name.to_ascii_uppercase()] {
                 variables.entry(name).or_insert_with(|| value.clone());

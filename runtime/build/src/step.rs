@@ -76,7 +76,7 @@ impl MountKind {
         match self {
             Self::Bind { from, .. } => Some(from),
             Self::Cache { from, .. } => from.as_ref().map(|(from, _)| from),
-            Self::Tmpfs { .. } | Self::Secret { .. } | Self::SecretVariable { .. } => None,
+            Self::Tmpfs { .. } | Self::Secret { .. } | Self::SecretVariable { .. } | Self::Ssh { .. } => None,
         }
     }
 }

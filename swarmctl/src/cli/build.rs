@@ -34,6 +34,9 @@ pub struct BuildArgs {
     /// File or variable of this machine that RUN --mount=type=secret sees, and nothing else
     #[arg(long, value_parser = build_secret, value_name = "id=ID,src=FILE|env=NAME")]
     pub secret: Vec<BuildSecret>,
+    /// SSH agent or keys of this machine that sign for RUN --mount=type=ssh
+    #[arg(long, value_parser = build_ssh, value_name = "default|ID[=SOCKET|KEY[,KEY]]")]
+    pub ssh: Vec<BuildSsh>,
     /// Another directory or image that the Dockerfile may name in FROM, COPY --from and RUN --mount
     #[arg(long, value_parser = parse::key_value, value_name = "NAME=PATH|docker-image://IMAGE")]
     pub build_context: Vec<(String, String)>,
@@ -108,6 +111,22 @@ fn build_secret(text: &str) -> Result<BuildSecret, String> {
         (None, None) => SecretSource::File(PathBuf::from(&id)),
     };
     Ok(BuildSecret { id, source })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BuildSsh {
+    pub id: String,
+    /// An agent's socket, or files with keys. None: the agent of this environment.
+    pub paths: Vec<PathBuf>,
+}
+
+fn build_ssh(text: &str) -> Result<BuildSsh, String> {
+    let (id, paths) = text.split_once('=').unwrap_or((text, ""));
+    let paths = paths.split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect();
+    match id {
+        "" => Err("it needs an id, as in default or deploy=FILE".to_owned()),
+        id => Ok(BuildSsh { id: id.to_owned(), paths }),
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -193,4 +193,31 @@ fn deploys_what_is_saved(cluster: &Cluster, watching: &[&str], save: impl FnOnce
     assert!(lines.any(waits), "it ended by itself");
     kill(Pid::from_raw(build.id().cast_signed()), Signal::SIGINT).expect("it runs");
     eventually("it ends", || build.try_wait().expect("a child").ok_or_else(|| "it goes on".to_owned()));
+}
+
+/// The step is OpenSSH's own `ssh-add`, with the libraries that it has on this machine.
+#[test]
+fn a_step_has_the_operators_ssh_agent_sign_and_cannot_change_it() {
+    let cluster = Cluster::start(2);
+    let base = busybox_image("shop/base:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &base]);
+    let prepare = "ssh-keygen -q -t ed25519 -N '' -f key && mkdir -p source/root && cp key.pub source/root && \
+        cp -L --parents /usr/bin/ssh-add $(ldd /usr/bin/ssh-add | grep -o '/[^ ]*') source/root";
+    let prepared = Command::new("sh").args(["-c", prepare]).current_dir(cluster.directory()).status();
+    assert!(prepared.expect("a shell").success());
+    let source = cluster.directory().join("source");
+    let dockerfile = "FROM shop/base:1\nCOPY root /\nUSER 7\n\
+        RUN --mount=type=ssh,id=absent test ! -e $SSH_AUTH_SOCK\n\
+        RUN --mount=type=ssh,id=git,required,uid=7 ssh-add -T /key.pub && ! ssh-add -D && ssh-add -T /key.pub\n\
+        RUN test ! -e /run/buildkit -a -z \"$SSH_AUTH_SOCK\"\n";
+    fs::write(source.join("Dockerfile"), dockerfile).expect("written");
+    let source = source.display().to_string();
+    let build = |more: &[&str]| cluster.ctl(&[&["image", "build", "-t", "web", &source], more].concat());
+    let without = build(&[]);
+    assert!(without.stderr.contains("it is required: give it with --ssh git"), "{without:?}");
+    let no_key = build(&["--ssh", "git=/nowhere"]);
+    assert!(no_key.stderr.contains("ssh-add did not take the keys"), "{no_key:?}");
+    let built = build(&["--ssh", &format!("git={}", cluster.directory().join("key").display())]);
+    assert_eq!(built.code, 0, "{built:?}\n{}", cluster.logs());
+    cluster.finish();
 }

@@ -176,6 +176,20 @@ fn mounts_are_of_all_kinds() {
 }
 
 #[test]
+fn a_command_is_told_of_its_first_ssh_agent() {
+    let run =
+        run("FROM base\nRUN --mount=type=ssh --mount=type=ssh,id=git,target=/git,required,uid=5 true\n");
+    let agent =
+        |id: &str, required, uid| MountKind::Ssh { id: id.to_owned(), required, mode: 0o600, uid, gid: 0 };
+    let mounts: Vec<_> = run.mounts.iter().map(|mount| (mount.kind.clone(), &*mount.target)).collect();
+    assert_eq!(
+        mounts,
+        [(agent("default", false, 0), "/run/buildkit/ssh_agent.0"), (agent("git", true, 5), "/git")]
+    );
+    assert!(run.env.contains(&"SSH_AUTH_SOCK=/run/buildkit/ssh_agent.0".to_owned()), "{:?}", run.env);
+}
+
+#[test]
 fn mistakes_are_named_with_line_and_remedy() {
     for (instruction, reason) in [
         ("RUN --mount=type=cache,size=1,target=/x a", "unexpected key 'size' for mount type 'cache'"),
@@ -203,7 +217,7 @@ fn mistakes_are_named_with_line_and_remedy() {
 
 #[test]
 fn steps_get_no_further_rights() {
-    for further in ["--security=insecure", "--network=host", "--mount=type=ssh", "--device=all"] {
+    for further in ["--security=insecure", "--network=host", "--device=all"] {
         error(&format!("FROM base\nRUN {further} a\n"));
     }
 }

@@ -26,6 +26,8 @@ pub struct Build {
     pub contexts: BTreeMap<String, String>,
     /// By their ids.
     pub secrets: BTreeMap<String, Content>,
+    /// Ids of SSH agents, each with a socket or a key unless it is that of the environment.
+    pub ssh: Vec<(String, Option<String>)>,
     pub platform: String,
     pub tags: Vec<String>,
     pub no_cache: bool,
@@ -44,6 +46,7 @@ pub static LINES: &[Line<Build>] = &[
     honoured("tags", |it, node| { it.tags = texts(node); Ok(()) }),
     but("a directory, a repository or docker-image://NAME", honoured("additional_contexts", contexts)),
     honoured("secrets", |it, node| { it.wanted_secrets = node.list().iter().map(secret).collect(); Ok(()) }),
+    honoured("ssh", |it, node| { it.ssh = texts(node).iter().map(|text| ssh_agent(text)).collect(); Ok(()) }),
     honoured("no_cache", |it, node| { it.no_cache = node.value == Value::Bool(true); Ok(()) }),
     but("one", honoured("platforms", |it, node| match &texts(node)[..] {
         [] => Ok(()),
@@ -58,7 +61,6 @@ pub static LINES: &[Line<Build>] = &[
     near("sbom", "nothing is attested", |_, _| Ok(true)),
     near("shm_size", "steps have what they ask for", |_, _| Ok(true)),
     near("ulimits", "steps have those of the node", |_, _| Ok(true)),
-    refused("ssh", "a step has no keys of yours", "write secrets"),
     refused("extra_hosts", "steps ask the node's name servers", "write the address in the Dockerfile"),
     refused("entitlements", "a build has no more rights than a task", "leave it out"),
     refused("privileged", "a build has no more rights than a task", "leave it out"),
@@ -89,6 +91,13 @@ fn contexts(it: &mut Build, node: &Node) -> Result<(), Error> {
             Err(error.advice("write docker-image:// and the image that it is built as"))
         }
         None => Ok(()),
+    }
+}
+
+fn ssh_agent(text: &str) -> (String, Option<String>) {
+    match text.split_once(": ") {
+        Some((id, path)) => (id.to_owned(), Some(path.to_owned())),
+        None => (text.to_owned(), None),
     }
 }
 

@@ -268,8 +268,13 @@ fn an_image_is_built_as_its_keys_say() {
     assert_eq!((built.context.as_str(), built.dockerfile.as_str()), ("/app/a", "Dockerfile"));
     assert_eq!((&*built.arguments["A"], &*built.contexts["b"]), ("1", "/b"));
     assert_eq!(built.secrets["key"], Content::Text("/home/x".to_owned()));
-    let refused = build("ssh: [default]").unwrap_err();
-    assert!(refused.contains("services.web.build.ssh cannot be: a step has no keys of yours"), "{refused}");
+    let agents = build("ssh: [default, git=./key]").unwrap().ssh;
+    assert_eq!(agents, [("default".to_owned(), None), ("git".to_owned(), Some("/app/key".to_owned()))]);
+    let refused = build("privileged: true").unwrap_err();
+    assert!(
+        refused.contains("services.web.build.privileged cannot be: a build has no more rights"),
+        "{refused}"
+    );
 }
 
 #[test]

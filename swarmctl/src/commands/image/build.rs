@@ -6,6 +6,7 @@ mod drawing;
 pub mod dry_run;
 mod repository;
 mod source;
+mod ssh;
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -124,6 +125,7 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
 async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Result<v1::BuiltImage> {
     let (finished, layers) = watch::channel(v1::ImageRef::default());
     let mut ahead = pin!(ahead::fetch(client, args.deploy.clone(), layers));
+    let agents = ssh::Agents::open(&args.ssh).await?;
     let (wanted, source) = read(args)?;
     let text = source.dockerfile.clone();
     for name in swarm_build::unused(&text, wanted.arguments.keys()) {
@@ -135,6 +137,8 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     let window = Window::default();
     let (told, there) = oneshot::channel();
     let (mut marks, mut told) = (HashSet::new(), Some(told));
+    let (questions, asked) = mpsc::channel(1);
+    let mut answering = pin!(agents.serve(asked, says.clone()));
     let mut sending = tokio::spawn(send(source, there, says, window.clone()));
     let mut ticks = tokio::time::interval(REDRAW);
     let built = loop {
@@ -154,6 +158,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
                     Some(News::Work(work)) => drawing.work(work),
                     Some(News::Ended(step)) => drawing.end(&step),
                     Some(News::FinishedLayers(image)) => drop(finished.send_replace(image)),
+                    Some(News::SshQuestion(question)) => drop(questions.try_send(question)),
                     Some(News::Built(built)) => break built,
                     Some(News::Failed(failure)) => {
                         drawing.fail(&failure, &text);
@@ -168,6 +173,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
             },
             failed = &mut sending => match failed.map_err(|error| Failure::failed(error.to_string()))?? {},
             never = &mut ahead => match never {},
+            never = &mut answering => match never {},
             _ = ticks.tick() => drawing.redraw(),
         }
     };
@@ -204,6 +210,7 @@ fn read(args: BuildArgs) -> Result<(v1::BuildImage, Source)> {
         no_cache: args.no_cache,
         files_id: source.id().into(),
         tells_finished_layers: args.deploy.is_some(),
+        ssh_agents: args.ssh.into_iter().map(|agent| agent.id).collect(),
     };
     Ok((wanted, source))
 }

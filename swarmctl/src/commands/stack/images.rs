@@ -7,7 +7,7 @@ use swarm_compose::cluster::{Build, Content, Stack};
 use tempfile::NamedTempFile;
 
 use super::super::image::build::build_all;
-use crate::cli::{BuildArgs, BuildSecret, ProgressForm, SecretSource};
+use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 use crate::client::Client;
 use crate::failure::Result;
 
@@ -59,6 +59,10 @@ fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempF
             Content::Text(text) => SecretSource::Text(text.clone()),
         },
     };
+    let ssh = |(id, path): &(String, Option<String>)| BuildSsh {
+        id: id.clone(),
+        paths: path.iter().map(PathBuf::from).collect(),
+    };
     Ok(BuildArgs {
         path: PathBuf::from(&build.context),
         tags: std::iter::once(image.to_owned()).chain(build.tags.iter().cloned()).collect(),
@@ -66,6 +70,7 @@ fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempF
         target: build.target.clone(),
         build_arg: build.arguments.iter().map(|(name, value)| Some(format!("{name}={value}"))).collect(),
         secret: build.secrets.iter().map(secret).collect(),
+        ssh: build.ssh.iter().map(ssh).collect(),
         build_context: build.contexts.clone().into_iter().collect(),
         deploy: None,
         watch: false,
