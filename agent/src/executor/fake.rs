@@ -88,9 +88,9 @@ impl FakeExecutor {
 }
 
 impl Executor for FakeExecutor {
-    /// It has no tunnel, and sends nothing into the networks of the machine that it is played on.
-    fn reaches(&self, _: Vec<Ipv4Addr>, _: DataPort) -> BoxFuture<'static, bool> {
-        Box::pin(async { false })
+    /// It has no tunnel, and sends nothing into the networks of the machine that it is played on. That machine lives.
+    fn reaches(&self, addresses: Vec<Ipv4Addr>, _: DataPort) -> BoxFuture<'static, bool> {
+        Box::pin(async move { addresses.iter().any(Ipv4Addr::is_loopback) })
     }
 
     fn persist(&self, changes: Vec<Change>) {

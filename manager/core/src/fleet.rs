@@ -57,7 +57,7 @@ struct Member {
     has_reported: bool,
     /// When its agent was heard, or the leader began to listen.
     last_heard: Timestamp,
-    /// The same of its host: of its agent, or of an answer to others. An answer holds until it is the host's turn again, which may lie ahead.
+    /// The same of its host: of its agent, or of an answer to others. An answer may hold for a while: then this lies ahead.
     host_heard: Timestamp,
     /// Since when others ask its host in vain.
     asked_since: Option<Timestamp>,
@@ -82,13 +82,14 @@ struct Member {
 }
 
 impl Member {
-    fn silences(&self, now: Timestamp, part: Duration) -> Silences {
+    fn silences(&self, now: Timestamp, part: Duration, rest: Duration) -> Silences {
         Silences {
             agent: now.since(self.last_heard),
             host: now.since(self.host_heard),
             asked: self.asked_since.is_some_and(|since| now.since(since) >= part),
             return_time: self.return_time,
             announced: self.announced(),
+            rest,
         }
     }
 
@@ -114,8 +115,9 @@ pub(crate) struct Fleet {
     unanswered: usize,
     expected: usize,
     many_until: Timestamp,
-    /// The last turn that was given to a host that answered.
-    last_turn: Timestamp,
+    /// For how long a host's answer holds, which is no time unless hundreds answer for late agents; and when that is worked out again.
+    rest: Duration,
+    rest_until: Timestamp,
 }
 
 /// What was found about silent nodes.
@@ -270,10 +272,9 @@ impl Fleet {
         if member.asked_since.take().is_none() {
             return false;
         }
-        self.last_turn = self.last_turn.max(now) + round_of(1);
-        member.host_heard = now + self.last_turn.since(now).saturating_sub(member.limits(self.loss).part());
+        member.host_heard = now + self.rest;
         let Verdict::Here(silence) =
-            member.limits(self.loss).judge(&member.silences(now, Duration::ZERO), false, true)
+            member.limits(self.loss).judge(&member.silences(now, Duration::ZERO, self.rest), false, true)
         else {
             return false;
         };
@@ -303,6 +304,7 @@ impl Fleet {
     /// Looks at nodes that were not heard for some time. Deadlines are moved only here, so that a heartbeat costs no
     /// ordering.
     pub fn judge(&mut self, now: Timestamp) -> Findings {
+        self.pace(now);
         let mut found = Findings::default();
         let (mut many, mut many_agents) = (None, [None; 2]);
         while let Some(&(deadline, node)) = self.deadlines.first()
@@ -316,7 +318,7 @@ impl Fleet {
                 continue;
             }
             let limits = member.limits(self.loss);
-            let silences = member.silences(now, limits.part());
+            let silences = member.silences(now, limits.part(), self.rest);
             let (fell_before, restarts) = (member.fell_with_many, member.is_restarting());
             let doubted = silences.agent >= limits.doubt();
             let has_turn = now >= member.host_heard;
@@ -347,6 +349,16 @@ impl Fleet {
             }
         }
         found
+    }
+
+    fn pace(&mut self, now: Timestamp) {
+        if now >= self.rest_until {
+            let part = Limits { loss: self.loss, interval: Duration::ZERO }.part();
+            let answering =
+                self.members.values().filter(|it| it.is_judged() && it.host_heard > it.last_heard);
+            self.rest = round_of(answering.count()).saturating_sub(part);
+            self.rest_until = now + part;
+        }
     }
 
     /// Half of the nodes or more, and more than one, do not answer. Those of a dead switch are late by less than a

@@ -40,6 +40,8 @@ pub(crate) struct Silences {
     pub return_time: Duration,
     /// For how long the agent is silent as it said.
     pub announced: Duration,
+    /// For so long answers of other hosts hold: only then it shows how many fell silent with this one.
+    pub rest: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +93,7 @@ impl Limits {
 
     /// `many`: half of the nodes or more, and more than one, do not answer now; `many_agents`: the same of their agents.
     pub fn judge(&self, silences: &Silences, many: bool, many_agents: bool) -> Verdict {
-        if self.is_suspected(silences) && silences.host >= self.host() {
+        if self.is_suspected(silences) && silences.host >= self.host() + silences.rest {
             let held = many && silences.host < self.loss.many;
             return if held { Verdict::Here(Silence::Held) } else { Verdict::Lost };
         }

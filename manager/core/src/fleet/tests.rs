@@ -14,7 +14,7 @@ fn at(millis: u64) -> Timestamp {
     Timestamp::from_micros(millis * 1_000)
 }
 
-fn node(number: u8) -> NodeId {
+fn node(number: u16) -> NodeId {
     NodeId::from_u128(u128::from(number))
 }
 
@@ -22,16 +22,16 @@ fn node(number: u8) -> NodeId {
 struct Scene {
     fleet: Fleet,
     now: u64,
-    nodes: u8,
+    nodes: u16,
     /// Agents that say nothing, and hosts that do not answer.
-    hung: BTreeSet<u8>,
-    gone: BTreeSet<u8>,
-    lost: Vec<(u8, u64)>,
+    hung: BTreeSet<u16>,
+    gone: BTreeSet<u16>,
+    lost: Vec<(u16, u64)>,
     questions: u32,
 }
 
 impl Scene {
-    fn new(nodes: u8) -> Self {
+    fn new(nodes: u16) -> Self {
         let mut fleet = Fleet::default();
         for number in 1..=nodes {
             fleet.add(node(number), at(0), Duration::from_millis(BEAT), Duration::ZERO);
@@ -52,8 +52,8 @@ impl Scene {
         while self.now < end {
             self.now += 5;
             // Nodes beat at different times.
-            let beats = |number: &u8| (self.now + u64::from(*number) * 95).is_multiple_of(BEAT);
-            let talks = |number: &u8| !self.hung.contains(number) && !self.gone.contains(number);
+            let beats = |number: &u16| (self.now + u64::from(*number) * 95).is_multiple_of(BEAT);
+            let talks = |number: &u16| !self.hung.contains(number) && !self.gone.contains(number);
             for number in (1..=self.nodes).filter(beats).filter(talks) {
                 self.fleet.heard(SessionId(number.into()), at(self.now));
             }
@@ -76,7 +76,7 @@ impl Scene {
         self.lost.extend(found.lost.iter().map(|lost| (number(lost), self.now)));
     }
 
-    fn lost(&self) -> Vec<u8> {
+    fn lost(&self) -> Vec<u16> {
         self.lost.iter().map(|(node, _)| *node).collect()
     }
 }
@@ -427,17 +427,39 @@ fn a_node_that_was_not_heard_lately_is_no_witness() {
     assert_eq!(witnesses(&scene), [1]);
 }
 
+/// All agents but ten have been silent for a while; their hosts answer.
+fn late_fleet() -> Scene {
+    let mut scene = Scene::new(1_000);
+    scene.hung = (11..=1_000).collect();
+    scene.run_to(5_000);
+    scene
+}
+
 #[test]
 fn hosts_of_late_agents_were_asked_so_often_that_the_leader_had_no_time_for_the_agents() {
-    let mut scene = Scene::new(250);
-    scene.hung = (10..=250).collect();
-    scene.run_to(5_000);
+    let mut scene = late_fleet();
     scene.questions = 0;
     scene.run_to(15_000);
-    assert!(scene.questions <= MAX_ASKED_PER_SECOND * 10 + 250, "{}", scene.questions);
-    assert!((10..=250).all(|number| scene.fleet.silence(node(number)) == Silence::Agent));
+    assert!(scene.questions <= MAX_ASKED_PER_SECOND * 10 + 1_000, "{}", scene.questions);
+    assert!((11..=1_000).all(|number| scene.fleet.silence(node(number)) == Silence::Agent));
     // One that goes meanwhile is found.
     scene.gone.insert(100);
-    scene.run_to(18_000);
+    scene.run_to(24_000);
     assert_eq!(scene.lost(), [100]);
+}
+
+#[test]
+fn hosts_that_are_asked_in_turns_are_held_when_their_switch_goes() {
+    let mut scene = Scene::new(1_000);
+    // One after the other, so that their turns are spread.
+    for number in 11..=1_000 {
+        scene.hung.insert(number);
+        scene.run_to(u64::from(number) * 5);
+    }
+    scene.run_to(12_000);
+    scene.gone = (11..=1_000).collect();
+    scene.run_to(22_000);
+    scene.gone.clear();
+    scene.run_to(29_000);
+    assert_eq!(scene.lost(), [0; 0]);
 }
