@@ -11,8 +11,8 @@ use swarm_model::Timestamp;
 const BEATS: u32 = 2;
 /// And so many times its delay on top.
 const DELAYS: u32 = 4;
-/// A longer one was rather a pause of either side than a queue.
-const LONGEST_DELAY: Duration = Duration::from_secs(2);
+/// A longer one counts as this: a manager that hangs must be left well within the time that its successor gives a silent agent.
+const LONGEST_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Patience {
@@ -70,7 +70,7 @@ mod tests {
         answer_after(&mut patience, 750);
         assert_eq!(beats(&mut patience), 8);
         answer_after(&mut patience, 60_000);
-        assert_eq!(beats(&mut patience), 18);
+        assert_eq!(beats(&mut patience), 10);
         (0..21).for_each(|_| answer_after(&mut patience, 20));
         assert_eq!(beats(&mut patience), 2);
     }

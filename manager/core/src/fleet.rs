@@ -4,6 +4,7 @@
 
 mod absence;
 mod observations;
+mod pace;
 mod silence;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use swarm_model::{AbsenceCause, NodeId, NodeLoss, NodeState, Timestamp};
 use crate::interface::SessionId;
 pub(crate) use absence::goes_on_without_agent;
 pub(crate) use observations::{Observations, Observed, Seen};
+use pace::Pace;
 pub(crate) use silence::Silence;
 use silence::{Limits, Silences, Verdict};
 
@@ -115,9 +117,7 @@ pub(crate) struct Fleet {
     unanswered: usize,
     expected: usize,
     many_until: Timestamp,
-    /// For how long a host's answer holds, which is no time unless hundreds answer for late agents; and when that is worked out again.
-    rest: Duration,
-    rest_until: Timestamp,
+    pace: Pace,
 }
 
 /// What was found about silent nodes.
@@ -272,10 +272,12 @@ impl Fleet {
         if member.asked_since.take().is_none() {
             return false;
         }
-        member.host_heard = now + self.rest;
-        let Verdict::Here(silence) =
-            member.limits(self.loss).judge(&member.silences(now, Duration::ZERO, self.rest), false, true)
-        else {
+        member.host_heard = now + self.pace.rest;
+        let Verdict::Here(silence) = member.limits(self.loss).judge(
+            &member.silences(now, Duration::ZERO, self.pace.longest_rest()),
+            false,
+            true,
+        ) else {
             return false;
         };
         std::mem::replace(&mut member.silence, silence) != silence
@@ -304,7 +306,11 @@ impl Fleet {
     /// Looks at nodes that were not heard for some time. Deadlines are moved only here, so that a heartbeat costs no
     /// ordering.
     pub fn judge(&mut self, now: Timestamp) -> Findings {
-        self.pace(now);
+        if let Some(any) = self.members.values().next() {
+            let answering =
+                self.members.values().filter(|it| it.is_judged() && it.host_heard > it.last_heard);
+            self.pace.update(now, any.limits(self.loss), || answering.count());
+        }
         let mut found = Findings::default();
         let (mut many, mut many_agents) = (None, [None; 2]);
         while let Some(&(deadline, node)) = self.deadlines.first()
@@ -318,7 +324,7 @@ impl Fleet {
                 continue;
             }
             let limits = member.limits(self.loss);
-            let silences = member.silences(now, limits.part(), self.rest);
+            let silences = member.silences(now, limits.part(), self.pace.longest_rest());
             let (fell_before, restarts) = (member.fell_with_many, member.is_restarting());
             let doubted = silences.agent >= limits.doubt();
             let has_turn = now >= member.host_heard;
@@ -349,16 +355,6 @@ impl Fleet {
             }
         }
         found
-    }
-
-    fn pace(&mut self, now: Timestamp) {
-        if now >= self.rest_until {
-            let part = Limits { loss: self.loss, interval: Duration::ZERO }.part();
-            let answering =
-                self.members.values().filter(|it| it.is_judged() && it.host_heard > it.last_heard);
-            self.rest = round_of(answering.count()).saturating_sub(part);
-            self.rest_until = now + part;
-        }
     }
 
     /// Half of the nodes or more, and more than one, do not answer. Those of a dead switch are late by less than a

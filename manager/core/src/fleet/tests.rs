@@ -450,16 +450,20 @@ fn hosts_of_late_agents_were_asked_so_often_that_the_leader_had_no_time_for_the_
 
 #[test]
 fn hosts_that_are_asked_in_turns_are_held_when_their_switch_goes() {
-    let mut scene = Scene::new(1_000);
-    // One after the other, so that their turns are spread.
-    for number in 11..=1_000 {
-        scene.hung.insert(number);
-        scene.run_to(u64::from(number) * 5);
+    for first_gone in [11, 451] {
+        let mut scene = Scene::new(1_000);
+        // One after the other, so that their turns are spread.
+        for number in 11..=1_000 {
+            scene.hung.insert(number);
+            scene.run_to(u64::from(number) * 5);
+        }
+        scene.run_to(12_000);
+        scene.gone = (first_gone..=1_000).collect();
+        // The leader has time for the others again.
+        scene.hung.clear();
+        scene.run_to(22_000);
+        scene.gone.clear();
+        scene.run_to(29_000);
+        assert_eq!(scene.lost(), [0; 0], "from {first_gone} on");
     }
-    scene.run_to(12_000);
-    scene.gone = (11..=1_000).collect();
-    scene.run_to(22_000);
-    scene.gone.clear();
-    scene.run_to(29_000);
-    assert_eq!(scene.lost(), [0; 0]);
 }

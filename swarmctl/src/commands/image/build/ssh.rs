@@ -87,7 +87,7 @@ impl Agent {
             Failure::failed("files with keys need OpenSSH's ssh-agent").why(error.to_string())
         };
         // By its input `ssh-add` takes a key whatever the file's mode is, as Docker does.
-        let script = r#"trap 'kill $SSH_AGENT_PID' EXIT
+        let script = r#"trap 'kill $SSH_AGENT_PID' EXIT; trap exit INT HUP TERM
             for key; do ssh-add -q - <"$key" || exit; done
             echo "$SSH_AUTH_SOCK"; cat"#;
         let mut command = Command::new("ssh-agent");
