@@ -206,7 +206,7 @@ fn a_step_has_the_operators_ssh_agent_sign_and_cannot_change_it() {
     let prepared = Command::new("sh").args(["-c", prepare]).current_dir(cluster.directory()).status();
     assert!(prepared.expect("a shell").success());
     let source = cluster.directory().join("source");
-    let dockerfile = "FROM shop/base:1\nCOPY root /\nUSER 7\n\
+    let dockerfile = "FROM shop/base:1\nCOPY root /\nENV PATH=/bin:/usr/bin\nUSER 7\n\
         RUN --mount=type=ssh,id=absent test ! -e $SSH_AUTH_SOCK\n\
         RUN --mount=type=ssh,id=git,required,uid=7 ssh-add -T /key.pub && ! ssh-add -D && ssh-add -T /key.pub\n\
         RUN test ! -e /run/buildkit -a -z \"$SSH_AUTH_SOCK\"\n";
