@@ -14,15 +14,13 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
             // A node that was removed takes its tasks with it.
             let node = task.node.filter(|node| step.after.nodes.contains_key(node))?;
             let (host, machine) = step.host(node)?;
-            // A carrier's end may be written after its guest's: nothing is decided of a service while a write changes it.
-            let carrier = task.network_of.and_then(|carrier| machine.runtime.containers.get(&carrier));
-            let lost_carrier = step.after.is_cut_off(task) || carrier.is_some_and(|it| !it.is_running());
-            (outcome.state == TaskState::Orphaned && !machine.was_in_trouble && !lost_carrier).then(|| {
-                format!(
-                    "task {} is given up ({}), but nothing ever happened to host {host}",
-                    task.id, outcome.reason
-                )
-            })
+            (outcome.state == TaskState::Orphaned && !machine.was_in_trouble && !step.after.is_cut_off(task))
+                .then(|| {
+                    format!(
+                        "task {} is given up ({}), but nothing ever happened to host {host}",
+                        task.id, outcome.reason
+                    )
+                })
         })
         .collect()
 }
