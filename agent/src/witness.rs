@@ -1,32 +1,35 @@
 //! Asks other hosts for a sign of life, when the leader does not hear their agents.
 //!
 //! A connection that is accepted or refused is one: the kernel answers, even while every process there is stopped. In the
-//! tunnel it passes wherever the data path does. Who does not answer is not reported: silence is the leader's to count.
+//! tunnel it passes wherever the data path does. Who does not answer is reported, too: so the leader tells that from an answer that is late.
 //! The port is the tunnel's number: nobody listens there over TCP.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{AgentMessage, DataPort, HostQuestion};
+use swarm_model::{AgentMessage, DataPort, HostQuestion, NodeId};
 use swarm_proto::v1 as wire;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::executor::Executor;
 
 /// An answer that takes longer comes to the next question.
 const LIMIT: Duration = Duration::from_secs(1);
-/// Hosts that are asked at the same time, and addresses of each.
-const HOSTS_AT_ONCE: usize = 256;
+/// Hosts that are asked within one patience, hosts of which something is yet to be said, and addresses of each.
+const HOSTS_AT_ONCE: u32 = 256;
+const MAX_HOSTS: usize = 4_096;
 const MAX_ADDRESSES: usize = 4;
 
 /// Of one session: it ends with it.
 pub(crate) struct Witness {
     executor: Arc<dyn Executor>,
     outbound: mpsc::Sender<wire::AgentMessage>,
+    turns: Arc<Semaphore>,
     places: Arc<Semaphore>,
     port: DataPort,
 }
@@ -36,7 +39,8 @@ impl Witness {
         Self {
             executor,
             outbound,
-            places: Arc::new(Semaphore::new(HOSTS_AT_ONCE)),
+            turns: Arc::new(Semaphore::new(HOSTS_AT_ONCE as usize)),
+            places: Arc::new(Semaphore::new(MAX_HOSTS)),
             port: DataPort::default(),
         }
     }
@@ -46,20 +50,54 @@ impl Witness {
         self.port = port;
     }
 
-    /// Those for which there is no place are asked the next time: the leader goes on asking.
-    pub fn ask(&self, hosts: Vec<HostQuestion>) {
-        for host in hosts {
-            let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return };
-            let (outbound, reaches) =
-                (self.outbound.clone(), self.executor.reaches(host.addresses, self.port));
-            tokio::spawn(async move {
-                if tokio::time::timeout(LIMIT, reaches).await == Ok(true) {
-                    let answer = AgentMessage::HostsAnswered(vec![host.node]);
-                    // The session may have ended.
-                    let _ = outbound.try_send((&answer).into());
+    /// The leader waits for what comes of each. Where there is no place for them, it asks again after a while.
+    pub fn ask(&self, mut hosts: Vec<HostQuestion>) {
+        hosts.truncate(HOSTS_AT_ONCE as usize);
+        let count = u32::try_from(hosts.len()).expect("no more than those");
+        let Ok(places) = Arc::clone(&self.places).try_acquire_many_owned(count) else { return };
+        let (executor, turns) = (Arc::clone(&self.executor), Arc::clone(&self.turns));
+        let (outbound, port) = (self.outbound.clone(), self.port);
+        tokio::spawn(async move {
+            let turn = turns.acquire_many_owned(count).await.ok();
+            let (mut attempts, mut unanswered) = (JoinSet::new(), BTreeSet::new());
+            for HostQuestion { node, addresses } in hosts {
+                let reaches = tokio::time::timeout(LIMIT, executor.reaches(addresses, port));
+                unanswered.insert(node);
+                attempts.spawn(async move { (reaches.await == Ok(true)).then_some(node) });
+            }
+            report(attempts, unanswered, turn, outbound).await;
+            drop(places);
+        });
+    }
+}
+
+/// Others have their turn once something is said of each host.
+async fn report(
+    mut attempts: JoinSet<Option<NodeId>>,
+    mut unanswered: BTreeSet<NodeId>,
+    mut turn: Option<OwnedSemaphorePermit>,
+    outbound: mpsc::Sender<wire::AgentMessage>,
+) {
+    let mut patience = std::pin::pin!(tokio::time::sleep(HostQuestion::PATIENCE));
+    while !attempts.is_empty() || !unanswered.is_empty() {
+        let message = tokio::select! {
+            biased;
+            Some(first) = attempts.join_next() => {
+                let ended = std::iter::once(first).chain(std::iter::from_fn(|| attempts.try_join_next()));
+                let nodes: Vec<NodeId> = ended.flatten().flatten().collect();
+                if nodes.is_empty() {
+                    continue;
                 }
-                drop(place);
-            });
+                unanswered.retain(|node| !nodes.contains(node));
+                AgentMessage::HostsAnswered(nodes)
+            }
+            () = &mut patience, if !unanswered.is_empty() => {
+                AgentMessage::HostsUnanswered(std::mem::take(&mut unanswered).into_iter().collect())
+            }
+        };
+        turn.take_if(|_| unanswered.is_empty());
+        if outbound.send((&message).into()).await.is_err() {
+            return;
         }
     }
 }
@@ -83,6 +121,26 @@ pub(crate) async fn lives(addresses: &[Ipv4Addr], port: DataPort) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn who_has_not_answered_soon_is_reported_and_may_still_answer() {
+        let turns = Arc::new(Semaphore::new(1));
+        let turn = Arc::clone(&turns).try_acquire_owned().ok();
+        let [quick, slow, gone] = [1, 2, 3].map(NodeId::from_u128);
+        let (answer, answered) = tokio::sync::oneshot::channel();
+        let mut attempts = JoinSet::new();
+        attempts.spawn(std::future::ready(Some(quick)));
+        attempts.spawn(async { answered.await.ok() });
+        attempts.spawn(std::future::ready(None));
+        let (outbound, mut sent) = mpsc::channel(8);
+        tokio::spawn(report(attempts, [quick, slow, gone].into(), turn, outbound));
+        assert_eq!(sent.recv().await, Some((&AgentMessage::HostsAnswered(vec![quick])).into()));
+        assert_eq!(sent.recv().await, Some((&AgentMessage::HostsUnanswered(vec![slow, gone])).into()));
+        assert_eq!(turns.available_permits(), 1, "others are asked meanwhile");
+        answer.send(slow).unwrap();
+        assert_eq!(sent.recv().await, Some((&AgentMessage::HostsAnswered(vec![slow])).into()));
+        assert_eq!(sent.recv().await, None);
+    }
 
     #[tokio::test]
     async fn a_refusal_is_a_sign_of_life_and_no_route_is_none() {

@@ -3,6 +3,7 @@
 //! Time in which the leader itself did not look is nobody's silence.
 
 mod absence;
+mod inquiry;
 mod observations;
 mod pace;
 mod silence;
@@ -16,6 +17,8 @@ use swarm_model::{AbsenceCause, NodeId, NodeLoss, NodeState, Timestamp};
 
 use crate::interface::SessionId;
 pub(crate) use absence::goes_on_without_agent;
+use inquiry::Inquiry;
+pub(crate) use inquiry::Witness;
 pub(crate) use observations::{Observations, Observed, Seen};
 use pace::Pace;
 pub(crate) use silence::Silence;
@@ -61,8 +64,10 @@ struct Member {
     last_heard: Timestamp,
     /// The same of its host: of its agent, or of an answer to others. An answer may hold for a while: then this lies ahead.
     host_heard: Timestamp,
-    /// Since when others ask its host in vain.
-    asked_since: Option<Timestamp>,
+    /// While others ask its host, and no answer has come.
+    inquiry: Option<Inquiry>,
+    /// See [`Witness::reports_unanswered`].
+    reports_unanswered: bool,
     silence: Silence,
     /// Its agent fell silent with half of them: it has its whole time, also when the others are back before.
     fell_with_many: bool,
@@ -84,11 +89,12 @@ struct Member {
 }
 
 impl Member {
-    fn silences(&self, now: Timestamp, part: Duration, rest: Duration) -> Silences {
+    fn silences(&self, now: Timestamp, part: Duration, rest: Duration, many_seen: Timestamp) -> Silences {
         Silences {
             agent: now.since(self.last_heard),
             host: now.since(self.host_heard),
-            asked: self.asked_since.is_some_and(|since| now.since(since) >= part),
+            asked: self.inquiry.as_ref().is_some_and(|it| it.is_in_vain && now.since(it.since) >= part),
+            confirmed: self.inquiry.as_ref().is_some_and(|it| it.is_confirmed_since(many_seen)),
             return_time: self.return_time,
             announced: self.announced(),
             rest,
@@ -113,9 +119,10 @@ pub(crate) struct Fleet {
     /// Nodes whose state is still unknown.
     unknown: BTreeSet<NodeId>,
     loss: NodeLoss,
-    /// Half of the nodes or more did not answer: so many, of how many, and so long it counts.
+    /// Half of the nodes or more did not answer: so many, of how many, when last, and so long it counts.
     unanswered: usize,
     expected: usize,
+    many_seen: Timestamp,
     many_until: Timestamp,
     pace: Pace,
 }
@@ -163,7 +170,8 @@ impl Fleet {
             has_reported: false,
             last_heard: now,
             host_heard: now,
-            asked_since: None,
+            inquiry: None,
+            reports_unanswered: false,
             silence: Silence::Nothing,
             fell_with_many: false,
             interval,
@@ -238,7 +246,7 @@ impl Fleet {
         let Some(member) = self.members.get_mut(&node) else { return Silence::Nothing };
         member.last_heard = now;
         member.host_heard = now;
-        member.asked_since = None;
+        member.inquiry = None;
         member.fell_with_many = false;
         member.return_time = Duration::ZERO;
         if member.state != NodeState::Ready {
@@ -258,10 +266,29 @@ impl Fleet {
         std::mem::replace(&mut member.silence, Silence::Nothing)
     }
 
-    /// Others begin to ask its host, or go on. `None`: nobody is left who could, so that it tells nothing that no answer came.
-    pub fn asked(&mut self, node: NodeId, now: Option<Timestamp>) {
-        if let Some(member) = self.members.get_mut(&node) {
-            member.asked_since = now.map(|now| member.asked_since.unwrap_or(now));
+    /// Whether they are to ask its host now. Where nobody is left who could, it tells nothing that no answer came.
+    pub fn ask(&mut self, node: NodeId, witnesses: &[Witness], now: Timestamp) -> bool {
+        let Some(member) = self.members.get_mut(&node) else { return false };
+        if witnesses.is_empty() {
+            member.inquiry = None;
+            return false;
+        }
+        member.inquiry.get_or_insert_with(|| Inquiry::new(now)).begin_round(witnesses, now)
+    }
+
+    /// Its host did not answer this one of them.
+    pub fn unanswered(&mut self, node: NodeId, witness: NodeId) {
+        if let Some(inquiry) = self.members.get_mut(&node).and_then(|it| it.inquiry.as_mut()) {
+            inquiry.note_unanswered(witness);
+        }
+    }
+
+    fn forget_silent_witnesses(&mut self, node: NodeId, now: Timestamp) {
+        let Some(inquiry) = self.members.get(&node).and_then(|it| it.inquiry.as_ref()) else { return };
+        let silent: Vec<Witness> =
+            inquiry.awaited().iter().copied().filter(|it| self.witness(it.node, now) != Some(*it)).collect();
+        if let Some(inquiry) = self.members.get_mut(&node).and_then(|it| it.inquiry.as_mut()) {
+            inquiry.go_on_without(&silent);
         }
     }
 
@@ -269,12 +296,12 @@ impl Fleet {
     pub fn answered(&mut self, node: NodeId, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(&node) else { return false };
         // What was not asked, or was asked before it was lost, tells nothing.
-        if member.asked_since.take().is_none() {
+        if member.inquiry.take().is_none() {
             return false;
         }
         member.host_heard = now + self.pace.rest;
         let Verdict::Here(silence) = member.limits(self.loss).judge(
-            &member.silences(now, Duration::ZERO, self.pace.longest_rest()),
+            &member.silences(now, Duration::ZERO, self.pace.longest_rest(), self.many_seen),
             false,
             true,
         ) else {
@@ -298,7 +325,7 @@ impl Fleet {
         for member in self.members.values_mut() {
             member.last_heard = now;
             member.host_heard = now;
-            member.asked_since = None;
+            member.inquiry = None;
             member.return_time = return_time;
         }
     }
@@ -317,6 +344,7 @@ impl Fleet {
             && deadline <= now
         {
             self.deadlines.pop_first();
+            self.forget_silent_witnesses(node, now);
             let Some(member) = self.members.get(&node) else { continue };
             if !member.is_judged() {
                 self.give_up(node, now);
@@ -324,7 +352,7 @@ impl Fleet {
                 continue;
             }
             let limits = member.limits(self.loss);
-            let silences = member.silences(now, limits.part(), self.pace.longest_rest());
+            let silences = member.silences(now, limits.part(), self.pace.longest_rest(), self.many_seen);
             let (fell_before, restarts) = (member.fell_with_many, member.is_restarting());
             let doubted = silences.agent >= limits.doubt();
             let has_turn = now >= member.host_heard;
@@ -368,7 +396,7 @@ impl Fleet {
             unanswered += usize::from(silent(member));
         }
         if unanswered > 1 && unanswered * 2 >= expected {
-            (self.unanswered, self.expected) = (unanswered, expected);
+            (self.unanswered, self.expected, self.many_seen) = (unanswered, expected, now);
             self.many_until = now + time_to_answer.max(round_of(unanswered) * 2);
         }
         now < self.many_until
@@ -401,7 +429,7 @@ impl Fleet {
         member.state = NodeState::Down;
         member.since = now;
         member.silence = Silence::Nothing;
-        member.asked_since = None;
+        member.inquiry = None;
         match member.away_until().filter(|until| *until > now) {
             Some(until) => member.deadline = Some(until),
             None => {
@@ -424,18 +452,26 @@ impl Fleet {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Sessions over which a silent host is asked: that of the leader's own node, and two others. One that was not heard lately
-    /// may be gone as well: that it found no answer tells nothing.
-    pub fn witnesses(&self, own: NodeId, silent: NodeId, now: Timestamp) -> impl Iterator<Item = SessionId> {
-        let is_heard = move |it: &&Member| {
-            it.silence == Silence::Nothing && now.since(it.last_heard) < it.limits(self.loss).doubt()
-        };
-        let talking = move |node: &NodeId| self.members.get(node).filter(is_heard);
+    /// Who asks a silent host: the leader's own node, and two others.
+    pub fn witnesses(&self, own: NodeId, silent: NodeId, now: Timestamp) -> Vec<Witness> {
         let others = self.members.range(silent..).chain(self.members.range(..silent)).map(|(node, _)| *node);
-        let others = others.filter(move |node| *node != own && *node != silent);
-        let others = others.filter_map(move |node| talking(&node)?.session).take(WITNESSES);
-        let own = talking(&own).filter(|_| own != silent).and_then(|it| it.session);
-        own.into_iter().chain(others)
+        let others = others.filter(|node| *node != own && *node != silent);
+        let others = others.filter_map(|node| self.witness(node, now)).take(WITNESSES);
+        self.witness(own, now).filter(|_| own != silent).into_iter().chain(others).collect()
+    }
+
+    /// One that was not heard lately may be gone as well: that it found no answer tells nothing.
+    fn witness(&self, node: NodeId, now: Timestamp) -> Option<Witness> {
+        let member = self.members.get(&node).filter(|it| {
+            it.silence == Silence::Nothing && now.since(it.last_heard) < it.limits(self.loss).doubt()
+        })?;
+        Some(Witness { node, session: member.session?, reports_unanswered: member.reports_unanswered })
+    }
+
+    pub fn set_reports_unanswered(&mut self, node: NodeId, reports: bool) {
+        if let Some(member) = self.members.get_mut(&node) {
+            member.reports_unanswered = reports;
+        }
     }
 
     pub fn state(&self, node: NodeId) -> NodeState {

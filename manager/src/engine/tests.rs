@@ -181,6 +181,7 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
         statuses: Vec::new(),
         state_format: swarm_model::STATE_FORMAT,
         departure: None,
+        reports_unanswered: false,
     };
     let mut session = three.engines[0].open_session(NodeId::from_u128(1), registration).await.unwrap();
     session.messages.recv().await.unwrap().unwrap();

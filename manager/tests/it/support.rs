@@ -150,6 +150,7 @@ impl Agent {
             statuses: Vec::new(),
             state_format: swarm_model::STATE_FORMAT,
             departure: None,
+            reports_unanswered: false,
         };
         outgoing.send((&registration).into()).await.unwrap();
         tokio::spawn(beat(outgoing.downgrade()));

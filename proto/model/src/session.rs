@@ -36,6 +36,8 @@ pub struct Registration {
     pub state_format: u32,
     /// It is about to go.
     pub departure: Option<Departure>,
+    /// It sends [`AgentMessage::HostsUnanswered`], as earlier versions do not.
+    pub reports_unanswered: bool,
 }
 
 /// From agent to manager, after the registration.
@@ -63,6 +65,8 @@ pub enum AgentMessage {
     Listening(BTreeMap<HostPort, String>),
     /// Hosts that answered, of those that it was to ask.
     HostsAnswered(Vec<NodeId>),
+    /// Those that did not within [`HostQuestion::PATIENCE`]. They may still do so.
+    HostsUnanswered(Vec<NodeId>),
     /// After the welcome, and when that changes.
     Volumes(NodeVolumes),
     /// Nothing is left of these volumes, as [`VolumeOrders::delete`] asked.
@@ -171,6 +175,11 @@ pub struct HostQuestion {
     pub node: NodeId,
     /// Its own ones, in each network that leads there.
     pub addresses: Vec<Ipv4Addr>,
+}
+
+impl HostQuestion {
+    /// Less than the time between two questions of a leader, so that it has the report when it looks again.
+    pub const PATIENCE: Duration = Duration::from_millis(200);
 }
 
 /// First message of a manager on a new session.

@@ -49,6 +49,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
                 statuses: statuses(registration.statuses)?,
                 state_format: registration.state_format,
                 departure: departure(registration.departure),
+                reports_unanswered: registration.reports_unanswered,
             }),
             Message::Heartbeat(wire::agent_message::Heartbeat { volumes: Some(volumes), .. }) => {
                 Self::Message(model::AgentMessage::Volumes(node_volumes(volumes)?))
@@ -98,11 +99,18 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
                 }))
             }
             Message::Leaving(_) => Self::Message(model::AgentMessage::Leaving),
-            Message::HostsAnswered(answered) => Self::Message(model::AgentMessage::HostsAnswered(
-                answered.node_ids.iter().map(|id| parse("node id", id)).collect::<Result<_, _>>()?,
-            )),
+            Message::HostsAnswered(hosts) if !hosts.unanswered_node_ids.is_empty() => {
+                Self::Message(model::AgentMessage::HostsUnanswered(node_ids(&hosts.unanswered_node_ids)?))
+            }
+            Message::HostsAnswered(hosts) => {
+                Self::Message(model::AgentMessage::HostsAnswered(node_ids(&hosts.node_ids)?))
+            }
         })
     }
+}
+
+fn node_ids(ids: &[String]) -> Result<Vec<model::NodeId>, ConvertError> {
+    ids.iter().map(|id| parse("node id", id)).collect()
 }
 
 fn check_volume_count(count: usize) -> Result<(), ConvertError> {
@@ -153,6 +161,7 @@ impl From<&model::Registration> for wire::AgentMessage {
             statuses: wire_statuses(&registration.statuses),
             state_format: registration.state_format,
             departure: wire_departure(registration.departure),
+            reports_unanswered: registration.reports_unanswered,
         };
         Self { message: Some(wire::agent_message::Message::Registration(registration)) }
     }
@@ -211,6 +220,11 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
             model::AgentMessage::Leaving => Message::Leaving(Leaving {}),
             model::AgentMessage::HostsAnswered(nodes) => Message::HostsAnswered(HostsAnswered {
                 node_ids: nodes.iter().map(ToString::to_string).collect(),
+                ..Default::default()
+            }),
+            model::AgentMessage::HostsUnanswered(nodes) => Message::HostsAnswered(HostsAnswered {
+                unanswered_node_ids: nodes.iter().map(ToString::to_string).collect(),
+                ..Default::default()
             }),
         };
         Self { message: Some(message) }

@@ -423,7 +423,7 @@ impl World {
             }
             let event = match item {
                 Down::Message(ManagerMessage::AskHosts(asked)) => {
-                    self.ask_hosts(host, id, &asked);
+                    self.ask_hosts(host, id, asked.iter().map(|it| it.node).collect(), false);
                     continue;
                 }
                 Down::Message(message) => agent::Event::SessionMessage { session, message },
@@ -456,17 +456,32 @@ impl World {
     }
 
     /// The agent's shell tries them; the kernel of a host answers whatever its processes do.
-    fn ask_hosts(&mut self, host: usize, stream: u64, asked: &[HostQuestion]) {
-        if self.hosts[host].paused_until > self.now {
+    pub fn ask_hosts(&mut self, host: usize, stream: u64, nodes: Vec<NodeId>, has_waited: bool) {
+        let there = &self.hosts[host];
+        if there.agent.as_ref().is_none_or(|it| it.stream != Some(stream)) {
             return;
         }
-        let answers = |question: &&HostQuestion| {
-            let there = self.hosts.iter().position(|it| it.node == question.node && it.is_on);
-            there.is_some_and(|there| self.connects(host, there))
+        if there.paused_until > self.now {
+            return self
+                .schedule_at(there.paused_until, Happening::AskHosts { host, stream, nodes, has_waited });
+        }
+        if has_waited {
+            return self.push_up(stream, Up::Message(AgentMessage::HostsUnanswered(nodes)));
+        }
+        let is_ignored = self.tampering.is(Mutation::IgnoreHostAnswers);
+        let answers = |node: &NodeId| {
+            let there = self.hosts.iter().position(|it| it.node == *node && it.is_on);
+            !is_ignored && there.is_some_and(|there| self.connects(host, there))
         };
-        let nodes: Vec<NodeId> = asked.iter().filter(answers).map(|question| question.node).collect();
-        if !nodes.is_empty() && !self.tampering.is(Mutation::IgnoreHostAnswers) {
-            self.push_up(stream, Up::Message(AgentMessage::HostsAnswered(nodes)));
+        let (answered, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(answers);
+        if !answered.is_empty() {
+            self.push_up(stream, Up::Message(AgentMessage::HostsAnswered(answered)));
+        }
+        if !nodes.is_empty() {
+            self.schedule(
+                HostQuestion::PATIENCE,
+                Happening::AskHosts { host, stream, nodes, has_waited: true },
+            );
         }
     }
 

@@ -54,6 +54,13 @@ pub enum Happening {
     Down {
         stream: u64,
     },
+    /// An agent gets to ask these hosts, or has waited for them in vain.
+    AskHosts {
+        host: usize,
+        stream: u64,
+        nodes: Vec<swarm_model::NodeId>,
+        has_waited: bool,
+    },
     /// An agent's attempt to connect comes to its end.
     Dialled {
         host: usize,
@@ -300,6 +307,9 @@ impl World {
                 self.dialled(host, life, session, &address);
             }
             Happening::HostEvent { host, life, event } => self.tell_agent(host, life, event),
+            Happening::AskHosts { host, stream, nodes, has_waited } => {
+                self.ask_hosts(host, stream, nodes, has_waited)
+            }
             Happening::HostBatch { host, life } => self.host_batch(host, life),
             Happening::StartAgent { host } => self.start_agent(host),
             Happening::ContainerEnds { host, boot, task, exit } => {

@@ -44,6 +44,7 @@ impl AgentCore {
             engine: self.config.engine.clone(),
             statuses: statuses.into_iter().collect(),
             state_format: STATE_FORMAT,
+            reports_unanswered: true,
             departure: self.going.as_ref().map(|going| going.departure),
         };
         effects.push(Effect::Register { session, registration });

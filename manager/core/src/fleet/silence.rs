@@ -34,8 +34,10 @@ pub(crate) enum Silence {
 pub(crate) struct Silences {
     pub agent: Duration,
     pub host: Duration,
-    /// Others asked the host, and had time to be answered.
+    /// Others asked the host, had time to be answered, and say that they were not.
     pub asked: bool,
+    /// They have said so of the last time, too, at which a dead switch could be no reason any more.
+    pub confirmed: bool,
     /// More time for the agent, which may still be on its way to this leader.
     pub return_time: Duration,
     /// For how long the agent is silent as it said.
@@ -94,8 +96,11 @@ impl Limits {
     /// `many`: half of the nodes or more, and more than one, do not answer now; `many_agents`: the same of their agents.
     pub fn judge(&self, silences: &Silences, many: bool, many_agents: bool) -> Verdict {
         if self.is_suspected(silences) && silences.host >= self.host() + silences.rest {
-            let held = many && silences.host < self.loss.many;
-            return if held { Verdict::Here(Silence::Held) } else { Verdict::Lost };
+            return match silences.host < self.loss.many {
+                true if many => Verdict::Here(Silence::Held),
+                true if !silences.confirmed => Verdict::Here(Silence::Host),
+                _ => Verdict::Lost,
+            };
         }
         let agent = self.agent(silences);
         let held = if many_agents { MANY_AGENTS } else { Duration::ZERO };

@@ -10,6 +10,9 @@ use super::*;
 const BEAT: u64 = 500;
 const SECOND: Duration = Duration::from_secs(1);
 
+const OLD_WITNESS: Witness =
+    Witness { node: NodeId::from_u128(9), session: SessionId(9), reports_unanswered: false };
+
 fn at(millis: u64) -> Timestamp {
     Timestamp::from_micros(millis * 1_000)
 }
@@ -28,6 +31,9 @@ struct Scene {
     gone: BTreeSet<u16>,
     lost: Vec<(u16, u64)>,
     questions: u32,
+    /// How long what witnesses find is on its way, and what is: when it comes, of whom, from whom, and whether that one answered.
+    lag: u64,
+    reports: Vec<(u64, NodeId, NodeId, bool)>,
 }
 
 impl Scene {
@@ -36,6 +42,7 @@ impl Scene {
         for number in 1..=nodes {
             fleet.add(node(number), at(0), Duration::from_millis(BEAT), Duration::ZERO);
             fleet.open(node(number), SessionId(number.into()), at(0), Duration::from_millis(BEAT));
+            fleet.set_reports_unanswered(node(number), true);
         }
         Self {
             fleet,
@@ -45,6 +52,8 @@ impl Scene {
             gone: BTreeSet::new(),
             lost: Vec::new(),
             questions: 0,
+            lag: 0,
+            reports: Vec::new(),
         }
     }
 
@@ -64,12 +73,23 @@ impl Scene {
     fn judge(&mut self) {
         let found = self.fleet.judge(at(self.now));
         for doubted in found.doubted {
-            if self.fleet.witnesses(node(1), doubted, at(self.now)).next().is_some() {
-                self.fleet.asked(doubted, Some(at(self.now)));
-                self.questions += 1;
-                if !self.gone.iter().any(|gone| node(*gone) == doubted) {
-                    self.fleet.answered(doubted, at(self.now));
-                }
+            let witnesses = self.fleet.witnesses(node(1), doubted, at(self.now));
+            if !self.fleet.ask(doubted, &witnesses, at(self.now)) {
+                continue;
+            }
+            self.questions += 1;
+            let is_gone = |id: NodeId| self.gone.iter().any(|gone| node(*gone) == id);
+            let answers = !is_gone(doubted);
+            let comes = self.now + self.lag + if answers { 0 } else { 200 };
+            let reporting =
+                witnesses.iter().filter(|it| (answers || it.reports_unanswered) && !is_gone(it.node));
+            self.reports.extend(reporting.map(|witness| (comes, doubted, witness.node, answers)));
+        }
+        for (_, host, witness, answers) in self.reports.extract_if(.., |report| report.0 <= self.now) {
+            if answers {
+                self.fleet.answered(host, at(self.now));
+            } else {
+                self.fleet.unanswered(host, witness);
             }
         }
         let number = |lost: &Lost| (1..=self.nodes).find(|number| node(*number) == lost.node).unwrap();
@@ -259,7 +279,7 @@ fn a_node_that_beats_slowly_has_three_beats() {
     fleet.tell_interval(node(1), SECOND / 2);
     assert_eq!(fleet.judge(at(2_999)), Findings::default(), "it does not know the shorter interval yet");
     assert_eq!(fleet.judge(at(3_000)).doubted, [node(1)]);
-    fleet.asked(node(1), Some(at(3_000)));
+    fleet.ask(node(1), &[OLD_WITNESS], at(3_000));
     assert_eq!(fleet.judge(at(5_999)).lost, []);
     assert_eq!(fleet.judge(at(7_499)).lost.len(), 1);
 }
@@ -405,7 +425,8 @@ fn a_host_that_nobody_is_left_to_ask_is_not_gone() {
         for now in (0..10_000).step_by(50) {
             let found = fleet.judge(at(now));
             for doubted in found.doubted {
-                fleet.asked(doubted, Some(at(now)).filter(|_| !last_witness_died || now < 1_000));
+                let witnesses: &[_] = if !last_witness_died || now < 1_000 { &[OLD_WITNESS] } else { &[] };
+                fleet.ask(doubted, witnesses, at(now));
             }
             lost.extend(found.lost);
         }
@@ -419,7 +440,12 @@ fn a_node_that_was_not_heard_lately_is_no_witness() {
     let mut scene = Scene::new(3);
     scene.run_to(1_000);
     let witnesses = |scene: &Scene| {
-        scene.fleet.witnesses(node(1), node(3), at(scene.now)).map(|session| session.0).collect::<Vec<_>>()
+        scene
+            .fleet
+            .witnesses(node(1), node(3), at(scene.now))
+            .iter()
+            .map(|it| it.session.0)
+            .collect::<Vec<_>>()
     };
     assert_eq!(witnesses(&scene), [1, 2]);
     scene.gone.insert(2);
@@ -465,5 +491,47 @@ fn hosts_that_are_asked_in_turns_are_held_when_their_switch_goes() {
         scene.gone.clear();
         scene.run_to(29_000);
         assert_eq!(scene.lost(), [0; 0], "from {first_gone} on");
+    }
+}
+
+/// A leader that was short of processors took 295 of 1,000 nodes for down.
+#[test]
+fn an_answer_that_is_late_is_no_silence() {
+    let mut scene = Scene::new(5);
+    scene.lag = 3_000;
+    scene.hung.insert(2);
+    while scene.now < 20_000 {
+        scene.run_to(scene.now + 5);
+        assert!(scene.fleet.silence(node(2)) < Silence::Host, "at {}", scene.now);
+    }
+    assert_eq!(scene.lost(), []);
+    scene.gone.insert(2);
+    scene.run_to(27_000);
+    assert_eq!(scene.lost(), [2], "it is found as much later");
+}
+
+#[test]
+fn hosts_that_are_back_with_their_switch_are_not_lost_while_their_answers_are_on_the_way() {
+    for back in (10_000..14_000).step_by(250) {
+        let mut scene = Scene::new(5);
+        scene.lag = 3_000;
+        scene.gone.extend([3, 4, 5]);
+        scene.run_to(back);
+        scene.gone.clear();
+        scene.hung.insert(5);
+        scene.run_to(25_000);
+        assert_eq!(scene.lost(), [], "back at {back}");
+    }
+}
+
+#[test]
+fn nobody_waits_for_a_witness_that_is_gone_or_does_not_report() {
+    for reports in [true, false] {
+        let mut scene = Scene::new(7);
+        (1..=7).for_each(|number| scene.fleet.set_reports_unanswered(node(number), reports));
+        scene.run_to(1_000);
+        scene.gone.extend([2, 3, 4]);
+        scene.run_to(2_600);
+        assert_eq!(BTreeSet::from_iter(scene.lost()), [2, 3, 4].into());
     }
 }

@@ -21,7 +21,7 @@ impl Leader {
         };
         let Some(observed) = self.observations.get(carrier.id) else { return Carrier::Comes };
         match observed.status.state {
-            state if state.is_final() => Carrier::Gone,
+            state if state.is_final() => Carrier::Ending,
             TaskState::Running => Carrier::Runs,
             // It may wait for a port on which only a guest will listen.
             _ if observed.status.pid.is_some() => Carrier::Runs,
@@ -43,8 +43,7 @@ impl Leader {
     /// Something about a task of the service changed, or about what its agent says.
     pub(super) fn wake_guests(&mut self, carrier: ServiceId, store: &Store) {
         let Some(record) = store.service_record(carrier) else { return };
-        let guests: Vec<ServiceId> =
-            store.guests_of(&record.service.spec.name).map(|service| service.id).collect();
+        let guests: Vec<ServiceId> = store.guests_in_any_revision(&record.service.spec.name).collect();
         self.look_at_all(guests);
     }
 

@@ -49,7 +49,8 @@ impl Leader {
             watch.changed(node);
         }
         for lost in found.lost {
-            tracing::warn!(node.id = %lost.node, "node is down: nothing was heard of it");
+            let cause = self.fleet.absence(lost.node).flatten();
+            tracing::warn!(node.id = %lost.node, ?cause, "node is down: nothing was heard of it");
             self.node_lost(&lost, CloseReason::Silent(lost.node), store, watch, effects);
         }
     }
@@ -59,12 +60,12 @@ impl Leader {
         let mut questions: BTreeMap<SessionId, Vec<HostQuestion>> = BTreeMap::new();
         for node in doubted.iter().take(MAX_ASKED) {
             let Some(question) = question(*node, store) else { continue };
-            let before = questions.values().map(Vec::len).sum::<usize>();
-            for session in self.fleet.witnesses(self.own_node, *node, now) {
-                questions.entry(session).or_default().push(question.clone());
+            let witnesses = self.fleet.witnesses(self.own_node, *node, now);
+            if self.fleet.ask(*node, &witnesses, now) {
+                for witness in witnesses {
+                    questions.entry(witness.session).or_default().push(question.clone());
+                }
             }
-            let is_asked = questions.values().map(Vec::len).sum::<usize>() > before;
-            self.fleet.asked(*node, is_asked.then_some(now));
         }
         effects.extend(questions.into_iter().map(|(session, questions)| {
             let message = ManagerMessage::AskHosts(questions);
@@ -84,6 +85,10 @@ impl Leader {
                 self.silence_changed(*node, store, watch);
             }
         }
+    }
+
+    pub(super) fn hosts_unanswered(&mut self, nodes: &[NodeId], witness: NodeId) {
+        nodes.iter().take(MAX_ASKED).for_each(|node| self.fleet.unanswered(*node, witness));
     }
 
     /// It says something. Answers its node.

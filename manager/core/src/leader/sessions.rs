@@ -32,6 +32,7 @@ impl Leader {
         if let Some(session) = self.fleet.open(node, session, now, interval) {
             effects.push(Effect::CloseSession { session, reason: CloseReason::Superseded(node) });
         }
+        self.fleet.set_reports_unanswered(node, registration.reports_unanswered);
         effects.extend(
             self.welcome(node, interval, store)
                 .map(|message| Effect::Session { session, message: ManagerMessage::Welcome(message) }),
@@ -122,6 +123,7 @@ impl Leader {
             AgentMessage::Moves(moves) => self.volumes.note_moves(node, moves, now),
             AgentMessage::Leaving => self.node_leaves(node, store, now, watch, effects),
             AgentMessage::HostsAnswered(nodes) => self.hosts_answered(&nodes, store, now, watch),
+            AgentMessage::HostsUnanswered(nodes) => self.hosts_unanswered(&nodes, node),
             AgentMessage::FilesReceived(version) => self.files.acknowledge(node, version),
             AgentMessage::MeshApplied(version) => self.mesh.acknowledge(node, version),
             AgentMessage::NetworksApplied(version) => self.networks.acknowledge(node, version),

@@ -60,7 +60,7 @@ impl<'a> Attempt<'a> {
             unleased: view.unleased,
             room: view.room,
             carrier: view.carrier,
-            is_bound: service.spec.mode.is_global() || matches!(view.carrier, Carrier::Comes | Carrier::Runs),
+            is_bound: service.spec.mode.is_global() || !matches!(view.carrier, Carrier::None | Carrier::Gone),
             observed: view.observed,
             outcome: task.outcome.as_ref().map(Cow::Borrowed),
         }

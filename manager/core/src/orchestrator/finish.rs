@@ -48,7 +48,7 @@ pub(super) fn finish_ended(slot: &mut Slot<'_>, service: &Service, builder: &mut
 /// The outcome that a final report makes.
 fn reported(attempt: &Attempt<'_>) -> Option<Outcome> {
     let observed = attempt.observed.filter(|observed| observed.status.state.is_final())?;
-    if attempt.condition == NodeCondition::Unknown {
+    if attempt.condition == NodeCondition::Unknown || attempt.carrier == Carrier::Ending {
         return None;
     }
     let (state, reason) = match observed.status.state {

@@ -68,7 +68,9 @@ pub enum Carrier {
     /// It has yet to begin.
     Comes,
     Runs,
-    /// It ended, or is about to.
+    /// Its agent says that it ended, which is not written yet. What becomes of the guest follows from what is written.
+    Ending,
+    /// It ended, or was told to.
     Gone,
 }
 

@@ -155,7 +155,7 @@ pub(super) fn start_prepared(slot: &mut Slot<'_>, target: &Target<'_>, builder: 
             && !(ran_before && builder.is_due(attempt.started_at() + MAX_WAIT_FOR_OTHERS))
         {
             builder.remark(Remark::WaitsForOther { slot: number, other });
-        } else if attempt.carrier == Carrier::Comes {
+        } else if matches!(attempt.carrier, Carrier::Comes | Carrier::Ending) {
             let carrier = target.service.spec.carrier().unwrap_or("another service");
             let other = format!("{carrier}: the task whose network it shares does not run there yet");
             builder.remark(Remark::WaitsForOther { slot: number, other });

@@ -4,16 +4,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{DesiredState, NodeId, Service, ServiceSpec, Task};
+use swarm_model::{DesiredState, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use super::Store;
 
 impl Store {
     /// Services whose tasks are guests of this one's, or may become so again by themselves.
     pub fn guests_of<'a>(&'a self, carrier: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
-        let services = self.indexes.guests_of(carrier).filter_map(|id| self.service(id));
+        let services = self.guests_in_any_revision(carrier).filter_map(|id| self.service(id));
         let is_guest = move |spec: &Arc<ServiceSpec>| spec.carrier() == Some(carrier);
         services.filter(move |service| service.specs_in_force().any(is_guest))
+    }
+
+    /// Also those that are being updated to something else: tasks of theirs may still be.
+    pub fn guests_in_any_revision(&self, carrier: &str) -> impl Iterator<Item = ServiceId> {
+        self.indexes.guests_of(carrier)
     }
 
     /// All others that have to be where a service of this spec is.

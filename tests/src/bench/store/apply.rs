@@ -50,6 +50,7 @@ pub fn populated(nodes: u32, services: u32) -> anyhow::Result<World> {
             statuses: Vec::new(),
             state_format: swarm_model::STATE_FORMAT,
             departure: None,
+            reports_unanswered: false,
         };
         world.event(Event::SessionOpened { session, node, registration });
     }

@@ -260,6 +260,7 @@ impl World {
                 AgentMessage::VolumesDeleted(volumes) => format!("send volumes-deleted {volumes:?}"),
                 AgentMessage::Moves(moves) => format!("send moves{}", show_moves(&moves)),
                 AgentMessage::HostsAnswered(nodes) => format!("send hosts-answered {nodes:?}"),
+                AgentMessage::HostsUnanswered(nodes) => format!("send hosts-unanswered {nodes:?}"),
                 AgentMessage::Engine(engine) => format!("send devices {:?}", engine.devices),
                 AgentMessage::Leaving => "send leaving".to_owned(),
                 AgentMessage::Encryption(_) => "send encryption".to_owned(),

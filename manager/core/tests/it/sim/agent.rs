@@ -180,7 +180,13 @@ impl Agent {
     pub fn registration(&self, now: Timestamp) -> Registration {
         let statuses = self.tasks.iter().map(|(id, held)| (*id, held.status(now))).collect();
         let (engine, departure) = (self.engine.clone(), self.departure);
-        Registration { engine, statuses, state_format: self.state_format, departure }
+        Registration {
+            engine,
+            statuses,
+            state_format: self.state_format,
+            departure,
+            reports_unanswered: true,
+        }
     }
 
     /// It tells its managers with the next step.

@@ -480,7 +480,9 @@ impl World {
                         let nodes = hosts.iter().map(|host| host.node);
                         let lives =
                             |node: &NodeId| self.agents.iter().any(|it| it.node == *node && !it.is_gone());
-                        self.say(agent, AgentMessage::HostsAnswered(nodes.filter(lives).collect()));
+                        let (answered, unanswered) = nodes.partition(lives);
+                        self.say(agent, AgentMessage::HostsAnswered(answered));
+                        self.say(agent, AgentMessage::HostsUnanswered(unanswered));
                     }
                     let replies = self.agents[agent].receive(message, self.now);
                     for reply in replies {
