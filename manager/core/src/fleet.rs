@@ -90,11 +90,12 @@ struct Member {
 
 impl Member {
     fn silences(&self, now: Timestamp, part: Duration, rest: Duration, many_seen: Timestamp) -> Silences {
+        let suspected_at = self.host_heard + part * 3;
         Silences {
             agent: now.since(self.last_heard),
             host: now.since(self.host_heard),
             asked: self.inquiry.as_ref().is_some_and(|it| it.is_in_vain && now.since(it.since) >= part),
-            confirmed: self.inquiry.as_ref().is_some_and(|it| it.is_confirmed_since(many_seen)),
+            confirmed: self.inquiry.as_ref().is_some_and(|it| it.is_confirmed_since(many_seen.max(suspected_at))),
             return_time: self.return_time,
             announced: self.announced(),
             rest,

@@ -36,7 +36,7 @@ pub(crate) struct Silences {
     pub host: Duration,
     /// Others asked the host, had time to be answered, and say that they were not.
     pub asked: bool,
-    /// They have said so of the last time, too, at which a dead switch could be no reason any more.
+    /// They have said so of the last time, too, when it was suspected already and a dead switch was no reason any more.
     pub confirmed: bool,
     /// More time for the agent, which may still be on its way to this leader.
     pub return_time: Duration,

@@ -506,7 +506,7 @@ fn an_answer_that_is_late_is_no_silence() {
     }
     assert_eq!(scene.lost(), []);
     scene.gone.insert(2);
-    scene.run_to(27_000);
+    scene.run_to(30_000);
     assert_eq!(scene.lost(), [2], "it is found as much later");
 }
 
@@ -531,7 +531,21 @@ fn nobody_waits_for_a_witness_that_is_gone_or_does_not_report() {
         (1..=7).for_each(|number| scene.fleet.set_reports_unanswered(node(number), reports));
         scene.run_to(1_000);
         scene.gone.extend([2, 3, 4]);
-        scene.run_to(2_600);
+        scene.run_to(3_000);
         assert_eq!(BTreeSet::from_iter(scene.lost()), [2, 3, 4].into());
+    }
+}
+
+/// The round that waited for the witness was the only one, and from before their return.
+#[test]
+fn a_host_that_was_cut_off_for_a_moment_with_its_witness_is_asked_again() {
+    for cut in (1_000..1_500).step_by(25) {
+        let mut scene = Scene::new(7);
+        scene.run_to(cut);
+        scene.gone.extend([2, 3]);
+        scene.run_to(cut + 600);
+        scene.hung = std::mem::take(&mut scene.gone);
+        scene.run_to(10_000);
+        assert_eq!(scene.lost(), [], "cut at {cut}");
     }
 }

@@ -58,10 +58,12 @@ impl Leader {
     /// Each is asked by the leader's own node and by two others: only the leader's path may be cut.
     fn ask_hosts(&mut self, doubted: &[NodeId], store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
         let mut questions: BTreeMap<SessionId, Vec<HostQuestion>> = BTreeMap::new();
-        for node in doubted.iter().take(MAX_ASKED) {
-            let Some(question) = question(*node, store) else { continue };
+        let mut asked = 0;
+        for node in doubted {
+            let Some(question) = question(*node, store).filter(|_| asked < MAX_ASKED) else { continue };
             let witnesses = self.fleet.witnesses(self.own_node, *node, now);
             if self.fleet.ask(*node, &witnesses, now) {
+                asked += 1;
                 for witness in witnesses {
                     questions.entry(witness.session).or_default().push(question.clone());
                 }
