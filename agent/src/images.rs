@@ -28,8 +28,8 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use swarm_image::{
-    ContentStore, Descriptor, Digest, ImageConfig, ImageManifest, LayerError, LayerStore, MAX_DOCUMENT_BYTES,
-    Platform, RegistryError, RegistryOptions, StoreError,
+    ContentStore, Descriptor, Digest, ImageConfig, ImageManifest, LayerError, LayerStore, Lookup,
+    MAX_DOCUMENT_BYTES, Platform, RegistryError, RegistryOptions, StoreError,
 };
 use swarm_model::{ImageRef, PullSource};
 use swarm_pki::Peers;
@@ -42,6 +42,7 @@ use cluster::stored_document;
 pub(crate) use garbage::Needed;
 use progress::Meter;
 use record::Records;
+use renew::Renewals;
 pub(crate) use spread::IMAGE_CALL;
 use spread::{Spread, Way};
 
@@ -66,6 +67,8 @@ struct Store {
     flights: Mutex<HashMap<ImageRef, Flight>>,
     /// Images whose files were looked at by this process already.
     ready: Mutex<HashMap<ImageRef, Arc<ReadyImage>>>,
+    /// Blobs of ready images that are yet to be written.
+    unassembled: Mutex<Renewals>,
     /// Held for reading while images are made ready, for writing while unused content is removed.
     collecting: RwLock<()>,
     /// Of images that no task uses.
@@ -161,6 +164,7 @@ impl Images {
             managers,
             flights: Mutex::default(),
             ready: Mutex::default(),
+            unassembled: Mutex::default(),
             collecting: RwLock::default(),
             unused_limit_bytes: garbage::unused_limit_bytes(room.total_bytes),
         };
@@ -213,7 +217,7 @@ impl Images {
     /// The configuration of an image that is here; reads files.
     pub fn config_of(&self, image: &ImageRef) -> Option<ImageConfig> {
         let digest = image.digest.as_deref()?.parse().ok()?;
-        self.shared.find(&digest).map(|(_, manifest)| manifest.config)
+        self.shared.outline(&self.shared.records.find(&digest)?).map(|manifest| manifest.config)
     }
 
     /// What the image says about itself, as it is written; reads a file.
@@ -228,8 +232,12 @@ impl Images {
         documents.map(|document| self.shared.content.read(document, MAX_DOCUMENT_BYTES)).collect()
     }
 
-    /// Opens content of an image that is here.
+    /// Opens content of an image that is here. Blocks.
     pub fn open_blob(&self, digest: &Digest) -> io::Result<File> {
+        let renewal = self.shared.unassembled.lock().get(digest).cloned();
+        if let Some(renewal) = renewal {
+            renewal.assemble(&self.shared.content).map_err(|error| io::Error::other(chain(&error)))?;
+        }
         self.shared.content.open_blob(digest).map_err(|error| io::Error::other(chain(&error)))
     }
 
@@ -259,14 +267,18 @@ impl Store {
         let _collecting = self.collecting.read().await;
         let digest = image.digest.as_deref().map(str::parse::<Digest>).transpose();
         let digest = digest.map_err(|error| Cause::stays(chain(&error)))?;
+        let mut renewals = Renewals::new();
         let (target, manifest) = match digest.and_then(|digest| self.find(&digest)) {
             Some(found) => found,
-            None => self.fetch(image, digest, progress).await?,
+            None => self.fetch(image, digest, &mut renewals, progress).await?,
         };
         progress.send_replace("unpacking".to_owned());
-        let (this, unpacking) = (Arc::clone(&self), manifest.clone());
-        let unpack = tokio::task::spawn_blocking(move || this.layers.unpack(&unpacking, &this.content));
-        let layers = unpack.await.map_err(|_| Cause::stays("unpacking was interrupted"))?;
+        let mut layers = self.unpack(&manifest, renewals.clone()).await?;
+        if let Err(error @ LayerError::Renewal { .. }) = &layers {
+            tracing::warn!(image = image.name, error = chain(error), "an image is fetched as a whole");
+            self.fetch_from_source(image, digest, progress).await?;
+            layers = self.unpack(&manifest, Renewals::new()).await?;
+        }
         let layers = layers.map_err(|error| Cause::stays(chain(&error)))?;
         // A record only spares work later and dates the last use, so failing to write one is no failure.
         if let Err(error) = self.records.write(&image.name, &target) {
@@ -274,7 +286,26 @@ impl Store {
         }
         let ready = Arc::new(ReadyImage { manifest, layers });
         self.ready.lock().insert(image.clone(), Arc::clone(&ready));
+        self.assemble_later(image.clone(), renewals);
         Ok(ready)
+    }
+
+    async fn unpack(
+        self: &Arc<Self>,
+        image: &ImageManifest,
+        renewals: Renewals,
+    ) -> Result<Result<Vec<PathBuf>, LayerError>, Cause> {
+        let (this, image) = (Arc::clone(self), image.clone());
+        let unpack = move || this.layers.unpack_renewed(&image, &this.content, &renewals);
+        tokio::task::spawn_blocking(unpack).await.map_err(|_| Cause::stays("unpacking was interrupted"))
+    }
+
+    /// An image whose documents are here; the blobs of its layers may be missing.
+    fn outline(&self, target: &Descriptor) -> Option<ImageManifest> {
+        match ImageManifest::outline(&self.content, target, &Platform::current()).ok()? {
+            Lookup::Complete(image) => Some(*image),
+            Lookup::Missing(_) => None,
+        }
     }
 
     /// The image, if all of its content is here.
@@ -284,10 +315,12 @@ impl Store {
         Some((target, manifest))
     }
 
+    /// All blobs of the image, but those that are put into `renewals`.
     async fn fetch(
         self: &Arc<Self>,
         image: &ImageRef,
         digest: Option<Digest>,
+        renewals: &mut Renewals,
         progress: &watch::Sender<String>,
     ) -> Result<(Descriptor, ImageManifest), Cause> {
         let Some(known) = digest else { return self.fetch_from_source(image, digest, progress).await };
@@ -298,10 +331,15 @@ impl Store {
         }
         if image.source == PullSource::Cluster {
             let outline = self.outline_from_cluster(known, progress).await?;
-            self.renew(&image.name, &outline).await;
-            if self.missing_bytes(&outline) <= SOON_SENT_BYTES {
-                return self.fetch_from_source(image, digest, progress).await;
+            *renewals = self.renew(&image.name, &outline).await;
+            let mut missing = self.missing_layers(&outline);
+            missing.retain(|blob| !renewals.contains_key(&blob.digest));
+            if missing.iter().map(|blob| blob.size).sum::<u64>() <= SOON_SENT_BYTES {
+                self.fetch_blobs(missing, &Meter::new(progress.clone())).await?;
+                return Ok((outline.target().clone(), outline));
             }
+            // Other nodes would send all that is not in the store.
+            self.assemble(std::mem::take(renewals)).await;
         }
         let Some(mut joint) = self.spread.join(known).await else {
             return self.fetch_from_source(image, digest, progress).await;

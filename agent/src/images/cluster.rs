@@ -3,6 +3,7 @@
 //! Managers are asked in turn, the session's first; one that fails in the middle is followed by the next. What comes is
 //! verified against its digest whoever sends it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -56,10 +57,19 @@ impl Store {
         self.fetch_missing(&target, ImageManifest::outline, progress).await
     }
 
-    /// How much of an image's layers is not here, in bytes.
-    pub(super) fn missing_bytes(&self, image: &ImageManifest) -> u64 {
-        let layers = image.layers.iter().map(|layer| &layer.blob);
-        layers.filter(|blob| !self.content.contains(&blob.digest)).map(|blob| blob.size).sum()
+    /// The blobs of an image's layers that are not here, each once.
+    pub(super) fn missing_layers(&self, image: &ImageManifest) -> Vec<Descriptor> {
+        let blobs: BTreeMap<_, _> = image.layers.iter().map(|it| (it.blob.digest, &it.blob)).collect();
+        blobs.into_values().filter(|blob| !self.content.contains(&blob.digest)).cloned().collect()
+    }
+
+    pub(super) async fn fetch_blobs(&self, blobs: Vec<Descriptor>, meter: &Meter) -> Result<(), Cause> {
+        meter.expect(&blobs);
+        stream::iter(blobs)
+            .map(|blob| fetch(&self.managers, &self.content, blob, meter))
+            .buffer_unordered(PARALLEL_BLOBS)
+            .try_collect()
+            .await
     }
 
     /// Fetches what `look_up` says that is missing.
@@ -76,12 +86,7 @@ impl Store {
                 Ok(Lookup::Missing(missing)) => missing,
                 Err(error) => return Err(Cause::stays(chain(&error))),
             };
-            meter.expect(&missing);
-            stream::iter(missing)
-                .map(|blob| fetch(&self.managers, &self.content, blob, &meter))
-                .buffer_unordered(PARALLEL_BLOBS)
-                .try_collect::<()>()
-                .await?;
+            self.fetch_blobs(missing, &meter).await?;
         }
         Err(Cause::stays(format!("{} names more and more content", target.digest)))
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use swarm_agent_core::ImageRefKey;
-use swarm_image::{Digest, ImageManifest, LayerStore, Platform};
+use swarm_image::{Digest, ImageManifest, LayerStore};
 
 use super::record::Record;
 use super::{Images, Store};
@@ -70,7 +70,7 @@ impl Store {
         let (mut unused_bytes, mut evicted) = (0, BTreeSet::new());
         for (record, last_use) in records {
             let digest = record.target.digest;
-            let image = ImageManifest::load(&self.content, &record.target, &Platform::current()).ok();
+            let image = self.outline(&record.target);
             let own = || image.iter().flat_map(ImageManifest::blobs);
             if is_needed(&record) {
                 self.records.touch(&digest, now).map_err(|error| chain(&error))?;
@@ -87,8 +87,9 @@ impl Store {
             }
             blobs.insert(digest);
             blobs.extend(own().map(|blob| blob.digest));
-            layers.extend(image.iter().flat_map(|image| &image.layers).map(|layer| layer.diff_id));
+            layers.extend(image.iter().flat_map(|it| &it.layers).flat_map(|it| [it.diff_id, it.blob.digest]));
         }
+        blobs.extend(self.unassembled.lock().values().flat_map(|renewal| renewal.sources()));
         match needed.layers {
             Ok(in_use) => {
                 layers.extend(in_use.iter().filter_map(|directory| LayerStore::layer_in(directory)));
@@ -125,7 +126,7 @@ mod tests {
     use std::path::Path;
 
     use futures_util::FutureExt;
-    use swarm_image::{RegistryOptions, media_type};
+    use swarm_image::{Platform, RegistryOptions, media_type};
     use swarm_model::{ImageRef, PullSource};
 
     use super::*;

@@ -1,16 +1,18 @@
 //! A new version of a layer, made of what this node has of an earlier one: only what changed is fetched from a manager.
 //!
-//! Layers that builds make are packed in frames, most of which two versions have in common (`swarm_image::Frame`). Nobody is
-//! believed: what comes of it is checked as a whole, and if it is something else, the layer is fetched as if nothing were here.
+//! Layers that builds make are packed in frames, most of which two versions have in common (`swarm_image::Frame`). The manager
+//! says which those are, as it says which image is to run; each that is read is checked against that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use swarm_image::{
-    Compression, ContentStore, Descriptor, Digest, Frame, ImageManifest, Patchwork, Platform, Reference,
+    Compression, Descriptor, Digest, Frame, FramePlaces, ImageManifest, Layer, Reference, Renewal,
 };
+use swarm_model::ImageRef;
 use swarm_proto::v1::images_client::ImagesClient;
 use swarm_proto::v1::{GetBlobRequest, ListFramesRequest};
 use tokio::time::timeout;
@@ -21,21 +23,31 @@ use super::Store;
 use super::cluster::ask_any;
 use crate::text::chain;
 
-/// What changed is held in memory. More than that is better had from other nodes, too.
+/// What changed in an image is held in memory. More than that is better had from other nodes, too.
 const MAX_CHANGED_BYTES: u64 = 16 << 20;
 /// For an answer of the managers. Without one, other nodes are asked for the layer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Of a smaller layer, nothing is gained.
 const MIN_LAYER_BYTES: u64 = 256 << 10;
-/// What is looked at for parts of the new layer, the newest images first. Some 0.7 s for each GiB.
+/// What is looked at for parts of the new layer, the newest images first.
 const MAX_EARLIER_BYTES: u64 = 4 << 30;
 /// As managers send them. A frame is described by its length in 4 bytes, highest first, and its SHA-256.
 const FRAME_BYTES: usize = 36;
 /// Parts of a layer that a manager sends in one call.
 const MAX_PARTS: usize = 4_096;
+/// Time for an image's tasks to start, before disk and processor write its blobs; unless so many wait.
+const ASSEMBLE_AFTER: Duration = Duration::from_secs(5);
+const MAX_UNASSEMBLED: usize = 8;
 
-/// Where this node has frames: in which blob, and from where on.
-type Here = BTreeMap<Digest, (Digest, u64)>;
+/// Layers whose blobs are not assembled yet, by the digests of those.
+pub(super) type Renewals = BTreeMap<Digest, Arc<Renewal>>;
+
+/// What this node has of an image's earlier versions.
+#[derive(Default)]
+struct Earlier {
+    layers: BTreeMap<Digest, Layer>,
+    frames: Arc<FramePlaces>,
+}
 
 /// A frame of the new layer, and its place there.
 struct Part {
@@ -44,102 +56,128 @@ struct Part {
 }
 
 impl Store {
-    /// Has as many layers of an image as it can from earlier versions. The others are as they were.
-    pub(super) async fn renew(self: &Arc<Self>, name: &str, image: &ImageManifest) {
+    /// As many layers of an image as can be made of earlier versions.
+    pub(super) async fn renew(self: &Arc<Self>, name: &str, image: &ImageManifest) -> Renewals {
         let is_of_use = |it: &&Descriptor| it.size >= MIN_LAYER_BYTES && !self.content.contains(&it.digest);
         let framed = image.layers.iter().filter(|layer| layer.compression == Compression::Gzip);
         let missing: Vec<Descriptor> = framed.map(|layer| &layer.blob).filter(is_of_use).cloned().collect();
+        let mut renewals = Renewals::new();
         if missing.is_empty() {
-            return;
+            return renewals;
         }
         let (this, name) = (Arc::clone(self), name.to_owned());
-        let here = tokio::task::spawn_blocking(move || this.frames_of_earlier(&name)).await;
-        let here = Arc::new(here.unwrap_or_default());
-        for layer in missing.iter().filter(|_| !here.is_empty()) {
-            match self.renew_layer(layer, &here).await {
-                Ok(Some(fetched)) => {
+        let earlier = tokio::task::spawn_blocking(move || this.earlier(&name)).await.unwrap_or_default();
+        let mut room = MAX_CHANGED_BYTES;
+        for layer in missing.iter().filter(|_| !earlier.frames.is_empty()) {
+            match self.renew_layer(layer, &earlier, room).await {
+                Ok(Some(renewal)) => {
+                    let fetched: u64 = renewal.fetched.values().map(|bytes| bytes.len() as u64).sum();
                     tracing::info!(layer = %layer.digest, bytes = layer.size, fetched, "a layer was made of an earlier one");
+                    room -= fetched;
+                    renewals.insert(layer.digest, Arc::new(renewal));
                 }
                 Ok(None) => {}
                 Err(error) => tracing::debug!(layer = %layer.digest, error, "a layer is fetched as a whole"),
             }
         }
+        renewals
     }
 
-    /// What earlier versions of an image consist of. Blocks.
-    fn frames_of_earlier(&self, name: &str) -> Here {
+    /// Blocks.
+    fn earlier(&self, name: &str) -> Earlier {
         let repository = |name: &str| name.parse::<Reference>().map(|it| it.name()).ok();
         let wanted = repository(name);
         let mut records = self.records.list().unwrap_or_default();
         records.retain(|(record, _)| wanted.is_some() && repository(&record.name) == wanted);
         records.sort_by_key(|(_, used)| std::cmp::Reverse(*used));
-        let (mut here, mut seen, mut room) = (Here::new(), BTreeSet::new(), MAX_EARLIER_BYTES);
-        for (record, _) in records {
-            let Ok(image) = ImageManifest::load(&self.content, &record.target, &Platform::current()) else {
+        let (mut layers, mut frames, mut room) = (BTreeMap::new(), FramePlaces::new(), MAX_EARLIER_BYTES);
+        let images = records.iter().filter_map(|(record, _)| self.outline(&record.target));
+        for layer in images.flat_map(|it| it.layers).filter(|it| it.compression == Compression::Gzip) {
+            let blob = layer.blob.digest;
+            if layer.blob.size > room || layers.contains_key(&blob) || !self.content.contains(&blob) {
                 continue;
-            };
-            for layer in image.layers.iter().filter(|layer| layer.compression == Compression::Gzip) {
-                if layer.blob.size > room || !seen.insert(layer.blob.digest) {
-                    continue;
-                }
-                room -= layer.blob.size;
-                let mut offset = 0;
-                for frame in self.content.frames(&layer.blob.digest).unwrap_or_default() {
-                    here.entry(frame.digest).or_insert((layer.blob.digest, offset));
-                    offset += u64::from(frame.bytes);
-                }
+            }
+            room -= layer.blob.size;
+            layers.insert(blob, layer);
+            let mut offset = 0;
+            for frame in self.content.frames(&blob).unwrap_or_default() {
+                frames.entry(frame.digest).or_insert((blob, offset));
+                offset += u64::from(frame.bytes);
             }
         }
-        here
+        Earlier { layers, frames: Arc::new(frames) }
     }
 
-    /// How many bytes had to be fetched. `None`: too little of the layer is here.
-    async fn renew_layer(&self, layer: &Descriptor, here: &Arc<Here>) -> Result<Option<u64>, String> {
-        let digest = layer.digest;
+    /// `None`: too little of the layer is here.
+    async fn renew_layer(
+        &self,
+        blob: &Descriptor,
+        earlier: &Earlier,
+        room: u64,
+    ) -> Result<Option<Renewal>, String> {
+        let digest = blob.digest;
         let frames = in_time(ask_any(&self.managers, |channel| list_frames(channel, digest).boxed())).await?;
-        let mut end = 0;
-        let parts = frames.unwrap_or_default().into_iter().map(|frame| {
-            let offset = end;
-            end += u64::from(frame.bytes);
-            Part { offset, frame }
-        });
-        let (old, new): (Vec<Part>, Vec<Part>) = parts.partition(|it| here.contains_key(&it.frame.digest));
-        let changed = new.iter().map(|part| u64::from(part.frame.bytes)).sum::<u64>();
-        if end != layer.size || changed > MAX_CHANGED_BYTES.min(layer.size / 2) || new.len() > MAX_PARTS {
-            return Ok(None);
+        let frames = frames.unwrap_or_default();
+        let (mut offset, mut new, mut shares) = (0, Vec::new(), BTreeMap::<Digest, u64>::new());
+        for frame in &frames {
+            match earlier.frames.get(&frame.digest) {
+                Some((source, _)) => *shares.entry(*source).or_default() += u64::from(frame.bytes),
+                None => new.push(Part { offset, frame: *frame }),
+            }
+            offset += u64::from(frame.bytes);
         }
+        let changed = new.iter().map(|part| u64::from(part.frame.bytes)).sum::<u64>();
+        let is_worth_it = offset == blob.size && changed <= room.min(blob.size / 2) && new.len() <= MAX_PARTS;
+        let most = shares.into_iter().max_by_key(|(_, bytes)| *bytes);
+        let Some((most, _)) = most.filter(|_| is_worth_it) else { return Ok(None) };
         let fetch = |channel| fetch_parts(channel, digest, &new, changed).boxed();
         let fetched =
             if new.is_empty() { Some(Vec::new()) } else { in_time(ask_any(&self.managers, fetch)).await? };
-        let fetched = fetched.ok_or("no manager sends parts of it")?;
-        let (content, layer, here) = (self.content.clone(), layer.clone(), Arc::clone(here));
-        let assemble = move || {
-            let blob = content.patchwork(&layer).map_err(|error| chain(&error))?;
-            copy(&content, &blob, &old, &here)?;
-            let mut rest = &fetched[..];
-            for Part { offset, frame } in &new {
-                let (bytes, others) = rest.split_at(frame.bytes as usize);
-                blob.write(*offset, bytes).map_err(|error| chain(&error))?;
-                rest = others;
+        let mut fetched = Bytes::from(fetched.ok_or("no manager sends parts of it")?);
+        let fetched =
+            new.iter().map(|it| (it.frame.digest, fetched.split_to(it.frame.bytes as usize))).collect();
+        let (here, earlier) = (Arc::clone(&earlier.frames), earlier.layers[&most].clone());
+        Ok(Some(Renewal { blob: blob.clone(), frames, here, fetched, earlier }))
+    }
+
+    /// What does not become its blob is still missing afterwards.
+    pub(super) async fn assemble(&self, renewals: Renewals) {
+        for renewal in renewals.into_values() {
+            let (content, layer) = (self.content.clone(), renewal.blob.digest);
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || renewal.assemble(&content)).await {
+                tracing::warn!(%layer, error = chain(&error), "a layer cannot be made of its earlier version");
             }
-            blob.commit().map_err(|error| chain(&error))
+        }
+    }
+
+    /// Containers need no blobs; builds, other nodes and the next version do. So those are written once the image's tasks have started.
+    pub(super) fn assemble_later(self: &Arc<Self>, image: ImageRef, mut renewals: Renewals) {
+        renewals.retain(|blob, _| !self.content.contains(blob));
+        if renewals.is_empty() {
+            return;
+        }
+        let is_crowded = {
+            let mut waiting = self.unassembled.lock();
+            waiting.extend(renewals.clone());
+            waiting.len() > MAX_UNASSEMBLED
         };
-        tokio::task::spawn_blocking(assemble).await.map_err(|error| error.to_string())??;
-        Ok(Some(changed))
+        let store = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(if is_crowded { Duration::ZERO } else { ASSEMBLE_AFTER }).await;
+            let Some(store) = store.upgrade() else { return };
+            let blobs: Vec<Digest> = renewals.keys().copied().collect();
+            store.assemble(renewals).await;
+            store.unassembled.lock().retain(|blob, _| !blobs.contains(blob));
+            if !blobs.iter().all(|blob| store.content.contains(blob)) {
+                // It is fetched when it is needed again.
+                store.ready.lock().remove(&image);
+            }
+        });
     }
 }
 
 async fn in_time<T>(asking: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     timeout(ANSWER_LIMIT, asking).await.unwrap_or_else(|_| Err("the managers take too long".to_owned()))
-}
-
-fn copy(content: &ContentStore, blob: &Patchwork, old: &[Part], here: &Here) -> Result<(), String> {
-    for Part { offset, frame } in old {
-        let (from, at) = &here[&frame.digest];
-        let bytes = content.read_part(from, *at, frame.bytes as usize).map_err(|error| chain(&error))?;
-        blob.write(*offset, &bytes).map_err(|error| chain(&error))?;
-    }
-    Ok(())
 }
 
 async fn list_frames(channel: Channel, digest: Digest) -> Result<Vec<Frame>, Status> {

@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Read};
 use std::rc::Rc;
 
+use flate2::bufread::GzDecoder;
+
 use crate::Compression;
 
 /// zstd's window is memory that the sender chooses; 64 MiB is what `zstd -19 --long=26` asks for, and RFC 8878
@@ -14,6 +16,8 @@ const MAX_RATIO: u64 = 200;
 /// What may come out before the ratio counts: layers of preallocated zeros are legitimate while they are small.
 const RATIO_FREE_BYTES: u64 = 256 << 20;
 const INPUT_BUFFER_BYTES: usize = 256 << 10;
+/// Ends of members that are noted.
+const MAX_MEMBERS: usize = 65_536;
 
 /// How far a compressed stream may be inflated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,11 +69,20 @@ pub(crate) struct Inflate<R: Read> {
     consumed: Rc<Cell<u64>>,
     produced: u64,
     limits: InflateLimits,
+    members: Vec<MemberEnd>,
+}
+
+/// Where a member of a gzip file ends, in the stream and in what comes of it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemberEnd {
+    pub(crate) packed: u64,
+    pub(crate) plain: u64,
 }
 
 enum Decoder<R: BufRead> {
     Plain(R),
-    Gzip(Box<flate2::bufread::MultiGzDecoder<R>>),
+    /// Of one member after the other. `None`: the last one has ended.
+    Gzip(Option<Box<GzDecoder<R>>>),
     Zstd(Box<zstd::stream::read::Decoder<'static, R>>),
 }
 
@@ -101,14 +114,19 @@ impl<R: Read> Inflate<R> {
     ) -> io::Result<Self> {
         let decoder = match compression {
             Compression::None => Decoder::Plain(source),
-            Compression::Gzip => Decoder::Gzip(Box::new(flate2::bufread::MultiGzDecoder::new(source))),
+            Compression::Gzip => Decoder::Gzip(Some(Box::new(GzDecoder::new(source)))),
             Compression::Zstd => {
                 let mut decoder = zstd::stream::read::Decoder::with_buffer(source)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
                 Decoder::Zstd(Box::new(decoder))
             }
         };
-        Ok(Self { decoder, consumed, produced: 0, limits })
+        Ok(Self { decoder, consumed, produced: 0, limits, members: Vec::new() })
+    }
+
+    /// Those that were read to their ends.
+    pub(crate) fn members(&self) -> &[MemberEnd] {
+        &self.members
     }
 
     fn check(&self) -> Result<(), Bomb> {
@@ -125,7 +143,20 @@ impl<R: Read> Read for Inflate<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = match &mut self.decoder {
             Decoder::Plain(source) => source.read(buffer)?,
-            Decoder::Gzip(decoder) => decoder.read(buffer)?,
+            Decoder::Gzip(member) => loop {
+                let Some(decoder) = member else { break 0 };
+                let read = decoder.read(buffer)?;
+                if read > 0 || buffer.is_empty() {
+                    break read;
+                }
+                let is_last = decoder.get_mut().fill_buf()?.is_empty();
+                if self.members.len() < MAX_MEMBERS {
+                    let packed = self.consumed.get() - decoder.get_ref().buffer().len() as u64;
+                    self.members.push(MemberEnd { packed, plain: self.produced });
+                }
+                *member =
+                    member.take().filter(|_| !is_last).map(|it| Box::new(GzDecoder::new(it.into_inner())));
+            },
             Decoder::Zstd(decoder) => decoder.read(buffer)?,
         };
         self.produced += read as u64;

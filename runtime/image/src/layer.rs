@@ -8,32 +8,45 @@
 //! A layer is marked as unsynced instead, until [`LayerStore::settle`]. Only a power cut can hurt it, so a layer that
 //! is still marked after a reboot is removed, and unpacked again when it is needed.
 //!
+//! A new version of a layer may be a stack instead: what differs, over the directory of an earlier one. Its `diff_id` is never
+//! computed, so it stands under the digest of its blob, where no image finds it that has another one.
+//!
 //! It does not mount. It does not know which layers are in use either: see [`LayerStore::remove_unused`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use rustix::fs::FlockOperation;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::manifest::Layer;
 use crate::store::create_private_dir;
-use crate::{ContentStore, Digest, ImageManifest, StoreError, TarError};
+use crate::{ContentStore, Digest, ImageManifest, IngestError, Renewal, StoreError, TarError};
 
 mod confined;
+mod index;
 mod pack;
 mod path;
+mod stack;
 mod unpack;
 
 pub use pack::{PackedLayer, pack_layer};
+use stack::{Base, Stack};
 use unpack::UnpackLimits;
 pub use unpack::{MAX_ENTRIES, MAX_LAYER_BYTES, unpack_archive};
 
 /// Layers that are unpacked at the same time, by all callers together. Decompressing and hashing take some 4 ns a byte
 /// of a core, and the containers that run on the node need their share.
 const MAX_PARALLEL: usize = 2;
+/// Of an image, so many layers may have two directories: older kernels take few more than an image may have layers.
+const MAX_STACKS: usize = 8;
+/// Kinds of notes.
+const INDEXES: &str = "indexes";
+const STACKS: &str = "stacks";
 
 /// Unpacked layers below one directory. Clones share one store.
 #[derive(Debug, Clone)]
@@ -45,6 +58,8 @@ pub struct LayerStore {
 struct Shared {
     layers: PathBuf,
     staging: PathBuf,
+    /// The index of a layer that has one, or what is known of a stack, under the name of its directory.
+    notes: PathBuf,
     /// An empty file for each layer that was unpacked in this boot of the machine and not synced.
     unsynced: PathBuf,
     limits: UnpackLimits,
@@ -76,6 +91,13 @@ pub enum LayerError {
         /// Why.
         #[source]
         source: StoreError,
+    },
+    /// A new version of a layer did not become its blob.
+    #[error("a layer cannot be made of its earlier version")]
+    Renewal {
+        /// Why.
+        #[source]
+        source: IngestError,
     },
     /// The layer's content is not an acceptable archive.
     #[error("layer {layer} cannot be read")]
@@ -151,7 +173,8 @@ impl LayerStore {
             .map_err(|_| LayerError::InUse { dir: dir.to_owned() })?;
         sweep(&staging)?;
         let (state, changed) = (Mutex::default(), Condvar::new());
-        let shared = Shared { layers, staging, unsynced, limits, state, changed, _lock: lock };
+        let notes = dir.join("notes");
+        let shared = Shared { layers, staging, notes, unsynced, limits, state, changed, _lock: lock };
         let store = Self { shared: Arc::new(shared) };
         store.remove_unsynced(&boots)?;
         // On a disk that is full even then, nothing can be unpacked, but all else goes on.
@@ -198,8 +221,40 @@ impl LayerStore {
     /// Callers that want the same layer wait for one another. Overlayfs takes the directories as `lowerdir`s, in the
     /// opposite order. The layers must be among those that are kept when [`LayerStore::remove_unused`] is called.
     pub fn unpack(&self, image: &ImageManifest, store: &ContentStore) -> Result<Vec<PathBuf>, LayerError> {
-        let missing: Vec<&Layer> =
-            image.layers.iter().filter(|layer| !self.path(&layer.diff_id).exists()).collect();
+        self.unpack_renewed(image, store, &BTreeMap::new())
+    }
+
+    /// The same, where some blobs are not in the store yet. Those are assembled whose layers cannot be stacked.
+    pub fn unpack_renewed(
+        &self,
+        image: &ImageManifest,
+        store: &ContentStore,
+        renewals: &BTreeMap<Digest, Arc<Renewal>>,
+    ) -> Result<Vec<PathBuf>, LayerError> {
+        let is_whole = |layer: &Layer| self.path(&layer.diff_id).exists();
+        let may_stack = |blob: &Digest| renewals.contains_key(blob) || self.path(blob).exists();
+        let missing = image.layers.iter().filter(|it| !is_whole(it) && !may_stack(&it.blob.digest));
+        self.ensure_all(&missing.collect::<Vec<_>>(), store)?;
+        let (mut directories, mut stacks) = (Vec::new(), 0);
+        for layer in &image.layers {
+            let (blob, renewal) = (layer.blob.digest, renewals.get(&layer.blob.digest));
+            if !is_whole(layer) {
+                let stack = (stacks < MAX_STACKS).then(|| self.stack(blob, renewal.map(Arc::as_ref), store));
+                if let Some(stack) = stack.flatten().filter(|it| it.fits_on(&directories)) {
+                    directories.extend([self.path(&stack.base), self.path(&blob)]);
+                    stacks += 1;
+                    continue;
+                }
+                let assembled = renewal.map(|renewal| renewal.assemble(store)).transpose();
+                assembled.map_err(|source| LayerError::Renewal { source })?;
+                self.ensure(layer, store)?;
+            }
+            directories.push(self.path(&layer.diff_id));
+        }
+        Ok(directories)
+    }
+
+    fn ensure_all(&self, missing: &[&Layer], store: &ContentStore) -> Result<(), LayerError> {
         let next = Mutex::new(missing.iter());
         let failure = Mutex::new(None);
         // Not within the loop's condition: the lock would be held while the layer is unpacked.
@@ -219,27 +274,34 @@ impl LayerStore {
             }
             work();
         });
-        match failure.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            Some(error) => Err(error),
-            None => Ok(image.layers.iter().map(|layer| self.path(&layer.diff_id)).collect()),
-        }
+        failure.into_inner().unwrap_or_else(PoisonError::into_inner).map_or(Ok(()), Err)
     }
 
-    /// Removes all layers whose `diff_id` is not in `keep`, and tells which. Blocks.
+    /// Removes all layers whose `diff_id` is not in `keep`, and all stacks whose blob is not, and tells which. A stack keeps its base. Blocks.
     ///
     /// The caller must keep the layers of every mounted root file system and of every image being prepared.
     pub fn remove_unused(&self, keep: &BTreeSet<Digest>) -> Result<Vec<Digest>, LayerError> {
         let mut removed = Vec::new();
+        let bases: BTreeSet<Digest> =
+            keep.iter().filter_map(|blob| Some(self.stack_of(blob)?.base)).collect();
         for diff_id in digests(&self.shared.layers)? {
-            if !keep.contains(&diff_id) && self.remove(&diff_id)? {
+            if !keep.contains(&diff_id) && !bases.contains(&diff_id) && self.remove(&diff_id)? {
                 removed.push(diff_id);
+            }
+        }
+        for kind in [INDEXES, STACKS] {
+            for layer in digests(&self.shared.notes.join(kind)).unwrap_or_default() {
+                if let Some(_turn) = self.turn_to_remove(layer).filter(|_| !self.path(&layer).exists()) {
+                    let note = self.note_path(kind, &layer);
+                    fs::remove_file(&note).map_err(StoreError::io("remove", &note))?;
+                }
             }
         }
         removed.sort_unstable();
         Ok(removed)
     }
 
-    /// The `diff_id` of the layer in a directory that [`LayerStore::unpack`] gave.
+    /// By what a directory that [`LayerStore::unpack`] gave is kept.
     pub fn layer_in(directory: &Path) -> Option<Digest> {
         Digest::from_hex(directory.file_name()?.to_str()?).ok()
     }
@@ -250,19 +312,63 @@ impl LayerStore {
 
     fn ensure(&self, layer: &Layer, store: &ContentStore) -> Result<(), LayerError> {
         let _turn = self.turn_to_unpack(layer.diff_id);
-        let path = self.path(&layer.diff_id);
-        if path.exists() {
+        if self.path(&layer.diff_id).exists() {
             return Ok(());
         }
         let staging = Staging::create(self.shared.staging.join(layer.diff_id.hex()))?;
-        unpack::unpack(layer, store, &staging.path, self.shared.limits)?;
-        let root = staging.path.join(unpack::ROOT);
+        if let Some(index) = unpack::unpack(layer, store, &staging.path, self.shared.limits)? {
+            // Without it the next version is unpacked as a whole.
+            let _ = self.write_note(INDEXES, &layer.diff_id, &index);
+        }
+        self.put_in_place(&staging, &layer.diff_id)
+    }
+
+    /// That of a blob, which is made if there is none and it can be.
+    fn stack(&self, blob: Digest, renewal: Option<&Renewal>, store: &ContentStore) -> Option<Stack> {
+        let _turn = self.turn_to_unpack(blob);
+        if self.path(&blob).exists() {
+            return self.stack_of(&blob);
+        }
+        let renewal = renewal?;
+        // Stacks are never stacked: each version is made against the same base.
+        let Layer { diff_id, blob: earlier, .. } = &renewal.earlier;
+        let is_whole = self.path(diff_id).exists();
+        let diff_id = if is_whole { *diff_id } else { self.stack_of(&earlier.digest)?.base };
+        let base =
+            Base { diff_id, directory: self.path(&diff_id), index: self.read_note(INDEXES, &diff_id)? };
+        let staging = Staging::create(self.shared.staging.join(blob.hex())).ok()?;
+        let stack = stack::stack(renewal, &base, store, &staging.path, self.shared.limits)?;
+        self.write_note(STACKS, &blob, &stack)?;
+        self.put_in_place(&staging, &blob).ok().map(|()| stack)
+    }
+
+    /// One that is there, with its base.
+    fn stack_of(&self, blob: &Digest) -> Option<Stack> {
+        let stack: Stack = self.read_note(STACKS, blob)?;
+        (self.path(blob).exists() && self.path(&stack.base).exists()).then_some(stack)
+    }
+
+    fn put_in_place(&self, staging: &Staging, name: &Digest) -> Result<(), LayerError> {
         // Made first, the mark is durable wherever the new name is: file systems keep the order of such changes.
-        let mark = self.shared.unsynced.join(layer.diff_id.hex());
+        let (mark, path) = (self.shared.unsynced.join(name.hex()), self.path(name));
         create_private_dir(&self.shared.unsynced)?;
         File::create(&mark).map_err(StoreError::io("create", &mark))?;
-        fs::rename(&root, &path).map_err(StoreError::io("rename into place", &path))?;
-        Ok(())
+        Ok(fs::rename(staging.path.join(unpack::ROOT), &path)
+            .map_err(StoreError::io("rename into place", &path))?)
+    }
+
+    fn note_path(&self, kind: &str, name: &Digest) -> PathBuf {
+        self.shared.notes.join(kind).join(name.hex())
+    }
+
+    /// Before its directory is in place, with which it becomes durable.
+    fn write_note(&self, kind: &str, name: &Digest, note: &impl Serialize) -> Option<()> {
+        create_private_dir(&self.shared.notes.join(kind)).ok()?;
+        fs::write(self.note_path(kind, name), serde_json::to_vec(note).ok()?).ok()
+    }
+
+    fn read_note<T: DeserializeOwned>(&self, kind: &str, name: &Digest) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.note_path(kind, name)).ok()?).ok()
     }
 
     /// `false` when the layer is being used by another call.

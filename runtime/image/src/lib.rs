@@ -1,7 +1,7 @@
 //! Container images: names, a content-addressed blob store, archives, registries, and layers unpacked for overlayfs.
 //!
 //! Everything that enters here is untrusted: archives come from operators' disks, blobs from registries. Nothing is
-//! kept that was not verified against its digest, nothing is read without a bound, and nothing that a layer holds
+//! kept that was not verified against a digest, nothing is read without a bound, and nothing that a layer holds
 //! can touch a file outside the layer's own directory.
 //!
 //! It knows nothing of clusters, containers or mounts: it ends with a list of directories that can be overlaid.
@@ -27,6 +27,9 @@ pub use store::{
 
 mod frames;
 pub use frames::Frame;
+
+mod renewal;
+pub use renewal::{FramePlaces, Renewal};
 
 mod compression;
 mod tarball;

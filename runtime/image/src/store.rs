@@ -84,6 +84,11 @@ impl ContentStore {
         self.blobs.join(digest.hex())
     }
 
+    /// Where it is noted what [`ContentStore::frames`] has found.
+    pub(crate) fn frames_path(&self, digest: &Digest) -> PathBuf {
+        self.blobs.with_file_name("frames").join(digest.hex())
+    }
+
     /// Whether the blob is there. A store that cannot be read holds nothing.
     pub fn contains(&self, digest: &Digest) -> bool {
         self.size(digest).is_ok()
@@ -113,11 +118,12 @@ impl ContentStore {
 
     /// Removes a blob. Readers that have it open keep reading. Removing what is not there is no error.
     pub fn remove(&self, digest: &Digest) -> Result<(), StoreError> {
-        let path = self.path(digest);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other.map_err(StoreError::io("remove", &path)),
-        }
+        [self.frames_path(digest), self.path(digest)].iter().try_for_each(|path| {
+            match fs::remove_file(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                other => other.map_err(StoreError::io("remove", path)),
+            }
+        })
     }
 
     /// All blobs with their sizes in bytes, in the order of their digests.

@@ -259,6 +259,11 @@ impl<R: Read> TarReader<R> {
         Ok(())
     }
 
+    /// Where the current entry ends in the stream.
+    pub(crate) fn end_of_entry(&self) -> u64 {
+        self.offset.saturating_add(self.content).saturating_add(self.padding)
+    }
+
     /// Reads some content of the current entry; 0 at its end.
     pub(crate) fn read_content(&mut self, buffer: &mut [u8]) -> Result<usize, TarError> {
         let most = self.content.min(buffer.len() as u64) as usize;

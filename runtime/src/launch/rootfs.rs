@@ -124,7 +124,9 @@ impl Overlay {
         for path in [&upper, &work, &root] {
             fs::create_dir(path)?;
         }
-        let mut layers: Vec<PathBuf> = layers.iter().rev().cloned().collect();
+        // The kernel refuses a directory that comes twice, as the empty layers of many images do. Below itself it shows nothing.
+        let mut seen = std::collections::BTreeSet::new();
+        let mut layers: Vec<PathBuf> = layers.iter().rev().filter(|it| seen.insert(*it)).cloned().collect();
         if layers.is_empty() {
             // The kernel wants one. An empty image is a legal one.
             let empty = directory.join("empty");

@@ -111,6 +111,19 @@ fn a_name_is_taken_until_its_container_is_removed() {
 }
 
 #[test]
+fn an_image_with_the_same_layer_twice_did_not_start() {
+    let host = Host::new();
+    let mut spec = host.shell("twice", "cat /which");
+    for name in ["a", "b", "a"] {
+        let layer = host.home.path().join(name);
+        fs::create_dir_all(&layer).unwrap();
+        fs::write(layer.join("which"), name).unwrap();
+        spec.layers.push(layer);
+    }
+    assert_eq!(host.run(spec).stdout, "a");
+}
+
+#[test]
 fn layers_lie_over_each_other_and_are_never_written() {
     let host = Host::new();
     let mut spec = host.shell("layers", "cat /which; ls /only*; echo changed > /which; echo new > /bin/new");

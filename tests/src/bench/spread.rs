@@ -16,6 +16,8 @@ use crate::e2e::{Cluster, Options as Hosts, append, busybox_image};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 const PATIENCE: Duration = Duration::from_mins(5);
+/// Of the image on all nodes together. Each has it packed and unpacked.
+const MAX_MB_IN_MEMORY: u32 = 3_000;
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -40,7 +42,8 @@ pub struct Options {
 /// The cluster does not come up, or a host holds something afterwards.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let nodes = options.nodes + 1;
-    let cluster = Cluster::with(Hosts { nodes, registry: true, in_memory: true, ..Hosts::default() });
+    let in_memory = u32::from(nodes) * options.mb <= MAX_MB_IN_MEMORY;
+    let cluster = Cluster::with(Hosts { nodes, registry: true, in_memory, ..Hosts::default() });
     cluster.ctl_ok(&["node", "update", "--availability", "drain", "node-1"]);
     if options.changed {
         return change(options, cluster);
@@ -147,14 +150,28 @@ fn change(options: &Options, cluster: Cluster) -> anyhow::Result<Report> {
     fs::write(source.join("line"), "changed")?;
     cluster.ctl_ok(&build);
     (1..=cluster.network().nodes()).for_each(|number| cluster.slow_down(number, options.mbit));
-    let is_large =
-        |blob: &fs::DirEntry| blob.metadata().is_ok_and(|it| it.len() > u64::from(options.mb) * 900_000);
+    // A node has a record of an image once containers can be made of it.
     let has_both = |number| {
-        let blobs = fs::read_dir(blobs(&cluster, number)).into_iter().flatten().flatten();
-        blobs.filter(is_large).count() == 2
+        let records = fs::read_dir(cluster.data(number).join("agent/images/images")).into_iter().flatten();
+        let is_web =
+            |record: &fs::DirEntry| fs::read_to_string(record.path()).is_ok_and(|it| it.contains("web:"));
+        records.flatten().filter(is_web).count() == 2
     };
-    let update = ["service", "update", "-q", "--update-parallelism", "0", "--image", "web", "web"];
+    let update = [
+        "service",
+        "update",
+        "-q",
+        "--update-parallelism",
+        "0",
+        "--update-monitor",
+        "0s",
+        "--image",
+        "web",
+        "web",
+    ];
+    let began = Instant::now();
     let reached = time(&cluster, &update, options.nodes, has_both)?;
+    let updated = began.elapsed().as_secs_f64();
     cluster.finish();
     let last = reached.last().context("no node")?.as_secs_f64();
     let mut report = Report::new(&["IMAGE", "FIGURE", "OF"]);
@@ -167,5 +184,7 @@ fn change(options: &Options, cluster: Cluster) -> anyhow::Result<Report> {
     );
     report.row("one line changed, the last node has it", format!("{:.2} s", rounded(last)), of);
     report.figure("changed_s", last);
+    report.row("  the update is complete", format!("{:.2} s", rounded(updated)), String::new());
+    report.figure("updated_s", updated);
     Ok(report)
 }

@@ -223,7 +223,7 @@ fn header(found: &Metadata) -> Header {
 }
 
 /// The extended attributes of a file or directory. Names that are no text are nobody's that matters here.
-fn attributes(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
+pub(super) fn attributes(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut names = Vec::with_capacity(XATTR_BYTES);
     match rustix::fs::llistxattr(path, rustix::buffer::spare_capacity(&mut names)) {
         Ok(_) => {}

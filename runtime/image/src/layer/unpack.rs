@@ -9,6 +9,7 @@ use rustix::fs::{FileType, Mode, OFlags};
 
 use super::LayerError;
 use super::confined::{self, Attributes, Failure, HasMode, Tree};
+use super::index::{Index, Listing};
 use super::path::{EntryPath, Meaning};
 use crate::compression::{Inflate, InflateLimits};
 use crate::digest::Hasher;
@@ -16,7 +17,7 @@ use crate::disk_space::Spender;
 use crate::manifest::Layer;
 use crate::store::StoreError;
 use crate::tarball::{Entry, EntryKind, TarReader};
-use crate::{ContentStore, Digest};
+use crate::{Compression, ContentStore, Digest};
 
 /// The largest layer that is unpacked, decompressed: twice the largest of public machine-learning images.
 pub const MAX_LAYER_BYTES: u64 = 64 << 30;
@@ -52,7 +53,7 @@ pub(super) fn unpack(
     store: &ContentStore,
     staging: &Path,
     limits: UnpackLimits,
-) -> Result<(), LayerError> {
+) -> Result<Option<Index>, LayerError> {
     let digest = layer.blob.digest;
     let blob = store.open_blob(&digest)?;
     let archive = |source| LayerError::Archive { layer: digest, source };
@@ -60,24 +61,21 @@ pub(super) fn unpack(
     let inflated = Inflate::new(blob, layer.compression, limits.inflate).map_err(unreadable)?;
     let mut hashed = Hashed { source: inflated, hasher: Hasher::default() };
 
-    let root = create_dir(&staging.join(ROOT), Mode::from_raw_mode(0o755))?;
-    let trash = create_dir(&staging.join(TRASH), Mode::RWXU)?;
-    let mut unpacker = Unpacker {
-        layer: digest,
-        tar: TarReader::new(&mut hashed),
-        tree: Tree::new(root, trash, limits.max_depth),
-        limits,
-        room: Spender::new(staging),
-        buffer: vec![0; COPY_BUFFER_BYTES],
-    };
-    unpacker.run()?;
-    unpacker.tar.drain().map_err(archive)?;
+    let frames = if layer.compression == Compression::Gzip { store.frames(&digest)? } else { Vec::new() };
+    let mut listing = (frames.len() > 1).then(Listing::default);
+
+    let mut unpacker = Unpacker::new(digest, &mut hashed, staging, limits)?;
+    while let Some(entry) = unpacker.next()? {
+        listing.take_if(|listing| listing.add(&entry, unpacker.end_of_entry()).is_none());
+        unpacker.apply(&entry)?;
+    }
+    unpacker.end()?;
 
     let actual = hashed.hasher.finish();
     if actual != layer.diff_id {
         return Err(LayerError::WrongDigest { layer: digest, expected: layer.diff_id, actual });
     }
-    Ok(())
+    Ok(listing.and_then(|listing| listing.into_index(&frames, hashed.source.members())))
 }
 
 /// Unpacks any archive into `root` in the empty directory `staging`, as a layer is. `false`: it is none.
@@ -98,17 +96,11 @@ pub fn unpack_archive(file: &File, staging: &Path) -> Result<bool, LayerError> {
         return Ok(false);
     }
     (&mut &*file).rewind().map_err(unreadable)?;
-    let root = create_dir(&staging.join(ROOT), Mode::from_raw_mode(0o755))?;
-    let trash = create_dir(&staging.join(TRASH), Mode::RWXU)?;
-    let mut unpacker = Unpacker {
-        layer,
-        tar: TarReader::new(inflate().map_err(unreadable)?),
-        tree: Tree::new(root, trash, UnpackLimits::DEFAULT.max_depth),
-        limits: UnpackLimits::DEFAULT,
-        room: Spender::new(staging),
-        buffer: vec![0; COPY_BUFFER_BYTES],
-    };
-    unpacker.run().map(|()| true)
+    let mut unpacker = Unpacker::new(layer, inflate().map_err(unreadable)?, staging, UnpackLimits::DEFAULT)?;
+    while let Some(entry) = unpacker.next()? {
+        unpacker.apply(&entry)?;
+    }
+    unpacker.leave().map(|()| true)
 }
 
 fn create_dir(path: &Path, mode: Mode) -> Result<OwnedFd, StoreError> {
@@ -119,36 +111,61 @@ fn create_dir(path: &Path, mode: Mode) -> Result<OwnedFd, StoreError> {
     rustix::fs::open(path, flags, Mode::empty()).map_err(failed)
 }
 
-struct Unpacker<R> {
+pub(super) struct Unpacker<R> {
     layer: Digest,
     tar: TarReader<R>,
     tree: Tree,
     limits: UnpackLimits,
+    entries: u64,
     room: Spender,
     buffer: Vec<u8>,
 }
 
 impl<R: Read> Unpacker<R> {
-    fn run(&mut self) -> Result<(), LayerError> {
-        let mut entries = 0;
-        while let Some(entry) = self.next()? {
-            entries += 1;
-            if entries > self.limits.max_entries {
-                let most = self.limits.max_entries;
-                let problem = format!("is one more than the {most} entries that a layer may have");
-                return Err(self.failure(&entry, Failure::Refused(problem)));
-            }
-            self.spend(&entry, 0)?;
-            self.apply(&entry)?;
+    /// Of the archive `source`, into `<staging>/root`.
+    pub fn new(layer: Digest, source: R, staging: &Path, limits: UnpackLimits) -> Result<Self, StoreError> {
+        let root = create_dir(&staging.join(ROOT), Mode::from_raw_mode(0o755))?;
+        let trash = create_dir(&staging.join(TRASH), Mode::RWXU)?;
+        Ok(Self {
+            layer,
+            tar: TarReader::new(source),
+            tree: Tree::new(root, trash, limits.max_depth),
+            limits,
+            entries: 0,
+            room: Spender::new(staging),
+            buffer: vec![0; COPY_BUFFER_BYTES],
+        })
+    }
+
+    pub fn next(&mut self) -> Result<Option<Entry>, LayerError> {
+        let entry = self.tar.next().map_err(|source| LayerError::Archive { layer: self.layer, source })?;
+        let Some(entry) = entry else { return Ok(None) };
+        self.entries += 1;
+        if self.entries > self.limits.max_entries {
+            let most = self.limits.max_entries;
+            let problem = format!("is one more than the {most} entries that a layer may have");
+            return Err(self.failure(&entry, Failure::Refused(problem)));
         }
+        Ok(Some(entry))
+    }
+
+    pub fn end_of_entry(&self) -> u64 {
+        self.tar.end_of_entry()
+    }
+
+    /// Also reads whatever follows the archive.
+    pub fn end(mut self) -> Result<(), LayerError> {
+        self.leave()?;
+        self.tar.drain().map_err(|source| LayerError::Archive { layer: self.layer, source })
+    }
+
+    fn leave(&mut self) -> Result<(), LayerError> {
         self.tree.leave().map_err(|failure| self.failure_at(b"/", failure))
     }
 
-    fn next(&mut self) -> Result<Option<Entry>, LayerError> {
-        self.tar.next().map_err(|source| LayerError::Archive { layer: self.layer, source })
-    }
-
-    fn apply(&mut self, entry: &Entry) -> Result<(), LayerError> {
+    /// A file has the content that follows in the archive.
+    pub fn apply(&mut self, entry: &Entry) -> Result<(), LayerError> {
+        self.spend(entry, 0)?;
         let place = match self.place(entry) {
             Ok(place) => place,
             Err(failure) => return Err(self.failure(entry, failure)),

@@ -8,4 +8,5 @@ mod overlay;
 mod real_registry;
 mod registry;
 mod server;
+mod stacks;
 mod support;

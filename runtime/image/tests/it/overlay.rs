@@ -11,7 +11,7 @@ use swarm_image::Compression;
 use crate::support::{Header, Host, Tar};
 
 /// What `look` sees of the layers, merged.
-fn merged<T: Send>(dir: &Path, layers: &[PathBuf], look: impl FnOnce(&Path) -> T + Send) -> T {
+pub fn merged<T: Send>(dir: &Path, layers: &[PathBuf], look: impl FnOnce(&Path) -> T + Send) -> T {
     let [mount, upper, work] = ["merged", "upper", "work"].map(|name| dir.join(name));
     for dir in [&mount, &upper, &work] {
         fs::create_dir(dir).unwrap();

@@ -1,0 +1,250 @@
+//! A new version of a layer over its base looks as it does unpacked, to the kernel's overlayfs; where it would not, it is unpacked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use swarm_image::media_type::OCI_LAYER_GZIP;
+use swarm_image::{Compression, Digest, FramePlaces, ImageManifest, Layer, LayerError, Renewal};
+
+use crate::overlay::merged;
+use crate::support::{Header, Host, Image, Tar, describe};
+
+/// The content of each frame.
+type Version = Vec<Vec<u8>>;
+
+fn frame(make: impl FnOnce(Tar) -> Tar) -> Vec<u8> {
+    let mut bytes = make(Tar::default()).end();
+    bytes.truncate(bytes.len() - 1_024);
+    bytes
+}
+
+fn noise(seed: u32, bytes: usize) -> Vec<u8> {
+    let block = |number: u32| Digest::of(&[seed.to_be_bytes(), number.to_be_bytes()].concat()).to_bytes();
+    (0..).flat_map(block).take(bytes).collect()
+}
+
+/// These frames between a large one that never changes and the archive's end.
+fn version(frames: &[Vec<u8>]) -> Version {
+    [&[frame(|tar| tar.file("large", &noise(0, 50_000)))], frames, &[vec![0; 1_024]]].concat()
+}
+
+fn lower() -> Tar {
+    let dirs = Tar::default().dir("app").dir("app/opaque");
+    dirs.file("app/below", b"lower").file("app/hidden", b"lower").file("app/opaque/old", b"lower")
+}
+
+/// The image of a version, over [`lower`], and its blob.
+fn image(host: &Host, version: &Version) -> (ImageManifest, Vec<u8>) {
+    let pack = |frame: &Vec<u8>| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(frame).unwrap();
+        encoder.finish().unwrap()
+    };
+    let blob: Vec<u8> = version.iter().flat_map(pack).collect();
+    let mut image = Image::new(&[lower().end()], Compression::None).store(&host.store);
+    let diff_id = Digest::of(&version.concat());
+    image.layers.push(Layer {
+        blob: describe(OCI_LAYER_GZIP, &blob),
+        compression: Compression::Gzip,
+        diff_id,
+    });
+    (image, blob)
+}
+
+fn unpack(host: &Host, version: &Version) -> Result<(Layer, Vec<PathBuf>), LayerError> {
+    let (image, blob) = image(host, version);
+    host.store.write_bytes(OCI_LAYER_GZIP, &blob).unwrap();
+    Ok((image.layers[1].clone(), host.layers.unpack(&image, &host.store)?))
+}
+
+fn renew(
+    host: &Host,
+    earlier: &Layer,
+    version: &Version,
+) -> Result<(Layer, Arc<Renewal>, Vec<PathBuf>), LayerError> {
+    let ((image, blob), manager) = (image(host, version), Host::new());
+    let layer = image.layers[1].clone();
+    manager.store.write_bytes(OCI_LAYER_GZIP, &blob).unwrap();
+    let places = |host: &Host, blob: Digest| {
+        let mut offset = 0;
+        let place = |frame: swarm_image::Frame| {
+            offset += u64::from(frame.bytes);
+            (frame, offset - u64::from(frame.bytes))
+        };
+        host.store.frames(&blob).unwrap().into_iter().map(place).collect::<Vec<_>>()
+    };
+    let here: FramePlaces = places(host, earlier.blob.digest)
+        .iter()
+        .map(|(it, at)| (it.digest, (earlier.blob.digest, *at)))
+        .collect();
+    let all = places(&manager, layer.blob.digest);
+    let fetched = all.iter().filter(|(it, _)| !here.contains_key(&it.digest)).map(|(it, at)| {
+        (it.digest, manager.store.read_part(&layer.blob.digest, *at, it.bytes as usize).unwrap().into())
+    });
+    let renewal = Arc::new(Renewal {
+        blob: layer.blob.clone(),
+        frames: all.iter().map(|(frame, _)| *frame).collect(),
+        fetched: fetched.collect(),
+        here: here.into(),
+        earlier: earlier.clone(),
+    });
+    let renewals = [(layer.blob.digest, Arc::clone(&renewal))].into();
+    Ok((layer, renewal, host.layers.unpack_renewed(&image, &host.store, &renewals)?))
+}
+
+/// All that a container can tell.
+fn seen(layers: &[PathBuf]) -> BTreeMap<PathBuf, String> {
+    merged(tempfile::tempdir().unwrap().path(), layers, |root: &Path| {
+        let (mut seen, mut left) = (BTreeMap::new(), vec![root.to_owned()]);
+        while let Some(directory) = left.pop() {
+            for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+                let it = fs::symlink_metadata(&path).unwrap();
+                let content = it.is_file().then(|| Digest::of(&fs::read(&path).unwrap()));
+                let mut value = [0; 8];
+                let note = rustix::fs::lgetxattr(&path, "user.note", &mut value).map(|_| value).ok();
+                let facts =
+                    (it.mode(), it.uid(), it.gid(), it.mtime(), content, fs::read_link(&path).ok(), note);
+                seen.insert(path.strip_prefix(root).unwrap().to_owned(), format!("{facts:?}"));
+                left.extend(it.is_dir().then_some(path));
+            }
+        }
+        seen
+    })
+}
+
+/// Whether it was stacked.
+#[track_caller]
+fn is_stacked(old: &[Vec<u8>], new: &[Vec<u8>]) -> bool {
+    let (host, other) = (Host::new(), Host::new());
+    let (earlier, before) = unpack(&host, &version(old)).unwrap();
+    let was = seen(&before);
+    let (layer, _, layers) = renew(&host, &earlier, &version(new)).unwrap();
+    assert_eq!(seen(&layers), seen(&unpack(&other, &version(new)).unwrap().1));
+    assert_eq!(seen(&before), was, "the base is as it was");
+    assert_eq!(
+        host.store.contains(&layer.blob.digest),
+        layers.len() == 2,
+        "only a stack does without its blob"
+    );
+    layers.len() == 3
+}
+
+fn directories() -> Vec<u8> {
+    let own = Header { mode: 0o2750, uid: 7, gid: 8, mtime: 5, ..Header::of(b'5') };
+    frame(|tar| tar.pax(&[("SCHILY.xattr.user.note", b"x")]).entry(&own, "app", "", b"").dir("app/deep"))
+}
+
+fn file(path: &str, content: &str) -> Vec<u8> {
+    frame(|tar| tar.file(path, content.as_bytes()))
+}
+
+fn directory(path: &str) -> Vec<u8> {
+    frame(|tar| tar.dir(path))
+}
+
+#[test]
+fn what_changes_comes_and_goes_is_stacked() {
+    let old = [
+        directories(),
+        file("app/deep/a", "1"),
+        directory("app/gone"),
+        file("app/gone/x", "1"),
+        file("b", "1"),
+    ];
+    assert!(is_stacked(
+        &old,
+        &[directories(), file("app/deep/a", "2"), directory("new"), file("new/c", "1")]
+    ));
+    assert!(is_stacked(&old, &old[..4]));
+    let link = frame(|tar| tar.symlink("b", "/etc"));
+    assert!(is_stacked(&old, &[&old[..4], &[link]].concat()));
+}
+
+#[test]
+fn marks_hide_what_they_did_and_not_the_base() {
+    let marks = |content: &[u8]| {
+        frame(|tar| {
+            tar.file("app/.wh.hidden", b"")
+                .dir("app/opaque")
+                .file("app/opaque/.wh..wh..opq", b"")
+                .file("c", content)
+        })
+    };
+    let kept = file("app/opaque/kept", "1");
+    assert!(is_stacked(&[directories(), marks(b"1"), kept.clone()], &[directories(), marks(b"2"), kept]));
+    let hides = [directories(), file("app/.wh.hidden", "")];
+    assert!(!is_stacked(&hides, &hides[..1]));
+    assert!(!is_stacked(&hides[..1], &hides));
+}
+
+#[test]
+fn what_would_look_different_is_unpacked() {
+    let with = |frames: &[Vec<u8>]| [&[directories()], frames].concat();
+    assert!(!is_stacked(&with(&[file("app/below", "1")]), &with(&[])), "that of the lower layer shows again");
+    assert!(!is_stacked(&with(&[file("app/opaque", "1")]), &with(&[directory("app/opaque")])));
+    let link = frame(|tar| tar.hardlink("b", "a"));
+    assert!(!is_stacked(&with(&[file("a", "1"), link.clone()]), &with(&[file("a", "2"), link.clone()])));
+    assert!(!is_stacked(&with(&[file("a", "1")]), &with(&[file("a", "1"), link])));
+    assert!(
+        !is_stacked(&with(&[file("a", "1")]), &with(&[file("a", "2"), file("a", "1")])),
+        "the last one counts"
+    );
+    let through = [frame(|tar| tar.symlink("to", "app")), file("to/a", "1")];
+    assert!(!is_stacked(&with(&through[..1]), &with(&through)));
+    let much = frame(|tar| tar.file("much", &noise(1, 40_000)));
+    assert!(!is_stacked(&with(&[]), &with(&[much])), "it becomes a base itself");
+}
+
+#[test]
+fn a_frame_of_the_base_means_nothing_inside_of_a_file_or_behind_the_end() {
+    let entry = file("a", "1");
+    let outer = frame(|tar| tar.file("outer", &entry));
+    let old = std::slice::from_ref(&entry);
+    assert!(!is_stacked(old, &[outer[..512].to_vec(), entry.clone(), file("b", &"x".repeat(512))]));
+    assert!(!is_stacked(old, &[vec![0; 512], entry.clone()]));
+}
+
+#[test]
+fn a_file_of_several_frames_is_written_as_a_whole() {
+    let split = |last: u8| {
+        let content = [noise(2, 3_000), vec![last]].concat();
+        frame(|tar| tar.file("long", &content)).chunks(1_000).map(<[u8]>::to_vec).collect::<Vec<_>>()
+    };
+    assert!(is_stacked(&split(1), &split(2)));
+}
+
+#[test]
+fn all_versions_have_one_base_which_stays_as_long_as_they_do() {
+    let host = Host::new();
+    let versions = [("1", "1"), ("2", "1"), ("2", "2")].map(|(a, b)| version(&[file("a", a), file("b", b)]));
+    let (first, whole) = unpack(&host, &versions[0]).unwrap();
+    let (second, renewal, _) = renew(&host, &first, &versions[1]).unwrap();
+    renewal.assemble(&host.store).unwrap();
+    host.store.remove(&first.blob.digest).unwrap();
+    let (third, renewal, layers) = renew(&host, &second, &versions[2]).unwrap();
+    assert_eq!(layers[..2], whole);
+    renewal.assemble(&host.store).unwrap();
+
+    let lower = Digest::of(&lower().end());
+    assert_eq!(host.layers.remove_unused(&[lower, third.blob.digest].into()).unwrap(), [second.blob.digest]);
+    assert_eq!(unpack(&host, &versions[2]).unwrap().1, layers, "it is found again");
+    assert_eq!(seen(&layers), seen(&unpack(&Host::new(), &versions[2]).unwrap().1));
+
+    host.layers.remove_unused(&BTreeSet::new()).unwrap();
+    assert_eq!(host.leftovers(), [""; 0]);
+    for kind in ["indexes", "stacks"] {
+        assert_eq!(fs::read_dir(host.dir.path().join("unpacked/notes").join(kind)).unwrap().count(), 0);
+    }
+}
+
+#[test]
+fn a_stack_is_not_found_by_what_its_image_claims() {
+    let host = Host::new();
+    let (first, _) = unpack(&host, &version(&[file("a", "1")])).unwrap();
+    let (second, _, layers) = renew(&host, &first, &version(&[file("a", "2")])).unwrap();
+    assert!(layers.iter().all(|path| !path.ends_with(second.diff_id.hex())), "nobody has checked that");
+}
