@@ -77,6 +77,7 @@ mod tests {
             target,
             published: None,
             traffic: swarm_model::Traffic::Cluster,
+            proxy_protocol: false,
         };
         assert!(listeners(pid).contains(&target));
         listening(pid, std::slice::from_ref(&port)).await;

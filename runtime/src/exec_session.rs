@@ -202,6 +202,15 @@ impl Container {
         self.tell(&Request::Resume)
     }
 
+    /// Connections to port `from` of its network go on to port `to` on its loopback, behind a header of the PROXY protocol, version 2:
+    /// from now on and until it ends. Asking again changes nothing.
+    ///
+    /// # Errors
+    /// The container has ended, was started by an earlier version, or has `from` in use.
+    pub fn relay(&self, from: u16, to: u16) -> Result<(), SessionError> {
+        self.tell(&Request::Relay(control::RelayPorts { from, to }))
+    }
+
     fn tell(&self, request: &Request) -> Result<(), SessionError> {
         let opening = self.ask(request)?;
         match hear(&opening.socket) {

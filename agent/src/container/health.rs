@@ -96,6 +96,7 @@ mod tests {
             target: 80,
             published: None,
             traffic: swarm_model::Traffic::Cluster,
+            proxy_protocol: false,
         }];
         let healthcheck = given.map(|words| Healthcheck {
             test: words.iter().map(ToString::to_string).collect(),

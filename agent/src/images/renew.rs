@@ -15,12 +15,14 @@ use swarm_image::{
 use swarm_model::ImageRef;
 use swarm_proto::v1::images_client::ImagesClient;
 use swarm_proto::v1::{GetBlobRequest, ListFramesRequest};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Store;
 use super::cluster::ask_any;
+use super::progress::Meter;
 use crate::text::chain;
 
 /// What changed in an image is held in memory. More than that is better had from other nodes, too.
@@ -165,11 +167,15 @@ impl Store {
         tokio::spawn(async move {
             tokio::time::sleep(if is_crowded { Duration::ZERO } else { ASSEMBLE_AFTER }).await;
             let Some(store) = store.upgrade() else { return };
-            let blobs: Vec<Digest> = renewals.keys().copied().collect();
+            let mut blobs: Vec<Descriptor> = renewals.values().map(|renewal| renewal.blob.clone()).collect();
             store.assemble(renewals).await;
-            store.unassembled.lock().retain(|blob, _| !blobs.contains(blob));
-            if !blobs.iter().all(|blob| store.content.contains(blob)) {
-                // It is fetched when it is needed again.
+            store.unassembled.lock().retain(|digest, _| blobs.iter().all(|blob| blob.digest != *digest));
+            // What the earlier version has of these may be damaged.
+            blobs.retain(|blob| !store.content.contains(&blob.digest));
+            if !blobs.is_empty()
+                && store.fetch_blobs(blobs, &Meter::new(watch::Sender::default())).await.is_err()
+            {
+                // All this is tried again when it is needed next.
                 store.ready.lock().remove(&image);
             }
         });

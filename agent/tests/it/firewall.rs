@@ -24,6 +24,7 @@ fn echo_server(number: u8, image: &ImageRef, published: u16) -> Assignment {
         target: 80,
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
     };
     task.ports = vec![port];
     task

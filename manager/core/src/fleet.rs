@@ -95,7 +95,9 @@ impl Member {
             agent: now.since(self.last_heard),
             host: now.since(self.host_heard),
             asked: self.inquiry.as_ref().is_some_and(|it| it.is_in_vain && now.since(it.since) >= part),
-            confirmed: self.inquiry.as_ref().is_some_and(|it| it.is_confirmed_since(many_seen.max(suspected_at))),
+            confirmed: self.inquiry.as_ref().is_some_and(|it| {
+                it.is_confirmed() && it.round_since >= suspected_at && it.round_since > many_seen
+            }),
             return_time: self.return_time,
             announced: self.announced(),
             rest,

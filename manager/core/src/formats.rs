@@ -30,6 +30,7 @@
 //!   containers without a network; networks that are encrypted between nodes, and all of them.
 //! - 11: backups pause when data is given up; a volume is taken up where it is when its owner has nothing; tasks without data own none;
 //!   subnets that the cluster chooses hold no node.
+//! - 12: the PROXY protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -309,7 +310,7 @@ structs! {
     }
     Constraint { key, operator, value }
     Platform { os, arch }
-    PortSpec { protocol, mode, target, published, #[since(9, "--publish traffic=…")] traffic }
+    PortSpec { protocol, mode, target, published, #[since(9, "--publish traffic=…")] traffic, #[since(12, "--publish proxy-protocol=v2")] proxy_protocol }
     UpdatePolicy { parallelism, delay, failure_action, monitor, max_failure_ratio_millionths, order }
     Service {
         id, version, created_at, updated_at, spec, revision, revisions, ports, update,

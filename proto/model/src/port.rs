@@ -99,11 +99,22 @@ pub struct PortSpec {
     pub published: Option<u16>,
     #[serde(default, skip_serializing_if = "Traffic::is_default")]
     pub traffic: Traffic,
+    /// Each connection begins with a header of the PROXY protocol, version 2, which a relay beside the task writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_protocol: bool,
 }
 
 impl PortSpec {
     /// Range of automatically assigned ingress ports.
     pub const AUTOMATIC: std::ops::RangeInclusive<u16> = 30000..=32767;
+    /// Relays listen behind the ports that the kernel gives to connections. Their number is a prime: round ports do not meet.
+    const FIRST_RELAY: u16 = 61_000;
+    const RELAYS: u16 = 4_523;
+
+    /// The port of a task that connections are led to.
+    pub fn backend_port(&self) -> u16 {
+        if self.proxy_protocol { Self::FIRST_RELAY + self.target % Self::RELAYS } else { self.target }
+    }
 }
 
 /// A port of the node itself that a task needs for itself.

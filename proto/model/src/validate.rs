@@ -89,6 +89,24 @@ impl ServiceSpec {
         Ok(())
     }
 
+    fn check_relay(&self, port: &crate::PortSpec) -> Result<(), SpecError> {
+        let (target, relay) = (port.target, port.backend_port());
+        let tcp = self.ports.iter().filter(|other| other.protocol == crate::Protocol::Tcp);
+        let mut others = tcp
+            .filter(|other| other.target == relay || other.target != target && other.backend_port() == relay);
+        let reason = match others.next() {
+            _ if port.protocol != crate::Protocol::Tcp => {
+                format!("proxy-protocol is for TCP, and port {target} is not")
+            }
+            Some(other) => format!(
+                "with proxy-protocol, port {target} takes {relay} of each task, which port {} needs: choose another target",
+                other.target
+            ),
+            None => return Ok(()),
+        };
+        Err(invalid("publish", reason))
+    }
+
     fn check_ports(&self) -> Result<(), SpecError> {
         count("publish", self.ports.len())?;
         let mut seen = BTreeSet::new();
@@ -99,6 +117,9 @@ impl ServiceSpec {
             if port.mode == PortMode::Host && port.traffic != Traffic::Cluster {
                 let reason = format!("port {} with mode=host always leads to its own node", port.target);
                 return Err(invalid("publish", reason));
+            }
+            if port.proxy_protocol {
+                self.check_relay(port)?;
             }
             match (port.mode, port.published) {
                 (PortMode::Host, None) => {

@@ -378,6 +378,7 @@ impl TryFrom<wire::PortSpec> for model::PortSpec {
             target: port("target port", spec.target)?,
             published: Some(port("published port", spec.published)?).filter(|port| *port != 0),
             traffic: traffic(spec.traffic)?,
+            proxy_protocol: spec.proxy_protocol,
         })
     }
 }
@@ -395,6 +396,7 @@ impl From<&model::PortSpec> for wire::PortSpec {
             target: spec.target.into(),
             published: spec.published.unwrap_or(0).into(),
             traffic: wire_traffic(spec.traffic),
+            proxy_protocol: spec.proxy_protocol,
         }
     }
 }

@@ -23,6 +23,7 @@ use rustix::fs::FlockOperation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::disk_space::Spender;
 use crate::manifest::Layer;
 use crate::store::create_private_dir;
 use crate::{ContentStore, Digest, ImageManifest, IngestError, Renewal, StoreError, TarError};
@@ -364,7 +365,9 @@ impl LayerStore {
     /// Before its directory is in place, with which it becomes durable.
     fn write_note(&self, kind: &str, name: &Digest, note: &impl Serialize) -> Option<()> {
         create_private_dir(&self.shared.notes.join(kind)).ok()?;
-        fs::write(self.note_path(kind, name), serde_json::to_vec(note).ok()?).ok()
+        let bytes = serde_json::to_vec(note).ok()?;
+        Spender::new(&self.shared.notes).spend(bytes.len() as u64).ok()?;
+        fs::write(self.note_path(kind, name), bytes).ok()
     }
 
     fn read_note<T: DeserializeOwned>(&self, kind: &str, name: &Digest) -> Option<T> {
@@ -395,7 +398,8 @@ impl LayerStore {
     fn turn_to_remove(&self, diff_id: Digest) -> Option<Turn<'_>> {
         let shared = &*self.shared;
         let free = lock(&shared.state).busy.insert(diff_id);
-        free.then_some(Turn { shared, diff_id, purpose: Purpose::Remove })
+        // Not made unless it is ours: dropping it gives it back.
+        free.then(|| Turn { shared, diff_id, purpose: Purpose::Remove })
     }
 }
 

@@ -125,7 +125,7 @@ fn kill(pidfd: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Whether the process has ended within this time.
-fn wait(pidfd: BorrowedFd<'_>, limit: Timespec) -> io::Result<bool> {
+pub(super) fn wait(pidfd: BorrowedFd<'_>, limit: Timespec) -> io::Result<bool> {
     let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
     Ok(poll(&mut fds, Some(&limit))? > 0)
 }

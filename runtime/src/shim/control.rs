@@ -15,6 +15,7 @@
 //! → {"lease":{"secs":81,"nanos":0}}                    ← as to "state"; since version 2
 //! → {"pause":{"secs":81,"nanos":0}}                    ← as to "state", and it stands still until then; since version 3
 //! → "resume"                                          ← as to "state", or refused if it went on before; since version 3
+//! → {"relay":{"from":61080,"to":80}}                  ← as to "state", and it listens; since version 4
 //!                                                     ← {"refused":{"code":127,"reason":"command not found: …"}}
 //! ```
 //!
@@ -48,7 +49,7 @@ use crate::exec_session::{CopySpec, ExecSpec, WindowSize};
 use crate::packet::{open_socket, with_address};
 
 /// Raised with each addition to the protocol.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 const NAME: &str = "control";
 /// Clients that wait to be accepted, which takes the shim microseconds.
@@ -66,9 +67,17 @@ pub enum Request {
     /// It stands still until then, by the same clock, or until it is to go on.
     Pause(Duration),
     Resume,
+    Relay(RelayPorts),
     Signal(i32),
     Resize(WindowSize),
     Detach,
+}
+
+/// Connections to one port of the container's network go on to another one, behind a header of the PROXY protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayPorts {
+    pub from: u16,
+    pub to: u16,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

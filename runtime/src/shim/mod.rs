@@ -25,6 +25,7 @@ pub(crate) mod lease;
 mod nfs;
 mod program;
 mod protocol;
+mod relays;
 mod sessions;
 pub(crate) mod sources;
 mod spawner;

@@ -19,6 +19,7 @@ use rustix::process::{Pid, WaitStatus};
 
 use super::control::{Answer, Request, VERSION};
 use super::lease::Standstill;
+use super::relays::Relays;
 use crate::container_directory::Directory;
 use crate::exec_session::ExecSpec;
 use crate::launch::Failure;
@@ -51,6 +52,7 @@ pub struct Subject {
     /// What it wrote so far, where it is there for a client that has not come yet.
     pub first: Option<Copies>,
     pub standstill: Standstill,
+    pub relays: Relays,
 }
 
 #[derive(Debug)]
@@ -108,6 +110,7 @@ impl Sessions {
     pub fn close(&mut self) {
         self.listener = None;
         self.subject.standstill.end();
+        self.subject.relays.end();
         self.open.retain(|session| matches!(session, Session::Attached(_)));
     }
 
@@ -163,6 +166,7 @@ impl Sessions {
 
     /// A child of the shim has ended.
     pub fn reaped(&mut self, process: Pid, status: WaitStatus) {
+        self.subject.relays.reaped(process);
         for session in &mut self.open {
             *session = match std::mem::replace(session, Session::Over) {
                 Session::Exec(exec) => exec.reaped(process, status).map_or(Session::Over, Session::Exec),
@@ -212,6 +216,12 @@ impl Subject {
             Request::Resume => {
                 let resumed = self.standstill.resume();
                 self.answer(client, resumed, "it did not stand still all the time", sessions)
+            }
+            Request::Relay(ports) => {
+                let listens = self.relays.ensure(self.init, ports);
+                let failure =
+                    format!("the relay for the PROXY protocol cannot listen on port {}", ports.from);
+                self.answer(client, listens, &failure, sessions)
             }
             Request::Exec(ExecSpec { cares: true, .. }) if sessions > SESSIONS_LIMIT => crowded(&client),
             Request::Exec(ExecSpec { cares: false, .. }) | Request::Copy(_) | Request::Attach(_)

@@ -11,6 +11,7 @@ use rustix::io::{Errno, ioctl_fionbio};
 use rustix::process::{Pid, WaitOptions, WaitStatus, wait};
 
 use super::lease::Standstill;
+use super::relays::Relays;
 use super::sessions::{Copies, Sessions, Subject};
 use super::startup::{ContainerStreams, Started};
 use crate::container_directory::{Directory, Launch};
@@ -121,7 +122,8 @@ impl Watch {
         let first = if awaits_client { Some(Copies::open(terminal)?) } else { None };
         let standstill = Standstill::new(directory, lease, storage)?;
         let directory = directory.clone();
-        let subject = Subject { directory, init, stdin, terminal, first, confidential, standstill };
+        let relays = Relays::default();
+        let subject = Subject { directory, init, stdin, terminal, first, confidential, standstill, relays };
         Ok(Self { init, signals, output, sessions: Sessions::new(control, subject) })
     }
 

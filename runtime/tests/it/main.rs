@@ -22,6 +22,7 @@ mod mounts;
 mod nfs;
 mod oci;
 mod options;
+mod relays;
 mod support;
 mod talk;
 mod users;

@@ -65,7 +65,7 @@ static DEFINITIONS: &[Definition] = &[
     list("label", ("KEY=VALUE", "KEY"), "Label of the service",
         |spec, text| { let (key, value) = parse::label(text)?; spec.labels.insert(key, value); Ok(()) },
         |spec, key| spec.labels.remove(key).is_some()).short('l'),
-    list("publish", ("PORT", "PORT"), "Port, as 8080:80, 8080:80/udp or published=8080,target=80,mode=host; traffic=prefer-local|local-only: to tasks of the node that is asked; to remove: 80, 80/udp or 8080:80",
+    list("publish", ("PORT", "PORT"), "Port, as 8080:80, 8080:80/udp or published=8080,target=80,mode=host; traffic=prefer-local|local-only: to tasks of the node that is asked; proxy-protocol=v2: for programs that want that header; to remove: 80, 80/udp or 8080:80",
         |spec, text| { parse::ports(text)?.into_iter().for_each(|port| put(&mut spec.ports, port, |a, b| number(a) == number(b))); Ok(()) },
         |spec, wanted| take(&mut spec.ports, |port| names_port(wanted, port))).short('p'),
     list("constraint", ("KEY==VALUE", "KEY==VALUE"), "Where tasks may run, as node.labels.ssd==true",

@@ -34,6 +34,7 @@ fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
         mode: v1::port_spec::Mode::Ingress as i32,
         target: target.into(),
         traffic: v1::port_spec::Traffic::Cluster as i32,
+        proxy_protocol: false,
         published: if first == 0 { 0 } else { u32::from(first) + u32::from(offset) },
     };
     Ok((0..).zip(target).map(port).collect())
@@ -60,6 +61,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
         target: 0,
         published: 0,
         traffic: v1::port_spec::Traffic::Cluster as i32,
+        proxy_protocol: false,
     };
     for field in text.split(',') {
         let (key, value) = key_value(field)?;
@@ -92,9 +94,20 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                     _ => return Err(format!("{value:?} is neither cluster, prefer-local nor local-only")),
                 }
             }
+            "proxy-protocol" => {
+                port.proxy_protocol = match value.as_str() {
+                    "v2" => true,
+                    "none" => false,
+                    _ => {
+                        return Err(format!(
+                            "{value:?} is neither v2 nor none: there is only version 2 of the PROXY protocol"
+                        ));
+                    }
+                }
+            }
             _ => {
                 return Err(format!(
-                    "{text:?}: unknown key {key:?}; known are published, target, protocol, mode and traffic"
+                    "{text:?}: unknown key {key:?}; known are published, target, protocol, mode, traffic and proxy-protocol"
                 ));
             }
         }
@@ -134,6 +147,7 @@ mod tests {
             "80/sctp",
             "target=80,foo=1",
             "target=80,traffic=near",
+            "target=80,proxy-protocol=v1",
         ] {
             assert!(ports(bad).is_err(), "{bad}");
         }

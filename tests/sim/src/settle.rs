@@ -458,7 +458,8 @@ impl World {
             for port in service.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
                 let tasks =
                     self.truth.tasks.values().filter(|task| task.service == service.id && self.runs(task));
-                let backends = tasks.filter_map(|task| Some(SocketAddrV4::new(task.address?, port.target)));
+                let backends =
+                    tasks.filter_map(|task| Some(SocketAddrV4::new(task.address?, port.backend_port())));
                 wanted.insert((port.protocol, port.published?), backends.collect());
             }
         }

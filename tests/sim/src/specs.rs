@@ -289,7 +289,14 @@ pub fn plain(name: &str, replicas: u32) -> ServiceSpec {
 }
 
 fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
-    PortSpec { protocol: Protocol::Tcp, mode, target: 80, published, traffic: swarm_model::Traffic::Cluster }
+    PortSpec {
+        protocol: Protocol::Tcp,
+        mode,
+        target: 80,
+        published,
+        traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
+    }
 }
 
 fn constraint(text: &str) -> Constraint {

@@ -61,7 +61,14 @@ impl World {
         for (name, published) in ["steady-shop-web", "steady-shop-api"].into_iter().zip(ports) {
             let mut spec = specs::plain(name, 1 + self.stack_dice.number(0..3) as u32);
             let (protocol, mode, traffic) = (Protocol::Tcp, PortMode::Ingress, Traffic::Cluster);
-            spec.ports = vec![PortSpec { protocol, mode, target: 80, published: Some(published), traffic }];
+            spec.ports = vec![PortSpec {
+                protocol,
+                mode,
+                target: 80,
+                published: Some(published),
+                traffic,
+                proxy_protocol: false,
+            }];
             services.push(spec);
         }
         if has_broken {

@@ -1,9 +1,12 @@
 //! Which tasks the connections to a port go to, what load balancers in front are told, and what the doctor of networks finds.
 
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
-use swarm_tests::e2e::{Cluster, demo_image, eventually, get, status, try_get};
+use swarm_tests::e2e::{Cluster, busybox_image, demo_image, eventually, get, status, try_get};
 
 fn cluster() -> Cluster {
     let cluster = Cluster::start(2);
@@ -97,5 +100,69 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
             Err(format!("{report:?}"))
         }
     });
+    cluster.finish();
+}
+
+/// A connection to a program that echoes, and the first that this has got.
+fn first_bytes(to: SocketAddrV4, sent: &[u8], count: usize) -> Result<(TcpStream, Vec<u8>), String> {
+    let talk = || {
+        let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(3))?;
+        stream.set_read_timeout(Some(Duration::from_secs(3)))?;
+        stream.write_all(sent)?;
+        let mut bytes = vec![0; count];
+        stream.read_exact(&mut bytes).map(|()| (stream, bytes))
+    };
+    talk().map_err(|error| error.to_string())
+}
+
+#[test]
+fn the_proxy_protocol_names_the_client_and_needs_no_daemon() {
+    let mut cluster = Cluster::start(2);
+    let image = busybox_image("box:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    let create = ["service", "create", "--name", "echo", "--constraint", "node.hostname==node-2", "-p"];
+    let udp = "published=53,target=53,protocol=udp,proxy-protocol=v2";
+    cluster.ctl_fails(&[&create[..], &[udp, "box:1"]].concat(), 1, "is for TCP");
+    let port = "published=8080,target=4321,proxy-protocol=v2";
+    let echo =
+        ["--stop-signal", "KILL", "box:1", "busybox", "nc", "-ll", "-p", "4321", "-e", "busybox", "cat"];
+    cluster.ctl_ok(&[&create[..], &[port, "-p", "8081:4321"], &echo].concat());
+    let named = |to: SocketAddrV4| {
+        let (stream, bytes) = eventually("a header comes", || first_bytes(to, b"hi", 30));
+        let SocketAddr::V4(client) = stream.local_addr().expect("an address") else { panic!("IPv4") };
+        assert_eq!(bytes[..16], *b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c");
+        assert_eq!(bytes[16..20], client.ip().octets());
+        assert_eq!(bytes[24..], [client.port().to_be_bytes(), 4321u16.to_be_bytes(), *b"hi"].concat());
+        stream
+    };
+    let mut open = named(cluster.endpoint(1, 8080));
+    assert_eq!(
+        first_bytes(cluster.endpoint(1, 8081), b"hi", 2).expect("an echo").1,
+        b"hi",
+        "that port is as ever"
+    );
+
+    let task = cluster.tasks("echo").remove(0).id;
+    cluster.restart_daemon(2);
+    let mut answer = [0; 5];
+    open.write_all(b"still").and_then(|()| open.read_exact(&mut answer)).expect("it goes on");
+    assert_eq!(&answer, b"still");
+
+    let host = "published=8082,target=4321,mode=host,proxy-protocol=v2";
+    cluster.wait_running("echo", 1);
+    cluster.ctl_ok(&[
+        "service",
+        "update",
+        "--publish-add",
+        "published=8081,target=4321,proxy-protocol=v2",
+        "echo",
+    ]);
+    eventually("the other port has it, too", || {
+        first_bytes(cluster.endpoint(2, 8081), b"hi", 2)
+            .and_then(|(_, it)| if it == b"hi" { Err("none".into()) } else { Ok(()) })
+    });
+    assert_eq!(cluster.tasks("echo").remove(0).id, task);
+    cluster.ctl_ok(&["service", "update", "--publish-add", host, "echo"]);
+    named(cluster.endpoint(2, 8082));
     cluster.finish();
 }

@@ -11,7 +11,7 @@ use swarm_runtime::{
     Container, ContainerError, ContainerSpec, Failure, Network, Outcome, Signal, StartError,
 };
 
-use super::data_path::publish;
+use super::data_path::{publish, start_relays};
 use super::networks::join;
 use super::{Local, LocalTask, answer_blocking, name, records};
 use crate::container::{confidential, fill, given_files, resolv_conf, resolv_conf_with_names, stop_signal};
@@ -133,7 +133,7 @@ fn attach_and_start(
         spec.kept = join(node, network, assignment).map_err(StartFailure::Failed)?;
         spec.network = Network::Netns(netns);
     }
-    node.runtime.start(spec).map_err(|error| match error {
+    let container = node.runtime.start(spec).map_err(|error| match error {
         // The operator knows which task it is; what failed comes first.
         StartError::Failed {
             failure: failure @ (Failure::Source { .. } | Failure::Unanswered { .. }),
@@ -142,7 +142,13 @@ fn attach_and_start(
         StartError::Failed { failure, .. } => StartFailure::Failed(failure.to_string()),
         StartError::Invalid { invalid, .. } => StartFailure::Failed(invalid.to_string()),
         error => StartFailure::Failed(chain(&error)),
-    })
+    })?;
+    if let Err(error) = start_relays(&container, assignment) {
+        // What cannot be killed now goes with its task.
+        let _ = container.kill();
+        return Err(StartFailure::Failed(error));
+    }
+    Ok(container)
 }
 
 /// Waits for a container's end, lets its network go and tells how it ended. An agent that ends stops waiting.

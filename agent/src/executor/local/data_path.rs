@@ -1,6 +1,7 @@
 //! The node's data path: opened once its place in the address plan is known, adopted from an earlier agent.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
@@ -15,7 +16,7 @@ use swarm_model::{
     SessionAffinity,
 };
 use swarm_network::{HostPort, ListeningPrograms, NodeNetwork, NodeNetworkConfig, Target, socket_within};
-use swarm_runtime::Held;
+use swarm_runtime::{Container, Held};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -274,6 +275,9 @@ fn adopt(node: &Local, network: &NodeNetwork, assignment: &Assignment) -> Result
     let adopted = network.adopt(&name(assignment), assignment.address, netns.into());
     adopted.map_err(|error| chain(&error))?;
     networks::adopt(node, network, assignment, &container)?;
+    if let Err(error) = start_relays(&container, assignment) {
+        tracing::error!(task.id = %assignment.task, error, "a port of a running task leads nowhere");
+    }
     publish(network, assignment)
 }
 
@@ -309,10 +313,10 @@ pub(super) fn publish(network: &NodeNetwork, assignment: &Assignment) -> Result<
     for port in &assignment.ports {
         match (port.mode, port.published) {
             (PortMode::Ingress, _) => {
-                targets.push(Target { protocol: port.protocol, target_port: port.target });
+                targets.push(Target { protocol: port.protocol, target_port: port.backend_port() });
             }
             (PortMode::Host, Some(published)) => {
-                host_ports.push(HostPort { protocol: port.protocol, published, target: port.target });
+                host_ports.push(HostPort { protocol: port.protocol, published, target: port.backend_port() });
             }
             (PortMode::Host, None) => {}
         }
@@ -322,6 +326,22 @@ pub(super) fn publish(network: &NodeNetwork, assignment: &Assignment) -> Result<
     network.set_host_ports(&name, &host_ports).map_err(|error| chain(&error))
 }
 
+/// Has the container's shim relay its ports with the PROXY protocol. Blocks.
+pub(super) fn start_relays(container: &Container, assignment: &Assignment) -> Result<(), String> {
+    let mut ports =
+        assignment.ports.iter().filter(|port| port.proxy_protocol && assignment.has_own_network());
+    ports.try_for_each(|port| match container.relay(port.backend_port(), port.target) {
+        // How it ended is told elsewhere.
+        Err(error) if !has_ended(container) => Err(error.source().map_or_else(|| error.to_string(), chain)),
+        _ => Ok(()),
+    })
+}
+
+/// A process that has ended has no network, also before it is reaped.
+fn has_ended(container: &Container) -> bool {
+    File::open(format!("/proc/{}/ns/net", container.init_pid())).is_err()
+}
+
 pub(super) fn set_ports(node: Arc<Local>, assignment: Arc<Assignment>) {
     let work = node.work.clone();
     work.spawn(async move {
@@ -329,7 +349,10 @@ pub(super) fn set_ports(node: Arc<Local>, assignment: Arc<Assignment>) {
             Ok(network) => network,
             Err(error) => return tracing::error!(error, "a task's ports cannot be changed"),
         };
-        let change = tokio::task::spawn_blocking(move || publish(&network, &assignment));
+        let change = tokio::task::spawn_blocking(move || {
+            publish(&network, &assignment)?;
+            node.container(assignment.task).map_or(Ok(()), |container| start_relays(&container, &assignment))
+        });
         if let Ok(Err(error)) = change.await {
             tracing::error!(error, "a task's ports cannot be changed");
         }

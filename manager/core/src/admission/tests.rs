@@ -313,6 +313,7 @@ fn publishing(name: &str, mode: PortMode, published: u16) -> ServiceSpec {
         target: 80,
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
     };
     ServiceSpec { ports: vec![port], ..spec(name) }
 }

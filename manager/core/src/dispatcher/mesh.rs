@@ -127,9 +127,10 @@ impl Mesh {
         for port in ports.iter().filter(|port| port.mode == PortMode::Ingress) {
             let Some(published) = port.published else { continue };
             let number = HostPort { protocol: port.protocol, published };
-            let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, port.target)).collect();
+            let target = port.backend_port();
+            let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, target)).collect();
             let policy = PortPolicy { traffic: port.traffic, affinity };
-            self.ports.insert(number, Port { service: Some(service), target: port.target, policy, backends });
+            self.ports.insert(number, Port { service: Some(service), target, policy, backends });
             self.services.entry(service).or_default().push(number);
             self.table.mark(row(number));
         }

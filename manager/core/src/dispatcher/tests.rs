@@ -64,6 +64,7 @@ mod mesh {
                 target: 80,
                 published: Some(8080),
                 traffic: swarm_model::Traffic::Cluster,
+                proxy_protocol: false,
             };
             mesh.set_service(WEB, &[port], SessionAffinity::None, &[]);
             mesh.set_node(1, Ipv4Addr::LOCALHOST, &[]);
@@ -237,6 +238,7 @@ mod mesh {
             target: 81,
             published: Some(port.published),
             traffic: swarm_model::Traffic::Cluster,
+            proxy_protocol: false,
         };
         let other = ServiceId::from_u128(2);
         bench.mesh.set_service(other, &[spec], SessionAffinity::None, &[address(20)]);

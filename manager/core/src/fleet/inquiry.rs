@@ -23,7 +23,7 @@ pub(crate) struct Witness {
 #[derive(Debug)]
 pub(super) struct Inquiry {
     pub since: Timestamp,
-    round_since: Timestamp,
+    pub round_since: Timestamp,
     /// Witnesses of this round that have not reported.
     awaited: Vec<Witness>,
     /// One of them has.
@@ -60,11 +60,11 @@ impl Inquiry {
     /// Nobody waits for witnesses that have fallen silent themselves, or whose session has ended.
     pub fn go_on_without(&mut self, silent: &[Witness]) {
         self.awaited.retain(|it| !silent.contains(it));
-        self.is_in_vain |= self.is_confirmed_since(self.round_since);
+        self.is_in_vain |= self.is_confirmed();
     }
 
-    /// The newest round has brought no answer either, and began no earlier than that.
-    pub fn is_confirmed_since(&self, earliest: Timestamp) -> bool {
-        self.has_report && self.awaited.is_empty() && self.round_since >= earliest
+    /// The newest round has brought no answer either.
+    pub fn is_confirmed(&self) -> bool {
+        self.has_report && self.awaited.is_empty()
     }
 }

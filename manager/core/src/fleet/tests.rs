@@ -281,6 +281,7 @@ fn a_node_that_beats_slowly_has_three_beats() {
     assert_eq!(fleet.judge(at(3_000)).doubted, [node(1)]);
     fleet.ask(node(1), &[OLD_WITNESS], at(3_000));
     assert_eq!(fleet.judge(at(5_999)).lost, []);
+    fleet.ask(node(1), &[OLD_WITNESS], at(5_999));
     assert_eq!(fleet.judge(at(7_499)).lost.len(), 1);
 }
 

@@ -111,6 +111,7 @@ pub(crate) fn ingress(published: u16) -> PortSpec {
         target: 80,
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::tarball::{Entry, EntryKind};
 use crate::{Digest, Frame};
 
 /// Of all names of a layer. Some 600,000 of usual length.
-const MAX_NAME_BYTES: usize = 64 << 20;
+const MAX_NAME_BYTES: u64 = 64 << 20;
 
 /// Only layers whose names are [`plain`] have one.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,7 +63,9 @@ fn normal(path: &[u8]) -> Option<(String, bool)> {
         text.push(b'/');
     }
     text.extend_from_slice(name);
-    Some((String::from_utf8(text).ok()?, Meaning::of(name).ok()? != Meaning::Ordinary))
+    // Those take six times the room once they are written.
+    let text = String::from_utf8(text).ok().filter(|text| !text.contains(char::is_control))?;
+    Some((text, Meaning::of(name).ok()? != Meaning::Ordinary))
 }
 
 /// `None`: it is in the root.
@@ -87,22 +89,29 @@ pub(super) fn plain<'a>(names: impl Iterator<Item = &'a Name>) -> Option<BTreeMa
 }
 
 /// The names of an archive, as it is read.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Listing {
     pub names: Vec<Name>,
     /// Where the entry of each ends, in the decompressed stream.
     ends: Vec<u64>,
-    bytes: usize,
+    /// Bytes that further names may have.
+    room: u64,
 }
 
 impl Listing {
+    /// Of a layer of that size. Its names have no more than it: whoever counts its size knows roughly what it takes.
+    pub fn new(blob_bytes: u64) -> Self {
+        Self { names: Vec::new(), ends: Vec::new(), room: blob_bytes.min(MAX_NAME_BYTES) }
+    }
+
     /// `None`: it is no archive for an index.
     pub fn add(&mut self, entry: &Entry, end: u64) -> Option<&Name> {
         let name = Name::of(entry)?;
-        self.bytes += name.0.len() + if let Kind::Link(target) = &name.1 { target.len() } else { 0 };
+        let bytes = name.0.len() + if let Kind::Link(target) = &name.1 { target.len() } else { 0 };
+        self.room = self.room.checked_sub(bytes as u64)?;
         self.names.push(name);
         self.ends.push(end);
-        self.names.last().filter(|_| self.bytes <= MAX_NAME_BYTES)
+        self.names.last()
     }
 
     /// Where the compressed stream can be cut between two entries, and how many come before.

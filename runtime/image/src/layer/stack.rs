@@ -71,10 +71,12 @@ pub(super) fn stack(
     }
     let old = plain(base.index.groups.iter().flat_map(|group| &group.names))?;
     let frames = Frames { renewal, store, left: &difference.changed, current: Bytes::new() };
-    let mut inflated = Inflate::new(frames, Compression::Gzip, limits.inflate).ok()?;
+    // Nothing at all is no gzip file.
+    let compression = if difference.changed.is_empty() { Compression::None } else { Compression::Gzip };
+    let mut inflated = Inflate::new(frames, compression, limits.inflate).ok()?;
     let unpacker = Unpacker::new(renewal.blob.digest, &mut inflated, staging, limits).ok()?;
     let mut writer = Writer { unpacker, base, old: &old, directories: BTreeSet::new() };
-    let listing = writer.unpack()?;
+    let listing = writer.unpack(Listing::new(renewal.blob.size))?;
 
     let kept = || difference.kept.iter().flat_map(|group| &group.names);
     let new = plain(kept().chain(&listing.names))?;
@@ -152,8 +154,7 @@ struct Writer<'a, R> {
 }
 
 impl<R: Read> Writer<'_, R> {
-    fn unpack(&mut self) -> Option<Listing> {
-        let mut listing = Listing::default();
+    fn unpack(&mut self, mut listing: Listing) -> Option<Listing> {
         while let Some(entry) = self.unpacker.next().ok()? {
             let Name(path, kind) = listing.add(&entry, self.unpacker.end_of_entry())?;
             // The base has it, and here it would hide the base.

@@ -62,7 +62,7 @@ pub(super) fn unpack(
     let mut hashed = Hashed { source: inflated, hasher: Hasher::default() };
 
     let frames = if layer.compression == Compression::Gzip { store.frames(&digest)? } else { Vec::new() };
-    let mut listing = (frames.len() > 1).then(Listing::default);
+    let mut listing = (frames.len() > 1).then(|| Listing::new(layer.blob.size));
 
     let mut unpacker = Unpacker::new(digest, &mut hashed, staging, limits)?;
     while let Some(entry) = unpacker.next()? {

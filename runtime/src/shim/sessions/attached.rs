@@ -96,7 +96,8 @@ impl Attached {
                 | Request::Attach(_)
                 | Request::Lease(_)
                 | Request::Pause(_)
-                | Request::Resume,
+                | Request::Resume
+                | Request::Relay(_),
             ) => {
                 self.client.refuse("this connection is about the container's own command".to_owned());
             }

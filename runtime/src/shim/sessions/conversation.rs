@@ -15,6 +15,7 @@ use crate::container_directory::Directory;
 use crate::packet::{receive_document, send};
 use crate::shim::control::Answer;
 use crate::shim::lease::Standstill;
+use crate::shim::relays::Relays;
 
 /// Nobody reaps it, so its number is nobody else's.
 #[expect(clippy::zombie_processes, reason = "that is what it is for")]
@@ -32,8 +33,9 @@ static ENDED: LazyLock<Pid> = LazyLock::new(|| {
 pub fn converse(messages: &[u8]) -> io::Result<Vec<Answer>> {
     let directory = Directory::new("/nowhere".into());
     let standstill = Standstill::new(&directory, None, None)?;
-    let (init, stdin, terminal) = (*ENDED, None, false);
-    let subject = Subject { directory, init, stdin, terminal, confidential: None, first: None, standstill };
+    let (init, stdin, terminal, relays) = (*ENDED, None, false, Relays::default());
+    let subject =
+        Subject { directory, init, stdin, terminal, confidential: None, first: None, standstill, relays };
     let mut sessions = Sessions { listener: None, subject, open: Vec::new() };
     let (mut answers, mut client) = (Vec::new(), connect(&mut sessions)?);
     for message in messages.split(|byte| *byte == b'\n').filter(|message| !message.is_empty()) {

@@ -150,7 +150,8 @@ impl Exec {
                 | Request::Attach(_)
                 | Request::Lease(_)
                 | Request::Pause(_)
-                | Request::Resume,
+                | Request::Resume
+                | Request::Relay(_),
             ) => {
                 client.refuse("this connection is about a command that runs".to_owned());
                 Some(self)

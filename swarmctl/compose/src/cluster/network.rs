@@ -130,6 +130,7 @@ pub fn publish(it: &mut Draft, node: &Node) -> Result<(), Error> {
         // Of a range, the cluster chooses; and also where none is given.
         published: published.parse().ok(),
         traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
     };
     it.member.spec.ports.push(port);
     Ok(())

@@ -348,6 +348,7 @@ fn port(port: &v1::PortSpec) -> Value {
         "PublishedPort": port.published,
         "PublishMode": mode,
         "Traffic": traffic(port),
+        "ProxyProtocol": if port.proxy_protocol { "v2" } else { "none" },
     })
 }
 

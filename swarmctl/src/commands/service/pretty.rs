@@ -77,9 +77,11 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
             .filter(|it| !it.is_empty())
             .map_or_else(String::new, |it| format!("that of service {it}")),
     );
-    let port = |port: &v1::PortSpec| match traffic(port) {
-        "cluster" => super::port(port),
-        traffic => format!("{} ({traffic})", super::port(port)),
+    let port = |port: &v1::PortSpec| match (traffic(port), port.proxy_protocol) {
+        ("cluster", false) => super::port(port),
+        ("cluster", true) => format!("{} (PROXY protocol)", super::port(port)),
+        (traffic, false) => format!("{} ({traffic})", super::port(port)),
+        (traffic, true) => format!("{} ({traffic}, PROXY protocol)", super::port(port)),
     };
     line("Ports", &service.ports.iter().map(port).collect::<Vec<_>>().join(", "));
     if spec.session_affinity() != v1::SessionAffinity::None {

@@ -400,6 +400,7 @@ fn host_port(number: &str) -> PortSpec {
         target: 80,
         published,
         traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
     }
 }
 

@@ -313,7 +313,8 @@ fn port(port: &PortSpec) -> String {
     } else {
         format!(" {}", word(&port.traffic))
     };
-    format!("{published}{}/{}{mode}{traffic}", port.target, port.protocol)
+    let proxy = if port.proxy_protocol { " with the PROXY protocol" } else { "" };
+    format!("{published}{}/{}{mode}{traffic}{proxy}", port.target, port.protocol)
 }
 
 fn source(mount: &Mount) -> String {

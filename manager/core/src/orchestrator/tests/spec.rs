@@ -71,6 +71,7 @@ pub fn set(spec: &mut ServiceSpec, word: &str) {
             target: 80,
             published: Some(value.parse().unwrap()),
             traffic: swarm_model::Traffic::Cluster,
+            proxy_protocol: false,
         }),
         "restart" => {
             restart.condition = match value {

@@ -77,7 +77,14 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
 }
 
 pub fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
-    PortSpec { protocol: Protocol::Tcp, mode, target: 80, published, traffic: swarm_model::Traffic::Cluster }
+    PortSpec {
+        protocol: Protocol::Tcp,
+        mode,
+        target: 80,
+        published,
+        traffic: swarm_model::Traffic::Cluster,
+        proxy_protocol: false,
+    }
 }
 
 /// The spec with another image tag.

@@ -1,0 +1,150 @@
+//! Relays for ports with the PROXY protocol: each a child of the shim in the container's network, so that neither a restart nor an upgrade
+//! of the daemon disturbs a connection. The shim keeps the listening socket: a relay that is killed is replaced, and nobody is refused.
+
+mod forward;
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::pipe::{PipeFlags, pipe_with};
+use rustix::process::{
+    Gid, Pid, PidfdFlags, Resource, Rlimit, Uid, WaitOptions, pidfd_open, setrlimit, waitpid,
+};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::client::{kill_and_wait, wait};
+use super::control::RelayPorts;
+use crate::sys::{self, Fork, exit_now};
+
+/// Of one container.
+const MAX_RELAYS: usize = 128;
+/// One that ends so often would not do better the next time.
+const MAX_RESTARTS: u32 = 100;
+/// The kernel takes less where its `somaxconn` is.
+const BACKLOG: i32 = 4_096;
+const NOBODY: u32 = 65_534;
+
+#[derive(Debug, Default)]
+pub struct Relays(Vec<Relay>);
+
+#[derive(Debug)]
+struct Relay {
+    ports: RelayPorts,
+    listener: OwnedFd,
+    netns: File,
+    /// With a pipe whose end tells it to end.
+    process: Option<(Pid, OwnedFd)>,
+    restarts: u32,
+}
+
+impl Relays {
+    /// It listens from now on, and until the container ends.
+    pub fn ensure(&mut self, init: Pid, ports: RelayPorts) -> io::Result<()> {
+        match self.0.iter().find(|relay| relay.ports.from == ports.from) {
+            Some(relay) if relay.ports == ports => return Ok(()),
+            Some(relay) => return Err(io::Error::other(format!("it leads to {} already", relay.ports.to))),
+            None if self.0.len() == MAX_RELAYS => return Err(io::Error::other("the container has too many")),
+            None => {}
+        }
+        let netns = File::open(format!("/proc/{}/ns/net", init.as_raw_pid()))?;
+        let own = File::open("/proc/thread-self/ns/net")?;
+        enter(&netns)?;
+        let listener = listen(ports.from);
+        enter(&own)?;
+        let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0 };
+        relay.start()?;
+        self.0.push(relay);
+        Ok(())
+    }
+
+    /// A child of the shim has ended.
+    pub fn reaped(&mut self, process: Pid) {
+        self.0.retain_mut(|relay| {
+            if relay.process.take_if(|(pid, _)| *pid == process).is_none() {
+                return true;
+            }
+            relay.restarts += 1;
+            let started = if relay.restarts > MAX_RESTARTS {
+                Err(io::Error::other("too often"))
+            } else {
+                relay.start()
+            };
+            started
+                .inspect_err(|error| note!("the relay of port {} has ended: {error}", relay.ports.to))
+                .is_ok()
+        });
+    }
+
+    /// They pass on what the container has said last, for a moment.
+    pub fn end(&mut self) {
+        let processes: Vec<Pid> = self.0.drain(..).filter_map(|relay| Some(relay.process?.0)).collect();
+        let limit = (forward::LAST_WORDS * 2).try_into().expect("a few seconds");
+        for pid in processes {
+            let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
+            if wait(process.as_fd(), limit).unwrap_or(false) || kill_and_wait(process.as_fd()).is_ok() {
+                let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+            }
+        }
+    }
+}
+
+impl Relay {
+    fn start(&mut self) -> io::Result<()> {
+        let (ended, ends) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+        match sys::fork_into(None, 0)? {
+            Fork::Child => {
+                // Nothing of the shim is dropped here: it has other files by now.
+                let run = std::panic::AssertUnwindSafe(|| self.run(ended));
+                if let Ok(Err(error)) = std::panic::catch_unwind(run) {
+                    note!("the relay of port {} cannot go on: {error}", self.ports.to);
+                }
+                exit_now(0)
+            }
+            Fork::Parent { child } => self.process = Pid::from_raw(child).map(|pid| (pid, ends)),
+        }
+        Ok(())
+    }
+
+    fn run(&self, ended: OwnedFd) -> io::Result<()> {
+        enter(&self.netns)?;
+        let listener = self.listener.try_clone()?;
+        sys::close_all_but([listener.as_raw_fd(), ended.as_raw_fd()].into_iter())?;
+        rustix::thread::set_name(c"swarm-relay")?;
+        sys::set_title(format!("swarm-relay to port {}", self.ports.to).as_bytes())?;
+        // Neither is worth failing for.
+        let _ = fs::write("/proc/self/oom_score_adj", "0");
+        let files = Some(2 * forward::MAX_CONNECTIONS as u64 + 16);
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files });
+        let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+        rustix::thread::set_thread_res_gid(group, group, group)?;
+        rustix::thread::set_thread_res_uid(user, user, user)?;
+        forward::serve(listener.into(), self.ports.to, ended)
+    }
+}
+
+fn enter(netns: &File) -> io::Result<()> {
+    Ok(move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+/// On all addresses of both families, where the kernel has both.
+fn listen(port: u16) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let open = |family| rustix::net::socket_with(family, SocketType::STREAM, flags, None);
+    let (socket, address) = match open(AddressFamily::INET6) {
+        Ok(socket) => {
+            sockopt::set_ipv6_v6only(&socket, false)?;
+            (socket, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
+        }
+        Err(_) => (open(AddressFamily::INET)?, SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))),
+    };
+    // Connections inherit them. Clients that are gone without a word give their places back.
+    sockopt::set_tcp_nodelay(&socket, true)?;
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_keepidle(&socket, forward::IDLE)?;
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket)
+}

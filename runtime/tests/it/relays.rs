@@ -1,0 +1,46 @@
+//! Relays for the PROXY protocol live as long as their container, whatever befalls them.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::{Pid, Signal, kill_process};
+use swarm_runtime::Container;
+
+use crate::support::{Host, parent};
+use crate::talk::{output, shell};
+
+fn relays(container: &Container) -> Vec<i32> {
+    let shim = parent(container.init_pid());
+    let children = fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap();
+    let is_relay =
+        |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|it| it == "swarm-relay\n");
+    children.split_whitespace().map(|pid| pid.parse().unwrap()).filter(is_relay).collect()
+}
+
+#[test]
+fn a_relay_has_no_rights_is_replaced_and_ends_with_its_container() {
+    let host = Host::new();
+    let script = "busybox nc -ll -p 80 -e busybox wc -c & until busybox netstat -ltn | grep -q :80; do sleep 0.01; done; echo up; wait";
+    let container = host.runtime.start(host.shell("relayed", script)).unwrap();
+    host.wait_for_line("relayed", "up");
+    container.relay(61_080, 80).unwrap();
+    container.relay(61_080, 80).unwrap();
+    assert!(container.relay(61_080, 81).is_err());
+    assert!(container.relay(80, 81).is_err(), "the program has that port");
+    // It answers once the client has said all.
+    let count = || output(&container, &shell("echo -n hi | busybox nc 127.0.0.1 61080"));
+    assert_eq!(count(), "30\n");
+
+    let [first] = relays(&container)[..] else { panic!("one relay") };
+    let status = fs::read_to_string(format!("/proc/{first}/status")).unwrap();
+    assert!(
+        status.contains("Uid:\t65534\t65534\t65534") && status.contains("CapPrm:\t0000000000000000"),
+        "{status}"
+    );
+    kill_process(Pid::from_raw(first).unwrap(), Signal::KILL).unwrap();
+    assert_eq!(count(), "30\n");
+
+    let [second] = relays(&container)[..] else { panic!("one relay") };
+    host.runtime.remove("relayed").unwrap();
+    assert!(!Path::new(&format!("/proc/{second}")).exists());
+}
