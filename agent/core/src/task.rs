@@ -97,6 +97,8 @@ pub(crate) struct Entry {
     pub readiness: Option<Box<Readiness>>,
     /// What went wrong while it was stopped; empty: nothing.
     pub complaint: String,
+    /// Its container is being started with ports that it has no more.
+    pub has_other_ports: bool,
 }
 
 impl Entry {
@@ -115,6 +117,7 @@ impl Entry {
             stopping_since: record.stopping_since,
             readiness: record.readiness.clone(),
             complaint: String::new(),
+            has_other_ports: false,
         }
     }
 

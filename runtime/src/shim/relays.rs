@@ -11,7 +11,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{
-    Gid, Pid, PidfdFlags, Resource, Rlimit, Uid, WaitOptions, pidfd_open, setrlimit, waitpid,
+    Gid, Pid, PidfdFlags, Resource, Rlimit, Signal, Uid, WaitOptions, kill_process, pidfd_open, setrlimit,
+    waitpid,
 };
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -43,28 +44,32 @@ struct Relay {
 impl Relays {
     /// It listens from now on, and until the container ends.
     pub fn ensure(&mut self, init: Pid, ports: RelayPorts) -> io::Result<()> {
-        match self.0.iter().find(|relay| relay.ports.from == ports.from) {
-            Some(relay) if relay.ports == ports => return Ok(()),
-            Some(relay) => return Err(io::Error::other(format!("it leads to {} already", relay.ports.to))),
-            None if self.0.len() == MAX_RELAYS => return Err(io::Error::other("the container has too many")),
-            None => {}
+        if let Some(relay) = self.0.iter_mut().find(|relay| relay.ports.from == ports.from) {
+            let is_there = std::mem::replace(&mut relay.ports, ports) == ports && relay.process.is_some();
+            return if is_there { Ok(()) } else { relay.start() };
+        }
+        if self.0.len() == MAX_RELAYS {
+            return Err(io::Error::other("the container has too many"));
         }
         let netns = File::open(format!("/proc/{}/ns/net", init.as_raw_pid()))?;
         let own = File::open("/proc/thread-self/ns/net")?;
         enter(&netns)?;
         let listener = listen(ports.from);
-        enter(&own)?;
+        if let Err(error) = enter(&own) {
+            note!("the shim cannot leave the container's network: {error}");
+            exit_now(super::NOT_STARTED);
+        }
         let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0 };
         relay.start()?;
         self.0.push(relay);
         Ok(())
     }
 
-    /// A child of the shim has ended.
-    pub fn reaped(&mut self, process: Pid) {
-        self.0.retain_mut(|relay| {
+    /// A child of the shim has ended. A container whose port would lead nowhere is ended, too: then it is replaced.
+    pub fn reaped(&mut self, init: Pid, process: Pid) {
+        for relay in &mut self.0 {
             if relay.process.take_if(|(pid, _)| *pid == process).is_none() {
-                return true;
+                continue;
             }
             relay.restarts += 1;
             let started = if relay.restarts > MAX_RESTARTS {
@@ -72,10 +77,11 @@ impl Relays {
             } else {
                 relay.start()
             };
-            started
-                .inspect_err(|error| note!("the relay of port {} has ended: {error}", relay.ports.to))
-                .is_ok()
-        });
+            if let Err(error) = started {
+                note!("the relay of port {} has ended, and so does the container: {error}", relay.ports.to);
+                let _ = kill_process(init, Signal::KILL);
+            }
+        }
     }
 
     /// They pass on what the container has said last, for a moment.
@@ -121,6 +127,7 @@ impl Relay {
         let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
         rustix::thread::set_thread_res_gid(group, group, group)?;
         rustix::thread::set_thread_res_uid(user, user, user)?;
+        rustix::thread::set_no_new_privs(true)?;
         forward::serve(listener.into(), self.ports.to, ended)
     }
 }
@@ -140,10 +147,6 @@ fn listen(port: u16) -> io::Result<OwnedFd> {
         }
         Err(_) => (open(AddressFamily::INET)?, SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))),
     };
-    // Connections inherit them. Clients that are gone without a word give their places back.
-    sockopt::set_tcp_nodelay(&socket, true)?;
-    sockopt::set_socket_keepalive(&socket, true)?;
-    sockopt::set_tcp_keepidle(&socket, forward::IDLE)?;
     rustix::net::bind(&socket, &address)?;
     rustix::net::listen(&socket, BACKLOG)?;
     Ok(socket)

@@ -166,7 +166,7 @@ impl Sessions {
 
     /// A child of the shim has ended.
     pub fn reaped(&mut self, process: Pid, status: WaitStatus) {
-        self.subject.relays.reaped(process);
+        self.subject.relays.reaped(self.subject.init, process);
         for session in &mut self.open {
             *session = match std::mem::replace(session, Session::Over) {
                 Session::Exec(exec) => exec.reaped(process, status).map_or(Session::Over, Session::Exec),

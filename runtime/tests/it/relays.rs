@@ -25,7 +25,6 @@ fn a_relay_has_no_rights_is_replaced_and_ends_with_its_container() {
     host.wait_for_line("relayed", "up");
     container.relay(61_080, 80).unwrap();
     container.relay(61_080, 80).unwrap();
-    assert!(container.relay(61_080, 81).is_err());
     assert!(container.relay(80, 81).is_err(), "the program has that port");
     // It answers once the client has said all.
     let count = || output(&container, &shell("echo -n hi | busybox nc 127.0.0.1 61080"));

@@ -25,6 +25,9 @@ impl AgentCore {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         entry.phase = Phase::Running;
         entry.status.pid = Some(pid);
+        if std::mem::take(&mut entry.has_other_ports) {
+            self.operations.push(Operation::SetPorts(std::sync::Arc::clone(&entry.assignment)));
+        }
         if entry.readiness.is_some() {
             self.describe(task);
             self.go_on(now, task);

@@ -75,6 +75,7 @@ impl AgentCore {
         };
         let ports_changed = entry.assignment.ports != assignment.ports;
         if entry.order(assignment) {
+            entry.has_other_ports |= ports_changed && entry.phase == Phase::Starting;
             if ports_changed && entry.phase == Phase::Running {
                 self.operations.push(Operation::SetPorts(Arc::clone(&entry.assignment)));
             }

@@ -328,13 +328,13 @@ pub(super) fn publish(network: &NodeNetwork, assignment: &Assignment) -> Result<
 
 /// Has the container's shim relay its ports with the PROXY protocol. Blocks.
 pub(super) fn start_relays(container: &Container, assignment: &Assignment) -> Result<(), String> {
-    let mut ports =
-        assignment.ports.iter().filter(|port| port.proxy_protocol && assignment.has_own_network());
-    ports.try_for_each(|port| match container.relay(port.backend_port(), port.target) {
-        // How it ended is told elsewhere.
-        Err(error) if !has_ended(container) => Err(error.source().map_or_else(|| error.to_string(), chain)),
-        _ => Ok(()),
-    })
+    let ports = assignment.ports.iter().filter(|port| port.proxy_protocol && assignment.has_own_network());
+    let failures: Vec<String> = ports
+        .filter_map(|port| container.relay(port.backend_port(), port.target).err())
+        .map(|error| error.source().map_or_else(|| error.to_string(), chain))
+        .collect();
+    // How it ended is told elsewhere.
+    if failures.is_empty() || has_ended(container) { Ok(()) } else { Err(failures.join("; ")) }
 }
 
 /// A process that has ended has no network, also before it is reaped.
@@ -350,8 +350,8 @@ pub(super) fn set_ports(node: Arc<Local>, assignment: Arc<Assignment>) {
             Err(error) => return tracing::error!(error, "a task's ports cannot be changed"),
         };
         let change = tokio::task::spawn_blocking(move || {
-            publish(&network, &assignment)?;
-            node.container(assignment.task).map_or(Ok(()), |container| start_relays(&container, &assignment))
+            let relays = node.container(assignment.task).map_or(Ok(()), |it| start_relays(&it, &assignment));
+            publish(&network, &assignment).and(relays)
         });
         if let Ok(Err(error)) = change.await {
             tracing::error!(error, "a task's ports cannot be changed");

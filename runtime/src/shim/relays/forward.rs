@@ -4,9 +4,12 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use rustix::net::sockopt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -15,7 +18,10 @@ use tokio::time::{sleep, timeout};
 /// At the same time, with 16 KiB each. More wait.
 pub const MAX_CONNECTIONS: usize = 16_384;
 /// Until a silent client's host is asked whether it is there.
-pub const IDLE: Duration = Duration::from_mins(5);
+const IDLE: Duration = Duration::from_mins(5);
+/// For a client that says nothing after the program has said all.
+const HALF_CLOSED: Duration = Duration::from_secs(30);
+const BUFFER_BYTES: usize = 8 << 10;
 /// For what is on its way when the container ends.
 pub const LAST_WORDS: Duration = Duration::from_secs(1);
 /// The program's queue is full for so long.
@@ -48,26 +54,67 @@ pub fn serve(listener: std::net::TcpListener, port: u16, ended: OwnedFd) -> io::
     })
 }
 
-/// What breaks off on one side does so on the other: a part of an answer must not look like all of it.
-async fn relay(mut client: TcpStream, from: SocketAddr, port: u16) {
+/// Both connections are reset unless they end in good order, also when the relay is killed: a part of an answer must not look like all of it.
+async fn relay(mut client: TcpStream, from: SocketAddr, port: u16) -> io::Result<()> {
+    prepare(&client)?;
+    // Clients that are gone without a word, or take nothing, give their places back.
+    sockopt::set_socket_keepalive(&client, true)?;
+    sockopt::set_tcp_keepidle(&client, IDLE)?;
+    sockopt::set_tcp_user_timeout(&client, u32::try_from(2 * IDLE.as_millis()).unwrap_or(u32::MAX))?;
     let loopback =
         [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].map(|it| SocketAddr::new(it, port));
-    let Ok(Ok(mut program)) = timeout(CONNECT_LIMIT, TcpStream::connect(&loopback[..])).await else {
-        return reset(&client);
-    };
-    let passed = async {
-        program.set_nodelay(true)?;
-        program.write_all(&header(from, SocketAddr::new(client.local_addr()?.ip(), port))).await?;
-        copy_bidirectional(&mut client, &mut program).await
-    };
-    if passed.await.is_err() {
-        [&client, &program].into_iter().for_each(reset);
-    }
+    let mut program = timeout(CONNECT_LIMIT, TcpStream::connect(&loopback[..])).await??;
+    prepare(&program)?;
+    program.write_all(&header(from, SocketAddr::new(client.local_addr()?.ip(), port))).await?;
+    pass(&mut client, &mut program).await?;
+    [&client, &program].into_iter().try_for_each(|it| Ok(sockopt::set_socket_linger(it, None)?))
 }
 
-/// When it is dropped.
-fn reset(stream: &TcpStream) {
-    let _ = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+fn prepare(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_linger(stream, Some(Duration::ZERO))?;
+    stream.set_nodelay(true)
+}
+
+async fn pass(client: &mut TcpStream, program: &mut TcpStream) -> io::Result<()> {
+    let ((mut from_client, mut to_client), (mut from_program, mut to_program)) =
+        (client.split(), program.split());
+    let has_said_more = AtomicBool::new(false);
+    let mut request = pin!(async {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        loop {
+            let length = from_client.read(&mut buffer).await?;
+            has_said_more.store(true, Ordering::Relaxed);
+            let written = if length == 0 {
+                to_program.shutdown().await
+            } else {
+                to_program.write_all(&buffer[..length]).await
+            };
+            // A program that takes no more may have answered why.
+            if length == 0 || written.is_err() {
+                return io::Result::Ok(());
+            }
+        }
+    });
+    let mut answer = pin!(async {
+        tokio::io::copy(&mut from_program, &mut to_client).await?;
+        to_client.shutdown().await
+    });
+    tokio::select! {
+        biased;
+        ended = &mut answer => ended?,
+        ended = &mut request => {
+            ended?;
+            return answer.await;
+        }
+    }
+    // Whether the program still reads shows only when something comes for it.
+    loop {
+        match timeout(HALF_CLOSED, &mut request).await {
+            Ok(ended) => return ended,
+            Err(_) if has_said_more.swap(false, Ordering::Relaxed) => {}
+            Err(_) => return Ok(()),
+        }
+    }
 }
 
 fn header(from: SocketAddr, to: SocketAddr) -> Vec<u8> {

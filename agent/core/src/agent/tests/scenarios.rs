@@ -360,6 +360,24 @@ fn a_container_without_a_record_waits_for_the_managers_word() {
 }
 
 #[test]
+fn ports_that_changed_while_a_container_started_led_nowhere() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running:443
+        write a=running
+        prepare a
+        > prepared a
+        start a
+        > delta 1.2 1.3 a=running:444
+        write a=running
+        > started a
+        set ports of a
+        send a=running
+        ",
+    );
+}
+
+#[test]
 fn a_port_of_the_node_is_not_taken_from_a_task_that_still_stops() {
     connected(
         "
