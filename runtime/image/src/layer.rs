@@ -8,7 +8,7 @@
 //! A layer is marked as unsynced instead, until [`LayerStore::settle`]. Only a power cut can hurt it, so a layer that
 //! is still marked after a reboot is removed, and unpacked again when it is needed.
 //!
-//! A new version of a layer may be a stack instead: what differs, over the directory of an earlier one. Its `diff_id` is never
+//! A new version of a layer may be a delta instead: what differs, over the directory of an earlier one. Its `diff_id` is never
 //! computed, so it stands under the digest of its blob, where no image finds it that has another one.
 //!
 //! It does not mount. It does not know which layers are in use either: see [`LayerStore::remove_unused`].
@@ -29,14 +29,14 @@ use crate::store::create_private_dir;
 use crate::{ContentStore, Digest, ImageManifest, IngestError, Renewal, StoreError, TarError};
 
 mod confined;
+mod delta;
 mod index;
 mod pack;
 mod path;
-mod stack;
 mod unpack;
 
+use delta::{Base, Delta};
 pub use pack::{PackedLayer, pack_layer};
-use stack::{Base, Stack};
 use unpack::UnpackLimits;
 pub use unpack::{MAX_ENTRIES, MAX_LAYER_BYTES, unpack_archive};
 
@@ -44,10 +44,10 @@ pub use unpack::{MAX_ENTRIES, MAX_LAYER_BYTES, unpack_archive};
 /// of a core, and the containers that run on the node need their share.
 const MAX_PARALLEL: usize = 2;
 /// Of an image, so many layers may have two directories: older kernels take few more than an image may have layers.
-const MAX_STACKS: usize = 8;
+const MAX_DELTAS: usize = 8;
 /// Kinds of notes.
 const INDEXES: &str = "indexes";
-const STACKS: &str = "stacks";
+const DELTAS: &str = "deltas";
 
 /// Unpacked layers below one directory. Clones share one store.
 #[derive(Debug, Clone)]
@@ -59,7 +59,7 @@ pub struct LayerStore {
 struct Shared {
     layers: PathBuf,
     staging: PathBuf,
-    /// The index of a layer that has one, or what is known of a stack, under the name of its directory.
+    /// The index of a layer that has one, or what is known of a delta, under the name of its directory.
     notes: PathBuf,
     /// An empty file for each layer that was unpacked in this boot of the machine and not synced.
     unsynced: PathBuf,
@@ -233,17 +233,17 @@ impl LayerStore {
         renewals: &BTreeMap<Digest, Arc<Renewal>>,
     ) -> Result<Vec<PathBuf>, LayerError> {
         let is_whole = |layer: &Layer| self.path(&layer.diff_id).exists();
-        let may_stack = |blob: &Digest| renewals.contains_key(blob) || self.path(blob).exists();
-        let missing = image.layers.iter().filter(|it| !is_whole(it) && !may_stack(&it.blob.digest));
+        let may_be_delta = |blob: &Digest| renewals.contains_key(blob) || self.path(blob).exists();
+        let missing = image.layers.iter().filter(|it| !is_whole(it) && !may_be_delta(&it.blob.digest));
         self.ensure_all(&missing.collect::<Vec<_>>(), store)?;
-        let (mut directories, mut stacks) = (Vec::new(), 0);
+        let (mut directories, mut deltas) = (Vec::new(), 0);
         for layer in &image.layers {
             let (blob, renewal) = (layer.blob.digest, renewals.get(&layer.blob.digest));
             if !is_whole(layer) {
-                let stack = (stacks < MAX_STACKS).then(|| self.stack(blob, renewal.map(Arc::as_ref), store));
-                if let Some(stack) = stack.flatten().filter(|it| it.fits_on(&directories)) {
-                    directories.extend([self.path(&stack.base), self.path(&blob)]);
-                    stacks += 1;
+                let delta = (deltas < MAX_DELTAS).then(|| self.delta(blob, renewal.map(Arc::as_ref), store));
+                if let Some(delta) = delta.flatten().filter(|it| it.fits_on(&directories)) {
+                    directories.extend([self.path(&delta.base), self.path(&blob)]);
+                    deltas += 1;
                     continue;
                 }
                 let assembled = renewal.map(|renewal| renewal.assemble(store)).transpose();
@@ -278,19 +278,19 @@ impl LayerStore {
         failure.into_inner().unwrap_or_else(PoisonError::into_inner).map_or(Ok(()), Err)
     }
 
-    /// Removes all layers whose `diff_id` is not in `keep`, and all stacks whose blob is not, and tells which. A stack keeps its base. Blocks.
+    /// Removes all layers whose `diff_id` is not in `keep`, and all deltas whose blob is not, and tells which. A delta keeps its base. Blocks.
     ///
     /// The caller must keep the layers of every mounted root file system and of every image being prepared.
     pub fn remove_unused(&self, keep: &BTreeSet<Digest>) -> Result<Vec<Digest>, LayerError> {
         let mut removed = Vec::new();
         let bases: BTreeSet<Digest> =
-            keep.iter().filter_map(|blob| Some(self.stack_of(blob)?.base)).collect();
+            keep.iter().filter_map(|blob| Some(self.delta_of(blob)?.base)).collect();
         for diff_id in digests(&self.shared.layers)? {
             if !keep.contains(&diff_id) && !bases.contains(&diff_id) && self.remove(&diff_id)? {
                 removed.push(diff_id);
             }
         }
-        for kind in [INDEXES, STACKS] {
+        for kind in [INDEXES, DELTAS] {
             for layer in digests(&self.shared.notes.join(kind)).unwrap_or_default() {
                 if let Some(_turn) = self.turn_to_remove(layer).filter(|_| !self.path(&layer).exists()) {
                     let note = self.note_path(kind, &layer);
@@ -325,28 +325,28 @@ impl LayerStore {
     }
 
     /// That of a blob, which is made if there is none and it can be.
-    fn stack(&self, blob: Digest, renewal: Option<&Renewal>, store: &ContentStore) -> Option<Stack> {
+    fn delta(&self, blob: Digest, renewal: Option<&Renewal>, store: &ContentStore) -> Option<Delta> {
         let _turn = self.turn_to_unpack(blob);
         if self.path(&blob).exists() {
-            return self.stack_of(&blob);
+            return self.delta_of(&blob);
         }
         let renewal = renewal?;
-        // Stacks are never stacked: each version is made against the same base.
+        // Deltas are never stacked: each version is made against the same base.
         let Layer { diff_id, blob: earlier, .. } = &renewal.earlier;
         let is_whole = self.path(diff_id).exists();
-        let diff_id = if is_whole { *diff_id } else { self.stack_of(&earlier.digest)?.base };
+        let diff_id = if is_whole { *diff_id } else { self.delta_of(&earlier.digest)?.base };
         let base =
             Base { diff_id, directory: self.path(&diff_id), index: self.read_note(INDEXES, &diff_id)? };
         let staging = Staging::create(self.shared.staging.join(blob.hex())).ok()?;
-        let stack = stack::stack(renewal, &base, store, &staging.path, self.shared.limits)?;
-        self.write_note(STACKS, &blob, &stack)?;
-        self.put_in_place(&staging, &blob).ok().map(|()| stack)
+        let delta = delta::delta(renewal, &base, store, &staging.path, self.shared.limits)?;
+        self.write_note(DELTAS, &blob, &delta)?;
+        self.put_in_place(&staging, &blob).ok().map(|()| delta)
     }
 
     /// One that is there, with its base.
-    fn stack_of(&self, blob: &Digest) -> Option<Stack> {
-        let stack: Stack = self.read_note(STACKS, blob)?;
-        (self.path(blob).exists() && self.path(&stack.base).exists()).then_some(stack)
+    fn delta_of(&self, blob: &Digest) -> Option<Delta> {
+        let delta: Delta = self.read_note(DELTAS, blob)?;
+        (self.path(blob).exists() && self.path(&delta.base).exists()).then_some(delta)
     }
 
     fn put_in_place(&self, staging: &Staging, name: &Digest) -> Result<(), LayerError> {

@@ -165,10 +165,10 @@ fn nodes_fetch_what_changed_in_a_layer() {
         };
         let (size, fetched) = (figure(" bytes="), figure(" fetched="));
         assert!(size > 2_000_000 && (1..size / 4).contains(&fetched), "node {number}: {fetched} of {size}");
-        let stacks = std::fs::read_dir(cluster.data(number).join("agent/images/layers/notes/stacks"));
-        assert_eq!(stacks.expect("a stack").count(), 1, "node {number} has unpacked only that");
+        let deltas = std::fs::read_dir(cluster.data(number).join("agent/images/layers/notes/deltas"));
+        assert_eq!(deltas.expect("a delta").count(), 1, "node {number} has unpacked only that");
     }
-    // On a stack, whose blob may not be written yet.
+    // On a delta, whose blob may not be written yet.
     std::fs::remove_file(source.join("file-7")).expect("removed");
     cluster.ctl_ok(&["image", "build", "-q", "--deploy", "web", &path]);
     let check = "FROM web\nRUN test \"$(cat /srv/line)\" = another -a -e /srv/file-8 -a ! -e /srv/file-7\n";

@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should panic")]
 
 mod archives;
+mod deltas;
 mod layers;
 mod overlay;
 mod real_registry;
 mod registry;
 mod server;
-mod stacks;
 mod support;

@@ -128,7 +128,7 @@ fn is_stacked(old: &[Vec<u8>], new: &[Vec<u8>]) -> bool {
     assert_eq!(
         host.store.contains(&layer.blob.digest),
         layers.len() == 2,
-        "only a stack does without its blob"
+        "only a delta does without its blob"
     );
     layers.len() == 3
 }
@@ -236,13 +236,13 @@ fn all_versions_have_one_base_which_stays_as_long_as_they_do() {
 
     host.layers.remove_unused(&BTreeSet::new()).unwrap();
     assert_eq!(host.leftovers(), [""; 0]);
-    for kind in ["indexes", "stacks"] {
+    for kind in ["indexes", "deltas"] {
         assert_eq!(fs::read_dir(host.dir.path().join("unpacked/notes").join(kind)).unwrap().count(), 0);
     }
 }
 
 #[test]
-fn a_stack_is_not_found_by_what_its_image_claims() {
+fn a_delta_is_not_found_by_what_its_image_claims() {
     let host = Host::new();
     let (first, _) = unpack(&host, &version(&[file("a", "1")])).unwrap();
     let (second, _, layers) = renew(&host, &first, &version(&[file("a", "2")])).unwrap();

@@ -1,7 +1,7 @@
 //! A new version of a layer as a small directory over that of an earlier one, its base (docs/adr/0028). It costs what has changed,
 //! however large the layer is.
 //!
-//! Both together have to look exactly like the new version. Where that is not certain, there is no stack, and the layer is unpacked as a
+//! Both together have to look exactly like the new version. Where that is not certain, there is no delta, and the layer is unpacked as a
 //! whole, which also tells what may be wrong with it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,14 +27,14 @@ const MAX_CHANGED_PART: u64 = 3;
 
 /// What is known of such a directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Stack {
+pub(super) struct Delta {
     /// The `diff_id` of a layer that is unpacked as a whole.
     pub base: Digest,
     /// What the base has and this version has not.
     removed: Vec<String>,
 }
 
-impl Stack {
+impl Delta {
     /// What hides a name of the base hides it in all layers below, too: it has to be in none of them.
     pub fn fits_on(&self, lower: &[PathBuf]) -> bool {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -58,13 +58,13 @@ pub(super) struct Base {
 }
 
 /// Writes what differs into `<staging>/root`.
-pub(super) fn stack(
+pub(super) fn delta(
     renewal: &Renewal,
     base: &Base,
     store: &ContentStore,
     staging: &Path,
     limits: UnpackLimits,
-) -> Option<Stack> {
+) -> Option<Delta> {
     let difference = Difference::of(&renewal.frames, &base.index);
     if difference.bytes > renewal.blob.size / MAX_CHANGED_PART {
         return None;
@@ -91,7 +91,7 @@ pub(super) fn stack(
 
     let cuts = listing.cuts(inflated.members());
     let is_aligned = difference.seams.iter().all(|seam| cuts.contains_key(seam));
-    is_aligned.then_some(Stack { base: base.diff_id, removed })
+    is_aligned.then_some(Delta { base: base.diff_id, removed })
 }
 
 /// A new version's frames, beside those of the base.
