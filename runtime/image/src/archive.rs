@@ -219,7 +219,11 @@ fn commit(mut files: Files) -> Result<Import, ImportError> {
     } else {
         return Err(ImportError::NoImage);
     };
-    verify::layers(&files, &candidates)?;
+    let frames = std::thread::scope(|scope| {
+        // Meanwhile, and not when all nodes wait for it.
+        let frames = scope.spawn(|| frames_of(&files, &candidates));
+        verify::layers(&files, &candidates).map(|()| frames.join().unwrap_or_default())
+    })?;
     let images: Vec<_> = candidates.into_iter().map(ImportedImage::from).collect();
     let mut written = Vec::new();
     for blob in images.iter().flat_map(|image| &image.blobs) {
@@ -227,7 +231,18 @@ fn commit(mut files: Files) -> Result<Import, ImportError> {
             written.push(blob.digest);
         }
     }
+    frames.iter().for_each(|(blob, frames)| files.store.remember_frames(blob, frames));
     Ok(Import { images, written })
+}
+
+/// Of the layers that an archive brings.
+fn frames_of(files: &Files, candidates: &[Candidate]) -> Vec<(Digest, Vec<crate::Frame>)> {
+    let layers = candidates.iter().flat_map(|it| &it.manifests).flat_map(|image| &image.layers);
+    let blobs: std::collections::BTreeSet<Digest> = layers.map(|layer| layer.blob.digest).collect();
+    blobs
+        .into_iter()
+        .filter_map(|blob| Some((blob, crate::frames::find(files.reader(&blob)?).ok()?)))
+        .collect()
 }
 
 impl From<Candidate> for ImportedImage {

@@ -2,7 +2,7 @@
 //! two versions of a layer have most frames in common, and a new one can be made of an earlier one and what changed.
 
 use std::fs;
-use std::io::Read;
+use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ impl ContentStore {
         if let Some(known) = known.filter(|it| it.iter().map(|it| u64::from(it.bytes)).sum::<u64>() == size) {
             return Ok(known);
         }
-        let frames = self.find_frames(blob)?;
+        let frames = find(self.open_blob(blob)?).map_err(StoreError::io("read", &self.path(blob)))?;
         self.remember_frames(blob, &frames);
         Ok(frames)
     }
@@ -50,34 +50,34 @@ impl ContentStore {
             let _ = fs::write(&path, bytes);
         }
     }
+}
 
-    fn find_frames(&self, blob: &Digest) -> Result<Vec<Frame>, StoreError> {
-        let mut file = self.open_blob(blob)?;
-        let (mut frames, mut buffer, mut at, mut has_ended) = (Vec::new(), Vec::new(), 0, false);
-        loop {
-            if buffer.len() - at < MAX_FRAME_BYTES && !has_ended {
-                buffer.drain(..at);
-                at = 0;
-                let room = 4 * MAX_FRAME_BYTES - buffer.len();
-                let read = (&mut file).take(room as u64).read_to_end(&mut buffer);
-                has_ended = read.map_err(StoreError::io("read", &self.path(blob)))? < room;
+/// See [`ContentStore::frames`].
+pub(crate) fn find(mut file: impl Read) -> io::Result<Vec<Frame>> {
+    let (mut frames, mut buffer, mut at, mut has_ended) = (Vec::new(), Vec::new(), 0, false);
+    loop {
+        if buffer.len() - at < MAX_FRAME_BYTES && !has_ended {
+            buffer.drain(..at);
+            at = 0;
+            let room = 4 * MAX_FRAME_BYTES - buffer.len();
+            let read = (&mut file).take(room as u64).read_to_end(&mut buffer);
+            has_ended = read? < room;
+        }
+        let rest = &buffer[at..];
+        if rest.is_empty() {
+            return Ok(frames);
+        }
+        let looked_at = &rest[..rest.len().min(MAX_FRAME_BYTES)];
+        let next = memchr::memmem::find(&looked_at[1..], &BEGINNING);
+        let is_last = has_ended && rest.len() <= MAX_FRAME_BYTES;
+        let length = next.map(|before| before + 1).or(is_last.then_some(rest.len()));
+        match length.filter(|_| rest.starts_with(&BEGINNING) && frames.len() < MAX_FRAMES) {
+            Some(length) => {
+                let bytes = u32::try_from(length).expect("it is within the limit");
+                frames.push(Frame { bytes, digest: Digest::of(&rest[..length]) });
+                at += length;
             }
-            let rest = &buffer[at..];
-            if rest.is_empty() {
-                return Ok(frames);
-            }
-            let looked_at = &rest[..rest.len().min(MAX_FRAME_BYTES)];
-            let next = memchr::memmem::find(&looked_at[1..], &BEGINNING);
-            let is_last = has_ended && rest.len() <= MAX_FRAME_BYTES;
-            let length = next.map(|before| before + 1).or(is_last.then_some(rest.len()));
-            match length.filter(|_| rest.starts_with(&BEGINNING) && frames.len() < MAX_FRAMES) {
-                Some(length) => {
-                    let bytes = u32::try_from(length).expect("it is within the limit");
-                    frames.push(Frame { bytes, digest: Digest::of(&rest[..length]) });
-                    at += length;
-                }
-                None => return Ok(Vec::new()),
-            }
+            None => return Ok(Vec::new()),
         }
     }
 }

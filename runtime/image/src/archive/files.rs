@@ -24,7 +24,7 @@ const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Members by name, contents by digest.
 pub(super) struct Files {
-    store: ContentStore,
+    pub(super) store: ContentStore,
     members: BTreeMap<String, Member>,
     contents: BTreeMap<Digest, Content>,
     memory_bytes: u64,
