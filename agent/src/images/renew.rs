@@ -79,7 +79,11 @@ impl Store {
                     renewals.insert(layer.digest, Arc::new(renewal));
                 }
                 Ok(None) => {}
-                Err(error) => tracing::debug!(layer = %layer.digest, error, "a layer is fetched as a whole"),
+                Err(error) => {
+                    // The managers would do no better for the next one.
+                    tracing::debug!(layer = %layer.digest, error, "layers are fetched as a whole");
+                    break;
+                }
             }
         }
         renewals

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -22,8 +23,9 @@ use crate::sys::{self, Fork, exit_now};
 
 /// Of one container.
 const MAX_RELAYS: usize = 128;
-/// One that ends so often would not do better the next time.
+/// One that ends so often, and never lasts so long, would not do better the next time.
 const MAX_RESTARTS: u32 = 100;
+const CALM: Duration = Duration::from_secs(10);
 /// The kernel takes less where its `somaxconn` is.
 const BACKLOG: i32 = 4_096;
 const NOBODY: u32 = 65_534;
@@ -38,7 +40,9 @@ struct Relay {
     netns: File,
     /// With a pipe whose end tells it to end.
     process: Option<(Pid, OwnedFd)>,
+    /// In a row, and when the last one was.
     restarts: u32,
+    ended: Option<Instant>,
 }
 
 impl Relays {
@@ -59,7 +63,7 @@ impl Relays {
             note!("the shim cannot leave the container's network: {error}");
             exit_now(super::NOT_STARTED);
         }
-        let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0 };
+        let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0, ended: None };
         relay.start()?;
         self.0.push(relay);
         Ok(())
@@ -71,7 +75,9 @@ impl Relays {
             if relay.process.take_if(|(pid, _)| *pid == process).is_none() {
                 continue;
             }
-            relay.restarts += 1;
+            let before = relay.ended.replace(Instant::now());
+            relay.restarts =
+                if before.is_some_and(|at| at.elapsed() < CALM) { relay.restarts + 1 } else { 0 };
             let started = if relay.restarts > MAX_RESTARTS {
                 Err(io::Error::other("too often"))
             } else {
@@ -99,6 +105,7 @@ impl Relays {
 
 impl Relay {
     fn start(&mut self) -> io::Result<()> {
+        self.process = None;
         let (ended, ends) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         match sys::fork_into(None, 0)? {
             Fork::Child => {

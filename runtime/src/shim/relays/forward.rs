@@ -4,7 +4,6 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use tokio::time::{sleep, timeout};
 pub const MAX_CONNECTIONS: usize = 16_384;
 /// Until a silent client's host is asked whether it is there.
 const IDLE: Duration = Duration::from_mins(5);
-/// For a client that says nothing after the program has said all.
+/// A client that says nothing for so long is given up, once the program has said all.
 const HALF_CLOSED: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 8 << 10;
 /// For what is on its way when the container ends.
@@ -66,8 +65,9 @@ async fn relay(mut client: TcpStream, from: SocketAddr, port: u16) -> io::Result
     let mut program = timeout(CONNECT_LIMIT, TcpStream::connect(&loopback[..])).await??;
     prepare(&program)?;
     program.write_all(&header(from, SocketAddr::new(client.local_addr()?.ip(), port))).await?;
-    pass(&mut client, &mut program).await?;
-    [&client, &program].into_iter().try_for_each(|it| Ok(sockopt::set_socket_linger(it, None)?))
+    let has_all = pass(&mut client, &mut program).await?;
+    sockopt::set_socket_linger(&client, None)?;
+    Ok(sockopt::set_socket_linger(&program, (!has_all).then_some(Duration::ZERO))?)
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {
@@ -75,46 +75,41 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
-async fn pass(client: &mut TcpStream, program: &mut TcpStream) -> io::Result<()> {
+/// Until the client has all of the answer. Whether the program has all of the request, too.
+async fn pass(client: &mut TcpStream, program: &mut TcpStream) -> io::Result<bool> {
     let ((mut from_client, mut to_client), (mut from_program, mut to_program)) =
         (client.split(), program.split());
-    let has_said_more = AtomicBool::new(false);
-    let mut request = pin!(async {
+    let (is_answered, was_reset) = (AtomicBool::new(false), AtomicBool::new(false));
+    let request = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
-            let length = from_client.read(&mut buffer).await?;
-            has_said_more.store(true, Ordering::Relaxed);
-            let written = if length == 0 {
-                to_program.shutdown().await
-            } else {
-                to_program.write_all(&buffer[..length]).await
+            let length = match timeout(HALF_CLOSED, from_client.read(&mut buffer)).await {
+                Ok(length) => length?,
+                // Whether the program still reads would show only when something came for it.
+                Err(_) if is_answered.load(Ordering::Relaxed) => return io::Result::Ok(false),
+                Err(_) => continue,
             };
-            // A program that takes no more may have answered why.
+            let written = match length {
+                0 => to_program.shutdown().await,
+                _ => to_program.write_all(&buffer[..length]).await,
+            };
             if length == 0 || written.is_err() {
-                return io::Result::Ok(());
+                // The kernel tells that once. The answer goes on: it may say why the program takes no more.
+                let is_reset = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionReset;
+                was_reset.store(written.as_ref().is_err_and(is_reset), Ordering::Relaxed);
+                return Ok(written.is_ok());
             }
         }
-    });
-    let mut answer = pin!(async {
+    };
+    let answer = async {
         tokio::io::copy(&mut from_program, &mut to_client).await?;
+        if was_reset.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        is_answered.store(true, Ordering::Relaxed);
         to_client.shutdown().await
-    });
-    tokio::select! {
-        biased;
-        ended = &mut answer => ended?,
-        ended = &mut request => {
-            ended?;
-            return answer.await;
-        }
-    }
-    // Whether the program still reads shows only when something comes for it.
-    loop {
-        match timeout(HALF_CLOSED, &mut request).await {
-            Ok(ended) => return ended,
-            Err(_) if has_said_more.swap(false, Ordering::Relaxed) => {}
-            Err(_) => return Ok(()),
-        }
-    }
+    };
+    tokio::try_join!(answer, request).map(|((), has_all)| has_all)
 }
 
 fn header(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
