@@ -56,7 +56,16 @@ pub fn check(step: &Step<'_>, seen: &Seen, memory: &mut Memory) -> Vec<String> {
         let leaves = one_by_one || tasks.iter().any(|task| must_leave(step, task) || lost(task));
         let most = if memory.may_start_first(step, service) || leaves { 2 } else { 1 };
         if count > most {
-            violations.push(format!("{count} tasks of {}.{slot} are desired running", service.spec.name));
+            let place = |task: &Task| {
+                let node = step.after.nodes.get(&task.node?)?;
+                let (absence, state) = (node.absence.as_ref().map(|it| it.cause), seen.node(node.id));
+                Some(format!("{} (published {state:?}, absence {absence:?})", node.engine.hostname))
+            };
+            let places = tasks.iter().filter_map(|task| place(task)).collect::<Vec<_>>().join(" and ");
+            violations.push(format!(
+                "{count} tasks of {}.{slot} are desired running, on {places}",
+                service.spec.name
+            ));
         }
     }
     violations
