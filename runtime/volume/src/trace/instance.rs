@@ -119,7 +119,8 @@ fn remove_abandoned(instances: &OwnedFd) -> io::Result<u64> {
         let entry = entry?;
         if entry.file_name().to_bytes().starts_with(PREFIX.as_bytes()) {
             match unlinkat(instances, entry.file_name(), AtFlags::REMOVEDIR) {
-                Ok(()) => {}
+                // Its owner may have removed it meanwhile.
+                Ok(()) | Err(Errno::NOENT | Errno::NODEV) => {}
                 Err(Errno::BUSY) => left += 1,
                 Err(error) => return Err(error.into()),
             }
