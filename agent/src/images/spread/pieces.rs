@@ -153,20 +153,14 @@ impl Stock {
     pub fn offer(&mut self, wanted: &Pieces, start: u32) -> Option<u32> {
         let count = u32::try_from(self.given.len()).expect("made from such a number");
         let start = start % count.max(1);
-        let pieces = (start..count).chain(0..start).filter(|piece| self.may_give(*piece, wanted));
+        let is_it = |piece: &u32| {
+            let may_go = !self.gives_once || self.given[*piece as usize] == 0;
+            may_go && self.here.contains(*piece) && wanted.contains(*piece)
+        };
+        let pieces = (start..count).chain(0..start).filter(is_it);
         let piece = pieces.min_by_key(|piece| self.given[*piece as usize])?;
         self.given[piece as usize] += 1;
         Some(piece)
-    }
-
-    /// Whether there would be an offer.
-    pub fn has_any(&self, wanted: &Pieces) -> bool {
-        (0..).take(self.given.len()).any(|piece| self.may_give(piece, wanted))
-    }
-
-    fn may_give(&self, piece: u32, wanted: &Pieces) -> bool {
-        let may_go = !self.gives_once || self.given[piece as usize] == 0;
-        may_go && self.here.contains(piece) && wanted.contains(piece)
     }
 
     /// It was not taken.

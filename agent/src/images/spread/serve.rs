@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_image::{Descriptor, Digest};
 use tokio::io::AsyncReadExt;
-use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
 
 use super::pieces::Pieces;
 use super::wire::{DOCUMENTS, NOTHING, PIECE, TICKET_BYTES, YES, read, within, write};
@@ -67,8 +67,13 @@ impl Spread {
             return Err(io::Error::other("no image has so many pieces"));
         }
         let wanted = Pieces(read(call, length).await?);
-        let offer = tokio::time::timeout(WAIT, self.offer(image, parts, &wanted)).await;
-        let Ok((piece, _turn)) = offer else { return write(call, &NOTHING.to_be_bytes()).await };
+        let until = Instant::now() + WAIT;
+        let room = tokio::time::timeout_at(until, self.giving.acquire()).await;
+        let offer = match &room {
+            Ok(_) => tokio::time::timeout_at(until, image.offer(parts, &wanted)).await.ok(),
+            Err(_) => None,
+        };
+        let Some(piece) = offer else { return write(call, &NOTHING.to_be_bytes()).await };
         write(call, &piece.to_be_bytes()).await?;
         if within(call.read_u8()).await? != YES {
             parts.stock.lock().take_back(piece);
@@ -88,20 +93,17 @@ impl Spread {
         let read = tokio::task::spawn_blocking(move || content.read_part(&blob, offset, length)).await;
         read.map_err(io::Error::other)?.map_err(io::Error::other)
     }
+}
 
-    /// Waits for a piece that is here and wanted, and then for a turn to give it: who waited with a turn would keep those waiting for whom
-    /// there is something.
-    async fn offer(&self, image: &SharedImage, parts: &Parts, wanted: &Pieces) -> (u32, SemaphorePermit<'_>) {
+impl SharedImage {
+    /// Waits for a piece that is here and wanted.
+    async fn offer(&self, parts: &Parts, wanted: &Pieces) -> u32 {
         loop {
-            let changed = image.changed.notified();
-            if !parts.stock.lock().has_any(wanted) {
-                changed.await;
-                continue;
-            }
-            let turn = self.giving.acquire().await.expect("it is never closed");
+            let changed = self.changed.notified();
             if let Some(piece) = parts.stock.lock().offer(wanted, rand::random()) {
-                return (piece, turn);
+                return piece;
             }
+            changed.await;
         }
     }
 }
