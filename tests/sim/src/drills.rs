@@ -70,8 +70,10 @@ impl World {
     }
 
     fn lose_quorum(&mut self) -> String {
-        let managers: Vec<usize> =
+        let mut managers: Vec<usize> =
             (0..self.managers.len()).filter(|it| self.managers[*it].is_member).collect();
+        // One whose disk has rotted unnoticed would not start again, and the operator would wipe its host with all that runs there.
+        managers.sort_by_key(|it| self.managers[*it].disk.is_damaged());
         let gone = &managers[..managers.len().div_ceil(2)];
         let what = format!("managers {gone:?} are gone for an hour");
         self.tell(&what);
