@@ -186,22 +186,19 @@ impl State {
         IpFamily::used(self.tunnel.parameters.ipv6.is_some())
     }
 
-    /// When [`Self::release_unanswered`] has something to do.
+    /// When [`Self::take_gone`] has something to give.
     pub fn release_due(&self) -> Option<Instant> {
         self.gone.as_ref().map(|(due, _)| *due)
     }
 
-    /// Lets clients whose backend has gone without ever answering them try another one.
-    pub fn release_unanswered(&mut self) {
-        let Some((_, gone)) = self.gone.take_if(|(due, _)| *due <= Instant::now()) else { return };
-        let families = self.families();
-        if let Err(error) = conntrack::forget_unanswered(&mut self.netfilter, families, &gone) {
-            warn_of_captives(&error);
-        }
+    /// Backends that have gone, and have had their time to answer.
+    pub fn take_gone(&mut self) -> Option<(&'static [IpFamily], BTreeSet<SocketAddrV4>)> {
+        let (_, gone) = self.gone.take_if(|(due, _)| *due <= Instant::now())?;
+        Some((self.families(), gone))
     }
 }
 
-fn warn_of_captives(error: &NetlinkError) {
+pub fn warn_of_captives(error: &NetlinkError) {
     let error = error as &dyn std::error::Error;
     tracing::warn!(error, "cannot release senders from backends that are gone");
 }

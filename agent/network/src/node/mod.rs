@@ -33,7 +33,7 @@ use swarm_model::{ClusterEncryption, TunnelKey};
 use crate::address_plan::AddressPlan;
 use crate::netlink::{Socket, Subsystem};
 use crate::netns;
-use crate::overlay::{NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay};
+use crate::overlay::{Member, NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay};
 use crate::tunnels::{self, Told, TunnelError, Tunnels};
 use crate::{
     FirewallSocket, HostPort, Mesh, MeshError, NodeNetworkConfig, OpenError, OverlayReport, PortFigures,
@@ -255,7 +255,11 @@ impl NodeNetwork {
     /// while this process is gone: something that lives as long as the task has to hold it, for [`Self::adopt_overlay`].
     pub fn join(&self, name: &str, number: u16, address: Ipv4Addr) -> Result<OwnedFd, OverlayError> {
         let netns = self.state.lock().netns(name)?;
-        self.overlays.lock().join(name, netns, number, address)
+        if !self.overlays.lock().has_member(name) {
+            let member = Member::open(netns)?;
+            self.overlays.lock().add_member(name, member);
+        }
+        self.overlays.lock().join(name, number, address)
     }
 
     /// Takes over a network of an earlier process, with all that goes on in it. Gives its number; `None`: this node has it, or
@@ -341,8 +345,9 @@ impl NodeNetwork {
     /// Removes a task's rules at once and lets its namespace go. Unknown names are nothing to do.
     pub fn detach(&self, name: &str) -> Result<(), TaskError> {
         let left = self.overlays.lock().leave(name);
+        let disconnected = left.map_or(Ok(()), |left| left.disconnect(name));
         self.state.lock().detach(name)?;
-        left.map_err(|source| TaskError::Netlink { name: name.to_owned(), source })
+        disconnected
     }
 
     /// Removes the devices and rules of tasks that are neither attached nor adopted. Gives the number of devices.

@@ -13,11 +13,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 
 use super::kernel_state::State;
+use super::mesh::warn_of_captives;
 use super::ruleset::{SEALED, TABLE, TUNNEL};
-use crate::OpenError;
 use crate::netlink::route::ORIGIN;
-use crate::netlink::{Attribute, Monitor, Notice, Subsystem, rule};
+use crate::netlink::{Attribute, Monitor, Notice, Socket, Subsystem, rule};
 use crate::overlay::Overlays;
+use crate::{OpenError, conntrack};
 
 /// Between two looks at everything, if the kernel tells of nothing.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(30);
@@ -57,8 +58,10 @@ impl Watcher {
             own,
             closed,
         };
+        let connections = Socket::open(Subsystem::Netfilter)?;
         let thread = std::thread::Builder::new().name("network-watcher".to_owned());
-        let thread = thread.spawn(move || keep(&state, &overlays, &watch)).map_err(OpenError::Watcher)?;
+        let thread =
+            thread.spawn(move || keep(&state, &overlays, &watch, connections)).map_err(OpenError::Watcher)?;
         Ok(Self { closer: Some(closer), thread: Some(thread) })
     }
 }
@@ -73,7 +76,7 @@ impl Drop for Watcher {
     }
 }
 
-fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch) {
+fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch, mut connections: Socket) {
     let mut pause = SHORTEST_PAUSE;
     let mut audit = Instant::now() + AUDIT_INTERVAL;
     let mut programs = Instant::now() + PROGRAMS_INTERVAL;
@@ -86,8 +89,7 @@ fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch) {
             Woken::Changed => true,
             Woken::Due => false,
         };
-        state.lock().release_unanswered();
-        overlays.lock().release_unanswered();
+        release_unanswered(state, overlays, &mut connections);
         if changed || Instant::now() >= programs {
             if let Err(error) = state.lock().follow_programs() {
                 let error = &error as &dyn std::error::Error;
@@ -108,6 +110,19 @@ fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch) {
         pause = if calm { SHORTEST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
         audit = Instant::now() + next.unwrap_or(pause);
     }
+}
+
+/// Lets clients whose backend has gone without ever answering them try another one. Without the locks: the kernel takes tens of
+/// milliseconds for each walk through its connections, and the next change of a balancer would wait for them all.
+fn release_unanswered(state: &Mutex<State>, overlays: &Mutex<Overlays>, connections: &mut Socket) {
+    let gone = state.lock().take_gone();
+    if let Some((families, gone)) = gone
+        && let Err(error) = conntrack::forget_unanswered(connections, families, &gone)
+    {
+        warn_of_captives(&error);
+    }
+    let clients = overlays.lock().take_unanswered();
+    clients.into_iter().for_each(|client| client.release());
 }
 
 /// Looks at everything and restores it. Gives whether all was well, and when to look again at the latest; `None`: soon.

@@ -94,19 +94,17 @@ impl Balancer {
         if !gone.is_empty() {
             let noted = read::elements(&mut self.netfilter, self.table.family, &self.table.name, DATAGRAMS)?;
             let noted = noted.iter().filter_map(|element| gone.get(&address(&element.key)?));
-            self.forget(Protocol::Udp, &noted.flatten().copied().collect());
+            let (families, tasks) = (self.families(), noted.flatten().copied().collect());
+            if let Err(error) = conntrack::forget_led_to(&mut self.netfilter, families, Protocol::Udp, &tasks)
+            {
+                warn_of_captives(&error);
+            }
         }
         Ok(gone.into_values().flatten().collect())
     }
 
-    /// Lets connections that lead to these tasks be balanced anew: over UDP all of them, over TCP those that they never answered.
-    /// A failure leaves them without answers until they time out: worth a warning, not worth failing the change.
-    pub fn forget(&mut self, protocol: Protocol, tasks: &BTreeSet<Ipv4Addr>) {
-        let families = IpFamily::used(!self.subnets.is_empty());
-        if let Err(error) = conntrack::forget_led_to(&mut self.netfilter, families, protocol, tasks) {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot release a task's connections from others that are gone");
-        }
+    pub fn families(&self) -> &'static [IpFamily] {
+        IpFamily::used(!self.subnets.is_empty())
     }
 
     /// Whether the kernel's table leads where it should.
@@ -186,6 +184,11 @@ impl Balancer {
         self.stale = false;
         Ok(())
     }
+}
+
+/// They are without answers until their connections time out: worth a warning, not worth failing a change.
+pub fn warn_of_captives(error: &(dyn std::error::Error + 'static)) {
+    tracing::warn!(error, "cannot release a task's connections from others that are gone");
 }
 
 /// Backends of a service address before and after; `None`: there is no such address.

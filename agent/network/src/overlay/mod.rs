@@ -6,6 +6,7 @@
 
 mod balancer;
 mod examine;
+mod member;
 mod rules;
 mod segment;
 
@@ -14,21 +15,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use swarm_model::Protocol;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::address_plan::tunnel_mac;
-use crate::listeners::Listeners;
 use crate::netlink::link::Vxlan;
-use crate::netlink::{NetlinkError, Socket, Subsystem};
+use crate::netlink::{NetlinkError, Socket};
 use crate::node::slots;
 use crate::{TaskError, netns};
-use balancer::{Balancer, ServiceChanges};
+use balancer::ServiceChanges;
 pub use examine::OverlayReport;
+pub use member::Member;
+use member::{Left, Unanswered};
 use segment::Segment;
 
 /// Within this time a task that lives has answered whoever was led to it last. Clients repeat their attempts after a second.
@@ -150,18 +152,8 @@ impl Underlays {
     }
 }
 
-/// A task's place on its networks.
-#[derive(Debug)]
-struct Member {
-    netns: OwnedFd,
-    /// Opened in the task's namespace.
-    route: Socket,
-    balancer: Balancer,
-    /// Network to the task's port there.
-    ports: BTreeMap<u16, u32>,
-}
-
-/// Every network that has a task on this node.
+/// Every network that has a task on this node. Changes of balancers wait for whoever holds it: what takes the kernel long is given back
+/// to be done without it.
 #[derive(Debug)]
 pub struct Overlays {
     numbers: Numbers,
@@ -298,24 +290,25 @@ impl Overlays {
         Ok(())
     }
 
+    pub fn has_member(&self, task: &str) -> bool {
+        self.members.contains_key(task)
+    }
+
+    /// The task is on no network yet.
+    pub fn add_member(&mut self, task: &str, member: Member) {
+        self.members.entry(task.to_owned()).or_insert(member);
+    }
+
     /// Gives a copy of the network's namespace: whoever holds one while this process is gone keeps the network.
-    pub fn join(
-        &mut self,
-        task: &str,
-        netns: OwnedFd,
-        number: u16,
-        address: Ipv4Addr,
-    ) -> Result<OwnedFd, OverlayError> {
+    pub fn join(&mut self, task: &str, number: u16, address: Ipv4Addr) -> Result<OwnedFd, OverlayError> {
         let unknown = OverlayError::Unknown { number };
         let Some(segment) = self.segments.get_mut(&number) else { return Err(unknown) };
         let Some(overlay) = &segment.overlay else { return Err(unknown) };
         let (subnet, ipv6_subnet, mut services) =
             (overlay.subnet, overlay.ipv6_subnet, overlay.services.clone());
         services.extend(chosen(task, overlay, &changed(None, overlay)));
-        if !self.members.contains_key(task) {
-            self.members.insert(task.to_owned(), Member::open(netns)?);
-        }
-        let member = self.members.get_mut(task).expect("it was there, or has just been added");
+        let member =
+            self.members.get_mut(task).ok_or_else(|| TaskError::Unknown { name: task.to_owned() })?;
         let address = Ipv4Net::new(address, subnet.prefix_len()).expect("the length is that of a network");
         let port = segment.connect(&mut member.route, member.netns.as_fd(), address)?;
         member.ports.insert(number, port);
@@ -326,15 +319,12 @@ impl Overlays {
         segment.netns.try_clone().map_err(OverlayError::Namespace)
     }
 
-    /// Takes a task off all its networks.
-    pub fn leave(&mut self, task: &str) -> Result<(), NetlinkError> {
-        let Some(member) = self.members.remove(task) else { return Ok(()) };
-        for (number, port) in member.ports {
-            if let Some(segment) = self.segments.get_mut(&number) {
-                segment.disconnect(port)?;
-            }
-        }
-        Ok(())
+    /// Forgets a task. Gives what is left of it in the kernel.
+    pub fn leave(&mut self, task: &str) -> Option<Left> {
+        let member = self.members.remove(task)?;
+        let port =
+            |(number, port): (&u16, &u32)| Some((Arc::clone(&self.segments.get(number)?.netns), *port));
+        Some(Left { ports: member.ports.iter().filter_map(port).collect(), _member: member })
     }
 
     /// Compares every network with what it is to be, and mends it. Gives how many tasks could not be reached.
@@ -381,19 +371,20 @@ impl Overlays {
         })
     }
 
-    /// When [`Self::release_unanswered`] has something to do.
+    /// When [`Self::take_unanswered`] has something to give.
     pub fn release_due(&self) -> Option<Instant> {
         self.gone.as_ref().map(|(due, _)| *due)
     }
 
-    /// Lets clients try another task where one has gone without ever answering them.
-    pub fn release_unanswered(&mut self) {
-        let Some((_, gone)) = self.gone.take_if(|(due, _)| *due <= Instant::now()) else { return };
-        for (number, tasks) in gone {
-            for member in self.members.values_mut().filter(|member| member.ports.contains_key(&number)) {
-                member.release_attempts(&tasks);
-            }
-        }
+    /// Clients that may wait for a task that has gone without ever answering them.
+    pub fn take_unanswered(&mut self) -> Vec<Unanswered> {
+        let Some((_, gone)) = self.gone.take_if(|(due, _)| *due <= Instant::now()) else { return Vec::new() };
+        let of_network = |(number, tasks)| {
+            let tasks = Arc::new(tasks);
+            let members = self.members.values().filter(move |member| member.ports.contains_key(&number));
+            members.map(move |member| member.unanswered(Arc::clone(&tasks)))
+        };
+        gone.into_iter().flat_map(of_network).collect()
     }
 
     /// Removes every network from this node.
@@ -428,28 +419,6 @@ fn chosen(client: &str, overlay: &Overlay, services: &ServiceChanges<'_>) -> Ser
         Some((*address, slots::choose(client, &backends, number).into_iter().collect()))
     };
     overlay.by_client.iter().filter_map(one).collect()
-}
-
-impl Member {
-    fn open(netns: OwnedFd) -> Result<Self, OverlayError> {
-        let open = || {
-            crate::conntrack::forget_resets_soon();
-            Ok((Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?))
-        };
-        let sockets: Result<_, NetlinkError> =
-            netns::within(netns.as_fd(), open).map_err(OverlayError::Namespace)?;
-        let (route, netfilter) = sockets?;
-        Ok(Self { netns, route, balancer: Balancer::open(netfilter)?, ports: BTreeMap::new() })
-    }
-
-    /// Lets the task try again where one of these has never answered it.
-    fn release_attempts(&mut self, gone: &BTreeSet<Ipv4Addr>) {
-        let has_attempts = || Listeners::open()?.has_attempts();
-        // It costs a hundredth of a look at the connections.
-        if !matches!(netns::within(self.netns.as_fd(), has_attempts), Ok(Ok(false))) {
-            self.balancer.forget(Protocol::Tcp, gone);
-        }
-    }
 }
 
 /// Where a task's questions for names arrive. Whoever holds copies while this process is gone keeps them waiting there.

@@ -10,6 +10,7 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -36,7 +37,7 @@ const NUMBER_FREE_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub struct Segment {
-    pub netns: OwnedFd,
+    pub netns: Arc<OwnedFd>,
     /// Opened inside.
     route: Socket,
     bridge: u32,
@@ -134,7 +135,8 @@ impl Segment {
         let mtu = u16::try_from(tunnel.unwrap_or(bridge).mtu).unwrap_or(u16::MAX);
         let (bridge, tunnel) = (bridge.index, tunnel.map(|tunnel| tunnel.index));
         let (ipv6_subnet, overlay, remote) = (None, None, BTreeMap::new());
-        let mut segment = Self { netns, route, bridge, tunnel, mtu, ipv6_subnet, overlay, remote };
+        let mut segment =
+            Self { netns: Arc::new(netns), route, bridge, tunnel, mtu, ipv6_subnet, overlay, remote };
         segment.look()?;
         Ok(Some(segment))
     }
@@ -280,13 +282,6 @@ impl Segment {
         let here = VethEnd { name: PORT, mac: None, mtu: Some(self.mtu) };
         let there = VethEnd { name: TASK_END, mac: Some(mac), mtu: Some(self.mtu) };
         link::add_veth(&mut batch, here, there, netns, 0, Some(self.bridge));
-        self.route.execute(batch)
-    }
-
-    /// Takes a task off the network.
-    pub fn disconnect(&mut self, port: u32) -> Result<(), NetlinkError> {
-        let mut batch = Batch::new();
-        link::delete(&mut batch, port);
         self.route.execute(batch)
     }
 

@@ -1,0 +1,99 @@
+//! A task's place on its networks, and the slow work about it: opening it, removing its devices, walking its connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+
+use swarm_model::Protocol;
+
+use super::OverlayError;
+use super::balancer::{self, Balancer};
+use crate::listeners::Listeners;
+use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem, link};
+use crate::{TaskError, conntrack, netns};
+
+#[derive(Debug)]
+pub struct Member {
+    pub(super) netns: Arc<OwnedFd>,
+    /// Opened in the task's namespace.
+    pub(super) route: Socket,
+    pub(super) balancer: Balancer,
+    /// Network to the task's port there.
+    pub(super) ports: BTreeMap<u16, u32>,
+}
+
+impl Member {
+    pub fn open(netns: OwnedFd) -> Result<Self, OverlayError> {
+        let open = || {
+            conntrack::forget_resets_soon();
+            Ok((Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?))
+        };
+        let sockets: Result<_, NetlinkError> =
+            netns::within(netns.as_fd(), open).map_err(OverlayError::Namespace)?;
+        let (route, netfilter) = sockets?;
+        Ok(Self {
+            netns: Arc::new(netns),
+            route,
+            balancer: Balancer::open(netfilter)?,
+            ports: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn unanswered(&self, gone: Arc<BTreeSet<Ipv4Addr>>) -> Unanswered {
+        Unanswered { netns: Arc::clone(&self.netns), families: self.balancer.families(), gone }
+    }
+}
+
+/// A task whose attempts to connect may have been led to others that are gone.
+#[derive(Debug)]
+pub struct Unanswered {
+    netns: Arc<OwnedFd>,
+    families: &'static [IpFamily],
+    gone: Arc<BTreeSet<Ipv4Addr>>,
+}
+
+impl Unanswered {
+    /// Lets it try again. The kernel walks tables of the whole machine for that.
+    pub fn release(self) {
+        let release = || {
+            // It costs a hundredth of a look at the connections.
+            if matches!(Listeners::open().and_then(|mut listeners| listeners.has_attempts()), Ok(false)) {
+                return Ok(0);
+            }
+            let mut netfilter = Socket::open(Subsystem::Netfilter)?;
+            conntrack::forget_led_to(&mut netfilter, self.families, Protocol::Tcp, &self.gone)
+        };
+        match netns::within(self.netns.as_fd(), release) {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => balancer::warn_of_captives(&error),
+            Err(error) => balancer::warn_of_captives(&error),
+        }
+    }
+}
+
+/// A task that is no member any more, and still has its devices.
+#[derive(Debug)]
+pub struct Left {
+    /// The namespace of each network, and the task's port there.
+    pub(super) ports: Vec<(Arc<OwnedFd>, u32)>,
+    /// Closing its socket for tables waits for the kernel, too.
+    pub(super) _member: Member,
+}
+
+impl Left {
+    /// The kernel waits with each device until no processor uses it any more: tens of milliseconds.
+    pub fn disconnect(self, task: &str) -> Result<(), TaskError> {
+        for (network, port) in &self.ports {
+            let delete = || {
+                let mut batch = Batch::new();
+                link::delete(&mut batch, *port);
+                Socket::open(Subsystem::Route)?.execute(batch)
+            };
+            netns::within(network.as_fd(), delete)
+                .map_err(|source| TaskError::Namespace { name: task.to_owned(), source })?
+                .map_err(|source| TaskError::Netlink { name: task.to_owned(), source })?;
+        }
+        Ok(())
+    }
+}
