@@ -93,6 +93,15 @@ fn a_service_runs_as_its_keys_say() {
         "deploy: {mode: global-job}, x-swarm: {schedule: {cron: '@daily', time_zone: Europe/Berlin, overlap: queue}}",
         &[("/schedule/time_zone", r#""Europe/Berlin""#), ("/schedule/overlap", r#""Queue""#)],
     );
+    check(
+        "ports: ['8080:80', '8443:443'], x-swarm: {ports: {80: {traffic: local-only, proxy_protocol: v2}}, session_affinity: client-ip}",
+        &[
+            ("/ports/0/traffic", r#""LocalOnly""#),
+            ("/ports/0/proxy_protocol", "true"),
+            ("/ports/1", r#"{"protocol": "Tcp", "mode": "Ingress", "target": 443, "published": 8443}"#),
+            ("/session_affinity", r#""ClientIp""#),
+        ],
+    );
     check("restart: unless-stopped", &[("/task/restart/condition", r#""Any""#)]);
     check("restart: 'on-failure:3'", &[("/task/restart/max_attempts", "3")]);
     check(
@@ -293,7 +302,15 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there is schedule",
+        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports and session_affinity",
+    );
+    check_refused(
+        "x-swarm: {ports: {80: {}}}",
+        "compose.yaml:2:39: services.web.x-swarm.ports.80 is not published: name the container's side of one of ports",
+    );
+    check_refused(
+        "ports: [80], x-swarm: {ports: {80: {proxy_protocol: v1}}}",
+        "compose.yaml:2:77: services.web.x-swarm.ports.80.proxy_protocol has a value that is not known: write v2 or none",
     );
     check_refused(
         "mem_limit: 1k",
