@@ -262,22 +262,42 @@ impl Images {
     }
 }
 
+/// An image whose blobs are all here, but for those that `renewals` stand for.
+struct Fetched {
+    target: Descriptor,
+    manifest: ImageManifest,
+    renewals: Renewals,
+}
+
+impl From<(Descriptor, ImageManifest)> for Fetched {
+    fn from((target, manifest): (Descriptor, ImageManifest)) -> Self {
+        Self { target, manifest, renewals: Renewals::new() }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UnpackError {
+    #[error(transparent)]
+    Layer(#[from] LayerError),
+    #[error("unpacking was interrupted")]
+    Interrupted,
+}
+
 impl Store {
     async fn make_ready(self: Arc<Self>, image: &ImageRef, progress: &watch::Sender<String>) -> Outcome {
         let _collecting = self.collecting.read().await;
         let digest = image.digest.as_deref().map(str::parse::<Digest>).transpose();
         let digest = digest.map_err(|error| Cause::stays(chain(&error)))?;
-        let mut renewals = Renewals::new();
-        let (target, manifest) = match digest.and_then(|digest| self.find(&digest)) {
-            Some(found) => found,
-            None => self.fetch(image, digest, &mut renewals, progress).await?,
+        let Fetched { target, manifest, renewals } = match digest.and_then(|digest| self.find(&digest)) {
+            Some(found) => found.into(),
+            None => self.fetch(image, digest, progress).await?,
         };
         progress.send_replace("unpacking".to_owned());
-        let mut layers = self.unpack(&manifest, renewals.clone()).await?;
-        if let Err(error @ LayerError::Renewal { .. }) = &layers {
+        let mut layers = self.unpack(&manifest, renewals.clone()).await;
+        if let Err(error @ UnpackError::Layer(LayerError::Renewal { .. })) = &layers {
             tracing::warn!(image = image.name, error = chain(error), "an image is fetched as a whole");
             self.fetch_from_source(image, digest, progress).await?;
-            layers = self.unpack(&manifest, Renewals::new()).await?;
+            layers = self.unpack(&manifest, Renewals::new()).await;
         }
         let layers = layers.map_err(|error| Cause::stays(chain(&error)))?;
         // A record only spares work later and dates the last use, so failing to write one is no failure.
@@ -294,10 +314,10 @@ impl Store {
         self: &Arc<Self>,
         image: &ImageManifest,
         renewals: Renewals,
-    ) -> Result<Result<Vec<PathBuf>, LayerError>, Cause> {
+    ) -> Result<Vec<PathBuf>, UnpackError> {
         let (this, image) = (Arc::clone(self), image.clone());
         let unpack = move || this.layers.unpack_renewed(&image, &this.content, &renewals);
-        tokio::task::spawn_blocking(unpack).await.map_err(|_| Cause::stays("unpacking was interrupted"))
+        Ok(tokio::task::spawn_blocking(unpack).await.map_err(|_| UnpackError::Interrupted)??)
     }
 
     /// An image whose documents are here; the blobs of its layers may be missing.
@@ -315,40 +335,48 @@ impl Store {
         Some((target, manifest))
     }
 
-    /// All blobs of the image, but those that are put into `renewals`.
     async fn fetch(
         self: &Arc<Self>,
         image: &ImageRef,
         digest: Option<Digest>,
-        renewals: &mut Renewals,
         progress: &watch::Sender<String>,
-    ) -> Result<(Descriptor, ImageManifest), Cause> {
-        let Some(known) = digest else { return self.fetch_from_source(image, digest, progress).await };
+    ) -> Result<Fetched, Cause> {
+        let Some(known) = digest else { return Ok(self.fetch_from_source(image, digest, progress).await?.into()) };
         let shared = self.spread.remember(known);
         let _alone = shared.coming.lock().await;
         if let Ok(found) = self.find_fetched(known) {
-            return Ok(found);
+            return Ok(found.into());
         }
         if image.source == PullSource::Cluster {
             let outline = self.outline_from_cluster(known, progress).await?;
-            *renewals = self.renew(&image.name, &outline).await;
+            let renewals = self.renew(&image.name, &outline).await;
             let mut missing = self.missing_layers(&outline);
             missing.retain(|blob| !renewals.contains_key(&blob.digest));
             if missing.iter().map(|blob| blob.size).sum::<u64>() <= SOON_SENT_BYTES {
                 self.fetch_blobs(missing, &Meter::new(progress.clone())).await?;
-                return Ok((outline.target().clone(), outline));
+                return Ok(Fetched { target: outline.target().clone(), manifest: outline, renewals });
             }
             // Other nodes would send all that is not in the store.
-            self.assemble(std::mem::take(renewals)).await;
+            self.assemble(renewals).await;
         }
+        Ok(self.fetch_jointly(image, known, progress).await?.into())
+    }
+
+    /// From other nodes, or from its source for them too.
+    async fn fetch_jointly(
+        &self,
+        image: &ImageRef,
+        known: Digest,
+        progress: &watch::Sender<String>,
+    ) -> Result<(Descriptor, ImageManifest), Cause> {
         let Some(mut joint) = self.spread.join(known).await else {
-            return self.fetch_from_source(image, digest, progress).await;
+            return self.fetch_from_source(image, Some(known), progress).await;
         };
         if !joint.pulls() && self.spread.download(&mut joint, &Meter::new(progress.clone())).await {
             return self.find_fetched(known);
         }
         let giving = self.spread.pull(joint);
-        let fetched = self.fetch_from_source(image, digest, progress).await;
+        let fetched = self.fetch_from_source(image, Some(known), progress).await;
         giving.end(fetched.is_ok()).await;
         fetched
     }

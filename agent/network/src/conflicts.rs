@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use crate::error::OpenError;
 use crate::netlink::{NetlinkError, Socket, Subsystem, address, link, rule};
 use crate::nft::{Family, read};
-use crate::node::{TABLE, TUNNEL, machine};
+use crate::node::{TABLE, TUNNEL, foreign_firewalls, machine};
 
 /// What was seen in the calling thread's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
     let (mut route, mut netfilter) = (Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?);
     Ok(Examined {
         mtu: machine::underlay_mtu(&mut route, data_address)?,
-        firewalls: machine::firewalls(&mut netfilter)?,
+        firewalls: foreign_firewalls::firewalls(&mut netfilter)?,
         missing: missing(&mut route, &mut netfilter)?,
     })
 }
@@ -35,7 +35,7 @@ pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
 /// # Errors
 /// The kernel cannot be asked.
 pub fn firewalls() -> Result<Vec<String>, NetlinkError> {
-    machine::firewalls(&mut Socket::open(Subsystem::Netfilter)?)
+    foreign_firewalls::firewalls(&mut Socket::open(Subsystem::Netfilter)?)
 }
 
 fn missing(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<String>, NetlinkError> {

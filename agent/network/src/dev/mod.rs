@@ -21,7 +21,7 @@ use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX, Setting, VethEnd};
 use crate::netlink::route::{MAIN_TABLE, Route, RouteTarget, STATIC};
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem};
-use crate::node::machine;
+use crate::node::{foreign_firewalls, forwarding};
 use crate::{DevError, netns, sys};
 
 /// Device group of all bridges of development networks.
@@ -74,7 +74,7 @@ impl DevNetwork {
         }
         let mut route = Socket::open(Subsystem::Route).map_err(DevError::Open)?;
         let netfilter = Socket::open(Subsystem::Netfilter).map_err(DevError::Open)?;
-        machine::enable_forwarding().map_err(DevError::Forwarding)?;
+        forwarding::enable_forwarding().map_err(DevError::Forwarding)?;
         // Other processes look for a free subnet, too: one after the other.
         let alone = std::fs::File::open("/run").and_then(|run| run.lock().map(|()| run));
         let _alone = alone.map_err(|source| DevError::Namespace { name: name.to_string(), source })?;
@@ -191,7 +191,7 @@ impl DevNetwork {
     /// What of this machine's own configuration keeps the nodes' packets from flowing, with what to do about it.
     pub fn warnings(&self) -> Result<Vec<String>, DevError> {
         let bridge = self.name.bridge();
-        machine::dropping_chains(&mut self.state.lock().netfilter, &[&bridge])
+        foreign_firewalls::dropping_chains(&mut self.state.lock().netfilter, &[&bridge])
             .map_err(|source| self.failed(source))
     }
 

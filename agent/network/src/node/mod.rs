@@ -10,6 +10,8 @@ mod entry;
 mod figures;
 mod kernel_state;
 mod leftovers;
+pub(crate) mod foreign_firewalls;
+pub(crate) mod forwarding;
 pub(crate) mod machine;
 mod mesh;
 mod netns_pool;
@@ -99,10 +101,10 @@ impl NodeNetwork {
             return Err(OpenError::DataAddressInPool { address: config.data_address, pool: plan.pool() });
         }
         let mut route = Socket::open(Subsystem::Route)?;
-        machine::enable_forwarding()?;
+        forwarding::enable_forwarding()?;
         let mtu = tunnel_mtu(&config, &mut route)?;
         let ipv6 = config.ipv6.filter(|_| {
-            mtu >= LEAST_IPV6_MTU && machine::has_ipv6() && machine::enable_ipv6_forwarding().is_ok()
+            mtu >= LEAST_IPV6_MTU && forwarding::has_ipv6() && forwarding::enable_ipv6_forwarding().is_ok()
         });
         let sealed_mtu = mtu.saturating_sub(TUNNEL_OVERHEAD + tunnels::OVERHEAD);
         let parameters = Parameters {
@@ -118,7 +120,7 @@ impl NodeNetwork {
         let wanted = Wanted { parameters, data_address: config.data_address, mtu };
         let tunnel = Tunnel::open(&mut route, &wanted)?;
         let pool = Pool::start(config.prepared, mtu)?;
-        let mut warnings = machine::obstacles(&mut route, firewall.socket(), plan)?;
+        let mut warnings = foreign_firewalls::obstacles(&mut route, firewall.socket(), plan)?;
         if ipv6.is_none() && config.ipv6.is_some() {
             warnings.push(NO_IPV6.to_owned());
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::elements::{Changes, family_of};
 use super::entry::{self, Entry};
 use super::kernel_state::State;
-use super::machine;
+use super::forwarding;
 use super::ruleset::TABLE;
 use super::tunnel::{Tunnel, Wanted};
 use crate::OpenError;
@@ -20,9 +20,9 @@ impl State {
             true => vec!["switch the machine's forwarding on".to_owned()],
             false => Vec::new(),
         };
-        let ipv6 = if self.serves_ipv6() { machine::enable_ipv6_forwarding() } else { Ok(false) };
+        let ipv6 = if self.serves_ipv6() { forwarding::enable_ipv6_forwarding() } else { Ok(false) };
         let parts = [
-            machine::enable_forwarding().map(forwarding),
+            forwarding::enable_forwarding().map(forwarding),
             ipv6.map(forwarding),
             self.repair_routing(),
             self.repair_tables(),
@@ -48,7 +48,7 @@ impl State {
 
     /// An operator may switch IPv6 off at any time.
     fn serves_ipv6(&self) -> bool {
-        self.tunnel.parameters.ipv6.is_some() && machine::has_ipv6()
+        self.tunnel.parameters.ipv6.is_some() && forwarding::has_ipv6()
     }
 
     fn repair_routing(&mut self) -> Result<Vec<String>, OpenError> {

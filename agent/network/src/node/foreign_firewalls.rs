@@ -1,0 +1,116 @@
+//! Firewalls and routes of other software that are in the way of the cluster's packets, each with what to type.
+
+use ipnet::{IpNet, Ipv4Net};
+
+use super::netns_pool::TASK_DEVICES;
+use super::ruleset::{TABLE, TUNNEL};
+use crate::address_plan::AddressPlan;
+use crate::netlink::route::{self, LOCAL_TABLE, ORIGIN};
+use crate::netlink::{NetlinkError, Socket};
+use crate::nft::read;
+
+/// The table of that program.
+const FIREWALLD: &str = "firewalld";
+
+/// What of the machine's own configuration will keep packets from flowing, with what to do about it.
+pub fn obstacles(
+    route: &mut Socket,
+    netfilter: &mut Socket,
+    plan: AddressPlan,
+) -> Result<Vec<String>, NetlinkError> {
+    let mut found = overlapping_routes(route, plan.pool())?;
+    found.extend(firewalls(netfilter)?);
+    Ok(found)
+}
+
+/// Firewalls of other software that drop the cluster's packets.
+pub fn firewalls(netfilter: &mut Socket) -> Result<Vec<String>, NetlinkError> {
+    dropping_chains(netfilter, &[TUNNEL, TASK_DEVICES])
+}
+
+fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>, NetlinkError> {
+    let overlaps = |net: IpNet| matches!(net, IpNet::V4(net) if net.prefix_len() > 0 && (net.contains(&pool) || pool.contains(&net)));
+    let foreign = route::routes(socket)?.into_iter().filter(|route| {
+        // The kernel's own routes in the local table repeat the addresses of devices.
+        route.origin != ORIGIN && route.table != LOCAL_TABLE && overlaps(route.destination)
+    });
+    Ok(foreign
+        .map(|route| {
+            format!(
+                "the route to {} overlaps the cluster's gateway pool {pool}: hosts there may be unreachable; \
+                 initialize the cluster with another pool",
+                route.destination
+            )
+        })
+        .collect())
+}
+
+/// Chains of other software that drop forwarded packets by default, each with the commands that let those of `devices`
+/// through; a name may end in `*`. Devices are matched by their names, since `iptables`, and with it Docker, cannot read a
+/// chain in which there is something that it does not know itself, as groups of devices.
+pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<String>, NetlinkError> {
+    const FORWARD: u32 = 2;
+    let families = [(1, "inet"), (2, "ip"), (10, "ip6")];
+    let mut found = Vec::new();
+    for chain in read::base_chains(socket)? {
+        let Some((_, family)) = families.into_iter().find(|&(number, _)| number == chain.family) else {
+            continue;
+        };
+        // firewalld's chain accepts by default, and has a last rule that refuses everything.
+        if chain.hook != FORWARD || !(chain.drops || chain.table == FIREWALLD) || chain.table == TABLE {
+            continue;
+        }
+        let rules = read::rules_from(socket, &chain)?;
+        let naming = |name: &str| rules.iter().filter(|rule| names(rule, name)).count();
+        // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them. firewalld
+        // lets what is translated through by itself, and the rest from its zone `trusted`.
+        let is_let_through = |device: &&str| match &*chain.table {
+            FIREWALLD => rules.iter().any(|rule| names(rule, device) && names(rule, "trusted")),
+            _ => naming(device) >= 2,
+        };
+        if devices.iter().all(is_let_through) {
+            continue;
+        }
+        let (table, name) = (chain.table, chain.name);
+        let place = format!("{family} {table} {name}");
+        found.push(format!(
+            "chain {name} of table {family} {table} drops forwarded packets, so published ports and tasks' \
+             connections will not work; let them pass with: {}",
+            if table == FIREWALLD {
+                open_firewalld(devices)
+            } else if naming("ufw-") + naming("ufw6-") > 0 {
+                open_ufw(devices)
+            } else {
+                open_chain(&place, devices)
+            }
+        ));
+    }
+    Ok(found)
+}
+
+fn names(rule: &[u8], name: &str) -> bool {
+    let name = name.trim_end_matches('*').as_bytes();
+    rule.windows(name.len()).any(|part| part == name)
+}
+
+fn open_chain(place: &str, devices: &[&str]) -> String {
+    let commands =
+        |device| ["iifname", "oifname"].map(|way| format!("nft insert rule {place} {way} '{device}' accept"));
+    devices.iter().flat_map(commands).collect::<Vec<_>>().join("; ")
+}
+
+/// In its own words: a rule that it does not know of would be gone after its next reload.
+fn open_ufw(devices: &[&str]) -> String {
+    let commands = |device: &&str| {
+        ["in", "out"].map(|way| format!("ufw route allow {way} on {}", device.replace('*', "+")))
+    };
+    devices.iter().flat_map(commands).collect::<Vec<_>>().join("; ")
+}
+
+/// Trusting them opens nothing: what tasks may reach of their host, our own table decides.
+fn open_firewalld(devices: &[&str]) -> String {
+    let devices: Vec<String> =
+        devices.iter().map(|device| format!("--change-interface={}", device.replace('*', "+"))).collect();
+    format!("firewall-cmd --permanent --zone=trusted {}; firewall-cmd --reload", devices.join(" "))
+}
+
