@@ -21,10 +21,10 @@ use crate::departure::Departures;
 use crate::devices::DeviceWatch;
 use crate::executor::{Answers, Executor};
 use crate::logs::LogStreams;
-use crate::managers::Managers;
+use crate::manager_connections::Managers;
 use crate::session::{Asked, Sessions};
 use crate::task_streams::TaskStreams;
-use crate::tunnels::{Neighbour, Tunnels};
+use crate::tunnel_check::{Neighbour, Tunnels};
 
 /// Events that wait for the core; whoever has more waits too.
 const INBOX_LIMIT: usize = 4_096;

@@ -11,15 +11,15 @@
 //! DIR/unfinished/      what is being made; swept when this is opened
 //! ```
 
-mod archive;
+mod add_url;
+mod context_cache;
 mod copy;
-mod fetch;
-mod files;
+mod copy_tree;
+mod export_image;
 mod run;
 mod ssh;
-mod stages;
-mod store;
-mod tree;
+mod step_cache;
+mod step_scheduler;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -36,14 +36,14 @@ use swarm_runtime::{MergedLayers, Runtime};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::error_text::chain;
 use crate::images::{Images, ReadyImage};
-use crate::text::chain;
-pub use archive::BuiltImage;
-pub use files::BuildFiles;
+pub use context_cache::BuildFiles;
+use copy_tree::{Digester, open_host};
+pub use export_image::BuiltImage;
 pub use ssh::{Asked, SshAgents};
-use stages::Done;
-use store::{Layer, Scratch, Store};
-use tree::{Digester, open_host};
+use step_cache::{Layer, Scratch, Store};
+use step_scheduler::Done;
 
 /// Builds at the same time; the others wait. Each runs three commands at most, and the network has addresses for nine.
 const BUILDS_AT_ONCE: usize = 3;

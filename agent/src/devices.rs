@@ -4,7 +4,7 @@
 //! The files are the node's own and are believed, as the runtime believes the daemon. One that cannot be used is reported, and
 //! takes nothing but its own devices away.
 
-mod file;
+mod cdi_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ use swarm_model::{
 use swarm_runtime::ContainerSpec;
 
 use crate::executor::Answers;
-use file::{DeviceFile, Edits};
+use cdi_file::{DeviceFile, Edits};
 
 /// How often it is looked whether a file has changed. Drivers write theirs when the host boots, or when a device comes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ impl Devices {
         for directory in directories {
             let mut here = BTreeMap::new();
             for (path, ..) in look(directory) {
-                if let Err(reason) = file::read(&path).and_then(|file| add(&mut here, file)) {
+                if let Err(reason) = cdi_file::read(&path).and_then(|file| add(&mut here, file)) {
                     devices.problems.push(format!("{}: {reason}", path.display()));
                 }
             }
@@ -135,7 +135,7 @@ pub(crate) fn given_devices(given: &GivenNames) -> impl Iterator<Item = &String>
 /// Two files that describe the same device are a mistake that nobody can decide: the second one is left out.
 fn add(devices: &mut BTreeMap<String, Described>, file: DeviceFile) -> Result<(), String> {
     let file = Arc::new(file);
-    let named = |device: &file::DeviceEntry| {
+    let named = |device: &cdi_file::DeviceEntry| {
         let whole = format!("{}={}", file.kind, device.name);
         match device_name(&whole) {
             None => Err(format!("{whole:?} is no name of a device")),

@@ -8,13 +8,13 @@
 //!
 //! A fetch is tried once. What a failed one brought is kept, verified, so that the next goes on from there.
 
-mod cluster;
+mod from_managers;
+mod from_registry;
 mod garbage;
 mod progress;
-mod record;
-mod registry;
 mod renew;
 mod spread;
+mod usage_records;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -35,16 +35,16 @@ use swarm_model::{ImageRef, PullSource};
 use swarm_pki::Peers;
 use tokio::sync::{RwLock, watch};
 
-use crate::managers::Managers;
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
 use crate::node_to_node::Arrived;
-use crate::text::chain;
-use cluster::stored_document;
+use from_managers::stored_document;
 pub(crate) use garbage::Needed;
 use progress::Meter;
-use record::Records;
 use renew::Renewals;
 pub(crate) use spread::IMAGE_CALL;
 use spread::{Spread, Way};
+use usage_records::Records;
 
 /// So little is sent to each node by a manager sooner than nodes find each other.
 const SOON_SENT_BYTES: u64 = 1 << 20;
@@ -341,7 +341,9 @@ impl Store {
         digest: Option<Digest>,
         progress: &watch::Sender<String>,
     ) -> Result<Fetched, Cause> {
-        let Some(known) = digest else { return Ok(self.fetch_from_source(image, digest, progress).await?.into()) };
+        let Some(known) = digest else {
+            return Ok(self.fetch_from_source(image, digest, progress).await?.into());
+        };
         let shared = self.spread.remember(known);
         let _alone = shared.coming.lock().await;
         if let Ok(found) = self.find_fetched(known) {

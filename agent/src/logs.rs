@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::Questions;
 use crate::executor::Executor;
-use crate::managers::Managers;
+use crate::manager_connections::Managers;
 use follow::Follower;
 
 /// Batches that wait for the manager, each of at most some 256 KiB of log files.

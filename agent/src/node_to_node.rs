@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
+use crate::error_text::chain;
 use crate::images::{IMAGE_CALL, Images};
-use crate::text::chain;
 use crate::volumes::KEEP_FREE_BYTES;
 
 mod stream;

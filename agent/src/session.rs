@@ -16,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::executor::{Answers, Executor};
 use crate::logs::LogStreams;
-use crate::managers::Managers;
+use crate::manager_connections::Managers;
 use crate::task_streams::TaskStreams;
 use crate::witness::Witness;
 

@@ -25,7 +25,7 @@ use swarm_agent_core::{Change, Networks, NodeRecord, TaskRecord};
 use swarm_model::{NetworkId, NetworkTable, TaskId, Timestamp};
 
 use crate::clock::Clock;
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Most that is read of one file: a spec is at most some 1 MiB on the wire.
 const FILE_LIMIT_BYTES: u64 = 8 << 20;

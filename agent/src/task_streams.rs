@@ -31,10 +31,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::agent::{Questions, TaskAnswer};
+use crate::error_text::chain;
 use crate::executor::Executor;
-use crate::managers::Managers;
-use crate::text::chain;
-use crate::tunnels::Tunnels;
+use crate::manager_connections::Managers;
+use crate::tunnel_check::Tunnels;
 
 /// Streams at the same time, of those who only look and of all others; one more is not answered, and its manager says so.
 const STREAMS_LIMIT: usize = 128;

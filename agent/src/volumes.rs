@@ -2,13 +2,13 @@
 //! removed, deleted. A container's processes may write to them meanwhile, so no link in them is ever followed.
 
 pub(crate) mod archive;
-mod attributes;
-mod exclusive;
-mod known;
+mod disk_identity;
+mod locks;
 mod sparse;
+mod xattrs;
 
-pub use exclusive::{ExclusiveUses, Use};
-pub use known::KnownVolumes;
+pub use disk_identity::KnownVolumes;
+pub use locks::{ExclusiveUses, Use};
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -22,7 +22,7 @@ use swarm_model::{AgentMessage, VolumeSize, volume_name};
 use swarm_remove::remove_tree;
 use swarm_volume::{delete_copies, incoming_name, remove_leftovers};
 
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Files and directories of one volume that are counted: some seconds of a disk's time.
 pub(crate) const FILES_LIMIT: u64 = 1_000_000;

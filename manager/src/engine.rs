@@ -4,10 +4,10 @@
 //! Whatever comes from outside holds a permit while it waits, so the inbox is bounded.
 
 mod clock;
+mod core_thread;
 mod disk_space;
 mod inbox;
 mod log_writer;
-mod run;
 mod sessions;
 
 use std::path::{Path, PathBuf};
@@ -28,10 +28,10 @@ use crate::checkpoint::{CheckpointError, CheckpointStore};
 use crate::keys::DataKey;
 use crate::raft_log::{LogError, LogStore, SegmentLog};
 pub use clock::{Clock, is_lost};
+use core_thread::Outlet;
 use disk_space::Space;
 use inbox::{Inbox, Item};
 use log_writer::Disk;
-use run::Outlet;
 pub use sessions::AgentSession;
 use sessions::Sessions;
 
@@ -420,6 +420,6 @@ fn stopped() -> ApiError {
 }
 
 #[cfg(test)]
-mod power;
+mod power_cut_tests;
 #[cfg(test)]
 pub(crate) mod tests;

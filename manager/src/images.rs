@@ -3,11 +3,11 @@
 //! A name is written only once everything that it stands for is on disk. Blobs that no name and no service leads to
 //! are removed; what is being brought in is protected by a lock until it has its name.
 
-mod built;
+mod by_id;
 mod error;
+mod export;
 mod garbage;
-mod id;
-mod outgoing;
+mod receive_built;
 mod registries;
 mod replicate;
 mod resolve;
@@ -31,11 +31,11 @@ use swarm_model::{Actor, Image, Timestamp};
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
 use crate::engine::Engine;
-use crate::peers::Peers;
-pub use built::{HeldLayers, NamelessImage};
+use crate::raft_transport::Peers;
 pub use error::ImageError;
+pub use export::Inspected;
 pub use garbage::clean_up_once;
-pub use outgoing::Inspected;
+pub use receive_built::{HeldLayers, NamelessImage};
 pub use registries::{KnownRegistry, RegistryChange};
 pub use resolve::{AskRegistry, ResolvedImage};
 use retry::Patience;

@@ -6,14 +6,14 @@
 //! with the data key, so one file decides whether a disk yields anything.
 
 mod aead;
-mod data;
-mod file;
-mod unlock;
+mod data_key;
+mod key_file;
+mod unlock_key;
 
 pub use aead::OVERHEAD;
-pub use data::{DataKey, NAME_BYTES};
-pub use file::{KeyError, Keyring, Locked, Opened};
-pub use unlock::{ParseUnlockKeyError, UnlockKey};
+pub use data_key::{DataKey, NAME_BYTES};
+pub use key_file::{KeyError, Keyring, Locked, Opened};
+pub use unlock_key::{ParseUnlockKeyError, UnlockKey};
 
 #[cfg(test)]
 mod tests;

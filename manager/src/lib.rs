@@ -9,7 +9,7 @@ mod operations;
 
 mod authority;
 mod images;
-mod peers;
+mod raft_transport;
 mod task_logs;
 mod task_streams;
 
@@ -21,12 +21,12 @@ pub mod raft_log;
 pub mod keys;
 
 pub mod backup;
-mod refound;
+mod force_new_cluster;
 
-mod text;
+mod error_text;
 
 pub use engine::is_lost;
 pub use manager::{Bootstrap, Manager, ManagerConfig, ManagerError, put_leftovers_aside};
 pub use swarm_manager_core::api::OwnState;
 
-pub use refound::{RefoundError, recover};
+pub use force_new_cluster::{RefoundError, recover};

@@ -39,7 +39,7 @@ use crate::engine::Engine;
 use crate::images::{Images, clean_up_once};
 use crate::keys::Keyring;
 use crate::operations::Operations;
-use crate::peers::Peers;
+use crate::raft_transport::Peers;
 use crate::server::Listener;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
@@ -148,7 +148,7 @@ impl Manager {
             manager_address: Some(config.advertise.clone()),
         };
         let (directory, key) = (config.directory.clone(), keyring.key().clone());
-        let write = move || crate::refound::restore(&directory, &key, backup.salvage, node);
+        let write = move || crate::force_new_cluster::restore(&directory, &key, backup.salvage, node);
         let written = tokio::task::spawn_blocking(write).await;
         written.map_err(|_| ManagerError::Interrupted)?.map_err(ManagerError::Restore)?;
         let manager = Self::start(&config, listener, &credentials, keyring)?;

@@ -24,7 +24,7 @@ use crate::authority::{AdmissionError, ClusterAuthority};
 use crate::engine::Engine;
 use crate::images::{ImageError, Images};
 use crate::keys::Keyring;
-use crate::peers::Peers;
+use crate::raft_transport::Peers;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
 pub use choose_builder::BuildCall;

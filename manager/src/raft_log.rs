@@ -7,7 +7,7 @@ pub(crate) mod disk;
 mod error;
 mod frame;
 mod segment_log;
-mod spare;
+mod spare_segments;
 
 use bytes::Bytes;
 use swarm_manager_core::interface::LogEntry;
@@ -61,6 +61,6 @@ pub trait LogStore: Send {
 }
 
 #[cfg(test)]
-pub(crate) mod faulty;
+pub(crate) mod faulty_disk;
 #[cfg(test)]
 mod tests;

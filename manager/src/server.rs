@@ -9,21 +9,21 @@ mod callers;
 mod clusters;
 mod events;
 mod files;
-mod forward;
+mod forward_to_leader;
+mod grpc_status;
 mod images;
 mod logs;
 mod networks;
+mod no_quorum;
 mod nodes;
 mod older_leader;
 mod operators;
 mod overview;
-mod quorum;
 mod raft;
 mod registries;
 mod services;
 mod sessions;
 mod stacks;
-mod status;
 mod task_streams;
 mod tasks;
 mod views;
@@ -49,11 +49,11 @@ use tonic::transport::Server;
 use tonic::{Response, Status};
 use tracing::error;
 
+use crate::error_text::chain;
 use crate::operations::Operations;
-use crate::text::chain;
 use callers::Guarded;
 pub use callers::Listener;
-use forward::{Forward, Led};
+use forward_to_leader::{Forward, Led};
 use older_leader::OlderLeader;
 
 /// Of a message to a manager. The largest spec has a third of it.

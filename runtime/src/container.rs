@@ -11,12 +11,12 @@ use rustix::io::Errno;
 use rustix::param::clock_ticks_per_second;
 use rustix::process::{Pid, PidfdGetfdFlags, pidfd_getfd};
 
+use crate::atomic_files::read_bounded;
 use crate::cgroup::Cgroup;
 use crate::confidential::GivenFile;
 use crate::container_directory::{self, Directory};
 use crate::error::ContainerError;
 use crate::exit::{Exit, Outcome};
-use crate::files::read_bounded;
 use crate::launch::given_files;
 use crate::process::ProcessId;
 use crate::shim::FIRST_KEPT;

@@ -7,7 +7,7 @@
 //! ROOT/ID/exit.json        how it ended; absent while it runs
 //! ROOT/ID/stopping         empty; it was sent its stop signal
 //! ROOT/ID/shim.log         last words of the shim
-//! ROOT/ID/control          socket of the shim, see `shim/control.rs`
+//! ROOT/ID/control          socket of the shim, see `shim/control_protocol.rs`
 //! ROOT/ID/logs/            output, see `logs`
 //! ROOT/ID/{upper,work}/    what the container writes
 //! ROOT/ID/etc/             files of its /etc that were given
@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::atomic_files::{self, Durability};
 use crate::cgroup::Cgroup;
 use crate::devices::DeviceNode;
 use crate::exit::Exit;
-use crate::files::{self, Durability};
 use crate::process::ProcessId;
 use crate::spec::ContainerSpec;
 
@@ -102,11 +102,11 @@ impl Launch {
 
     pub fn write(&self, directory: &Directory) -> io::Result<()> {
         let bytes = serde_json::to_vec(self)?;
-        files::replace(&directory.join(Self::FILE), &bytes, Durability::Process)
+        atomic_files::replace(&directory.join(Self::FILE), &bytes, Durability::Process)
     }
 
     pub fn read(directory: &Directory) -> io::Result<Self> {
-        let bytes = files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES)?;
+        let bytes = atomic_files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES)?;
         Ok(serde_json::from_slice(&bytes)?)
     }
 }
@@ -116,12 +116,12 @@ impl State {
 
     pub fn write(&self, directory: &Directory) -> io::Result<()> {
         let bytes = serde_json::to_vec(self)?;
-        files::replace(&directory.join(Self::FILE), &bytes, Durability::Process)
+        atomic_files::replace(&directory.join(Self::FILE), &bytes, Durability::Process)
     }
 
     /// `None` where the container never came so far.
     pub fn read(directory: &Directory) -> io::Result<Option<Self>> {
-        match files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES) {
+        match atomic_files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -134,7 +134,7 @@ impl Exit {
 
     /// Takes the space that [`Exit::write`] will need: the container may have left none by then.
     pub(crate) fn reserve(directory: &Directory) -> io::Result<()> {
-        files::reserve(&directory.join(Self::FILE), RESERVED_BYTES)
+        atomic_files::reserve(&directory.join(Self::FILE), RESERVED_BYTES)
     }
 
     pub(crate) fn write(&self, directory: &Directory) -> io::Result<()> {
@@ -145,12 +145,12 @@ impl Exit {
             finished_at: self.finished_at.to_string(),
         };
         let bytes = serde_json::to_vec(&record)?;
-        files::replace(&directory.join(Self::FILE), &bytes, Durability::Host)
+        atomic_files::replace(&directory.join(Self::FILE), &bytes, Durability::Host)
     }
 
     /// `None` while the container runs, or where nobody saw its end.
     pub(crate) fn read(directory: &Directory) -> io::Result<Option<Self>> {
-        let bytes = match files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES) {
+        let bytes = match atomic_files::read_bounded(&directory.join(Self::FILE), RECORD_LIMIT_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other?,
         };

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, minor, open};
 use serde::{Deserialize, Serialize};
 
-use crate::files::open_inside;
+use crate::atomic_files::open_inside;
 use crate::spec::{ContainerSpec, Device};
 
 const ALL: &str = "/dev";

@@ -1,5 +1,5 @@
 //! A command run in a container that runs already, and being attached to the container's own: the client's side of the
-//! shim's control socket (`shim/control.rs` has the protocol).
+//! shim's control socket (`shim/control_protocol.rs` has the protocol).
 //!
 //! What goes in and comes out is read and written by the client itself, by pipes or a terminal: the shim has no part in it,
 //! but for copies of the container's own output. The command is the shim's child: whatever becomes of the client, its end is
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::container::{Container, ended};
 use crate::container_directory::Launch;
 use crate::error::SessionError;
-use crate::packet::{Document, receive_document, send_document};
-use crate::shim::control::{self, Answer, AttachRequest, Request, StandardFile};
+use crate::fd_passing::{Document, receive_document, send_document};
+use crate::shim::control_protocol::{self, Answer, AttachRequest, Request, StandardFile};
 use crate::signal::Signal;
 use crate::spec::{InvalidSpec, check_arguments, check_environment};
 
@@ -208,7 +208,7 @@ impl Container {
     /// # Errors
     /// The container has ended, was started by an earlier version, or has `from` in use.
     pub fn relay(&self, from: u16, to: u16) -> Result<(), SessionError> {
-        self.tell(&Request::Relay(control::RelayPorts { from, to }))
+        self.tell(&Request::Relay(control_protocol::RelayPorts { from, to }))
     }
 
     fn tell(&self, request: &Request) -> Result<(), SessionError> {
@@ -224,7 +224,7 @@ impl Container {
     fn ask(&self, request: &Request) -> Result<Opening, SessionError> {
         let id = self.id().to_owned();
         let asked = || {
-            let socket = control::connect(&self.directory, OPEN_WAIT)?;
+            let socket = control_protocol::connect(&self.directory, OPEN_WAIT)?;
             send_document(&socket, request, &[])?;
             Ok(socket)
         };

@@ -24,6 +24,7 @@ pub mod shim;
 
 pub mod logs;
 
+mod atomic_files;
 mod capabilities;
 mod cgroup;
 mod confidential;
@@ -32,15 +33,14 @@ mod devices;
 mod disk_usage;
 mod error;
 mod exit;
-mod files;
+mod fd_passing;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod packet;
+mod hung_paths;
 mod process;
 mod shared_directories;
 mod signal;
 mod sys;
-mod unanswered;
 
 pub use cgroup::CgroupError;
 pub use confidential::{Confidential, GivenFile};

@@ -19,11 +19,11 @@ use crate::devices;
 use crate::disk_usage::written_bytes;
 use crate::error::{AdoptError, OpenError, RemoveError, StartError};
 use crate::exit::Exit;
+use crate::hung_paths::UnansweredPaths;
 use crate::logs::Reader;
 use crate::shared_directories::SharedDirectories;
 use crate::shim::{self, Held, Holder, Program, Spawner};
 use crate::spec::{ContainerSpec, Mount, Network};
-use crate::unanswered::UnansweredPaths;
 
 /// Where a runtime keeps what it owns.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::files::{self, Durability};
+use crate::atomic_files::{self, Durability};
 use crate::spec::{ContainerSpec, Mount};
 
 /// No container has such a name.
@@ -26,7 +26,7 @@ impl SharedDirectories {
     /// Reads what is known in the runtime's directory.
     pub fn open(root: &Path) -> io::Result<Self> {
         let file = root.join(FILE);
-        let known = match files::read_bounded(&file, FILE_LIMIT_BYTES) {
+        let known = match atomic_files::read_bounded(&file, FILE_LIMIT_BYTES) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
                 // Nothing that runs may end because of it.
                 tracing::warn!(%error, file = %file.display(), "what containers shared before is forgotten");
@@ -56,7 +56,7 @@ impl SharedDirectories {
         if known.len() == before {
             return Ok(());
         }
-        files::replace(&self.file, &serde_json::to_vec(&*known)?, Durability::Host)
+        atomic_files::replace(&self.file, &serde_json::to_vec(&*known)?, Durability::Host)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<PathBuf>> {

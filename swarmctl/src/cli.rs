@@ -23,19 +23,19 @@ use crate::parse;
 
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 pub use cluster::{ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, SilenceArgs};
+pub use events::EventsArgs;
 pub use exec::{AttachArgs, CopyArgs, ExecArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};
 pub use image::ImageCommand;
 pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
+pub use node::{Availability, NodeChange, NodeCommand, Role};
 pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
+pub use run::RunArgs;
+pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
     ConfigArgs, DeployArgs, DownArgs, ModelFormat, PartArgs, ProjectArgs, Pull, StackCommand, UpArgs,
     WishArgs,
 };
-pub use events::EventsArgs;
-pub use node::{Availability, NodeChange, NodeCommand, Role};
-pub use run::RunArgs;
-pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use ui::UiArgs;
 pub use volume::{BackupArgs, PruneArgs, StoreArgs, VolumeCommand};
 

@@ -1,5 +1,6 @@
 //! One module per noun; each function is one command.
 
+mod autolock;
 mod ca;
 mod cluster;
 mod context;
@@ -9,7 +10,6 @@ mod events;
 mod exec;
 mod file;
 mod image;
-mod lock;
 mod logs;
 mod network;
 mod node;
@@ -33,11 +33,11 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use swarm_proto::v1;
 
+use crate::certificate_renewal::Renewal;
 use crate::cli::{Cli, Command, ImageCommand, StackCommand, TopArgs};
 use crate::client::Client;
 use crate::context::{Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
-use crate::renewal::Renewal;
 pub use exec::DetachKeys;
 
 /// Runs the command.

@@ -3,7 +3,7 @@
 //! that is used where none is asked for. All under `$XDG_CONFIG_HOME/swarmctl`, else `~/.config/swarmctl`, for the
 //! owner only (`swarmd dev` writes a context named `dev` there).
 
-mod files;
+mod storage;
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use swarm_model::OperatorRole;
 use swarm_pki::OperatorCredentials;
 
 use crate::failure::{Failure, Result};
-pub use files::{Files, check_name};
+pub use storage::{Files, check_name};
 
 /// Where `swarmd` listens on its own machine.
 const LOCAL_SOCKET: &str = "/run/swarm/swarmd.sock";

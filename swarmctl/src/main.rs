@@ -6,6 +6,7 @@
 #[macro_use]
 mod stdio;
 
+mod certificate_renewal;
 mod cli;
 mod client;
 mod commands;
@@ -18,7 +19,6 @@ mod output;
 mod parse;
 mod progress;
 mod prompt;
-mod renewal;
 mod whole_file;
 
 use std::process::ExitCode;

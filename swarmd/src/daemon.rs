@@ -12,7 +12,7 @@ use tracing::{error, info, warn};
 use crate::cli::NodeArgs;
 use crate::clock;
 use crate::config::Config;
-use crate::door::{self, LocalDoor, ManagerDoor};
+use crate::local_socket::{self, LocalDoor, ManagerDoor};
 use crate::node::{LocalService, Node};
 use crate::systemd;
 
@@ -29,7 +29,7 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     anyhow::ensure!(rustix::process::geteuid().is_root(), "swarmd runs containers and needs root");
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let listener = door::bind(&config.socket)?;
+    let listener = local_socket::bind(&config.socket)?;
     let socket = config.socket.clone();
     let managers = ManagerDoor::default();
     let node = Arc::new(

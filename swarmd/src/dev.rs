@@ -2,8 +2,8 @@
 //! own. It ends with this process, on any signal, and leaves nothing; what a killed one left is cleaned up by the next.
 
 mod context;
+mod directory;
 mod nodes;
-mod place;
 mod ports;
 
 use std::time::{Duration, Instant};
@@ -13,8 +13,8 @@ use swarm_network::DevNetwork;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::DevArgs;
+use directory::Place;
 use nodes::Nodes;
-use place::Place;
 
 /// How long the nodes may take to remove their containers at the end.
 const STOP: Duration = Duration::from_secs(20);

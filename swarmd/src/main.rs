@@ -11,7 +11,7 @@ mod clock;
 mod config;
 mod daemon;
 mod dev;
-mod door;
+mod local_socket;
 mod node;
 mod run;
 mod runtime_cli;

@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tracing::{error, info, warn};
 
 use crate::config::Config;
-use crate::door::ManagerDoor;
+use crate::local_socket::ManagerDoor;
 use data_dir::{DataDir, Record};
 pub use local_service::LocalService;
 use membership::Membership;

@@ -6,11 +6,11 @@
 mod departure;
 mod files;
 mod health;
-mod hosts;
 mod networks;
 mod recover;
 mod session;
 mod tasks;
+mod unreachable_hosts;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +24,10 @@ use crate::dialer::{Connection, Dialer};
 use crate::interface::{
     BalancerPort, Change, Config, Effect, Event, Found, ImageRefKey, NodeRecord, Operation, Place, Recovered,
 };
-use crate::lane::Lane;
+use crate::manager_timeout::Patience;
 use crate::mesh_follower::MeshFollower;
 use crate::networks_follower::NetworksFollower;
-use crate::patience::Patience;
+use crate::operation_queue::Lane;
 use crate::probes::Probes;
 use crate::readiness::CheckResult;
 use crate::status_outbox::Outbox;
@@ -36,8 +36,8 @@ use crate::task::{Entry, Phase};
 use crate::task_files::Files;
 use crate::timers::{Timer, Timers};
 pub use departure::Going;
-use hosts::Hosts;
 use tasks::Removal;
+use unreachable_hosts::Hosts;
 use volumes::Volumes;
 
 /// Between a failure of the kernel's network interfaces and the next try.
@@ -312,7 +312,8 @@ impl AgentCore {
 
     fn program_mesh(&mut self) {
         if let (Some(place), Network::Open) = (self.node.place, self.network)
-            && let Some(mesh) = self.mesh.next(Cluster::block(hosts::own_address(place, place.index)))
+            && let Some(mesh) =
+                self.mesh.next(Cluster::block(unreachable_hosts::own_address(place, place.index)))
         {
             self.operations.push(Operation::ProgramMesh(mesh));
         }
@@ -331,7 +332,7 @@ impl AgentCore {
     fn mesh_programmed(&mut self, now: Timestamp, result: Result<(), String>, effects: &mut Vec<Effect>) {
         match result {
             Ok(()) => {
-                self.timers.set_if_unset(Timer::AskHosts, now + hosts::FIRST_REST);
+                self.timers.set_if_unset(Timer::AskHosts, now + unreachable_hosts::FIRST_REST);
                 if let (Some(version), Some(session)) = (self.mesh.programmed(), self.dialer.up()) {
                     effects.push(Effect::Send { session, message: AgentMessage::MeshApplied(version) });
                 }

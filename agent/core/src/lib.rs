@@ -14,17 +14,17 @@
 
 mod agent;
 mod dialer;
+mod exit_status;
 pub mod fake;
 mod interface;
-mod lane;
+mod manager_timeout;
 mod mesh_follower;
 mod networks_follower;
-mod outcome;
-mod patience;
+mod operation_queue;
 mod probes;
-mod programming;
 mod readiness;
 mod status_outbox;
+mod table_programming;
 mod table_version;
 mod task;
 mod task_files;

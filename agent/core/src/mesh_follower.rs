@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::{Cluster, Encryption, MeshDelta, PortPolicy, Protocol, TableVersion, Traffic, TunnelKey};
 
-use crate::programming::Programming;
+use crate::table_programming::Programming;
 use crate::table_version::{Table, Verdict};
 
 /// The whole mesh: the same on every node, until it is programmed.

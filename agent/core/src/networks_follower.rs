@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use swarm_model::{Assignment, NetworkChange, NetworkId, NetworkTable, NetworksDelta, TableVersion};
 
-use crate::programming::Programming;
+use crate::table_programming::Programming;
 use crate::table_version::{Table, Verdict};
 
 /// All of them, as this node is to have them.

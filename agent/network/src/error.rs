@@ -47,13 +47,13 @@ pub enum OpenError {
 
 impl From<NetlinkError> for OpenError {
     fn from(error: NetlinkError) -> Self {
-        if crate::node::machine::is_kept(&error) {
+        if crate::node::kernel_features::is_kept(&error) {
             return Self::Kept(error);
         }
-        if crate::node::machine::is_permission(&error) {
+        if crate::node::kernel_features::is_permission(&error) {
             return Self::Permission(error);
         }
-        match crate::node::machine::missing_feature(&error) {
+        match crate::node::kernel_features::missing_feature(&error) {
             Some(feature) => Self::KernelFeature { feature, source: error },
             None => Self::Netlink(error),
         }

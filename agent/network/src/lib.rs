@@ -13,11 +13,11 @@
 
 mod address_plan;
 mod config;
-mod conflicts;
 mod conntrack;
 mod dev;
 mod error;
-mod firewall;
+mod firewall_socket;
+mod host_checks;
 mod ip_protocol;
 mod listeners;
 mod mesh;
@@ -31,10 +31,10 @@ pub mod tunnels;
 
 pub use address_plan::{AddressPlan, PlanError};
 pub use config::NodeNetworkConfig;
-pub use conflicts::{Examined, addresses, examine, firewalls};
 pub use dev::DevNetwork;
 pub use error::{DevError, MeshError, OpenError, TaskError};
-pub use firewall::FirewallSocket;
+pub use firewall_socket::FirewallSocket;
+pub use host_checks::{Examined, addresses, examine, firewalls};
 pub use listeners::ListeningPrograms;
 pub use mesh::{Counted, HostPort, Mesh, PortFigures, Target};
 pub use netlink::NetlinkError;

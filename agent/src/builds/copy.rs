@@ -14,10 +14,10 @@ use swarm_build::{Copy, CopyFrom, Ignore, InlineFile, Pattern};
 use swarm_image::{LayerError, unpack_archive};
 use swarm_runtime::MergedLayers;
 
-use super::store::Scratch;
-use super::tree::{Copier, Dress, entries, kind, make_directories, open, open_host, real_path};
+use super::copy_tree::{Copier, Dress, entries, kind, make_directories, open, open_host, real_path};
+use super::step_cache::Scratch;
 use super::{Build, Done, Failed};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Paths that the patterns of one instruction may name.
 const MATCHES_LIMIT: usize = 100_000;

@@ -23,12 +23,12 @@ use swarm_runtime::{
     Resources, Runtime,
 };
 
+use super::copy_tree::{Copier, Dress, open};
 use super::ssh::{MAX_SOCKETS, Socket};
-use super::store::{CacheUse, Scratch};
-use super::tree::{Copier, Dress, open};
+use super::step_cache::{CacheUse, Scratch};
 use super::{Build, BuildEvent, Done, Failed, LAST_LINES};
 use crate::container::resolv_conf;
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Before the number of a build's container.
 const PREFIX: &str = "build-";
@@ -349,7 +349,7 @@ impl Build {
                 Ok((cache, false)) => return Ok(cache),
                 Ok((cache, true)) => {
                     let filled = self.fill_cache(&cache.path, from, access, done, scratch);
-                    filled.inspect_err(|_| drop(super::store::remove(&cache.path)))?;
+                    filled.inspect_err(|_| drop(super::step_cache::remove(&cache.path)))?;
                     return Ok(cache);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.proceed()?,
@@ -371,7 +371,7 @@ impl Build {
         if let Some((from, path)) = from {
             let source = self.open(from, done, scratch)?;
             let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-            let target = super::tree::open_host(cache)?;
+            let target = super::copy_tree::open_host(cache)?;
             let mut copier = Copier {
                 target: target.as_fd(),
                 dress: Dress::default(),
@@ -411,7 +411,7 @@ fn remove_stubs(
     scratch: &Scratch,
 ) -> Result<(), Failed> {
     let before = MergedLayers::mount(layers, &scratch.directory()?)?;
-    let written = super::tree::open_host(files)?;
+    let written = super::copy_tree::open_host(files)?;
     for target in targets {
         let mut path = Path::new(target.trim_start_matches('/'));
         while !path.as_os_str().is_empty() {
@@ -421,7 +421,7 @@ fn remove_stubs(
             let Ok(parent) = open(&written, path.parent().unwrap_or(Path::new("")), OFlags::PATH) else {
                 break;
             };
-            let parent = super::tree::real_path(&written, &parent)?;
+            let parent = super::copy_tree::real_path(&written, &parent)?;
             let stub = files.join(parent).join(path.file_name().unwrap_or_default());
             let Ok(found) = fs::symlink_metadata(&stub) else { break };
             // A directory of the image is there only because something was made in it, unless it was changed itself.

@@ -9,21 +9,21 @@
 //!
 //! Volumes have a directory of their own, which outlives the node's membership.
 
-mod balancers;
 mod containers;
 mod data_path;
-mod disk;
+mod disk_watch;
 mod encryption;
-mod examine;
-mod firewall;
+mod firewall_holder;
+mod health_port;
 mod installed_program;
 mod leases;
 mod moves;
+mod network_report;
 mod networks;
 mod prepare;
 mod probe;
-mod records;
 mod recover;
+mod state_writer;
 mod volumes;
 mod warm_copies;
 
@@ -52,23 +52,23 @@ use tokio_util::task::TaskTracker;
 
 use super::{Answers, Executor, LogLine, LogOptions, LogReader};
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, Builds, BuiltImage};
+use crate::error_text::chain;
 use crate::images::{Images, Needed, OpenImagesError, ReadyImage};
-use crate::managers::Managers;
+use crate::manager_connections::Managers;
 use crate::node_to_node::Moves;
 use crate::state_store::{StateError, StateStore};
-use crate::text::chain;
 use crate::volumes::{ExclusiveUses, KnownVolumes};
-use balancers::Balancers;
 pub use data_path::NetworkOptions;
 use data_path::NetworkSlot;
 use encryption::Encryption;
-use firewall::HolderWatch;
+use firewall_holder::HolderWatch;
+use health_port::Balancers;
 use installed_program::InstalledProgram;
 use leases::Leases;
 use moves::Way;
 use networks::{Membership, SharedNetworks};
 pub(crate) use probe::run_command;
-use records::Unwritten;
+use state_writer::Unwritten;
 
 /// What a [`LocalExecutor`] is told once.
 #[derive(Debug, Clone)]
@@ -256,10 +256,10 @@ impl LocalExecutor {
         node.work.spawn(data_path::report_programs(node.stopping.clone(), managers.clone()));
         node.work.spawn(encryption::tend(Arc::clone(&node), managers.clone()));
         node.work.spawn(leases::keep(Arc::clone(&node)));
-        node.work.spawn(records::write(Arc::clone(&node)));
+        node.work.spawn(state_writer::write(Arc::clone(&node)));
         node.work.spawn(volumes::report_sizes(Arc::clone(&node), managers));
-        node.work.spawn(disk::watch_room(Arc::clone(&node)));
-        node.work.spawn(disk::watch_writers(Arc::clone(&node)));
+        node.work.spawn(disk_watch::watch_room(Arc::clone(&node)));
+        node.work.spawn(disk_watch::watch_writers(Arc::clone(&node)));
         Ok((Arc::new(Self { node }), recovered))
     }
 }
@@ -279,7 +279,7 @@ impl Executor for LocalExecutor {
             Operation::OpenNetwork(place) => data_path::open(node, place),
             Operation::ProgramMesh(mesh) => data_path::program_mesh(node, mesh),
             Operation::ProgramNetworks(tables) => networks::program(node, tables),
-            Operation::AnswerBalancers(wanted) => balancers::answer(&node, wanted),
+            Operation::AnswerBalancers(wanted) => health_port::answer(&node, wanted),
             Operation::AskHosts { addresses, port } => data_path::ask_hosts(&node, addresses, port),
             Operation::SetPorts(assignment) => data_path::set_ports(node, assignment),
             Operation::Adopt(assignment) => data_path::take_over(node, assignment),
@@ -367,7 +367,7 @@ impl Executor for LocalExecutor {
     }
 
     fn examine_networks(&self, wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {
-        examine::examine(Arc::clone(&self.node), wanted).boxed()
+        network_report::examine(Arc::clone(&self.node), wanted).boxed()
     }
 
     fn stop(&self) -> BoxFuture<'_, ()> {
@@ -379,7 +379,7 @@ impl Executor for LocalExecutor {
     fn hand_over(&self) -> BoxFuture<'_, ()> {
         let node = Arc::clone(&self.node);
         // A panic has been reported by its own hook.
-        tokio::task::spawn_blocking(move || firewall::hand_over(&node)).map(drop).boxed()
+        tokio::task::spawn_blocking(move || firewall_holder::hand_over(&node)).map(drop).boxed()
     }
 
     fn clear(&self) -> BoxFuture<'_, Result<(), String>> {

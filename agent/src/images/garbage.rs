@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 use swarm_agent_core::ImageRefKey;
 use swarm_image::{Digest, ImageManifest, LayerStore};
 
-use super::record::Record;
+use super::usage_records::Record;
 use super::{Images, Store};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Content of no image stays for this long: the next attempt of a fetch that failed goes on from it.
 const KEEP_UNFINISHED: Duration = Duration::from_secs(3600);
@@ -130,7 +130,7 @@ mod tests {
     use swarm_model::{ImageRef, PullSource};
 
     use super::*;
-    use crate::managers::{Managers, UnreachableError};
+    use crate::manager_connections::{Managers, UnreachableError};
 
     fn open(directory: &Path) -> Images {
         let unreachable = |manager| {

@@ -21,9 +21,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Store;
-use super::cluster::ask_any;
+use super::from_managers::ask_any;
 use super::progress::Meter;
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// What changed in an image is held in memory. More than that is better had from other nodes, too.
 const MAX_CHANGED_BYTES: u64 = 16 << 20;

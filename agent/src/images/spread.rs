@@ -25,8 +25,8 @@ use swarm_proto::v1::share_image_request::Stage;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::cluster::stored_document;
-use crate::managers::Managers;
+use super::from_managers::stored_document;
+use crate::manager_connections::Managers;
 use pieces::{Layout, Stock};
 use serve::MAX_GIVING;
 use tracker::{News, Tracker};

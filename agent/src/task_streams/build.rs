@@ -30,7 +30,7 @@ use tonic::{Status, Streaming};
 use super::volume::{begin, end, receive};
 use super::{Ends, Node, not_tried, refuse, say, see_out};
 use crate::builds::{Asked, BuildError, BuildEvent, BuildFiles, BuildRequest, BuiltImage, SshAgents};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// That the operator has not taken; more hold up the build.
 const MAX_EVENTS: usize = 64;

@@ -11,7 +11,7 @@ use swarm_runtime::{Container, Process, Usage};
 use tonic::Status;
 
 use super::{Ends, Node, Refusal, not_tried, refuse, say, see_out};
-use crate::text::chain;
+use crate::error_text::chain;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Tasks that are looked at for one operator.

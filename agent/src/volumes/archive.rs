@@ -21,7 +21,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Archive, Builder, Entry, EntryType, Header};
 
-use super::attributes::{self, Attributes, WithoutAttributes};
+use super::xattrs::{self, Attributes, WithoutAttributes};
 use super::{KEEP_FREE_BYTES, sparse};
 
 /// Levels of directories; each costs an open file.
@@ -135,7 +135,7 @@ impl<W: Write> Packer<W> {
         for name in names.split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok()) {
             let mut value = Vec::with_capacity(ATTRIBUTES_BYTES);
             if !name.is_empty() && fgetxattr(&file, name, spare_capacity(&mut value)).is_ok() {
-                found.push((format!("{}{name}", attributes::PREFIX), value));
+                found.push((format!("{}{name}", xattrs::PREFIX), value));
             }
         }
         self.archive
@@ -284,7 +284,7 @@ impl Unpacker<'_> {
         } else if attributes.is_empty() || kind.is_symlink() || kind.is_hard_link() {
             Ok(())
         } else {
-            attributes::set(self.open(&path)?, &attributes)
+            xattrs::set(self.open(&path)?, &attributes)
         }
     }
 
@@ -302,7 +302,7 @@ impl Unpacker<'_> {
     fn leave(&mut self, is_left: impl Fn(&Entered) -> bool) -> io::Result<()> {
         while let Some(left) = self.entered.pop_if(|entered| is_left(entered)) {
             let directory = self.open(&left.path)?;
-            attributes::set(&directory, &left.attributes)?;
+            xattrs::set(&directory, &left.attributes)?;
             let last_modification = Timespec { tv_sec: left.modified_seconds.cast_signed(), tv_nsec: 0 };
             let last_access = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
             futimens(&directory, &Timestamps { last_access, last_modification })?;

@@ -31,7 +31,7 @@ use swarm_model::{
 
 use crate::api::{AnyAnswer, AnyCommand, ApiError, Kind, StackChange};
 use crate::leader::Volumes;
-use crate::member_changes::RaftStatus;
+use crate::raft_membership::RaftStatus;
 use crate::store::{Action, ApplyError, Store};
 
 pub(crate) use claims::{Claims, PendingClaims};

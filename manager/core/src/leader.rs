@@ -5,16 +5,16 @@
 //! reports. Decisions themselves are functions of values, in `orchestrator` and `scheduler`.
 
 mod certificates;
-mod changes;
+mod committed_changes;
 mod departures;
 mod dependencies;
 mod dirty_slots;
 mod encryption;
-mod formats;
+mod format_negotiation;
 mod global;
 mod guests;
 mod lost_nodes;
-mod managers;
+mod manager_addresses;
 mod moves;
 mod networks;
 mod plan;

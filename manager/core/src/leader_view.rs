@@ -1,6 +1,6 @@
 //! Objects as operators see them: what is replicated, with what the leader observes beside it.
 
-mod data;
+mod waiting_for_data;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -17,8 +17,8 @@ use crate::api::{
 };
 use crate::interface::Config;
 use crate::leader::Leader;
-use crate::member_changes::RaftStatus;
 use crate::orchestrator::ended_well;
+use crate::raft_membership::RaftStatus;
 use crate::store::Store;
 
 /// Those in the networks that a spec names.

@@ -13,10 +13,10 @@ mod admission;
 mod overview;
 mod queries;
 
+mod cron;
 mod leader;
-mod member_changes;
 pub mod orchestrator;
-mod schedule;
+mod raft_membership;
 pub mod scheduler;
 
 pub mod recovery;
@@ -24,7 +24,7 @@ pub mod recovery;
 mod consensus;
 mod dispatcher;
 mod fleet;
-mod formats;
+mod format_versions;
 mod store;
 
 mod addresses;
@@ -35,6 +35,6 @@ mod reason;
 mod volume_destinations;
 mod watch;
 
-pub use formats::unknown_part;
+pub use format_versions::unknown_part;
 pub use manager_core::{FULL_GROUP, ManagerCore, Replica, StartError};
-pub use member_changes::first_raft_id;
+pub use raft_membership::first_raft_id;

@@ -4,16 +4,16 @@
 //! requests are admitted, the leader decides over what is dirty, and agents and watchers are told. It decides nothing
 //! itself.
 
+mod apply_committed;
 mod bootstrap;
 mod checkpoints;
-mod for_checkers;
-mod proposers;
+mod inspection;
+mod own_proposals;
+mod pending_proposals;
 mod reads;
 mod requests;
-mod rounds;
 mod sessions;
-mod steer;
-mod tell;
+mod shell_notices;
 
 use std::hash::{BuildHasher, Hasher};
 
@@ -25,14 +25,14 @@ use crate::consensus::{Consensus, RecoverError};
 use crate::interface::{Config, Effect, Event, Leadership, Recovered};
 use crate::leader::Leader;
 use crate::leader_view::LeaderView;
-use crate::member_changes::RaftStatus;
 use crate::overview::Overview;
+use crate::raft_membership::RaftStatus;
 use crate::randomness::Ids;
 use crate::store::{DecodeError, Operators, RemovedNodes, Store};
 use crate::watch::Watch;
 use checkpoints::Checkpoints;
-pub use for_checkers::Replica;
-use proposers::Writes;
+pub use inspection::Replica;
+use pending_proposals::Writes;
 use reads::Reads;
 use requests::Inbox;
 

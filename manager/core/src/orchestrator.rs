@@ -21,39 +21,39 @@ mod remark;
 
 mod eviction;
 mod fence;
-mod finish;
 mod guests;
 mod modes;
 mod reaper;
 mod reconcile_slot;
 mod restart;
+mod task_outcomes;
 mod update;
 
 mod attempt;
-mod clean;
+mod clean_slots;
 mod plan_builder;
 mod slot;
 mod slots;
-mod target;
+mod target_spec;
 
 #[cfg(test)]
 mod tests;
 
 use swarm_model::{TaskId, Timestamp};
 
-pub(crate) use clean::{is_clean, may_leave_out};
+pub(crate) use clean_slots::{is_clean, may_leave_out};
 pub use input::{
     Carrier, NodeCondition, Observed, Place, Places, Room, ServiceInput, SlotData, TaskInput, Waits,
 };
 pub use plan::{ServicePlan, TaskAction};
 pub use remark::Remark;
-pub(crate) use target::{did_its_work, ended_well, is_same, makes_same_tasks, placement};
+pub(crate) use target_spec::{did_its_work, ended_well, is_same, makes_same_tasks, placement};
 pub(crate) use update::proven_revision;
 
 use plan_builder::PlanBuilder;
 use slot::Slot;
 use slots::Slots;
-use target::{Phase, Target};
+use target_spec::{Phase, Target};
 
 /// Decides for one service. `now` is the leader's clock; `new_task_id` draws ids.
 pub fn reconcile(
@@ -76,7 +76,7 @@ pub fn reconcile(
 
     modes::drop_surplus(&mut slots, view, &mut builder);
     for slot in &mut slots {
-        finish::finish_ended(slot, view.service, &mut builder);
+        task_outcomes::finish_ended(slot, view.service, &mut builder);
         fence::take_over(slot, view.service, &mut builder);
         guests::part(slot, &mut builder);
     }

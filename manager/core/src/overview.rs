@@ -10,17 +10,17 @@
 //! Nothing is kept unless somebody looks. While somebody does, a service is looked at again when something about it changed, or its
 //! time has come: so an open view costs next to nothing, however many tasks there are.
 
-mod cause;
-mod changes;
 mod cluster;
 mod explain;
+mod headline;
 mod nodes;
 mod problems;
+mod recent_changes;
 mod service;
 mod slot;
-mod verdict;
+mod slot_causes;
 mod view;
-mod words;
+mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -32,9 +32,9 @@ use swarm_model::{NodeId, Resources, ServiceId, Timestamp};
 use crate::api::{Change, ObjectId};
 use crate::leader_view::LeaderView;
 use crate::store::Store;
-use changes::Changes;
 pub(crate) use nodes::name as node_name;
 use problems::Problems;
+use recent_changes::Changes;
 use service::Glance;
 pub use view::{
     ClusterOverview, Excluded, Explanation, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
@@ -159,7 +159,7 @@ impl Overview {
             key(a).cmp(&key(b))
         });
         let mut overview = ClusterOverview {
-            verdict: verdict::verdict(&problems.found),
+            verdict: headline::verdict(&problems.found),
             detail: String::new(),
             largest_free: largest_free(&nodes),
             problems: problems.found,
@@ -167,7 +167,7 @@ impl Overview {
             services,
             nodes,
         };
-        overview.detail = verdict::detail(&overview);
+        overview.detail = headline::detail(&overview);
         overview
     }
 

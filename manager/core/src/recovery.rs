@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
     use crate::interface::{Config, Effect, LogEntry};
-    use crate::member_changes::first_raft_id;
+    use crate::raft_membership::first_raft_id;
     use crate::store::tests::{cluster, node};
     use crate::{ManagerCore, interface};
 

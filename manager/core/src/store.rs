@@ -11,14 +11,14 @@ mod guests;
 mod indexes;
 mod networks;
 mod operators;
-mod removed;
-mod replicated;
 mod service_record;
 mod stacks;
 mod stored_object;
 mod table;
+mod tables;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tombstones;
 mod volumes;
 
 use std::net::Ipv4Addr;
@@ -38,16 +38,16 @@ pub use capture::Capture;
 pub(crate) use capture::Unsaved;
 pub(crate) use networks::Rival;
 pub use operators::Operators;
-pub use removed::RemovedNodes;
 pub(crate) use service_record::ServiceRecord;
 pub(crate) use stacks::stack_of;
 pub(crate) use stored_object::{DecodeError, clock_of};
 pub use stored_object::{ObjectKey, StoredObject};
+pub use tombstones::RemovedNodes;
 pub(crate) use volumes::Home;
 
 use indexes::Indexes;
-use replicated::{FORMAT, Tables};
 use stored_object::only;
+use tables::{FORMAT, Tables};
 
 /// All tables at one log index. A clone is cheap, and stays as it is.
 #[derive(Debug, Clone, Default, PartialEq)]

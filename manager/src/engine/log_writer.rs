@@ -152,7 +152,7 @@ pub(super) struct LogWriter {
 impl LogWriter {
     fn run(mut self, work: &mpsc::Receiver<LogWork>, failure: &Failure, writing: &Writing) {
         let note = |since| *writing.lock().unwrap_or_else(PoisonError::into_inner) = since;
-        super::run::go_first();
+        super::core_thread::go_first();
         let mut patience = IDLE;
         loop {
             match work.recv_timeout(patience) {

@@ -6,7 +6,7 @@ use swarm_image::archive::{ImportError, SaveError};
 use swarm_image::{DigestError, ManifestError, Reference, ReferenceError, RegistryError, StoreError};
 use swarm_manager_core::api::ApiError;
 
-use crate::text::chain;
+use crate::error_text::chain;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {

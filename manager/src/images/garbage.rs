@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use super::Images;
 use crate::engine::Engine;
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// As large as an index or manifest may be.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;

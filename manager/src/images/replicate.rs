@@ -19,7 +19,7 @@ use tracing::{debug, info};
 
 use super::Images;
 use super::garbage::{MAX_DOCUMENTS, references};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// The replicated names are looked at this often; it takes one round of heartbeats.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

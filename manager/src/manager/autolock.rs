@@ -6,8 +6,8 @@ use swarm_model::Autolock;
 use tracing::error;
 
 use crate::engine::Engine;
+use crate::error_text::chain;
 use crate::keys::{Keyring, UnlockKey};
-use crate::text::chain;
 
 /// Before it is tried again to replace the key of the disk.
 const KEY_RETRY: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use swarm_pki::{AuthorityError, CredentialsError, TlsError};
 
 use super::BOOTSTRAP_TIMEOUT;
 use crate::engine::EngineError;
+use crate::force_new_cluster::RefoundError;
 use crate::keys::KeyError;
-use crate::refound::RefoundError;
 
 /// Why there is no manager.
 #[derive(Debug, thiserror::Error)]

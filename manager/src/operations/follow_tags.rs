@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Operations;
+use crate::error_text::chain;
 use crate::images::{AskRegistry, ResolvedImage};
-use crate::text::chain;
 
 /// Registries are asked this often. The cluster's own store tells by itself.
 const ASK_EVERY: Duration = Duration::from_mins(1);

@@ -1,15 +1,15 @@
 //! Operators who go into tasks, or look at them: which task is meant, who goes there, and that its agent is to open a stream.
 
-mod choose;
+mod choose_task;
 
 use swarm_manager_core::api::{ApiError, GetNode, GetTask, ListTasks, NoteVisit, TaskView};
 use swarm_model::{Actor, ManagerMessage, OperatorRole, TaskStreamCall};
 
 use super::{OperationError, Operations};
 use crate::engine::AGENT_PAUSE;
-use choose::{choose, nothing_runs, runs};
+use choose_task::{choose, nothing_runs, runs};
 
-pub(super) use choose::choose_writer;
+pub(super) use choose_task::choose_writer;
 
 /// What an operator wants to do in a task.
 #[derive(Debug)]

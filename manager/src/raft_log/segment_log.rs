@@ -10,7 +10,7 @@ use swarm_manager_core::interface::LogEntry;
 
 use super::disk::{Directory, Disk, DiskFile};
 use super::frame::{self, Found, Record, SEGMENT_HEADER, SegmentHeader};
-use super::spare::Spares;
+use super::spare_segments::Spares;
 use super::{LogError, LogStore, Recovered};
 use crate::keys::DataKey;
 

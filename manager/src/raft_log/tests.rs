@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::disk::{Disk, DiskFile};
-use super::faulty::{FaultyDisk, Left};
+use super::faulty_disk::{FaultyDisk, Left};
 use super::*;
 use crate::keys::DataKey;
 

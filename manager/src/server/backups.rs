@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 use tonic::{Request, Status};
 
-use super::status::from_convert;
+use super::grpc_status::from_convert;
 use super::task_streams::TaskStreamCalls;
 use crate::operations::{Operations, VolumeCall};
 

@@ -16,8 +16,8 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::forward;
-use super::status::refuse_removed;
+use super::forward_to_leader;
+use super::grpc_status::refuse_removed;
 use crate::operations::permissions::check;
 
 /// Before the name of an operation in the path of a call.
@@ -63,9 +63,9 @@ impl Gate {
         let caller = |request: &Request<Body>| request.extensions().get::<Caller>().copied();
         self.check_member(caller(request))?;
         if self.listener == Listener::Local {
-            request.extensions_mut().insert(forward::root_of(&self.hostname));
+            request.extensions_mut().insert(forward_to_leader::root_of(&self.hostname));
         }
-        forward::unwrap(request);
+        forward_to_leader::unwrap(request);
         let caller = caller(request);
         self.check_member(caller)?;
         if let Some(Caller::Operator(identity)) = caller {

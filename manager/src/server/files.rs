@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::Reply;
 use super::callers::asked;
-use super::status::from_convert;
+use super::grpc_status::from_convert;
 use crate::operations::Operations;
 
 #[tonic::async_trait]

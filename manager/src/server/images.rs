@@ -20,13 +20,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::callers::{actor, asked};
+use super::grpc_status::from_api;
 use super::sessions::calling_member;
-use super::status::from_api;
 use super::{Answers, Reply, answers, views};
+use crate::error_text::chain;
 use crate::images::Inspected;
 use crate::images::spread::{Ask, Stage};
 use crate::operations::{OperationError, Operations, Step};
-use crate::text::chain;
 
 /// Of a blob, per message.
 const CHUNK_BYTES: usize = 1 << 20;

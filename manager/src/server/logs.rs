@@ -7,8 +7,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Reply;
+use super::grpc_status::from_api;
 use super::sessions::calling_node;
-use super::status::from_api;
 use crate::operations::Operations;
 use crate::task_logs::{PublishError, Publisher, Target, Wanted};
 

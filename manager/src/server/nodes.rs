@@ -6,7 +6,7 @@ use swarm_proto::v1::nodes_server::Nodes;
 use tonic::{Request, Response, Status};
 
 use super::callers::asked;
-use super::status::from_convert;
+use super::grpc_status::from_convert;
 use super::{Reply, views};
 use crate::operations::Operations;
 

@@ -11,8 +11,8 @@ use swarm_proto::v1::raft_server::Raft;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Reply;
+use super::grpc_status::from_api;
 use super::sessions::calling_node;
-use super::status::from_api;
 use crate::engine::Engine;
 use crate::operations::Operations;
 

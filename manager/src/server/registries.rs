@@ -9,8 +9,8 @@ use tonic::{Request, Response, Status};
 
 use super::Reply;
 use super::callers::asked;
+use super::grpc_status::from_api;
 use super::sessions::calling_member;
-use super::status::from_api;
 use crate::images::{KnownRegistry, RegistryChange};
 use crate::operations::Operations;
 use crate::task_streams::Base;

@@ -7,7 +7,7 @@ use swarm_proto::v1::services_server::Services;
 use tonic::{Request, Response, Status};
 
 use super::callers::asked;
-use super::status::from_convert;
+use super::grpc_status::from_convert;
 use super::{Reply, views};
 use crate::images::AskRegistry;
 use crate::operations::Operations;

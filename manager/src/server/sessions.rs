@@ -21,10 +21,10 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 
 use super::Reply;
-use super::status::{from_api, from_convert, not_leader, refuse_removed};
+use super::grpc_status::{from_api, from_convert, not_leader, refuse_removed};
 use crate::engine::AgentSession;
 use crate::operations::Operations;
-use crate::peers::Peers;
+use crate::raft_transport::Peers;
 
 /// For an agent to say who and what it is, from opening the stream.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);

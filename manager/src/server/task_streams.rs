@@ -15,7 +15,7 @@ use swarm_proto::v1::to_task::Message as Heard;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::callers::{actor, asked};
-use super::forward::{Forward, Led};
+use super::forward_to_leader::{Forward, Led};
 use super::sessions::calling_member;
 use super::{Answers, Reply, backups, builds};
 use crate::operations::{BuildCall, Operations, Visit};

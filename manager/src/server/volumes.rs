@@ -11,7 +11,7 @@ use swarm_proto::v1::volumes_server::Volumes;
 use tonic::{Request, Response, Status};
 
 use super::callers::asked;
-use super::status::from_convert;
+use super::grpc_status::from_convert;
 use super::{Reply, views};
 use crate::operations::Operations;
 

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, open};
 
-mod repeated;
+mod incremental;
 
-pub use repeated::{Kept, Listing, Mark};
+pub use incremental::{Kept, Listing, Mark};
 
 /// Of an archive, before a file's content.
 const HEADERS_LIMIT_BYTES: u64 = 8 << 20;

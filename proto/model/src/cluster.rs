@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, Timestamp};
 
 /// Newest format of the replicated state that this version reads and writes. It rises with whatever an earlier manager would
-/// not understand, or would drop: an action, a field, another way to apply one. `manager/core/src/formats.rs` says what came
+/// not understand, or would drop: an action, a field, another way to apply one. `manager/core/src/format_versions.rs` says what came
 /// with which.
 pub const STATE_FORMAT: u32 = 12;
 

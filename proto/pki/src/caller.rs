@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
-use crate::coalesced::Coalesced;
+use crate::coalesced_writes::Coalesced;
 use crate::expelled::Cut;
 use crate::identity::NodeIdentity;
 use crate::operator::OperatorIdentity;

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::coalesced::Coalesced;
+use crate::coalesced_writes::Coalesced;
 use crate::credentials::Credentials;
 use crate::identity::manager_name;
 use crate::tls::{TlsError, client_config};

@@ -9,7 +9,7 @@ mod accept;
 mod authority;
 mod caller;
 mod clock_skew;
-mod coalesced;
+mod coalesced_writes;
 mod credentials;
 mod dial;
 mod expelled;
@@ -26,7 +26,7 @@ pub use accept::{
 };
 pub use authority::{Authority, AuthorityError, FormerError, SigningRequest, former_member};
 pub use caller::{Caller, Connection};
-pub use coalesced::Coalesced;
+pub use coalesced_writes::Coalesced;
 pub use credentials::{Credentials, CredentialsError, NodeKey};
 pub use dial::{CONNECT_TIMEOUT, DialError, Dialler};
 pub use expelled::Expelled;

@@ -10,12 +10,12 @@
 //! ```
 #![forbid(unsafe_code)]
 
-mod bucket;
 mod caller;
 mod directory;
+mod error_text;
 mod names;
 mod protocol;
-mod text;
+mod s3_bucket;
 pub mod worker;
 
 use std::fmt;

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use jiff::Timestamp;
 
-use crate::bucket::Bucket;
 use crate::directory::Directory;
+use crate::error_text::chain;
 use crate::names::{Backup, surplus};
 use crate::protocol::{self, Kind, Pieces};
-use crate::text::chain;
+use crate::s3_bucket::Bucket;
 use crate::{Destination, Job, Made, Store, Task};
 
 /// The argument by which the program is to be a worker.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::Command;
 use crate::config::Document;
 use crate::expand::Expander;
+use crate::instruction::Command;
 use crate::needed_stages::Needed;
 use crate::plan::Build;
 use crate::stage_state::State;

@@ -7,8 +7,8 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::command::Line;
-use crate::health::Healthcheck;
+use crate::healthcheck::Healthcheck;
+use crate::instruction::Line;
 
 /// Registries take no larger ones.
 const MAX_DOCUMENT_BYTES: usize = 4 << 20;

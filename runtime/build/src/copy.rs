@@ -1,8 +1,8 @@
 //! `COPY` and `ADD`: which files, to where, and as whose.
 
 use crate::builder::Builder;
-use crate::command::CopyLine;
 use crate::expand::Expander;
+use crate::instruction::CopyLine;
 use crate::parse::Heredoc;
 use crate::stage_state::State;
 use crate::{Ignore, Pattern, Source, path};

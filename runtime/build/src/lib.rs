@@ -8,16 +8,16 @@ mod plan;
 mod step;
 
 // What the text says.
-mod command;
 mod flags;
-mod health;
+mod healthcheck;
+mod instruction;
 mod parse;
+mod shell_words;
 mod stages;
-mod words;
 
 // What its names and variables stand for.
-mod arguments;
 mod expand;
+mod global_arguments;
 mod needed_stages;
 mod platform;
 mod substitute;
@@ -26,13 +26,13 @@ mod substitute;
 mod builder;
 mod config;
 mod copy;
+mod expose;
 mod mount;
-mod ports;
 mod run;
-mod signal;
 mod stage_state;
+mod stop_signal;
 
-mod key;
+mod cache_key;
 
 // Patterns of paths.
 mod glob;
@@ -46,10 +46,10 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 
-pub use arguments::unused;
+pub use cache_key::key;
 pub use copy::{Copy, CopyFrom, InlineFile};
+pub use global_arguments::unused;
 pub use ignore::Ignore;
-pub use key::key;
 pub use mount::{Mount, MountKind, Sharing};
 pub use path_pattern::Pattern;
 pub use plan::plan;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::Command;
 use crate::config::Document;
+use crate::instruction::Command;
 use crate::plan::Build;
 use crate::stages::{Origin, Written};
 use crate::{Error, mount, platform};

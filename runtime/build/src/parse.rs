@@ -1,7 +1,7 @@
 //! From a Dockerfile's text to its instructions: comments, directives, lines that go on, files written in the text itself.
 
 use crate::Error;
-use crate::words::{first, unquoted, words};
+use crate::shell_words::{first, unquoted, words};
 
 /// Real ones have a few kilobytes.
 pub(crate) const MAX_TEXT_BYTES: usize = 1 << 20;

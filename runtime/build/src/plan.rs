@@ -8,7 +8,7 @@ use crate::expand::{Expander, Variables};
 use crate::parse::parse;
 use crate::stage_state::State;
 use crate::stages::{self, Stage};
-use crate::{Answer, Error, Plan, Request, Source, arguments};
+use crate::{Answer, Error, Plan, Request, Source, global_arguments};
 
 /// What all stages have in common.
 #[derive(Clone, Copy)]
@@ -35,8 +35,8 @@ pub fn plan(request: &Request, images: &BTreeMap<String, String>) -> Result<Answ
     let target = stages::target(&stages, request.target.as_deref())?;
     let (escape, budget) = (dockerfile.escape, &Budget::default());
     let name = request.target.as_deref().or(stages[target].name.as_deref()).unwrap_or("default");
-    let mut arguments = arguments::global(request, name, &global, escape, budget)?;
-    let epoch = arguments::epoch(request, &mut arguments)?;
+    let mut arguments = global_arguments::global(request, name, &global, escape, budget)?;
+    let epoch = global_arguments::epoch(request, &mut arguments)?;
     let build = Build { request, stages: &stages, arguments: &arguments, escape, budget };
 
     let (needed, missing) = build.needed(target, images)?;

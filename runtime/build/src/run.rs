@@ -1,9 +1,9 @@
 //! `RUN`: the command, and all that it sees.
 
 use crate::builder::Builder;
-use crate::command::{Line, RunLine, with_heredocs};
+use crate::instruction::{Line, RunLine, with_heredocs};
+use crate::shell_words::words;
 use crate::stage_state::State;
-use crate::words::words;
 use crate::{InlineFile, Mount, mount, path};
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::Line;
 use crate::config::{DEFAULT_PATH, Document, Empty, quoted_list, set};
 use crate::expand::Variables;
-use crate::health::Healthcheck;
-use crate::{Operation, Source, path, ports, signal};
+use crate::healthcheck::Healthcheck;
+use crate::instruction::Line;
+use crate::{Operation, Source, expose, path, stop_signal};
 
 #[derive(Clone)]
 pub(crate) struct State {
@@ -91,7 +91,7 @@ impl State {
     pub fn expose(&mut self, ports: &[String]) -> Result<String, String> {
         let mut exposed = BTreeSet::new();
         for port in ports {
-            exposed.extend(ports::read(port)?);
+            exposed.extend(expose::read(port)?);
         }
         let history = format!("EXPOSE {}", set(&exposed));
         self.document.config.exposed_ports.extend(exposed.into_iter().map(|port| (port, Empty {})));
@@ -114,7 +114,7 @@ impl State {
     }
 
     pub fn set_stop_signal(&mut self, signal: String) -> Result<String, String> {
-        self.document.config.stop_signal = signal::check(signal)?;
+        self.document.config.stop_signal = stop_signal::check(signal)?;
         Ok(format!("STOPSIGNAL {}", self.document.config.stop_signal))
     }
 

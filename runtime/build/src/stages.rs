@@ -1,6 +1,6 @@
 //! The stages of a Dockerfile, and what the names in it mean.
 
-use crate::command::Command;
+use crate::instruction::Command;
 use crate::parse::{Dockerfile, Instruction, parse};
 use crate::plan::Build;
 use crate::suggest::suggestion;

@@ -20,18 +20,18 @@ use crate::{
 };
 
 mod docker;
-mod files;
-mod known;
+mod known_layers;
+mod members;
 mod oci;
 mod save;
 mod verify;
 mod write;
 
-pub use known::KnownLayers;
+pub use known_layers::KnownLayers;
 pub use save::{SaveError, save};
 pub use write::write;
 
-use files::Files;
+use members::Files;
 
 /// The largest archive that is read, decompressed: several of the largest images in use.
 pub const MAX_ARCHIVE_BYTES: u64 = 64 << 30;

@@ -44,8 +44,8 @@ pub use manifest::{
     media_type_of,
 };
 
-mod parts;
-pub use parts::Parts;
+mod export_parts;
+pub use export_parts::Parts;
 
 pub mod archive;
 

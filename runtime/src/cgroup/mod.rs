@@ -25,8 +25,8 @@ pub use layout::Layout;
 pub use limits::{Setting, weight};
 pub use shims::{ShimCgroup, join};
 
+use crate::atomic_files::read_bounded;
 use crate::container::Usage;
-use crate::files::read_bounded;
 use crate::spec::Resources;
 
 /// Most that is read of a file of a cgroup.

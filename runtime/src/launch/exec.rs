@@ -21,7 +21,7 @@ use super::user_namespace::UserNamespace;
 use super::{Failure, Report, privileges, profile, refuse, set_oom_score, user};
 use crate::cgroup::Cgroup;
 use crate::exec_session::ExecSpec;
-use crate::packet;
+use crate::fd_passing;
 use crate::spec::ContainerSpec;
 use crate::sys::{self, Fork, exit_now};
 
@@ -122,7 +122,7 @@ pub fn become_harmless() -> io::Result<()> {
 pub fn wait_for_word(report: &OwnedFd) {
     Report::Born.send(report, &[]);
     let mut word = [0];
-    match packet::receive(report, &mut word) {
+    match fd_passing::receive(report, &mut word) {
         Ok(received) if received.length > 0 => {}
         Ok(_) | Err(_) => exit_now(1),
     }

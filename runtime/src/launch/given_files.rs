@@ -14,14 +14,14 @@ use rustix::mount::{MountAttrFlags, MoveMountFlags, UnmountFlags, move_mount, un
 use rustix::process::fchdir;
 use rustix::thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_spaces, unshare_unsafe};
 
-use super::detached::DetachedMount;
+use super::detached_mounts::DetachedMount;
 use super::rootfs::{RootFs, leave_host_mounts};
 use super::user_namespace::{UserNamespace, owner_outside};
 use super::{Failure, reason};
+use crate::atomic_files::open_inside;
 use crate::confidential::GivenFile;
 use crate::container::ended;
 use crate::container_directory::Directory;
-use crate::files::open_inside;
 
 const ATTRIBUTES: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID.union(MountAttrFlags::MOUNT_ATTR_NODEV);
 /// Bits of a file's mode by which it is a program.

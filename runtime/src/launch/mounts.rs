@@ -14,14 +14,14 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, OpenTreeFlags, UnmountFlags, open_tree, unmount};
 
 use super::blueprint::{Content, MountPoint};
-use super::detached::DetachedMount;
+use super::detached_mounts::DetachedMount;
 use super::fill_volume::fill;
 use super::rootfs::{Overlay, RootFs};
 use super::user_namespace::UserNamespace;
 use super::{Failure, reason};
+use crate::atomic_files::open_inside;
 use crate::cgroup::{Cgroup, View};
 use crate::container_directory::Directory;
-use crate::files::open_inside;
 use crate::sys;
 
 /// No device opens here, nothing is executed.

@@ -19,11 +19,11 @@ use rustix::process::{fchdir, getcwd, pivot_root};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::blueprint::Root;
-use super::detached::DetachedMount;
+use super::detached_mounts::DetachedMount;
 use super::user_namespace::UserNamespace;
 use super::{Failure, reason};
+use crate::atomic_files::open_inside;
 use crate::container_directory::Directory;
-use crate::files::open_inside;
 use crate::sys;
 
 /// Longest value that the kernel takes in one piece when it configures a filesystem, less the

@@ -10,7 +10,7 @@ use rustix::mount::MountAttrFlags;
 use rustix::process::{ioctl_tiocsctty, setsid};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use super::detached::DetachedMount;
+use super::detached_mounts::DetachedMount;
 use super::rootfs::RootFs;
 use super::{Failure, Report, reason};
 use crate::exec_session::WindowSize;

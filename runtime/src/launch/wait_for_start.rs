@@ -11,7 +11,7 @@ use rustix::net::{SocketFlags, accept_with};
 
 use super::{Failure, Report};
 use crate::container_directory::Directory;
-use crate::packet;
+use crate::fd_passing;
 
 /// Its name in the container's directory; gone once the container was started.
 pub const SOCKET: &str = "start";
@@ -30,7 +30,7 @@ impl Held {
                 }
             };
             // One that is gone has not started anything.
-            if packet::receive(&connection, &mut [0; 1]).is_ok_and(|word| word.length > 0) {
+            if fd_passing::receive(&connection, &mut [0; 1]).is_ok_and(|word| word.length > 0) {
                 return Ok(connection);
             }
         }
@@ -38,8 +38,8 @@ impl Held {
 }
 
 pub fn listen(directory: &Directory) -> io::Result<OwnedFd> {
-    let socket = packet::open_socket(SocketFlags::CLOEXEC)?;
-    packet::with_address(directory, SOCKET, |address| rustix::net::bind(&socket, address))?;
+    let socket = fd_passing::open_socket(SocketFlags::CLOEXEC)?;
+    fd_passing::with_address(directory, SOCKET, |address| rustix::net::bind(&socket, address))?;
     rustix::net::listen(&socket, 1)?;
     Ok(socket)
 }
@@ -47,14 +47,14 @@ pub fn listen(directory: &Directory) -> io::Result<OwnedFd> {
 /// Starts the command of the container in this directory; returns when it runs.
 pub fn start(directory: &Directory) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::setup("reach the container's first process", &error);
-    let socket = packet::open_socket(SocketFlags::CLOEXEC).map_err(failed)?;
-    packet::with_address(directory, SOCKET, |address| rustix::net::connect(&socket, address))
+    let socket = fd_passing::open_socket(SocketFlags::CLOEXEC).map_err(failed)?;
+    fd_passing::with_address(directory, SOCKET, |address| rustix::net::connect(&socket, address))
         .map_err(failed)?;
     // From now on it counts as started.
     std::fs::remove_file(directory.join(SOCKET)).map_err(failed)?;
-    packet::send(&socket, b"!", &[]).map_err(failed)?;
+    fd_passing::send(&socket, b"!", &[]).map_err(failed)?;
     let mut started = false;
-    while let Some(report) = packet::receive_document(&socket).map_err(failed)? {
+    while let Some(report) = fd_passing::receive_document(&socket).map_err(failed)? {
         match report.content.map_err(|reason| failed(io::Error::other(reason)))? {
             Report::Failed(failure) => return Err(failure),
             Report::Executing => started = true,

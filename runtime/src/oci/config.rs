@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Error;
-use crate::files::read_bounded;
+use crate::atomic_files::read_bounded;
 use crate::launch::hooks::Hooks;
 use crate::launch::seccomp::Filter;
 use crate::launch::user_namespace::IdRange;

@@ -6,7 +6,7 @@ use rustix::fs::FileType;
 use rustix::thread::CapabilitySet;
 
 use super::config::{Config, Device, Mount, Process, Rlimit};
-use super::options::{self, Options};
+use super::mount_options::{self, Options};
 use crate::capabilities::known_to_this_host;
 use crate::launch::blueprint::{self, Blueprint, Content, Identity, MountPoint, Node, Rights, Root};
 use crate::launch::limited_resource;
@@ -49,7 +49,7 @@ pub fn blueprint(
         domain_name,
         root: Root::Directory(bundle.join(&config.root.path)),
         read_only_root: config.root.readonly,
-        root_propagation: options::propagation(&linux.rootfs_propagation)?,
+        root_propagation: mount_options::propagation(&linux.rootfs_propagation)?,
         own_cgroup_view: linux.namespaces.iter().any(|it| it.kind == "cgroup" && it.path == Path::new("")),
         mounts,
         devices,

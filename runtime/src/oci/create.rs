@@ -14,16 +14,16 @@ use super::config::{Config, Process, Resources};
 use super::convert::Source;
 use super::namespaces::Namespaces;
 use super::{Containers, Error, Record, Status, convert, json, resources};
+use crate::atomic_files::{self, Durability};
 use crate::cgroup::{Cgroup, Cpusets, DeviceProgram};
 use crate::exec_session::WindowSize;
-use crate::files::{self, Durability};
+use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::hooks::Errands;
 use crate::launch::standard_files::Wanted;
 use crate::launch::wait_for_start::{self, Held};
 use crate::launch::{self, Failure, Parts, Report, hooks};
-use crate::packet::{self, Document, receive_document};
 use crate::process::ProcessId;
-use crate::shim::sources::{self, Bind};
+use crate::shim::mount_sources::{self, Bind};
 use crate::spec::ContainerSpec;
 use crate::sys::{self, Fork};
 
@@ -96,7 +96,7 @@ impl Containers {
         self.limit(&record.cgroup, &config.linux.resources)?;
         let namespaces = Namespaces::open(&config.linux).map_err(Error::io("find the namespaces"))?;
         let binds: Vec<Bind<'_>> = sources.iter().map(Source::bind).collect();
-        let sources = sources::open(&binds, &[])?;
+        let sources = mount_sources::open(&binds, &[])?;
         let failed = || Error::io("start the container's first process");
         let state = record.state(id, Status::Created);
         let held = Held(wait_for_start::listen(&directory).map_err(failed())?);
@@ -189,7 +189,7 @@ pub fn await_made(
         match content.map_err(|reason| failed(io::Error::other(reason)))? {
             Report::Born => {
                 hooks()?;
-                packet::send(report, b"!", &[]).map_err(failed)?;
+                fd_passing::send(report, b"!", &[]).map_err(failed)?;
             }
             Report::Terminal => terminal = files.into_iter().next(),
             Report::Executing => made = true,
@@ -204,7 +204,7 @@ pub fn await_made(
 }
 
 pub fn write_pid(path: &Path, pid: i32) -> Result<(), Error> {
-    files::replace(path, pid.to_string().as_bytes(), Durability::Process)
+    atomic_files::replace(path, pid.to_string().as_bytes(), Durability::Process)
         .map_err(Error::io(format!("write {}", path.display())))
 }
 
@@ -212,7 +212,7 @@ pub fn write_pid(path: &Path, pid: i32) -> Result<(), Error> {
 pub fn hand_over(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Option<OwnedFd>, Error> {
     let (Some(outer), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
     let sent =
-        UnixStream::connect(path).and_then(|socket| packet::send(socket, b"/dev/ptmx", &[outer.as_fd()]));
+        UnixStream::connect(path).and_then(|socket| fd_passing::send(socket, b"/dev/ptmx", &[outer.as_fd()]));
     sent.map_err(Error::io(format!("hand the terminal over to {}", path.display())))?;
     Ok(None)
 }

@@ -12,9 +12,9 @@ use rustix::process::Pid;
 use super::config::{Config, Process};
 use super::create::{hand_over, standard_files, write_pid};
 use super::{Containers, Error, Status, convert};
+use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::user_namespace::UserNamespace;
 use crate::launch::{Failure, Report, exec};
-use crate::packet::{self, Document, receive_document};
 use crate::sys::{self, Fork};
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ fn await_running(report: &OwnedFd) -> Result<(Pid, Option<OwnedFd>), Failure> {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {
             Report::Born => {
                 process = sender;
-                packet::send(report, b"!", &[]).map_err(failed)?;
+                fd_passing::send(report, b"!", &[]).map_err(failed)?;
             }
             Report::Terminal => terminal = files.into_iter().next(),
             Report::Executing => {}

@@ -4,8 +4,8 @@ use rustix::thread::CapabilitySet;
 use serde_json::{Value, json};
 
 use super::VERSION;
+use super::mount_options::Options;
 use super::namespaces::KINDS;
-use super::options::Options;
 use crate::launch::seccomp::Filter;
 
 /// The Features structure of the OCI.

@@ -22,7 +22,7 @@ use crate::launch::standard_files::Wanted;
 use crate::launch::user_namespace::UserNamespace;
 use crate::launch::{self, Parts, profile};
 use crate::process::ProcessId;
-use crate::shim::sources::{self, Bind};
+use crate::shim::mount_sources::{self, Bind};
 use crate::spec::ContainerSpec;
 use crate::sys::{self, Fork};
 
@@ -83,7 +83,7 @@ impl Containers {
             let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("filter the devices"))?;
             program.restrict(&launch.cgroup, &rules)?;
         }
-        let sources = sources::open(&Bind::all(&launch.spec.mounts), &[])?;
+        let sources = mount_sources::open(&Bind::all(&launch.spec.mounts), &[])?;
         let users = launch.spec.private_users.then(UserNamespace::private).transpose().map_err(failed())?;
         let (report, report_end) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)

@@ -10,15 +10,15 @@
 //! The container's first process is a child of the caller, or of whoever collects his orphans: that one sees its end. There is no
 //! shim, and output goes where the caller's goes.
 
-mod attend;
+mod attach;
 mod config;
 mod convert;
 mod create;
 mod exec;
 mod features;
 mod foreground;
+mod mount_options;
 mod namespaces;
-mod options;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -32,16 +32,16 @@ use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use swarm_remove::remove_tree;
 
+use crate::atomic_files::{self, Durability};
 use crate::cgroup::{Cgroup, CgroupError, Layout};
 use crate::container::ended;
 use crate::container_directory::Directory;
-use crate::files::{self, Durability};
 use crate::launch::{Failure, hooks, wait_for_start};
 use crate::process::ProcessId;
 use crate::signal::Signal;
 use crate::spec::ContainerSpec;
 use crate::sys;
-pub use attend::attend;
+pub use attach::attend;
 use config::Config;
 pub use config::{Process, VERSION};
 pub use create::CreateOptions;
@@ -154,7 +154,7 @@ impl Record {
     const FILE: &str = "state.json";
 
     fn write(&self, directory: &Directory) -> io::Result<()> {
-        files::replace(&directory.join(Self::FILE), &serde_json::to_vec(self)?, Durability::Process)
+        atomic_files::replace(&directory.join(Self::FILE), &serde_json::to_vec(self)?, Durability::Process)
     }
 
     fn state(&self, id: &str, status: Status) -> State {
@@ -319,7 +319,7 @@ impl Containers {
         }
         let directory = self.directory(id);
         let failed = || Error::io(format!("read the state of container {id}"));
-        let record = match files::read_bounded(&directory.join(Record::FILE), RECORD_LIMIT_BYTES) {
+        let record = match atomic_files::read_bounded(&directory.join(Record::FILE), RECORD_LIMIT_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(Error::Missing(id.to_owned()));
             }

@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, pidfd_send_signal};
 
 use super::Spawner;
-use super::protocol::{self, Answer};
+use super::start_protocol::{self, Answer};
 use crate::container_directory::Directory;
 use crate::error::StartError;
 use crate::process::ProcessId;
@@ -47,7 +47,7 @@ pub fn spawn(spawner: &Spawner, directory: &Directory, limits: LogLimits) -> io:
         .create(true)
         .mode(0o600)
         .open(directory.join("shim.log"))?;
-    let (pidfd, process) = spawner.fork(&protocol::arguments(directory, limits), theirs, &log)?;
+    let (pidfd, process) = spawner.fork(&start_protocol::arguments(directory, limits), theirs, &log)?;
     Ok(Shim { socket, pidfd: Some(pidfd), process, log })
 }
 
@@ -66,9 +66,9 @@ impl Shim {
         kept: &[OwnedFd],
     ) -> Result<(OwnedFd, ProcessId), StartError> {
         let id = || id.to_owned();
-        let answer = protocol::send_start(&self.socket, netns, cgroup, confidential, kept)
+        let answer = start_protocol::send_start(&self.socket, netns, cgroup, confidential, kept)
             .and_then(|()| self.socket.set_read_timeout(Some(START_WAIT)))
-            .and_then(|()| protocol::receive_answer(&self.socket));
+            .and_then(|()| start_protocol::receive_answer(&self.socket));
         match answer {
             Ok(Some(Answer::Started(init))) => {
                 let pidfd = self.pidfd.take().expect("taken only here");

@@ -15,7 +15,7 @@ use rustix::time::{
     timerfd_create, timerfd_gettime, timerfd_settime,
 };
 
-use super::storage::Storage;
+use super::cut_off_storage::Storage;
 use crate::cgroup::Freezer;
 use crate::container_directory::{Directory, Launch};
 use crate::sys::{self, Fork, exit_now};

@@ -17,31 +17,31 @@ macro_rules! note {
     }};
 }
 
+mod abort_connections;
 mod client;
-mod connections;
-pub(crate) mod control;
-mod holder;
+pub(crate) mod control_protocol;
+mod cut_off_storage;
+mod fd_holder;
 pub(crate) mod lease;
+pub(crate) mod main_loop;
+pub(crate) mod mount_sources;
 mod nfs;
-mod program;
-mod protocol;
+mod program_copy;
 mod relays;
 mod sessions;
-pub(crate) mod sources;
 mod spawner;
+mod start_protocol;
 mod startup;
-mod storage;
-pub(crate) mod watch;
 
 use std::ffi::OsString;
 
 pub(crate) use client::{end, spawn};
-pub use holder::{Held, Holder};
-pub(crate) use program::{Program, run_protected};
-pub(crate) use protocol::FIRST_KEPT;
+pub use fd_holder::{Held, Holder};
+pub(crate) use program_copy::{Program, run_protected};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use sessions::conversation::converse;
 pub(crate) use spawner::Spawner;
+pub(crate) use start_protocol::FIRST_KEPT;
 
 use crate::sys::exit_now;
 
@@ -58,18 +58,18 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
         note!("the shim is started by the runtime, not by hand ({error})");
         exit_now(2)
     });
-    if holder::is_wanted(&arguments) {
-        let Err(error) = holder::hold(&arguments);
+    if fd_holder::is_wanted(&arguments) {
+        let Err(error) = fd_holder::hold(&arguments);
         note!("{error}");
         exit_now(NOT_STARTED);
     }
-    let Some((directory, limits)) = protocol::parse_arguments(arguments) else {
+    let Some((directory, limits)) = start_protocol::parse_arguments(arguments) else {
         note!("the shim is of another version than the daemon");
         exit_now(2);
     };
     let Some(started) = startup::start(&directory) else {
         exit_now(NOT_STARTED);
     };
-    watch::until_exit(started, &directory, limits);
+    main_loop::until_exit(started, &directory, limits);
     exit_now(0)
 }

@@ -18,7 +18,7 @@ use rustix::process::{
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::client::{kill_and_wait, wait};
-use super::control::RelayPorts;
+use super::control_protocol::RelayPorts;
 use crate::sys::{self, Fork, exit_now};
 
 /// Of one container.

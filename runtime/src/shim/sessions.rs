@@ -17,14 +17,14 @@ use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::net::{SocketFlags, accept_with};
 use rustix::process::{Pid, WaitStatus};
 
-use super::control::{Answer, Request, VERSION};
+use super::control_protocol::{Answer, Request, VERSION};
 use super::lease::Standstill;
 use super::relays::Relays;
 use crate::container_directory::Directory;
 use crate::exec_session::ExecSpec;
+use crate::fd_passing::{Document, receive_document, send_document};
 use crate::launch::Failure;
 use crate::logs::Stream;
-use crate::packet::{Document, receive_document, send_document};
 use attached::Attached;
 pub use attached::Copies;
 use exec::{Begun, Exec, Work};

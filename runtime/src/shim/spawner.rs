@@ -21,7 +21,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::{ARGUMENT, Program};
 use crate::allocator::allow_huge_pages;
 use crate::cgroup::{self, ShimCgroup};
-use crate::packet::{self, Packet};
+use crate::fd_passing::{self, Packet};
 use crate::process::ProcessId;
 use crate::sys::{self, Fork, exit_now};
 
@@ -125,9 +125,9 @@ impl Process {
     }
 
     fn ask(&self, request: &[u8], files: &[std::os::fd::BorrowedFd<'_>]) -> io::Result<(OwnedFd, ProcessId)> {
-        packet::send(&self.socket, request, files)?;
+        fd_passing::send(&self.socket, request, files)?;
         let mut pid = [0; size_of::<i32>()];
-        let Packet { files, .. } = packet::receive(&self.socket, &mut pid)?;
+        let Packet { files, .. } = fd_passing::receive(&self.socket, &mut pid)?;
         let gone = || io::Error::other("the process that starts shims ended, or could not fork");
         let pidfd = files.into_iter().next().ok_or_else(gone)?;
         Ok((pidfd, ProcessId::of(i32::from_ne_bytes(pid))?))
@@ -163,7 +163,7 @@ pub fn serve(arguments: impl Iterator<Item = OsString>) -> io::Result<Arguments>
     let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
     let mut request = vec![0; REQUEST_LIMIT_BYTES];
     loop {
-        let Packet { length, files, .. } = packet::receive(&socket, &mut request)?;
+        let Packet { length, files, .. } = fd_passing::receive(&socket, &mut request)?;
         if length == 0 {
             exit_now(0) // The daemon has ended.
         }
@@ -175,7 +175,7 @@ pub fn serve(arguments: impl Iterator<Item = OsString>) -> io::Result<Arguments>
         let pidfd = Pid::from_raw(forked).and_then(|shim| pidfd_open(shim, PidfdFlags::empty()).ok());
         let files: Vec<_> = pidfd.iter().map(AsFd::as_fd).collect();
         // Without a daemon the next look finds that out.
-        let _ = packet::send(&socket, &forked.to_ne_bytes(), &files);
+        let _ = fd_passing::send(&socket, &forked.to_ne_bytes(), &files);
     }
 }
 

@@ -14,19 +14,19 @@ use rustix::process::{Pid, PidfdFlags, WaitOptions, getpid, pidfd_open, waitpid}
 use rustix::thread::ThreadNameSpaceType;
 use serde_json::json;
 
-use super::control;
-use super::protocol::{self, Answer};
-use super::sources::{self, Bind};
-use super::storage::Storage;
+use super::control_protocol;
+use super::cut_off_storage::Storage;
+use super::mount_sources::{self, Bind};
+use super::start_protocol::{self, Answer};
 use crate::confidential::{Confidential, without_files};
 use crate::container_directory::{Directory, Launch, State};
 use crate::exec_session::WindowSize;
+use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::hooks::{self, Errands, Hooks};
 use crate::launch::standard_files::Wanted;
 use crate::launch::user_namespace::UserNamespace;
 use crate::launch::{self, Failure, Parts, Report, profile};
 use crate::oci::VERSION;
-use crate::packet::{self, Document, receive_document};
 use crate::process::ProcessId;
 use crate::spec::ContainerSpec;
 use crate::sys::{self, Fork, exit_now};
@@ -77,7 +77,7 @@ pub fn start(directory: &Directory) -> Option<Started> {
         }
     };
     let result = become_shim()
-        .and_then(|()| protocol::receive_start(&socket))
+        .and_then(|()| start_protocol::receive_start(&socket))
         .map_err(|error| Failure::setup("prepare the shim", &error))
         .and_then(|files| match files {
             Some(files) => launch(directory, files),
@@ -87,7 +87,7 @@ pub fn start(directory: &Directory) -> Option<Started> {
         Ok((init, started)) => (Answer::Started(init), Some(started)),
         Err(failure) => (Answer::Failed(failure), None),
     };
-    protocol::send_answer(&socket, &answer);
+    start_protocol::send_answer(&socket, &answer);
     started
 }
 
@@ -120,14 +120,14 @@ fn become_shim() -> io::Result<()> {
     Ok(())
 }
 
-fn launch(directory: &Directory, mut files: protocol::Files) -> Result<(ProcessId, Started), Failure> {
+fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(ProcessId, Started), Failure> {
     let launch =
         Launch::read(directory).map_err(|error| Failure::setup("read what is to be started", &error))?;
     if launch.spec.hooks != Hooks::default() {
         write_bundle(directory)?;
     }
     let binds = Bind::all(&launch.spec.mounts);
-    let sources = sources::open(&binds, &launch.shared)?;
+    let sources = mount_sources::open(&binds, &launch.shared)?;
     let failed = |error: io::Error| Failure::setup("start the container's first process", &error);
     let users = launch.spec.private_users.then(UserNamespace::private).transpose().map_err(failed)?;
     let (report, report_end) =
@@ -173,7 +173,7 @@ fn launch(directory: &Directory, mut files: protocol::Files) -> Result<(ProcessI
                 hooks::run(create_runtime, &state)
             })?;
             let streams = outer.or(terminal).ok_or_else(|| failed(io::Error::other("it has no terminal")))?;
-            let control = control::listen(directory)
+            let control = control_protocol::listen(directory)
                 .map_err(|error| Failure::setup("make the container's control socket", &error))?;
             let own = ProcessId::of(getpid().as_raw_nonzero().get()).map_err(failed)?;
             State { shim: own, init: identity }.write(directory).map_err(failed)?;
@@ -243,7 +243,7 @@ fn await_command(
             }
             Report::Born => {
                 hooks()?;
-                packet::send(report, b"!", &[]).map_err(|error| failed(&error))?;
+                fd_passing::send(report, b"!", &[]).map_err(|error| failed(&error))?;
             }
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use crate::memory::{Memory, Share};
+use crate::memory_budget::{Memory, Share};
 use crate::protocol::DATA_LIMIT_BYTES;
 
 /// Parts that share a piece of memory: few, so that a file with much air in it costs little.

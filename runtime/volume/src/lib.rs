@@ -36,6 +36,6 @@ mod extents;
 #[allow(unsafe_code, reason = "asks the file system where a file is")]
 mod fiemap;
 mod hashes;
-mod memory;
-pub use memory::Memory;
+mod memory_budget;
+pub use memory_budget::Memory;
 mod trace;

@@ -20,7 +20,7 @@ use swarm_remove::remove_tree;
 
 use crate::attributes::Attributes;
 use crate::hashes::Hashing;
-use crate::memory::Memory;
+use crate::memory_budget::Memory;
 use crate::protocol::HASHES_LIMIT;
 use crate::receiver::Destination;
 use crate::tree::{self, Kind};

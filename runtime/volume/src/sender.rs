@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use crate::attributes::Attributes;
 use crate::extents::{self, Extent};
 use crate::hashes::{Hashes, Hashing};
-use crate::memory::Memory;
+use crate::memory_budget::Memory;
 use crate::progress::Progress;
 use crate::protocol::{Answer, DATA_LIMIT_BYTES, Moment, Say, VERSION, Wire};
 use crate::renames::{self, Change};

@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::memory::{Memory, Share, host_bytes};
+use crate::memory_budget::{Memory, Share, host_bytes};
 
 /// From the volume's own directory, which is the empty path. Bytes without a zero.
 pub type Path = Vec<u8>;

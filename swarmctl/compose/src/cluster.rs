@@ -4,18 +4,18 @@
 
 mod build;
 mod draft;
-mod local;
-mod meaning;
+mod key_support;
+mod local_files;
 mod mounts;
 mod network;
-mod ours;
 mod pre_start;
-mod reference;
+mod reference_page;
 mod service;
-mod shared;
+mod shared_objects;
+mod x_swarm;
 
 pub use build::Build;
-pub use reference::reference;
+pub use reference_page::reference;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -23,8 +23,8 @@ use std::rc::Rc;
 use swarm_model::{FileKind, NetworkSpec, ServiceSpec};
 
 use crate::error::Error;
-use crate::node::Place;
 use crate::project::Project;
+use crate::yaml_node::Place;
 use draft::Draft;
 
 /// All that belongs to an application. The names are the cluster's, with the application's in front.
@@ -111,22 +111,22 @@ impl Stack {
     pub fn new(project: &Project, look: &dyn Fn(&str, bool) -> Local) -> Result<Self, Error> {
         let inactive = project.disabled.keys().map(|name| format!("{}_{name}", project.name)).collect();
         let mut stack = Self { inactive, ..Self::default() };
-        let shared = Rc::new(shared::read(project, &mut stack)?);
-        let written = local::written(project);
+        let shared = Rc::new(shared_objects::read(project, &mut stack)?);
+        let written = local_files::written(project);
         let look = |path: &str| look(path, written.contains(path));
         for (name, node) in project.entries("services") {
             let within = |error: Error| error.within(name).within("services");
             let mut draft = Draft::new(name, node, &shared);
             let key = format!("services.{name}");
-            meaning::apply(service::LINES, node, &mut draft, &key, &mut stack.notes).map_err(within)?;
+            key_support::apply(service::LINES, node, &mut draft, &key, &mut stack.notes).map_err(within)?;
             if let Some(node) = node.get("build") {
                 let build = build::read(node, &format!("{key}.build"), &shared, &mut stack);
                 draft.member.build = Some(build.map_err(|error| within(error.within("build")))?);
             }
             if let Some(ours) = node.get("x-swarm") {
-                ours::apply(ours, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
+                x_swarm::apply(ours, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
             }
-            local::mount(&mut draft, &mut stack, project, &look);
+            local_files::mount(&mut draft, &mut stack, project, &look);
             let mut member = draft.finish(node).map_err(within)?;
             for (step, job) in pre_start::steps(name, node, &mut member) {
                 if project.entries("services").any(|(other, _)| *other == step) {

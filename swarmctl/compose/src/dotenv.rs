@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::{Filler, Variables};
-use crate::node::Place;
+use crate::yaml_node::Place;
 
 /// Adds what a file says to `variables`. What it names without a value, and what its values name, is looked up first, then among
 /// what has been read.

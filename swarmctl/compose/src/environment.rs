@@ -4,8 +4,8 @@ use crate::dotenv;
 use crate::error::Error;
 use crate::interpolate::Variables;
 use crate::load::Loader;
-use crate::node::{Map, Node, Value};
 use crate::project::Project;
+use crate::yaml_node::{Map, Node, Value};
 
 /// Puts what `env_file` and `label_file` name in place of them.
 pub fn add_files(project: &mut Project, loader: &Loader<'_>) -> Result<(), Error> {

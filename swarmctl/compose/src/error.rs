@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::node::Place;
+use crate::yaml_node::Place;
 
 /// For whoever wrote the files.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -65,6 +65,6 @@ const DEVICE_REQUEST: &[Key] = &[
 ];
 
 /// What stands in front of the `=`, or all of it.
-fn text_name(node: &crate::node::Node) -> String {
+fn text_name(node: &crate::yaml_node::Node) -> String {
     node.shown().unwrap_or_default().split('=').next().unwrap_or_default().to_owned()
 }

@@ -10,7 +10,7 @@ pub use read::Scope;
 pub use short::*;
 
 use crate::error::Error;
-use crate::node::Node;
+use crate::yaml_node::Node;
 
 #[derive(Clone, Copy)]
 pub enum Kind {

@@ -6,8 +6,8 @@
 #![forbid(unsafe_code)]
 
 mod error;
-mod node;
 mod project;
+mod yaml_node;
 
 // From texts to what they say.
 mod dotenv;
@@ -19,13 +19,13 @@ mod yaml;
 // What it means.
 mod keys;
 mod kind;
+mod shell_words;
 mod units;
-mod words;
 
 // What follows from all of it.
-mod checks;
+mod contradictions;
 mod environment;
-mod normal;
+mod implied_defaults;
 mod references;
 mod selection;
 
@@ -38,8 +38,8 @@ pub use budget::MAX_FILE;
 pub use error::Error;
 pub use interpolate::Variables;
 pub use kind::Form;
-pub use node::{Map, Node, Place, Replaces, Value};
 pub use project::{Project, Request, open};
+pub use yaml_node::{Map, Node, Place, Replaces, Value};
 
 /// Where files are read. Paths are absolute, but for `-`, which is the standard input.
 pub trait Files {

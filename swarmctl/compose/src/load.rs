@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::interpolate::{Filler, Variables};
 use crate::keys::{APPLICATION, SERVICE};
 use crate::kind::{Kind, Scope};
-use crate::node::{Map, Node, Replaces, Value, settle};
+use crate::yaml_node::{Map, Node, Replaces, Value, settle};
 use crate::{dotenv, paths, yaml};
 
 /// Services that extend each other, and files that include each other.

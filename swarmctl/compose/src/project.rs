@@ -10,8 +10,8 @@ use crate::interpolate::Variables;
 use crate::keys::APPLICATION;
 use crate::kind::{Form, Printed, Scope};
 use crate::load::{Loader, Text};
-use crate::node::{Map, Node, Value};
-use crate::{checks, environment, normal, paths, references};
+use crate::yaml_node::{Map, Node, Value};
+use crate::{contradictions, environment, implied_defaults, paths, references};
 
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDES: [&str; 4] = [
@@ -73,7 +73,7 @@ pub fn open(request: &Request, files: &dyn Files) -> Result<Project, Error> {
     let (name, is_named) = name(request, &found.texts, &loader, &scope)?;
     scope.variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut application = loader.load(&found.texts, &scope, &[])?;
-    normal::normalise(&mut application, &name)?;
+    implied_defaults::normalise(&mut application, &name)?;
     let mut project = Project {
         name,
         is_named,
@@ -86,7 +86,7 @@ pub fn open(request: &Request, files: &dyn Files) -> Result<Project, Error> {
         unset: BTreeSet::new(),
     };
     project.apply_profiles();
-    checks::check(&mut project)?;
+    contradictions::check(&mut project)?;
     references::check(&project)?;
     environment::add_files(&mut project, &loader)?;
     project.drop_unused();

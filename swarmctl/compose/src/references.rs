@@ -1,9 +1,9 @@
 //! Names that services use have to be somebody's.
 
 use crate::error::Error;
-use crate::node::Node;
 use crate::project::Project;
 use crate::selection::{files, mounted};
+use crate::yaml_node::Node;
 
 pub fn check(project: &Project) -> Result<(), Error> {
     for (name, service) in project.entries("services") {

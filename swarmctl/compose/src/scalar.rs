@@ -1,7 +1,7 @@
 //! What unquoted words of YAML mean to Compose, which reads them by YAML 1.2 with the numbers of 1.1: `0440` is octal, `yes` a word.
 //! Dates are words too.
 
-use crate::node::Value;
+use crate::yaml_node::Value;
 
 pub fn resolve(word: &str) -> Value {
     match word {

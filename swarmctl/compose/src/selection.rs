@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::Error;
-use crate::node::{Map, Node};
 use crate::project::Project;
+use crate::yaml_node::{Map, Node};
 
 impl Project {
     /// Takes out services that have profiles, none of which is active.

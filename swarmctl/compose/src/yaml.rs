@@ -8,8 +8,8 @@ use granit_parser::{Event, Marker, Parser, ScalarStyle, StrInput, Tag};
 
 use crate::budget::{Budget, MAX_DEPTH, MAX_FILE};
 use crate::error::Error;
-use crate::node::{Map, Node, Place, Replaces, Value};
 use crate::scalar::resolve;
+use crate::yaml_node::{Map, Node, Place, Replaces, Value};
 
 /// Texts count for more than one node where they are long.
 const BYTES_OF_NODE: usize = 64;

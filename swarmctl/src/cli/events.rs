@@ -1,7 +1,5 @@
 //! `events`.
 
-use std::time::Duration;
-
 use clap::{Args, ValueEnum};
 use swarm_proto::v1;
 
@@ -63,4 +61,3 @@ impl EventKind {
         }
     }
 }
-

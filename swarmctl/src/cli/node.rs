@@ -1,10 +1,9 @@
 //! `node`.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{FormatArgs, ListArgs};
+use super::ListArgs;
+use crate::output::Format;
 use crate::parse;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -85,4 +84,3 @@ pub enum NodeCommand {
         force: bool,
     },
 }
-

@@ -25,4 +25,3 @@ pub struct RunArgs {
     #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "2m")]
     pub timeout: Duration,
 }
-

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{FormatArgs, ListArgs};
+use super::ListArgs;
 use crate::flags::{CreateFlags, UpdateFlags};
+use crate::output::Format;
 use crate::parse;
 
 #[derive(Debug, Args)]
@@ -153,4 +154,3 @@ pub enum TaskCommand {
         tasks: Vec<String>,
     },
 }
-

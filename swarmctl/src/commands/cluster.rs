@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_proto::v1;
 
-use super::{encryption, lock, recovery};
+use super::{autolock, encryption, recovery};
 use crate::cli::{Availability, ClusterCommand, InitArgs, Role, SilenceArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -40,8 +40,8 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             }
         }
         ClusterCommand::Ca { rotate, detach, quiet } => super::ca::run(client, rotate, detach, quiet).await?,
-        ClusterCommand::UnlockKey { quiet, rotate } => lock::key(client, quiet, rotate).await?,
-        ClusterCommand::Unlock => lock::unlock(client).await?,
+        ClusterCommand::UnlockKey { quiet, rotate } => autolock::key(client, quiet, rotate).await?,
+        ClusterCommand::Unlock => autolock::unlock(client).await?,
         ClusterCommand::Backup { file, verify: true, .. } => recovery::verify(&file)?,
         ClusterCommand::Backup { file, verify: false, key_file } => {
             recovery::backup(client, &file, key_file.as_deref()).await?;
@@ -158,7 +158,7 @@ async fn initialise(client: &Client, init: InitArgs) -> Result<()> {
     println!("To add a manager, run 'swarmctl cluster join-token manager' and follow what it says.");
     if init.autolock {
         println!();
-        lock::set(client, true).await?;
+        autolock::set(client, true).await?;
     }
     Ok(())
 }
@@ -171,7 +171,7 @@ async fn update(client: &Client, cert_expiry: Option<Duration>, autolock: Option
         );
     }
     match autolock {
-        Some(autolock) => lock::set(client, autolock).await,
+        Some(autolock) => autolock::set(client, autolock).await,
         None => Ok(()),
     }
 }

@@ -4,7 +4,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
 
 use super::node::message;
-use super::volume::{backup, warm};
+use super::volume::{backup, warm_copies};
 use super::{encryption, network};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -102,7 +102,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     let volumes = volumes.map(|answer| answer.into_inner().volumes).unwrap_or_default();
     let late =
         |text: String| finding("warm copies", Warning, &text, "swarmctl volume inspect shows all copies");
-    findings.extend(volumes.iter().flat_map(warm::problems).map(late));
+    findings.extend(volumes.iter().flat_map(warm_copies::problems).map(late));
     findings.extend(of_backups(&volumes));
     if let Ok(cluster) = encryption::get(client).await {
         findings.extend(encryption::findings(&cluster));

@@ -1,6 +1,6 @@
 //! `network create|ls|inspect|doctor|rm|prune`.
 
-mod ask;
+mod ask_nodes;
 mod connections;
 pub mod doctor;
 

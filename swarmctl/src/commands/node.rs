@@ -11,7 +11,7 @@ use super::print_objects;
 use super::relocate::{Loss, tell_of_data};
 use super::service::{counted_resources, generic_resources};
 use super::task;
-use super::volume::leaving;
+use super::volume::drain;
 use crate::cli::{Availability, ListArgs, NodeChange, NodeCommand, Role};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -65,7 +65,7 @@ async fn update(client: &Client, name: &str, change: NodeChange) -> Result<()> {
     let mut spec = found.spec.clone().unwrap_or_default();
     match availability {
         Some(Availability::Drain) if move_data => {
-            leaving::tell(client, name).await?;
+            drain::tell(client, name).await?;
             spec.set_availability(v1::NodeAvailability::DrainWithData);
         }
         Some(_) if move_data => {
@@ -93,7 +93,7 @@ async fn update(client: &Client, name: &str, change: NodeChange) -> Result<()> {
     let request = v1::UpdateNodeRequest { node_id: found.id.clone(), version, spec: Some(spec) };
     client.nodes().update(request).await?;
     if move_data && !detach {
-        leaving::follow(client, &found).await?;
+        drain::follow(client, &found).await?;
     }
     println!("{name}");
     Ok(())

@@ -1,8 +1,8 @@
 //! `status` and `explain`: what is wrong, why, and what to type. The managers write the sentences; here they get their lines.
 
-mod object;
-mod page;
-mod story;
+mod explain_text;
+mod json;
+mod status_text;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use crate::client::{Client, is_transient};
 use crate::failure::{Code, Failure, Result};
 use crate::interrupt::interrupt;
 use crate::output::Format;
-use page::Page;
+use status_text::Page;
 
 /// Clears the screen and begins at its top.
 const ANEW: &str = "\x1b[H\x1b[2J\x1b[3J";
@@ -44,7 +44,7 @@ fn code(overview: &v1::ClusterOverview) -> ExitCode {
 
 fn show(overview: &v1::ClusterOverview, format: &Format, before: &str) -> Result<()> {
     if *format != Format::Table {
-        return print_objects(vec![object::of(overview)], Some(format));
+        return print_objects(vec![json::of(overview)], Some(format));
     }
     let mut page = Page::new();
     page.overview(overview);
@@ -103,7 +103,7 @@ pub async fn explain(client: &Client, args: &ExplainArgs) -> Result<()> {
     });
     let story = answer.await?.into_inner();
     if args.format.format != Format::Table {
-        return print_objects(vec![object::of_story(&story)], Some(&args.format.format));
+        return print_objects(vec![json::of_story(&story)], Some(&args.format.format));
     }
     let mut page = Page::new();
     page.story(&story);

@@ -11,7 +11,7 @@ use swarm_proto::backup::{BackupError, Reader};
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
-use super::lock::read_key;
+use super::autolock::read_key;
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{rfc3339, size};

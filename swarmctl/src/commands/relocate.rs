@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 
 use super::recovery::confirm;
-use super::volume::warm;
+use super::volume::warm_copies;
 use crate::cli::{RelocateArgs, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -103,7 +103,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
             Some(volume) => println!(
                 "{task} goes on with the newest copy of volume {}, on {}. What was written since stays on {hostname}.",
                 volume.name,
-                warm::summary(volume)
+                warm_copies::summary(volume)
             ),
             None => println!("{task} starts elsewhere WITHOUT its data, which stays on {hostname}."),
         }

@@ -1,6 +1,6 @@
 //! `service create|ls|ps|inspect|scale|update|rollback|relocate|logs|rm`.
 
-mod object;
+mod json;
 mod pretty;
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use swarm_model::{Id, STATE_FORMAT};
 use swarm_proto::v1;
 
-pub use object::{attachments, counted_resources, generic_resources, task_object};
+pub use json::{attachments, counted_resources, generic_resources, task_object};
 
 use super::task::{print_tasks, short_image};
 use super::{each, logs, print_objects, relocate};
@@ -44,7 +44,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
                 found.iter().for_each(pretty::show);
                 return Ok(());
             }
-            print_objects(found.iter().map(object::service_object).collect(), format.as_ref())
+            print_objects(found.iter().map(json::service_object).collect(), format.as_ref())
         }
         ServiceCommand::Scale { targets, wait } => scale(client, &targets, &wait).await,
         ServiceCommand::Update { service, flags, wait } => update(client, &service, &flags, &wait).await,

@@ -1,17 +1,17 @@
 //! `up`, `down` and `stack`: applications that Compose files describe, as one thing of the cluster.
 
-mod changes;
-mod content;
-mod data;
 mod deploy;
+mod deploy_request;
+mod directory_survey;
+mod failure_logs;
 mod images;
-mod last_words;
-mod local;
-mod objects;
-mod origin;
+mod list_rollback_remove;
+mod local_files;
+mod name_clash;
+mod print_changes;
 mod progress;
 mod project;
-mod survey;
+mod seed_volumes;
 
 use std::process::ExitCode;
 
@@ -35,7 +35,7 @@ pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
 pub async fn down(client: &Client, args: DownArgs) -> Result<()> {
     // What is named needs no files: they may be on another machine, or gone.
     let name = name_or_here(client, args.project.project_name.clone(), &args.project).await?;
-    objects::remove(client, &name, args.volumes, &args.wait).await
+    list_rollback_remove::remove(client, &name, args.volumes, &args.wait).await
 }
 
 pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
@@ -48,7 +48,7 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             wish.project.project_name = name.or(wish.project.project_name);
             return deploy::plan(client, &wish, &[], &format.format).await;
         }
-        StackCommand::Ls(args) => objects::list(client, &args).await?,
+        StackCommand::Ls(args) => list_rollback_remove::list(client, &args).await?,
         StackCommand::Ps { name, list } => {
             let services = get(client, name).await?.services;
             service::run(client, ServiceCommand::Ps { services, list }).await?;
@@ -66,14 +66,15 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
             logs::show(client, requests, &lines).await?;
         }
         StackCommand::History { name, format } => {
-            objects::history(&get(client, name).await?, &format.format)?;
+            list_rollback_remove::history(&get(client, name).await?, &format.format)?;
         }
         StackCommand::Rollback { name, to, dry_run, wait } => {
             let name = name_or_here(client, name, &ProjectArgs::default()).await?;
-            return objects::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
+            return list_rollback_remove::roll_back(client, name, to.unwrap_or(0), dry_run, &wait).await;
         }
         StackCommand::Rm { names, volumes, wait } => {
-            each(&names, async |name| objects::remove(client, name, volumes, &wait).await).await?;
+            each(&names, async |name| list_rollback_remove::remove(client, name, volumes, &wait).await)
+                .await?;
         }
         // It needs no cluster, and was run before there was one.
         StackCommand::Config(_) => {}
@@ -92,6 +93,6 @@ async fn name_or_here(client: &Client, name: Option<String>, here: &ProjectArgs)
         return Ok(name);
     }
     let project = project::open(here)?;
-    origin::of(client, &project, &data::volumes(client).await?).await?;
+    name_clash::of(client, &project, &seed_volumes::volumes(client).await?).await?;
     Ok(project.name)
 }

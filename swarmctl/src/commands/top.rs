@@ -4,13 +4,13 @@
 mod command;
 mod draw;
 mod feeds;
-mod find;
 mod keys;
-mod offers;
+mod proposed_commands;
 mod rows;
-mod run;
-mod screen;
+mod run_program;
+mod search;
 mod state;
+mod terminal;
 #[cfg(test)]
 mod tests;
 
@@ -29,9 +29,9 @@ use crate::failure::{Code, Result};
 use feeds::Feeds;
 use keys::Effect;
 use rows::Look;
-use run::{Caught, Signals};
-use screen::Screen;
+use run_program::{Caught, Signals};
 use state::{Bottom, Question, State};
+use terminal::Screen;
 
 /// What the cluster tells is drawn at most four times a second; what a key does, at once.
 const FRAME: Duration = Duration::from_millis(250);
@@ -90,7 +90,7 @@ async fn show(client: &Client, place: &Place, mut state: State) -> Result<ExitCo
             caught = signals.next() => match caught {
                 Caught::End(code) => return Ok(code),
                 Caught::Suspend => {
-                    run::suspend(&mut screen)?;
+                    run_program::suspend(&mut screen)?;
                     None
                 }
             },
@@ -112,14 +112,16 @@ async fn show(client: &Client, place: &Place, mut state: State) -> Result<ExitCo
         match effect {
             None => {}
             Some(Effect::Quit) => return Ok(ExitCode::SUCCESS),
-            Some(Effect::Suspend) => run::stop_all(),
+            Some(Effect::Suspend) => run_program::stop_all(),
             Some(Effect::Redraw) => screen.take_again()?,
-            Some(Effect::Copy(text)) => screen::copy(&text)?,
+            Some(Effect::Copy(text)) => terminal::copy(&text)?,
             Some(Effect::AskRevision(service)) => state.bottom = revisions(client, service).await,
             Some(Effect::Run { command, after }) => {
                 // Nobody looks meanwhile; what is old then would come first.
                 feeds = Feeds::new(client);
-                if let Some(code) = run::run(&command, after, place, &mut screen, &mut signals).await? {
+                if let Some(code) =
+                    run_program::run(&command, after, place, &mut screen, &mut signals).await?
+                {
                     return Ok(code);
                 }
             }

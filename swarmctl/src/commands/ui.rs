@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use clap::Parser;
-use swarm_page::{Operator, Page};
+use swarm_ui::{Operator, Page};
 
 use crate::cli::{Cli, Command, ImageCommand, ServiceCommand, StackCommand, UiArgs};
 use crate::client::Client;

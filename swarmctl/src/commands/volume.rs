@@ -1,9 +1,9 @@
 //! `volume create|update|ls|inspect|rm|prune|export|import|move|backup|backups|restore`.
 
 pub mod backup;
-pub mod leaving;
+pub mod drain;
 mod moving;
-pub mod warm;
+pub mod warm_copies;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -134,7 +134,7 @@ fn row(volume: &v1::Volume) -> Row {
         .column("NODE", "Node", node(volume))
         .column("SERVICES", "Services", services)
         .column("SIZE", "Size", total(volume))
-        .column("WARM COPIES", "WarmCopies", warm::summary(volume))
+        .column("WARM COPIES", "WarmCopies", warm_copies::summary(volume))
         .column("CREATED", "CreatedSince", ago(created))
         .field("CreatedAt", rfc3339(created))
         .field("Labels", labels.join(","))
@@ -201,9 +201,9 @@ fn object(volume: &v1::Volume) -> serde_json::Value {
         "Copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
         "BeingDeleted": volume.removed,
         "Move": volume.r#move.as_ref().map(moving::object),
-        "WarmCopies": warm::copies(volume),
+        "WarmCopies": warm_copies::copies(volume),
         "WarmProblem": (!volume.warm_problem.is_empty()).then_some(&volume.warm_problem),
-        "TakeOver": volume.take_over.as_ref().map(warm::take_over),
+        "TakeOver": volume.take_over.as_ref().map(warm_copies::take_over),
         "Backups": volume.backups.as_ref().map(backup::object),
         "MoveFailure": (!volume.move_failure.is_empty()).then_some(&volume.move_failure),
     })

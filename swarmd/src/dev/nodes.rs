@@ -14,7 +14,7 @@ use swarm_network::DevNetwork;
 use swarm_proto::v1;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::place::Place;
+use super::directory::Place;
 
 const START: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(5);

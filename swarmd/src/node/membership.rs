@@ -21,7 +21,7 @@ use swarm_proto::v1;
 use tracing::warn;
 
 use crate::config::Config;
-use crate::door::ManagerDoor;
+use crate::local_socket::ManagerDoor;
 use crate::node::data_dir::{DataDir, Record, Seat};
 
 /// What the node says to join by token.

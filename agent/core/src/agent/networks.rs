@@ -44,7 +44,7 @@ impl AgentCore {
                     Some(pause) => self.timers.set_if_unset(Timer::Networks, now + pause),
                     None => self.timers.clear(Timer::Networks),
                 }
-                self.timers.set_if_unset(Timer::AskHosts, now + super::hosts::FIRST_REST);
+                self.timers.set_if_unset(Timer::AskHosts, now + super::unreachable_hosts::FIRST_REST);
                 self.marked.append(&mut self.blocked);
                 if let (Some(version), Some(session)) = (self.networks.programmed(), self.dialer.up()) {
                     effects.push(Effect::Send { session, message: AgentMessage::NetworksApplied(version) });

@@ -7,8 +7,8 @@ use swarm_model::{
 };
 
 use super::AgentCore;
+use crate::exit_status::status_of;
 use crate::interface::{Exit, Found, Operation, Recovered, TaskRecord};
-use crate::outcome::status_of;
 use crate::readiness::Readiness;
 use crate::task::{Entry, Phase, failed, status};
 

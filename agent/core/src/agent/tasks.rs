@@ -6,8 +6,8 @@ use std::time::Duration;
 use swarm_model::{Assignment, DesiredState, FileKey, TaskId, TaskState, TaskStatus, Timestamp};
 
 use super::AgentCore;
+use crate::exit_status::status_of;
 use crate::interface::{Exit, Operation, PrepareFailure, StartFailure, TaskRecord};
-use crate::outcome::status_of;
 use crate::readiness::{Check, Readiness};
 use crate::task::{Entry, Phase, Step, failed, next_step, status};
 use crate::timers::Timer;

@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-use super::elements::{Tables, family_of};
 use super::kernel_state::State;
 use super::ruleset::{self, TABLE, TASK_GROUP, TUNNEL};
+use super::set_elements::{Tables, family_of};
 use crate::OpenError;
 use crate::address_plan::{mark, tunnel_mac};
 use crate::netlink::link;

@@ -113,4 +113,3 @@ fn open_firewalld(devices: &[&str]) -> String {
         devices.iter().map(|device| format!("--change-interface={}", device.replace('*', "+"))).collect();
     format!("firewall-cmd --permanent --zone=trusted {}; firewall-cmd --reload", devices.join(" "))
 }
-

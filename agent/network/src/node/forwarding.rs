@@ -47,4 +47,3 @@ fn switch_on(path: &'static str, prepare: impl FnOnce() -> io::Result<()>) -> Re
     };
     switch().map_err(|source| OpenError::Forwarding { path, source })
 }
-

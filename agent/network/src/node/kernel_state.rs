@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use swarm_model::ClusterEncryption;
 
-use super::elements::{Changes, Tables, family_of};
-use super::programs::Programs;
+use super::occupied_ports::Programs;
 use super::ruleset::{self, Parameters, READY_GROUP, TABLE, TASK_GROUP};
 use super::sealing::Sealing;
-use super::tasks::Task;
+use super::set_elements::{Changes, Tables, family_of};
+use super::task_networks::Task;
 use super::tunnel::Tunnel;
 use crate::netlink::{Batch, NetlinkError, Socket, link};
 use crate::nft::read::{self, Structure};

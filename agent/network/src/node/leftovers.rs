@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::elements::Changes;
 use super::kernel_state::State;
 use super::ruleset::{SEALED, TABLE, TASK_GROUP, TUNNEL};
+use super::set_elements::Changes;
 use crate::conntrack::Senders;
 use crate::netlink::route::{self, ORIGIN};
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem, link, rule};

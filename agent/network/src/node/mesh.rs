@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use swarm_model::{MAX_BACKENDS, Protocol};
 
-use super::elements::{Changes, Port};
+use super::backend_slots;
 use super::kernel_state::State;
 use super::ruleset::{self, BACKENDS, BY_CLIENT, NODES};
-use super::slots;
+use super::set_elements::{Changes, Port};
 use crate::conntrack::{self, Senders};
 use crate::netlink::{Batch, IpFamily, NetlinkError};
 use crate::nft::{Ownership, Table, Transaction};
@@ -101,9 +101,9 @@ impl State {
             }
             let by_client = self.tables.by_client.contains(&port);
             let after = if by_client {
-                slots::for_clients(backends)
+                backend_slots::for_clients(backends)
             } else {
-                slots::assign(before.map_or(&[], Vec::as_slice), backends)
+                backend_slots::assign(before.map_or(&[], Vec::as_slice), backends)
             };
             if before != Some(&after) {
                 note(&mut senders, port, before.map(Vec::as_slice), &after);

@@ -4,24 +4,24 @@
 //! transaction. If the kernel refuses a change because somebody else has been at our tables, the tables are loaded anew
 //! from memory, whole, in one transaction that established connections do not notice.
 
+pub(crate) mod backend_slots;
+mod counters;
 mod dump;
-mod elements;
-mod entry;
-mod figures;
-mod kernel_state;
-mod leftovers;
 pub(crate) mod foreign_firewalls;
 pub(crate) mod forwarding;
-pub(crate) mod machine;
+pub(crate) mod kernel_features;
+mod kernel_state;
+mod leftovers;
 mod mesh;
 mod netns_pool;
-mod programs;
+mod occupied_ports;
 mod repair;
 mod repair_loop;
+mod routing_entries;
 mod ruleset;
 mod sealing;
-pub(crate) mod slots;
-mod tasks;
+mod set_elements;
+mod task_networks;
 mod tunnel;
 
 use std::collections::BTreeSet;
@@ -94,7 +94,7 @@ impl NodeNetwork {
     /// node programmed stays in force until the first [`Self::apply_mesh`] and [`Self::sweep`]. From then on what other software
     /// changes about it is put right at once.
     pub fn open(config: NodeNetworkConfig, mut firewall: FirewallSocket) -> Result<Self, OpenError> {
-        machine::check_kernel()?;
+        kernel_features::check_kernel()?;
         let plan = AddressPlan::new(config.pool)?;
         plan.check(config.index)?;
         if plan.pool().contains(&config.data_address) {
@@ -426,7 +426,7 @@ impl NodeNetwork {
 fn tunnel_mtu(config: &NodeNetworkConfig, route: &mut Socket) -> Result<u16, OpenError> {
     let underlay = match config.mtu {
         Some(mtu) => mtu,
-        None => machine::underlay_mtu(route, config.data_address)?
+        None => kernel_features::underlay_mtu(route, config.data_address)?
             .ok_or(OpenError::NoDevice { address: config.data_address })?,
     };
     let least = LEAST_MTU + TUNNEL_OVERHEAD;

@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 use swarm_model::in_ipv6;
 use thiserror::Error;
 
-use super::entry::{Device, Entry, PathFilter};
+use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::READY_GROUP;
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX, Mac, VethEnd};

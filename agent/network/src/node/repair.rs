@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::elements::{Changes, family_of};
-use super::entry::{self, Entry};
-use super::kernel_state::State;
 use super::forwarding;
+use super::kernel_state::State;
+use super::routing_entries::{self, Entry};
 use super::ruleset::TABLE;
+use super::set_elements::{Changes, family_of};
 use super::tunnel::{Tunnel, Wanted};
 use crate::OpenError;
 use crate::netlink::{Batch, NetlinkError, link};
@@ -38,7 +38,9 @@ impl State {
         self.sealing.look(&links);
         let entries = self.entries(|device| links.iter().any(|link| link.index == device));
         let mut batch = Batch::new();
-        entry::missing(&mut self.route, entries, &links)?.iter().for_each(|entry| entry.set(&mut batch));
+        routing_entries::missing(&mut self.route, entries, &links)?
+            .iter()
+            .for_each(|entry| entry.set(&mut batch));
         let mut differences = batch.actions();
         if !self.has_tables()? {
             differences.push("load the firewall's tables".to_owned());
@@ -63,7 +65,7 @@ impl State {
         self.sealing.look(&links);
         let entries = self.entries(|device| links.iter().any(|link| link.index == device));
         let mut batch = Batch::new();
-        for entry in entry::missing(&mut self.route, entries, &links)? {
+        for entry in routing_entries::missing(&mut self.route, entries, &links)? {
             entry.set(&mut batch);
         }
         restored.extend(batch.actions());

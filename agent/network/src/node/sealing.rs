@@ -12,8 +12,8 @@ use std::os::fd::BorrowedFd;
 use ipnet::Ipv4Net;
 use swarm_model::ClusterEncryption;
 
-use super::entry::{Device, Entry, PathFilter};
 use super::kernel_state::State;
+use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::{self, Parameters, SEALED};
 use crate::address_plan::{index_of_mac, tunnel_mac};
 use crate::netlink::address::Address;

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::entry::{Device, Entry, PathFilter};
 use super::netns_pool::{TASK_END_MAC, node_end};
+use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::{Parameters, TUNNEL};
 use crate::address_plan::{MARK_FLAG, index_of_mac, tunnel_mac};
 use crate::netlink::address::Address;

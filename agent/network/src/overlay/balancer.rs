@@ -7,13 +7,15 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::Services;
-use super::rules::{self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVICES};
+use super::balancer_rules::{
+    self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVICES,
+};
 use crate::conntrack;
 use crate::mesh::Counted;
 use crate::netlink::{IpFamily, NetlinkError, Socket};
 use crate::nft::table::{ElementValue, concatenate};
 use crate::nft::{Changes, Element, Table, Transaction, read};
-use crate::node::slots;
+use crate::node::backend_slots;
 
 /// Service addresses that have changed, with the tasks behind them; `None`: there is no such service any more.
 pub type ServiceChanges<'a> = BTreeMap<Ipv4Addr, Option<&'a BTreeSet<Ipv4Addr>>>;
@@ -36,7 +38,7 @@ pub struct Balancer {
 impl Balancer {
     /// Reads what an earlier process programmed and loads the rules of this one around it.
     pub fn open(mut netfilter: Socket) -> Result<Self, NetlinkError> {
-        let table = rules::table();
+        let table = balancer_rules::table();
         let services = read_services(&mut netfilter, &table)?;
         let subnets = read::elements(&mut netfilter, table.family, &table.name, IPV6_SUBNETS)?;
         let (chains, subnets) = (BTreeSet::new(), subnets.into_iter().collect());
@@ -83,7 +85,7 @@ impl Balancer {
             if before.is_some_and(is_same) {
                 continue;
             }
-            let after = slots::assign(before.map_or(&[], Vec::as_slice), &backends);
+            let after = backend_slots::assign(before.map_or(&[], Vec::as_slice), &backends);
             let left = before.into_iter().flatten().filter(|backend| !after.contains(backend));
             gone.insert(address, left.copied().collect());
             change(&mut changes, address, before.map(Vec::as_slice), Some(&after));
@@ -151,7 +153,7 @@ impl Balancer {
         }
         let mut transaction = Transaction::new();
         for &count in changes.counts.difference(&self.chains) {
-            transaction.add_chain(&self.table, &rules::pick_chain(count));
+            transaction.add_chain(&self.table, &balancer_rules::pick_chain(count));
         }
         changes.delete.iter().for_each(|(set, elements)| {
             transaction.delete_elements(&self.table, set, elements);
@@ -176,7 +178,7 @@ impl Balancer {
         let mut transaction = Transaction::new();
         transaction.replace_table(&self.table);
         for &count in &changes.counts {
-            transaction.add_chain(&self.table, &rules::pick_chain(count));
+            transaction.add_chain(&self.table, &balancer_rules::pick_chain(count));
         }
         changes.add.iter().for_each(|(set, elements)| transaction.add_elements(&self.table, set, elements));
         transaction.commit(&mut self.netfilter)?;
@@ -205,7 +207,7 @@ fn change(changes: &mut Changes, address: Ipv4Addr, before: Option<&[Ipv4Addr]>,
         changes.replace(BACKENDS, backend(before, slot), backend(after, slot));
     }
     let served = |list: &[Ipv4Addr]| {
-        let value = ElementValue::Goto(rules::pick_chain_name(list.len()));
+        let value = ElementValue::Goto(balancer_rules::pick_chain_name(list.len()));
         (!list.is_empty()).then(|| Element { key: address.octets().to_vec(), value })
     };
     changes.replace(SERVED, served(before), served(after));

@@ -5,9 +5,9 @@
 //! tasks alone.
 
 mod balancer;
-mod examine;
+mod balancer_rules;
 mod member;
-mod rules;
+mod report;
 mod segment;
 
 use std::collections::btree_map::Entry;
@@ -25,12 +25,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::address_plan::tunnel_mac;
 use crate::netlink::link::Vxlan;
 use crate::netlink::{NetlinkError, Socket};
-use crate::node::slots;
+use crate::node::backend_slots;
 use crate::{TaskError, netns};
 use balancer::ServiceChanges;
-pub use examine::OverlayReport;
 pub use member::Member;
 use member::{Left, Unanswered};
+pub use report::OverlayReport;
 use segment::Segment;
 
 /// Within this time a task that lives has answered whoever was led to it last. Clients repeat their attempts after a second.
@@ -416,7 +416,7 @@ fn chosen(client: &str, overlay: &Overlay, services: &ServiceChanges<'_>) -> Ser
     let number = |backend: Ipv4Addr| u64::from(backend.to_bits());
     let one = |address: &Ipv4Addr| {
         let backends: Vec<Ipv4Addr> = (*services.get(address)?)?.iter().copied().collect();
-        Some((*address, slots::choose(client, &backends, number).into_iter().collect()))
+        Some((*address, backend_slots::choose(client, &backends, number).into_iter().collect()))
     };
     overlay.by_client.iter().filter_map(one).collect()
 }
@@ -441,8 +441,8 @@ impl NameSockets {
     pub(crate) fn open(netns: &OwnedFd) -> io::Result<Self> {
         let open = || {
             Ok(Self {
-                udp: UdpSocket::bind(rules::ANSWERED_AT)?,
-                tcp: TcpListener::bind(rules::ANSWERED_AT)?,
+                udp: UdpSocket::bind(balancer_rules::ANSWERED_AT)?,
+                tcp: TcpListener::bind(balancer_rules::ANSWERED_AT)?,
             })
         };
         netns::within(netns.as_fd(), open)?

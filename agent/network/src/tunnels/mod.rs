@@ -6,10 +6,10 @@
 //! where others send to, and the two after that are from where it sends, one for each place that a key may have.
 //!
 //! A node changes its key by having two for a while, each in a device with a port of its own. Another node is spoken to by the new one
-//! once both have agreed on a session with it, which no packet waits for ([`choice`]). No manager has a part in that.
+//! once both have agreed on a session with it, which no packet waits for ([`key_choice`]). No manager has a part in that.
 
-mod choice;
 mod device;
+mod key_choice;
 #[cfg(test)]
 mod tests;
 
@@ -30,9 +30,9 @@ use crate::netlink::link::{self, LOOPBACK_INDEX};
 use crate::netlink::route::{self, MAIN_TABLE, ORIGIN, Route, RouteTarget};
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem};
 use crate::netns;
-use choice::{Pair, choose};
 use device::Devices;
 pub use device::{Answer, Change, DEVICES, Found, FoundPeer, Key, Own, Peer};
+use key_choice::{Pair, choose};
 
 /// WireGuard over IPv4 adds a header of IP, one of UDP and its own with a checksum: 20 + 8 + 32 bytes.
 pub const OVERHEAD: u16 = 60;

@@ -13,10 +13,10 @@ use swarm_runtime::{
 
 use super::data_path::{publish, start_relays};
 use super::networks::join;
-use super::{Local, LocalTask, answer_blocking, name, records};
+use super::{Local, LocalTask, answer_blocking, name, state_writer};
 use crate::container::{confidential, fill, given_files, resolv_conf, resolv_conf_with_names, stop_signal};
+use crate::error_text::chain;
 use crate::pidfd::ended;
-use crate::text::chain;
 use crate::wait_for_ports::listening;
 
 pub(super) fn start(node: Arc<Local>, assignment: Arc<Assignment>, files: Vec<TaskFile>) {
@@ -90,7 +90,7 @@ fn start_container(
     node.with_task(task, |local| local.observe(assignment));
     let volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
     let starts = node.exclusive_uses.start(volumes);
-    records::write_task(node, task);
+    state_writer::write_task(node, task);
     let started = attach_and_start(node, network, assignment, spec);
     drop(starts);
     match started {

@@ -20,10 +20,10 @@ use swarm_runtime::{Container, Held};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Local, answer_blocking, encryption, firewall, name, networks};
-use crate::managers::Managers;
+use super::{Local, answer_blocking, encryption, firewall_holder, name, networks};
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
 use crate::node_to_node::NODE_PORT;
-use crate::text::chain;
 use crate::witness;
 
 /// Calls of other nodes that wait to be accepted.
@@ -177,7 +177,7 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
         ..NodeNetworkConfig::new(place.index, node.config.engine.data_address)
     };
     config.open_to_tasks.extend(options.open_to_tasks.iter().map(|port| (port.protocol, port.published)));
-    let network = NodeNetwork::open(config, firewall::socket(node)?).map_err(|error| chain(&error))?;
+    let network = NodeNetwork::open(config, firewall_holder::socket(node)?).map_err(|error| chain(&error))?;
     node.networks.begin_anew();
     encryption::begin_anew(node);
     if adopt_all(node, &network) {
@@ -225,7 +225,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     };
     network.map_or(Ok(()), NodeNetwork::teardown).map_err(|error| chain(&error))?;
     encryption::end(node)?;
-    firewall::end(node.runtime.holder(Held::Firewall))
+    firewall_holder::end(node.runtime.holder(Held::Firewall))
 }
 
 /// Takes the data path, if it is open, from operations that have not ended yet; none begins any more.

@@ -16,8 +16,8 @@ use swarm_runtime::{Held, Holder};
 use tokio::sync::Notify;
 
 use super::Local;
-use crate::managers::Managers;
-use crate::text::chain;
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
 
 /// Between two looks whether something is due.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 
 use super::Local;
-use crate::managers::Managers;
-use crate::text::chain;
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
 
 /// Several fit into a lease, beside a restart of this agent.
 const INTERVAL: Duration = Duration::from_secs(4);

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Local;
+use crate::error_text::chain;
 use crate::node_to_node::{ExpectedVolume, Moves, NODE_PORT, in_own_thread};
-use crate::text::chain;
 use crate::volumes::{Use, make_directory};
 
 /// Between two rounds, once they are short.

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_agent_core::{Event, Networks};
+use swarm_dns::{Answering, Asker, Names, PORT, Upstream};
 use swarm_model::{Assignment, NetworkId, NetworkTable, SessionAffinity, TaskId};
-use swarm_names::{Answering, Asker, Names, PORT, Upstream};
 use swarm_network::{NameSockets, NodeNetwork, Overlay};
 use swarm_runtime::Container;
 
 use super::{Local, answer_blocking, encryption, name};
 use crate::container::has_ndots;
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// As they are in the kernel, with their names.
 #[derive(Default)]

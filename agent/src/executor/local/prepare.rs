@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Local, Prepared};
 use crate::container::{ContainerError, MountError, NodeFacts, container_spec, health_check, stop_signal};
-use crate::text::chain;
+use crate::error_text::chain;
 
 pub(super) fn prepare(node: Arc<Local>, assignment: Arc<Assignment>) {
     let task = assignment.task;

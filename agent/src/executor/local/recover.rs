@@ -12,8 +12,8 @@ use swarm_runtime::{FoundState, Outcome};
 
 use super::containers::{discard_files, exit, watch};
 use super::{Local, OpenLocalError, data_path};
+use crate::error_text::chain;
 use crate::state_store::Stored;
-use crate::text::chain;
 
 /// Reads the records and finds the containers; those that run are watched from now on.
 pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {

@@ -7,8 +7,8 @@ use swarm_agent_core::Event;
 use swarm_model::NodeVolumes;
 
 use super::{Local, answer_blocking};
-use crate::managers::Managers;
-use crate::text::chain;
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
 use crate::volumes::{Sizes, delete_taken, free_bytes, take_away};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);

@@ -14,8 +14,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Local;
 use super::moves::{Way, failure, report, run};
+use crate::error_text::chain;
 use crate::node_to_node::{NODE_PORT, in_own_thread};
-use crate::text::chain;
 use crate::volumes::{KEEP_FREE_BYTES, make_directory};
 
 /// Between two moments of a copy.

@@ -24,7 +24,7 @@ use super::pieces::Pieces;
 use super::tracker::News;
 use super::wire::{Holder, MAX_DOCUMENTS};
 use super::{Joint, Parts, SharedImage, Spread};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Connections to other nodes for one image.
 const MAX_HOLDERS: usize = 10;

@@ -13,8 +13,8 @@ use swarm_proto::v1::{ShareImageRequest, ShareImageResponse};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::super::cluster::ask_any;
-use crate::managers::Managers;
+use super::super::from_managers::ask_any;
+use crate::manager_connections::Managers;
 
 /// For an answer. Without one, the image comes from its source.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);

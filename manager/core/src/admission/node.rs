@@ -9,7 +9,7 @@ use super::{Admission, Admitted, Claims, Command, Decision, MAX_NODE_LABEL_BYTES
 use crate::addresses;
 use crate::api::{ApiError, Kind, NodeView};
 use crate::lookup;
-use crate::member_changes::{MAX_MANAGERS, first_raft_id, has_quorum, wanted, without};
+use crate::raft_membership::{MAX_MANAGERS, first_raft_id, has_quorum, wanted, without};
 use crate::store::Action;
 
 /// A node about to become a member.

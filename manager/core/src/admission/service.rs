@@ -16,9 +16,9 @@ use super::{
     name_taken,
 };
 use crate::api::{ApiError, Kind, ServiceView};
+use crate::cron;
 use crate::lookup;
 use crate::orchestrator;
-use crate::schedule;
 use crate::store::{Action, ServiceUpdate};
 
 /// Slots of a new service whose data is looked for on all nodes: a million looks in a fleet of 4,000.
@@ -300,7 +300,7 @@ impl Admission<'_> {
 /// Whether its time ever comes.
 fn check_schedule(spec: &ServiceSpec, now: Timestamp) -> Result<(), ApiError> {
     let refused = |reason| ApiError::Invalid(SpecError::Invalid { field: "schedule", reason });
-    spec.schedule.iter().try_for_each(|it| schedule::next_after(it, now).map(drop).map_err(refused))
+    spec.schedule.iter().try_for_each(|it| cron::next_after(it, now).map(drop).map_err(refused))
 }
 
 /// What was so before stays possible: a service can always be scaled.

@@ -2,8 +2,8 @@
 //!
 //! A deployment is admitted as its parts are, see [`trial`], and is one entry of the log.
 
-mod difference;
-mod going_back;
+mod rollback;
+mod service_diff;
 mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use crate::api::{ApiError, ChangeAct, DeploymentView, Kind, StackChange};
 use crate::lookup;
 use crate::store::{Store, stack_of};
 
-pub use going_back::RollbackStack;
+pub use rollback::RollbackStack;
 use trial::{Ending, Trial};
 
 /// Stacks of one cluster.

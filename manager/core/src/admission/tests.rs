@@ -9,7 +9,7 @@ use swarm_model::{
 
 use super::*;
 use crate::api::{CreateService, RollbackService, UpdateService};
-use crate::member_changes::RaftStatus;
+use crate::raft_membership::RaftStatus;
 use crate::store::tests::{cluster, ingress, spec};
 use crate::store::{NewTask, Payload};
 

@@ -8,9 +8,9 @@
 mod allocate;
 mod emit;
 mod place;
+mod plan_state;
 mod rebalance;
 mod reconcile;
-mod reservations;
 
 use std::collections::BTreeSet;
 
@@ -22,9 +22,9 @@ use crate::admission::PendingClaims;
 use crate::randomness::Ids;
 use crate::store::{Action, ApplyError, Store};
 use crate::watch::Watch;
+pub use plan_state::PlanState;
+pub(crate) use plan_state::host_ports;
 pub use rebalance::{FIRST_LOOK as FIRST_SPREAD, INTERVAL as SPREAD_INTERVAL};
-pub use reservations::PlanState;
-pub(crate) use reservations::host_ports;
 
 /// One entry of the log. What is left goes into the next one: an entry is applied in one go, and for so long no heartbeat
 /// leaves. This many are some ten milliseconds' work, fifty where tasks are created.

@@ -4,7 +4,7 @@ use swarm_model::{AgentMessage, ManagerMessage, NodeId, Registration};
 
 use crate::interface::{CloseReason, Effect, SessionId};
 use crate::manager_core::ManagerCore;
-use crate::member_changes;
+use crate::raft_membership;
 
 impl ManagerCore {
     pub(super) fn session_opened(
@@ -36,7 +36,7 @@ impl ManagerCore {
             None => {
                 // The node may know only managers of the past, and there may be no leader for a while.
                 let message =
-                    ManagerMessage::Managers(member_changes::addresses(&self.store).into_values().collect());
+                    ManagerMessage::Managers(raft_membership::addresses(&self.store).into_values().collect());
                 effects.push(Effect::Session { session, message });
                 CloseReason::NotLeader { leader: self.consensus.leader() }
             }

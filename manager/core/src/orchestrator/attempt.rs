@@ -8,7 +8,7 @@ use swarm_model::{
 };
 
 use super::plan_builder::PlanBuilder;
-use super::target::Target;
+use super::target_spec::Target;
 use super::{Carrier, NodeCondition, Observed, Room, SlotData, TaskAction, TaskInput, fence};
 
 /// A task that is to be removed is forgotten when its node has been down for this long; before that the agent may

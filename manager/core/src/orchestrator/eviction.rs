@@ -8,7 +8,7 @@ use swarm_model::{TaskId, Timestamp, UpdateOrder};
 use super::attempt::Attempt;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
-use super::target::Target;
+use super::target_spec::Target;
 use super::{NodeCondition, Remark, restart};
 
 /// Slots of one service that leave their nodes at the same time, so that a drain does not double a service.

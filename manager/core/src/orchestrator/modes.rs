@@ -11,7 +11,7 @@ use swarm_model::{ServiceMode, UpdateOrder};
 
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
-use super::target::Target;
+use super::target_spec::Target;
 use super::{Remark, ServiceInput};
 
 /// Tasks that one plan creates. They are placed, addressed, applied and sent: some fifty milliseconds' work, for which no

@@ -9,7 +9,7 @@ use super::attempt::Attempt;
 use super::plan::TaskAction;
 use super::plan_builder::PlanBuilder;
 use super::slot::Slot;
-use super::target::Target;
+use super::target_spec::Target;
 
 /// Ended tasks kept per slot.
 const HISTORY: usize = 5;

@@ -9,7 +9,7 @@ use super::attempt::Attempt;
 use super::plan_builder::PlanBuilder;
 use super::restart::{self, Verdict, is_tried_again};
 use super::slot::{Beginning, Slot};
-use super::target::Target;
+use super::target_spec::Target;
 use super::{Carrier, NodeCondition, Remark, guests, update};
 
 /// After its grace period a task is killed. What has not ended this long after that is stuck in its kernel, or its agent is:

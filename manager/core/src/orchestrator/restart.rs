@@ -9,7 +9,7 @@ use swarm_model::{RestartCondition, RestartPolicy, TaskId, TaskState, Timestamp}
 
 use super::attempt::Attempt;
 use super::slot::Slot;
-use super::target::{Phase, Target};
+use super::target_spec::{Phase, Target};
 
 /// Longest base of a delay; a longer one asked for in the policy stays as it is.
 const CEILING: Duration = Duration::from_secs(5 * 60);

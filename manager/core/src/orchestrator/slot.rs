@@ -5,7 +5,7 @@ use swarm_model::{DesiredState, Outcome, Service, TaskId, TaskState, Timestamp, 
 use super::attempt::Attempt;
 use super::plan::TaskAction;
 use super::plan_builder::PlanBuilder;
-use super::target::{Phase, Target};
+use super::target_spec::{Phase, Target};
 use super::{Carrier, NodeCondition, Room, SlotData};
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use swarm_model::DesiredState;
 
 use super::attempt::Attempt;
-use super::clean::{is_clean, may_leave_out};
+use super::clean_slots::{is_clean, may_leave_out};
 use super::slot::Slot;
 use super::{ServiceInput, TaskInput};
 

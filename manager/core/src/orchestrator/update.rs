@@ -15,7 +15,7 @@ use super::attempt::Attempt;
 use super::eviction;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
-use super::target::{Phase, Target};
+use super::target_spec::{Phase, Target};
 
 pub(super) use progress::Progress;
 

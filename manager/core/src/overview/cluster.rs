@@ -7,7 +7,7 @@ use swarm_model::{Availability, NodeRole, NodeState, ObjectKind, Stack, StackSta
 
 use super::nodes;
 use super::view::{Problem, Remedy, Subject, UnderWay};
-use super::words;
+use super::wording;
 use crate::leader_view::LeaderView;
 
 /// What all nodes have to do, as renewing their certificates, takes less, unless one of them does not do it.
@@ -67,7 +67,7 @@ fn unknown(view: &LeaderView<'_>) -> Option<Problem> {
     let is_one = names.len() == 1;
     let cause = format!(
         "{} {} not heard of yet since another manager leads",
-        words::list(&names, names.len()),
+        wording::list(&names, names.len()),
         if is_one { "was" } else { "were" }
     );
     (!names.is_empty()).then(|| Problem {
@@ -104,7 +104,7 @@ fn rotation(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         "the root certificate is replaced on {} of {} nodes, and waits for {}",
         rotation.done,
         rotation.nodes,
-        words::list(&waiting, (rotation.nodes - rotation.done) as usize)
+        wording::list(&waiting, (rotation.nodes - rotation.done) as usize)
     );
     let first = view.store.node(rotation.waiting.first()?.node)?;
     let remedies = vec![Remedy::on(&nodes::name(first), "swarmctl cluster renew")];
@@ -122,7 +122,7 @@ fn versions(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let names: Vec<String> = behind.iter().map(|node| nodes::name(node)).collect();
     let cause = format!(
         "{} {} swarmd {version}, others another one; what is new works once all have the newest",
-        words::list(&names, names.len()),
+        wording::list(&names, names.len()),
         if names.len() == 1 { "runs" } else { "run" }
     );
     let remedies = vec![Remedy::anywhere("swarmctl node ls")];
@@ -147,7 +147,7 @@ fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
         }
         None => return None,
     };
-    let cause = format!("{cause}; the last whole one is {} old", words::span(now.since(schedule.made_at)));
+    let cause = format!("{cause}; the last whole one is {} old", wording::span(now.since(schedule.made_at)));
     let verb = if schedule.is_paused { "backups" } else { "backup" };
     let remedies = vec![Remedy::anywhere(format!("swarmctl volume {verb} {}", volume.name))];
     let id = format!("backup {}", volume.name);

@@ -10,8 +10,8 @@ use swarm_model::{
 };
 
 use super::Overview;
-use super::cause::size;
 use super::service::Glance;
+use super::slot_causes::size;
 use super::view::{ClusterOverview, Excluded, Explanation, Problem, Subject};
 use super::{cluster, nodes};
 use crate::api::{ApiError, EventView, Kind, TaskView};

@@ -2,9 +2,9 @@
 
 use swarm_model::{Availability, Node, NodeState, ObjectKind, Timestamp};
 
-use super::changes::Changes;
+use super::recent_changes::Changes;
 use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
-use super::words;
+use super::wording;
 use crate::api::ManagerStatus;
 use crate::fleet::Silence;
 use crate::leader_view::LeaderView;
@@ -70,7 +70,7 @@ pub(super) fn problem(view: &LeaderView<'_>, glance: &NodeGlance, now: Timestamp
         }
         NodeState::Ready => {
             let left = view.leader.certificate_ends(node.id, now)?;
-            let cause = format!("its certificate ends in {}, and it does not renew it", words::span(left));
+            let cause = format!("its certificate ends in {}, and it does not renew it", wording::span(left));
             let renew = vec![Remedy::on(&name, "swarmctl cluster renew")];
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }
@@ -94,7 +94,7 @@ pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timesta
         Availability::Drain | Availability::DrainWithData if glance.view.tasks > 0 => {
             let by = changes.who(ObjectKind::Node, &node.id.to_string(), now);
             let by = by.map_or_else(String::new, |who| format!(" by {who}"));
-            let left = words::count(glance.view.tasks as usize, "task");
+            let left = wording::count(glance.view.tasks as usize, "task");
             let undo = format!("swarmctl node update --availability active {}", name(node));
             let undo = Some(Remedy::anywhere(undo));
             Some(new(format!("is being drained{by}"), node.updated_at, format!("{left} left"), undo))

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use swarm_model::{NodeId, ServiceId, Timestamp};
 
-use super::cause::MAX_REMEDIES;
-use super::changes::Changes;
+use super::recent_changes::Changes;
 use super::service::{Glance, Trouble};
 use super::slot::{Found, Why};
+use super::slot_causes::MAX_REMEDIES;
 use super::view::{NodeGlance, Problem, Remedy, Subject};
 use super::{cluster, nodes};
 use crate::leader_view::LeaderView;

@@ -11,7 +11,7 @@ use swarm_model::{
 
 use super::slot::{Found, Judge, Verdict, Why};
 use super::view::{Remedy, ServiceSummary, SlotState, Subject, UnderWay};
-use super::words;
+use super::wording;
 use crate::leader_view::LeaderView;
 use crate::orchestrator::{Remark, ended_well};
 use crate::store::stack_of;
@@ -210,7 +210,7 @@ fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> Ser
         id: service.id.to_string(),
         name: spec.name.clone(),
         stack: stack_of(&spec.labels).unwrap_or_default().to_owned(),
-        version: words::version(spec),
+        version: wording::version(spec),
         running: counts.served,
         desired: counts.wanted,
         slots,
@@ -272,8 +272,8 @@ fn under_way(
         });
     };
     let is_back = update.state == UpdateState::RollbackStarted;
-    let version = words::version(&service.spec);
-    let before = service.revisions.get(&update.from_revision).map(|spec| words::version(spec));
+    let version = wording::version(&service.spec);
+    let before = service.revisions.get(&update.from_revision).map(|spec| wording::version(spec));
     let what = match (is_back, before.is_some_and(|before| before != version)) {
         (true, _) => format!("back to {version}"),
         (false, true) => format!("to {version}"),

@@ -10,7 +10,7 @@ use swarm_model::{
 };
 
 use super::view::SlotState;
-use super::words;
+use super::wording;
 use crate::leader_view::LeaderView;
 use crate::orchestrator::{Remark, is_same};
 use crate::reason::Reason;
@@ -187,8 +187,8 @@ impl<'a> Judge<'a> {
         let limit = || self.service.task_spec(task.revision)?.limits.memory_bytes;
         match end.state {
             TaskState::Failed if end.oom_killed => Some(Why::OutOfMemory { limit: limit() }),
-            TaskState::Failed => Some(Why::Failed(words::brief(cause(&end.reason)))),
-            TaskState::Rejected => Some(Why::Refused(words::brief(&end.reason))),
+            TaskState::Failed => Some(Why::Failed(wording::brief(cause(&end.reason)))),
+            TaskState::Rejected => Some(Why::Refused(wording::brief(&end.reason))),
             TaskState::Complete if runs_on && !self.service.spec.mode.is_job() => {
                 Some(Why::Failed("exit code 0".to_owned()))
             }
@@ -260,7 +260,7 @@ impl<'a> Judge<'a> {
         }
         let since = observed.map_or(task.desired_since, |observed| observed.since.max(task.desired_since));
         self.on_its_way(since, || match observed {
-            Some(observed) if !observed.status.message.is_empty() => words::brief(&observed.status.message),
+            Some(observed) if !observed.status.message.is_empty() => wording::brief(&observed.status.message),
             Some(observed) => format!("it is {}", observed.status.state),
             None => "its node says nothing of it".to_owned(),
         })

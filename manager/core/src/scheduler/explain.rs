@@ -1,16 +1,16 @@
-//! Why nodes do not fit, by looking at each of them. Decides nothing: [`super::class`] and [`super::choice`] do.
+//! Why nodes do not fit, by looking at each of them. Decides nothing: [`super::constraint_classes`] and [`super::choose_nodes`] do.
 
 use std::collections::BTreeMap;
 
 use swarm_model::{Availability, Constraint, Node, NodeId, NodeState, Placement, Resources};
 
 use super::PlacementRequest;
-use super::amounts::name_of;
-use super::class::runs_on;
-use super::fix::Fix;
+use super::constraint_classes::runs_on;
 use super::nodes::{Host, NodeSlot, Nodes};
-use super::places::{Here, Places};
 use super::refusal::{Cause, Closest, Exclusion, NearMiss, Refusal};
+use super::suggestions::Fix;
+use super::task_locations::{Here, Places};
+use super::wording::name_of;
 
 /// Fixes offered, so that the operator can choose but need not read long.
 const MAX_FIXES: usize = 3;

@@ -14,21 +14,21 @@
 //!
 //! For that, only tasks count that stay: one whose successor exists already does not.
 //!
-//! Requirements that are equal share a [`class`], the set of nodes that satisfy them; a plan is a [`choice`] among its
+//! Requirements that are equal share a [`constraint_classes`], the set of nodes that satisfy them; a plan is a [`choose_nodes`] among its
 //! nodes, of which it looks at no more than it needs; what is refused is [`waiting`]. Only an explanation ([`explain`])
 //! looks at every node.
 
-mod amounts;
-mod choice;
-mod class;
+mod choose_nodes;
+mod constraint_classes;
 mod explain;
 mod failures;
-mod fix;
 mod hash_map;
 mod nodes;
-mod places;
 mod refusal;
+mod suggestions;
+mod task_locations;
 mod waiting;
+mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,18 +37,18 @@ use swarm_model::{
     Demand, HostPort, Node, NodeId, NodeState, Placement, Resources, ServiceId, TaskId, Timestamp,
 };
 
-use choice::{Choice, Terms};
-use class::Classes;
+use choose_nodes::{Choice, Terms};
+use constraint_classes::Classes;
 use failures::Failures;
 use hash_map::Lookup;
 use nodes::{Footprint, Host, NodeSlot, Nodes};
-use places::{Here, Places};
+use task_locations::{Here, Places};
 use waiting::Waiting;
 
-pub(crate) use class::{admits, runs_on};
-pub(crate) use fix::typed;
-pub use fix::{Change, Fix};
+pub(crate) use constraint_classes::{admits, runs_on};
 pub use refusal::{Cause, Closest, Exclusion, NearMiss, Refusal};
+pub(crate) use suggestions::typed;
+pub use suggestions::{Change, Fix};
 
 /// All that placing needs to know; see the module.
 #[derive(Debug, Default)]

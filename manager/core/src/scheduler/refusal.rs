@@ -4,8 +4,8 @@ use std::fmt;
 
 use swarm_model::{Constraint, HostPort, NodeId, Platform, Resources};
 
-use super::amounts::{Cpu, Memory};
-use super::fix::Fix;
+use super::suggestions::Fix;
+use super::wording::{Cpu, Memory};
 
 /// Causes that the text names; a spec may have a thousand constraints.
 const MAX_CAUSES_SHOWN: usize = 5;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{NodeId, Placement, Resources, ServiceId};
 
-use super::choice::Terms;
-use super::class::admits;
+use super::choose_nodes::Terms;
+use super::constraint_classes::admits;
 use super::nodes::{Footprint, Nodes};
-use super::places::Places;
+use super::task_locations::Places;
 use super::{Lookup, PlacementRequest};
 
 /// The last refused request for each service, revision and node that has the data.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use swarm_model::{Cluster, Image, Node, Timestamp};
 
 use super::Store;
-use super::replicated::Tables;
 use super::stored_object::{ObjectKey, StoredObject};
+use super::tables::Tables;
 
 /// The state as it was when it was captured. Clones are the same.
 #[derive(Clone)]

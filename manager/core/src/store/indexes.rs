@@ -9,7 +9,7 @@ use swarm_model::{
     ServiceId, Task, TaskId,
 };
 
-use super::replicated::Tables;
+use super::tables::Tables;
 
 /// In place of the volumes' names that are made for each task. No volume is called so.
 pub(super) const PER_TASK: &str = "{{";

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use swarm_model::{STATE_FORMAT, Timestamp};
 
-use super::replicated::CLOCK;
+use super::tables::CLOCK;
 
 /// Key of an object of the store: a table byte, then the object's id or name. Opaque to the shell.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

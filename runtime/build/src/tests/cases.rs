@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{planned, request};
 use crate::budget::Budget;
-use crate::command::{Command, Line};
 use crate::expand::{Expander, Variables};
+use crate::instruction::{Command, Line};
 use crate::parse::{Instruction, parse};
 use crate::{Context, Ignore};
 

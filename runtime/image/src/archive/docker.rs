@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::files::Files;
+use super::members::Files;
 use super::{Candidate, ImportError};
 use crate::compression::sniff;
 use crate::manifest::Document;

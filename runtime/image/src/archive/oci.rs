@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::docker::{RepoTags, repo_tags};
-use super::files::Files;
+use super::members::Files;
 use super::{Candidate, ImportError};
 use crate::manifest::{self, Document, Documents, IndexEntry, Manifest};
 use crate::media_type::OCI_INDEX;

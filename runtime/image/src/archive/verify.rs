@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 
-use super::files::Files;
+use super::members::Files;
 use super::{Candidate, ImportError};
 use crate::compression::{Inflate, InflateLimits};
 use crate::digest::Hasher;

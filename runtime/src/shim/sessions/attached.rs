@@ -12,7 +12,7 @@ use rustix::process::{PidfdFlags, pidfd_open};
 use super::{Client, Subject, Wish};
 use crate::launch::standard_files::resize;
 use crate::logs::Stream;
-use crate::shim::control::{Answer, AttachRequest, Request, StandardFile};
+use crate::shim::control_protocol::{Answer, AttachRequest, Request, StandardFile};
 use crate::signal::Signal;
 use crate::sys;
 

@@ -12,8 +12,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::{Client, Session, Sessions, Subject};
 use crate::container_directory::Directory;
-use crate::packet::{receive_document, send};
-use crate::shim::control::Answer;
+use crate::fd_passing::{receive_document, send};
+use crate::shim::control_protocol::Answer;
 use crate::shim::lease::Standstill;
 use crate::shim::relays::Relays;
 

@@ -13,12 +13,12 @@ use super::{Client, Subject, Wish};
 use crate::confidential;
 use crate::container_directory::Launch;
 use crate::exec_session::{CopySpec, ExecSpec};
+use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::standard_files::{Wanted, resize};
 use crate::launch::user_namespace::UserNamespace;
-use crate::launch::{Failure, Report, copy, exec, refuse};
-use crate::packet::{self, Document, receive_document};
-use crate::shim::control::{Answer, Request, StandardFile};
-use crate::shim::watch::exit_code;
+use crate::launch::{Failure, Report, copy_files, exec, refuse};
+use crate::shim::control_protocol::{Answer, Request, StandardFile};
+use crate::shim::main_loop::exit_code;
 use crate::signal::Signal;
 use crate::sys::{self, Fork};
 
@@ -90,7 +90,7 @@ impl Exec {
                         Ok(process) => exec::run(&launch.cgroup, &process, parts, report_end),
                         Err(failure) => refuse(&report_end, failure),
                     },
-                    Work::Copy(files) => copy::run(&launch, files, parts, report_end),
+                    Work::Copy(files) => copy_files::run(&launch, files, parts, report_end),
                 }
             }
             Fork::Parent { child } => {
@@ -166,7 +166,7 @@ impl Exec {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Ok(Some(Document { content: Ok(Report::Born), sender, .. })) => {
                     self.process = sender;
-                    let _ = packet::send(report, b"!", &[]);
+                    let _ = fd_passing::send(report, b"!", &[]);
                 }
                 Ok(Some(Document { content: Ok(Report::Terminal), files, .. })) => {
                     // The inner end is the command's alone: when it is closed, the terminal hangs up.

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use swarm_model::FileKind;
 
 use super::draft::{pairs, text, texts};
-use super::meaning::{Line, apply, but, honoured, near, refused, values};
-use super::shared::Shared;
+use super::key_support::{Line, apply, but, honoured, near, refused, values};
+use super::shared_objects::Shared;
 use super::{Content, Stack};
 use crate::error::Error;
-use crate::node::{Node, Value};
+use crate::yaml_node::{Node, Value};
 
 /// How an image is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -11,10 +11,10 @@ use swarm_model::{
 };
 
 use super::Member;
-use super::shared::Shared;
+use super::shared_objects::Shared;
 use crate::error::Error;
-use crate::node::{Node, Place, Value};
 use crate::units;
+use crate::yaml_node::{Node, Place, Value};
 
 pub struct Draft {
     pub member: Member,

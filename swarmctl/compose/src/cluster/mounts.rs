@@ -4,8 +4,8 @@ use swarm_model::{Mount, MountKind};
 
 use super::draft::{Draft, LocalMount, number, text};
 use crate::error::Error;
-use crate::node::Node;
 use crate::units;
+use crate::yaml_node::Node;
 
 pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
     let (source, target) = (node.text_of("source").to_owned(), node.text_of("target").to_owned());

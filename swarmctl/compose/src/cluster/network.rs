@@ -9,8 +9,8 @@ use swarm_model::{ChosenAddress, Condition, PortMode, PortSpec, Protocol};
 use super::Stack;
 use super::draft::{Draft, number, text};
 use crate::error::Error;
-use crate::node::Node;
 use crate::project::Project;
+use crate::yaml_node::Node;
 
 pub fn join(it: &mut Draft, node: &Node) -> Result<(), Error> {
     for (key, network) in node.map().into_iter().flatten() {

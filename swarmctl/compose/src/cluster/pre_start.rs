@@ -11,7 +11,7 @@ use swarm_model::{
 use super::Member;
 use super::draft::{text, texts};
 use super::service::environment;
-use crate::node::Node;
+use crate::yaml_node::Node;
 
 /// The steps by their names, in order; `member` waits for them.
 pub fn steps(name: &str, node: &Node, member: &mut Member) -> Vec<(String, Member)> {

@@ -6,10 +6,10 @@ use swarm_model::{
 };
 
 use super::draft::{Draft, command, cpus, dependency, duration, number, pairs, text, texts};
-use super::meaning::{Line, but, honoured, near, nothing_to_do, refused, values};
+use super::key_support::{Line, but, honoured, near, nothing_to_do, refused, values};
 use super::{mounts, network};
 use crate::error::Error;
-use crate::node::{Node, Value};
+use crate::yaml_node::{Node, Value};
 
 const WINDOWS: &str = "only Windows has it";
 const DISKS: &str = "nodes have different disks";

@@ -1,7 +1,7 @@
 //! What services share.
 
 use super::*;
-use crate::node::Node;
+use crate::yaml_node::Node;
 
 pub const NETWORK: Kind = Kind::Short(
     resource,

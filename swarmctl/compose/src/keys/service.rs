@@ -1,7 +1,7 @@
 //! What is said about a service.
 
 use super::*;
-use crate::node::Node;
+use crate::yaml_node::Node;
 
 pub const SERVICE: Kind = Kind::Object(&[
     key("profiles", NAMED_TEXTS),

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use super::{Kind, Same, find};
 use crate::error::Error;
-use crate::node::{Map, Node, Replaces, Value};
+use crate::yaml_node::{Map, Node, Replaces, Value};
 
 impl Kind {
     /// # Errors

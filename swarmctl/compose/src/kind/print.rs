@@ -3,8 +3,8 @@
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 
 use super::{Key, Kind, Shown, find, is_extension};
-use crate::node::{Map, Value};
 use crate::units;
+use crate::yaml_node::{Map, Value};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {

@@ -5,8 +5,8 @@ use crate::Files;
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::Variables;
-use crate::node::{Map, Node, Replaces, Value};
-use crate::{paths, units, words};
+use crate::yaml_node::{Map, Node, Replaces, Value};
+use crate::{paths, shell_words, units};
 
 /// What a file is read with.
 #[derive(Clone)]
@@ -289,7 +289,7 @@ impl Pairs {
 fn command(node: &Node) -> Option<Result<Value, Error>> {
     match &node.value {
         Value::Null => Some(Ok(Value::Null)),
-        Value::Text(line) => Some(match words::split(line) {
+        Value::Text(line) => Some(match shell_words::split(line) {
             Some(words) => {
                 Ok(Value::List(words.into_iter().map(|word| node.with(Value::Text(word))).collect()))
             }

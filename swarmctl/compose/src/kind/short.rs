@@ -8,7 +8,7 @@ pub use port::{port_name, ports};
 
 use super::{Kind, Pairs, Path, Scope, key};
 use crate::error::Error;
-use crate::node::{Map, Node, Value};
+use crate::yaml_node::{Map, Node, Value};
 
 type Read = Result<Node, Error>;
 

@@ -1,11 +1,11 @@
 //! `image build`: the files go to a node, and it is shown what becomes of them. The node builds, and a manager keeps the image.
 
-mod ahead;
-mod changes;
-mod drawing;
+mod context;
 pub mod dry_run;
-mod repository;
-mod source;
+mod file_watch;
+mod git;
+mod prefetch;
+mod progress;
 mod ssh;
 
 use std::collections::{BTreeMap, HashSet};
@@ -34,9 +34,9 @@ use crate::cli::{BuildArgs, BuildSecret, SecretSource, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::interrupt::interrupt;
-use changes::Changes;
-use drawing::Drawing;
-use source::Source;
+use context::Source;
+use file_watch::Changes;
+use progress::Drawing;
 
 /// Pieces between the thread that packs and the stream.
 const MAX_PIECES: usize = 4;
@@ -124,7 +124,7 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
 
 async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Result<v1::BuiltImage> {
     let (finished, layers) = watch::channel(v1::ImageRef::default());
-    let mut ahead = pin!(ahead::fetch(client, args.deploy.clone(), layers));
+    let mut ahead = pin!(prefetch::fetch(client, args.deploy.clone(), layers));
     let agents = ssh::Agents::open(&args.ssh).await?;
     let (wanted, source) = read(args)?;
     let text = source.dockerfile.clone();

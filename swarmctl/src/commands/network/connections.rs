@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_proto::v1;
 
-use super::ask::ask;
+use super::ask_nodes::ask;
 use crate::client::Client;
 use crate::commands::doctor::hostname;
 use crate::failure::{Failure, Result};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_proto::v1;
 use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
 
-use super::ask::{Answer, ask};
+use super::ask_nodes::{Answer, ask};
 use super::get;
 use crate::client::Client;
 use crate::commands::doctor::{conclude, finding, hostname};

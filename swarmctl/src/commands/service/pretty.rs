@@ -3,7 +3,7 @@
 use swarm_model::Demand;
 use swarm_proto::v1;
 
-use super::object::{
+use super::json::{
     command_words, endpoint_mode, failure_action, health_test, on_node_loss, order, restart_condition,
     session_affinity, traffic, update_state,
 };

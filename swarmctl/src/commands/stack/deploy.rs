@@ -6,8 +6,8 @@ use std::time::Instant;
 use swarm_compose::cluster;
 use swarm_proto::v1;
 
-use super::data::{self, Beginning};
-use super::{changes, content, images, local, origin, progress, project};
+use super::seed_volumes::{self, Beginning};
+use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
 use crate::cli::{DeployArgs, Pull, WishArgs};
 use crate::client::Client;
 use crate::failure::Result;
@@ -37,17 +37,17 @@ pub async fn plan(
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let is_same = changes.is_empty() && beginnings.is_empty();
     if *format != Format::Table {
-        changes::print_json(changes, format)?;
+        print_changes::print_json(changes, format)?;
     } else if is_same {
         println!("stack {name}: nothing would change");
     } else {
         println!("{}", heading(name, current.as_ref()));
         let services = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
-        changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
+        print_changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
         for Beginning { volume, path, survey } in beginnings {
-            println!("  + {} is filled from {}", volume.name, data::amount(path, survey));
+            println!("  + {} is filled from {}", volume.name, seed_volumes::amount(path, survey));
         }
-        changes::notes(notes).iter().for_each(|line| println!("{line}"));
+        print_changes::notes(notes).iter().for_each(|line| println!("{line}"));
     }
     Ok(if is_same { ExitCode::SUCCESS } else { PENDING.into() })
 }
@@ -61,10 +61,11 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
     let is_same = changes.is_empty() && beginnings.is_empty();
     if !wait.quiet && !is_same {
         eprintln!("{}", heading(&spec.name, current.as_ref()));
-        let lines = changes::brief(&spec.name, &changes).into_iter().chain(changes::notes(&notes));
+        let lines =
+            print_changes::brief(&spec.name, &changes).into_iter().chain(print_changes::notes(&notes));
         lines.for_each(|line| eprintln!("{line}"));
     }
-    data::fill(client, &spec, beginnings, wait.quiet).await?;
+    seed_volumes::fill(client, &spec, beginnings, wait.quiet).await?;
     let stack = match current.filter(|_| is_same) {
         Some(stack) => stack,
         None => {
@@ -80,21 +81,22 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
 async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: bool) -> Result<Prepared> {
     let mut project = project::open(&wish.project)?;
     project.select(services).map_err(project::failure)?;
-    let volumes = data::volumes(client).await?;
-    let mut stack = local::stack(&project, |name| volumes.contains_key(name)).map_err(project::failure)?;
-    mark(&mut stack, &origin::of(client, &project, &volumes).await?);
-    data::check_external(&stack, &volumes)?;
-    data::check_written(&stack, &volumes)?;
-    data::check_content_stays(client, &stack, &volumes).await?;
-    content::scale(&mut stack, &wish.scale)?;
+    let volumes = seed_volumes::volumes(client).await?;
+    let mut stack =
+        local_files::stack(&project, |name| volumes.contains_key(name)).map_err(project::failure)?;
+    mark(&mut stack, &name_clash::of(client, &project, &volumes).await?);
+    seed_volumes::check_external(&stack, &volumes)?;
+    seed_volumes::check_written(&stack, &volumes)?;
+    seed_volumes::check_content_stays(client, &stack, &volumes).await?;
+    deploy_request::scale(&mut stack, &wish.scale)?;
     if !wish.images.no_build {
         images::build(client, &mut stack, quiet).await?;
     }
     if wish.force_recreate {
         force(client, &mut stack, services).await?;
     }
-    data::await_deletions(client, &stack, &volumes).await?;
-    let spec = content::spec(&project.name, &stack)?;
+    seed_volumes::await_deletions(client, &stack, &volumes).await?;
+    let spec = deploy_request::spec(&project.name, &stack)?;
     let mut request = v1::DeployStackRequest {
         spec: Some(spec),
         dry_run: true,
@@ -111,8 +113,8 @@ async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: b
     // What is done is what was shown.
     request.version = answer.stack.as_ref().and_then(|stack| stack.meta).map_or(0, |meta| meta.version);
     let spec = request.spec.as_ref().expect("it was just put there");
-    let beginnings = data::beginnings(&stack, spec, &volumes)?;
-    warn(&data::unseen_changes(&stack, &volumes, &beginnings));
+    let beginnings = seed_volumes::beginnings(&stack, spec, &volumes)?;
+    warn(&seed_volumes::unseen_changes(&stack, &volumes, &beginnings));
     Ok(Prepared { request, current: answer.stack, changes: answer.changes, beginnings, notes: stack.notes })
 }
 

@@ -7,7 +7,7 @@ use swarm_proto::v1::port_spec::{Mode, Protocol};
 use swarm_proto::v1::stack::State;
 use tonic::Code as Status;
 
-use super::last_words;
+use super::failure_logs;
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -84,7 +84,7 @@ async fn settle(
     loop {
         // On the way back the service may go, and what it said with it.
         if last_words.is_none() && matches!(stack.state(), State::RollingBack | State::Failed) {
-            last_words = Some(last_words::of(client, &stack.message).await);
+            last_words = Some(failure_logs::of(client, &stack.message).await);
         }
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {

@@ -1,17 +1,17 @@
 //! What the terminal shows, as a function of the state.
 
-mod bottom;
-mod list;
 mod nodes;
 mod object;
+mod problems;
 mod services;
+mod status_line;
 mod texts;
 
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 
-use super::find;
 use super::rows::{BAD, BOLD, Block, DIM, GOING, PLAIN, Row, SOON, width, wrapped};
+use super::search;
 use super::state::{Choice, Link, Screen, State};
 
 pub use object::tasks;
@@ -48,7 +48,7 @@ const KEYS: [(&str, &str); 19] = [
 /// Draws everything.
 pub fn paint(state: &State, buffer: &mut Buffer) {
     let mut rows = shown(state);
-    let bottom = bottom::rows(state);
+    let bottom = status_line::rows(state);
     let height = usize::from(buffer.area.height);
     rows.resize(height.saturating_sub(bottom.len()), Row::default());
     rows.extend(bottom);
@@ -166,14 +166,14 @@ fn now(state: &State, room: usize) -> Vec<Row> {
         let detail = wrapped(&state.overview.detail, state.width.saturating_sub(4));
         rows.extend(detail.iter().map(|line| Row::default().put(3, line, DIM)));
     }
-    let problems = list::problems(state);
+    let problems = problems::problems(state);
     if !problems.is_empty() {
         rows.extend(gap().into_iter().chain(problems));
     }
     if state.width < SMALLEST.0 || state.height < SMALLEST.1 {
         return rows;
     }
-    let under_way = list::under_way(state);
+    let under_way = problems::under_way(state);
     if !under_way.is_empty() {
         rows.extend(gap().into_iter().chain(under_way));
     }
@@ -221,7 +221,7 @@ fn verdict(state: &State) -> Row {
 
 fn found(state: &State, typed: &str) -> Vec<Row> {
     let mut rows = vec![Row::default(), Row::default().put(1, format!("/ {typed}_"), BOLD), Row::default()];
-    let found = find::find(state, typed);
+    let found = search::find(state, typed);
     if found.is_empty() {
         let hint = if typed.trim().is_empty() {
             "a name, or what to do: scale web 3, logs web, shell web 2, drain node-2, where web; or any command of swarmctl"

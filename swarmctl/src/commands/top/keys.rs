@@ -4,10 +4,10 @@ use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use super::command::{CommandLine, is_harmless};
 use super::draw;
-use super::find::{self, Does};
-use super::offers::{
+use super::proposed_commands::{
     ask, copy, drain, logs, pointed_at, remedy, scale, service, shell, take, target, whereabouts,
 };
+use super::search::{self, Does};
 use super::state::{Bottom, Choice, Screen, State};
 
 /// Of a line that is typed.
@@ -217,7 +217,7 @@ fn edit(typed: &mut String, key: KeyEvent) {
 
 fn in_find(state: &mut State, key: KeyEvent) -> Option<Effect> {
     let Screen::Find { typed } = state.view().screen.clone() else { return None };
-    let found = find::find(state, &typed);
+    let found = search::find(state, &typed);
     let chosen = match state.choice() {
         Some(Choice::Found(number)) => found.into_iter().nth(number),
         _ => None,

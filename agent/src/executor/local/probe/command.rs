@@ -13,8 +13,8 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::{OUTPUT_LIMIT_BYTES, refusal};
+use crate::error_text::chain;
 use crate::pidfd::readable;
-use crate::text::chain;
 
 /// Read at once.
 const PIECE_BYTES: usize = 4 << 10;

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::connect::connect;
 use super::{OUTPUT_LIMIT_BYTES, refusal};
-use crate::text::chain;
+use crate::error_text::chain;
 
 /// Of an answer's head.
 const HEAD_LIMIT_BYTES: usize = 64 << 10;

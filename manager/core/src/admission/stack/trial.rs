@@ -14,7 +14,7 @@ use swarm_model::{
     VolumeSpec,
 };
 
-use super::difference;
+use super::service_diff;
 use crate::admission::guests::check_has_no_guests;
 use crate::admission::network::CreateNetwork;
 use crate::admission::service::{CreateService, UpdateService, is_paused};
@@ -76,7 +76,7 @@ impl<'a, 'b> Trial<'a, 'b> {
         StackRevision {
             at: self.admission.now,
             by: self.admission.by.cloned(),
-            summary: difference::summary(&self.changes),
+            summary: service_diff::summary(&self.changes),
             ..StackRevision::default()
         }
     }
@@ -357,7 +357,7 @@ impl<'a, 'b> Trial<'a, 'b> {
     fn deploy(&mut self, spec: &Arc<ServiceSpec>) -> Result<(), ApiError> {
         let Some(current) = self.store.service_called(&spec.name).cloned() else {
             self.admit(CreateService { spec: Arc::clone(spec), request_id: None })?;
-            self.changes.push(difference::created(spec, &self.store));
+            self.changes.push(service_diff::created(spec, &self.store));
             return Ok(());
         };
         // One that stopped half way goes on when it is asked for again.
@@ -366,7 +366,7 @@ impl<'a, 'b> Trial<'a, 'b> {
         }
         let (service, version) = (current.id.to_string(), current.version);
         self.admit(UpdateService { service, version, spec: Arc::clone(spec), at_once: false })?;
-        self.changes.push(difference::updated(&current, spec, &self.store));
+        self.changes.push(service_diff::updated(&current, spec, &self.store));
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use swarm_model::{HostPort, NodeId, Service, ServiceId, ServiceSpec, Task, TaskI
 
 use super::Draft;
 use super::allocate::{Full, Places};
-use super::reservations::host_ports;
+use super::plan_state::host_ports;
 use crate::leader::Leader;
 use crate::orchestrator;
 use crate::overview::node_name;

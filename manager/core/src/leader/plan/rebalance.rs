@@ -11,7 +11,7 @@ use swarm_model::{
 };
 
 use super::place::request;
-use super::reservations::host_ports;
+use super::plan_state::host_ports;
 use crate::leader::Leader;
 use crate::orchestrator;
 use crate::store::Store;

@@ -9,7 +9,7 @@ use swarm_model::{
 };
 
 use super::place::request;
-use super::reservations::host_ports;
+use super::plan_state::host_ports;
 use super::{Draft, MAX_ACTIONS};
 use crate::leader::Leader;
 use crate::leader::timers::Timer;

@@ -6,12 +6,12 @@ use swarm_model::{
 };
 
 use super::{MAX_CREATED, Missing, fill, missing};
+use crate::cron;
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::restart::{self, Verdict};
 use crate::orchestrator::slot::{Beginning, Slot};
-use crate::orchestrator::target::Target;
+use crate::orchestrator::target_spec::Target;
 use crate::orchestrator::{Remark, ServiceInput, eviction, reaper, reconcile_slot};
-use crate::schedule;
 
 /// `slots` without those that did their work, which are `done`.
 pub(in crate::orchestrator) fn reconcile(
@@ -56,7 +56,7 @@ fn is_due(service: &Service, slots: &[Slot<'_>], builder: &mut PlanBuilder<'_>) 
     let goes_on =
         updated || slots.iter().any(|slot| slot.live().next().is_some() && !is_left_out(slot, service));
     if !goes_on && let Some(schedule) = &service.spec.schedule {
-        builder.remark(Remark::NextRun { at: schedule::in_words(schedule, at) });
+        builder.remark(Remark::NextRun { at: cron::in_words(schedule, at) });
     }
     builder.is_due(at) && !goes_on
 }
@@ -72,7 +72,7 @@ fn next_run(service: &Service, schedule: &Schedule) -> Option<Timestamp> {
         Overlap::Skip => ended.map_or(service.updated_at, |ended| ended.max(service.updated_at)),
         Overlap::Queue => service.updated_at,
     };
-    schedule::next_after(schedule, after).ok()
+    cron::next_after(schedule, after).ok()
 }
 
 fn run(

@@ -10,7 +10,7 @@ use super::super::plan_builder::PlanBuilder;
 use super::super::remark::NO_ROOM_BESIDE_DATA;
 use super::super::restart::{self, Verdict};
 use super::super::slot::Slot;
-use super::super::target::{Phase, Target};
+use super::super::target_spec::{Phase, Target};
 
 /// A slot whose new task does not run this long after it was begun counts as failed: no node fits, the image is missing,
 /// or the old task does not end. (The model has no field for it yet; Kubernetes and Swarm users know 10 minutes.)

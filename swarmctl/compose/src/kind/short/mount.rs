@@ -1,8 +1,8 @@
 //! Volumes and devices in one line: `[SOURCE:]TARGET[:OPTION,…]`.
 
 use super::{Read, Scope, default, map, text};
-use crate::node::{Node, Value};
 use crate::paths;
+use crate::yaml_node::{Node, Value};
 
 const PROPAGATION: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::{Read, Scope, default, map, text};
 use crate::error::Error;
-use crate::node::{Node, Value};
+use crate::yaml_node::{Node, Value};
 
 /// What one port costs of the budget.
 const NODES_OF_PORT: usize = 6;

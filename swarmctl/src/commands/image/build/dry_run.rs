@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use swarm_build::{Answer, Context, Plan, Request, Source};
 use swarm_model::Platform;
 
-use super::drawing::{clean, excerpt};
+use super::progress::{clean, excerpt};
 use super::read;
 use crate::cli::BuildArgs;
 use crate::failure::{Failure, Result};

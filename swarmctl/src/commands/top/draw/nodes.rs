@@ -5,7 +5,7 @@ use swarm_proto::v1;
 
 use super::super::rows::{BAD, BOLD, Block, CHOSEN, DIM, GOING, PLAIN, Row, SOON, width, wrapped};
 use super::super::state::{Choice, State};
-use super::list;
+use super::problems;
 use super::texts::{bar, fullness, memory, own_name, part, scaled, when};
 
 /// More are shown as a character each.
@@ -292,12 +292,12 @@ fn chosen(state: &State) -> Vec<Row> {
     }
     let mut number = 1;
     for problem in state.problems_of(&id) {
-        let (mark, style) = list::mark(&problem, false);
+        let (mark, style) = problems::mark(&problem, false);
         let cause = wrapped(&problem.cause, state.width.saturating_sub(NAME + 1));
         rows.extend(cause.iter().enumerate().map(|(line, text)| {
             Row::default().put(1, if line == 0 { mark } else { "" }, style).put(NAME, text, PLAIN)
         }));
-        rows.extend(list::about(&problem, number, NAME, state));
+        rows.extend(problems::about(&problem, number, NAME, state));
         number += problem.remedies.len();
     }
     rows

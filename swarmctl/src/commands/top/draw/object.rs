@@ -5,7 +5,7 @@ use swarm_proto::v1;
 use super::super::rows::{BAD, BOLD, Block, DIM, GOING, PLAIN, Row, width, wrapped};
 use super::super::state::{Choice, State, task_name};
 use super::texts::{own_name, second, slot, slots, when};
-use super::{ROOMY, list};
+use super::{ROOMY, problems};
 use crate::commands::task::{short_image, split_tag};
 use crate::progress::task_state;
 
@@ -71,7 +71,7 @@ fn head(state: &State, subject: &v1::Subject) -> Vec<Row> {
         .iter()
         .find(|way| way.subject.as_ref().is_some_and(|it| it.id == subject.id));
     let (mark, style) = match problems.first() {
-        Some(problem) => list::mark(problem, false),
+        Some(problem) => problems::mark(problem, false),
         None if way.is_some() => ("◐", GOING),
         None => ("", PLAIN),
     };
@@ -88,7 +88,7 @@ fn head(state: &State, subject: &v1::Subject) -> Vec<Row> {
     let mut number = 1;
     for problem in &problems {
         rows.extend(lines(&problem.cause, PLAIN));
-        rows.extend(list::about(problem, number, NAME, state));
+        rows.extend(problems::about(problem, number, NAME, state));
         number += problem.remedies.len();
     }
     rows.extend(exclusions(state));
@@ -109,10 +109,10 @@ fn with_undo(mut replicas: Vec<Row>, undo: &[v1::Remedy], number: usize, state: 
     let needs = undo.iter().map(|undo| width(&undo.command) + width(&undo.host) + 8).sum::<usize>();
     match replicas.last_mut() {
         Some(row) if end + needs < state.width => {
-            let beside = list::remedies(undo, number, end, state).into_iter().next().unwrap_or_default();
+            let beside = problems::remedies(undo, number, end, state).into_iter().next().unwrap_or_default();
             *row = std::mem::take(row).and(beside);
         }
-        _ => replicas.extend(list::remedies(undo, number, NAME, state)),
+        _ => replicas.extend(problems::remedies(undo, number, NAME, state)),
     }
     replicas
 }

@@ -1,0 +1,149 @@
+//! Questions and answers over sockets of the loopback device.
+
+#![allow(clippy::unwrap_used, reason = "a test stops at its first surprise")]
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use swarm_dns::{Answering, Asker, Names, Upstream};
+use swarm_model::{Endpoint, NetworkId, NetworkTable, ServiceId};
+use swarm_network::NameSockets;
+
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A network of tasks with these names, addressed in their order.
+fn network(tasks: &[&str]) -> BTreeMap<NetworkId, Arc<NetworkTable>> {
+    let service = ServiceId::from_u128(1);
+    let endpoint = |(last, name): (u32, &&str)| {
+        let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 1).to_bits() + last);
+        (address, Endpoint { node: 1, service, name: (*name).to_owned(), hostname: String::new() })
+    };
+    let table = NetworkTable {
+        name: "app".to_owned(),
+        number: 1,
+        subnet: "10.128.0.0/16".parse().unwrap(),
+        ipv6_subnet: None,
+        gateway: Ipv4Addr::new(10, 128, 0, 1),
+        mtu: None,
+        internal: false,
+        encrypted: false,
+        endpoints: (1..).zip(tasks).map(endpoint).collect(),
+        services: BTreeMap::new(),
+    };
+    BTreeMap::from([(NetworkId::from_u128(1), Arc::new(table))])
+}
+
+struct Desk {
+    names: Arc<Names>,
+    sockets: NameSockets,
+    address: SocketAddr,
+}
+
+impl Desk {
+    fn new(tasks: &[&str]) -> Self {
+        let names = Arc::new(Names::default());
+        names.set_networks(&network(tasks));
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = tcp.local_addr().unwrap();
+        let udp = UdpSocket::bind(address).unwrap();
+        Self { names, sockets: NameSockets { udp, tcp }, address }
+    }
+
+    fn answer(&self, upstream: Upstream) -> Answering {
+        let sockets = NameSockets {
+            udp: self.sockets.udp.try_clone().unwrap(),
+            tcp: self.sockets.tcp.try_clone().unwrap(),
+        };
+        let networks = vec![NetworkId::from_u128(1)];
+        self.names.answer(sockets, Asker { networks, upstream, forwards_short_names: false }).unwrap()
+    }
+}
+
+fn question(name: &str) -> Message {
+    let mut question = Message::query();
+    question.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    question
+}
+
+fn begin(to: SocketAddr, name: &str) -> UdpSocket {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(to).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.send(&question(name).to_vec().unwrap()).unwrap();
+    socket
+}
+
+fn end(socket: &UdpSocket) -> Message {
+    let mut buffer = [0; 4096];
+    let length = socket.recv(&mut buffer).unwrap();
+    Message::from_vec(&buffer[..length]).unwrap()
+}
+
+fn ask(to: SocketAddr, name: &str) -> Message {
+    end(&begin(to, name))
+}
+
+fn address(answer: &Message) -> String {
+    answer.answers.iter().map(|record| record.data.to_string()).collect()
+}
+
+fn given(servers: &[SocketAddr]) -> Upstream {
+    let netns = std::fs::File::open("/proc/self/ns/net").unwrap();
+    Upstream::Given { servers: servers.to_vec(), netns: Arc::new(netns.into()) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_is_answered_at_once() {
+    let desk = Desk::new(&["web.1"]);
+    let _answering = desk.answer(Upstream::Nobody);
+    assert_eq!(address(&ask(desk.address, "web.1.")), "10.128.0.2");
+    assert_eq!(ask(desk.address, "web.2.").metadata.response_code, ResponseCode::NXDomain);
+    desk.names.set_networks(&network(&["db.1", "web.2"]));
+    assert_eq!(address(&ask(desk.address, "web.2.")), "10.128.0.3");
+    assert_eq!(ask(desk.address, "web.1.").metadata.response_code, ResponseCode::NXDomain);
+}
+
+/// The other name server is one of these, too; the one before it is not there.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_no_network_knows_is_asked_elsewhere() {
+    let (elsewhere, desk) = (Desk::new(&["example.org"]), Desk::new(&["web.1"]));
+    let _other = elsewhere.answer(Upstream::Nobody);
+    let _answering = desk.answer(given(&["127.0.0.1:9".parse().unwrap(), elsewhere.address]));
+    let asked = begin(desk.address, "example.org.");
+    assert_eq!(address(&end(&asked)), "10.128.0.2");
+    assert_eq!(ask(desk.address, "nobody.example.org.").metadata.response_code, ResponseCode::NXDomain);
+    // By itself, without asking.
+    drop(_other);
+    assert_eq!(ask(desk.address, "short.").metadata.response_code, ResponseCode::NXDomain);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_an_answer_from_anybody_the_failure_is_said() {
+    let desk = Desk::new(&[]);
+    let _answering = desk.answer(given(&["127.0.0.1:9".parse().unwrap()]));
+    assert_eq!(ask(desk.address, "example.org.").metadata.response_code, ResponseCode::ServFail);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn questions_wait_while_nobody_answers() {
+    let desk = Desk::new(&["web.1"]);
+    drop(desk.answer(Upstream::Nobody));
+    let waiting = begin(desk.address, "web.1.");
+    let mut stream = TcpStream::connect(desk.address).unwrap();
+    let asked = question("web.1.").to_vec().unwrap();
+    stream.write_all(&u16::try_from(asked.len()).unwrap().to_be_bytes()).unwrap();
+    stream.write_all(&asked).unwrap();
+    let _answering = desk.answer(Upstream::Nobody);
+    assert_eq!(address(&end(&waiting)), "10.128.0.2");
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut length = [0; 2];
+    stream.read_exact(&mut length).unwrap();
+    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut answer).unwrap();
+    assert_eq!(address(&Message::from_vec(&answer).unwrap()), "10.128.0.2");
+}

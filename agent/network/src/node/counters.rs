@@ -1,0 +1,38 @@
+//! What the node's tables have counted.
+
+use std::collections::BTreeMap;
+
+use super::kernel_state::State;
+use super::ruleset::{CONNECTIONS, REFUSED, TABLE};
+use super::set_elements::{Port, decode_port};
+use crate::mesh::{Counted, PortFigures};
+use crate::netlink::NetlinkError;
+use crate::nft::read;
+
+impl State {
+    /// Of every port of the mesh that this node serves.
+    pub fn figures(&mut self) -> Result<Vec<PortFigures>, NetlinkError> {
+        let family = self.inet.family;
+        let mut counts = |set| -> Result<BTreeMap<Port, u64>, NetlinkError> {
+            let counts = read::counts(&mut self.netfilter, family, TABLE, set)?;
+            Ok(counts.into_iter().filter_map(|(key, count)| Some((decode_port(&key)?, count))).collect())
+        };
+        let (connections, refused) = (counts(CONNECTIONS)?, counts(REFUSED)?);
+        let of = |counts: &BTreeMap<Port, u64>, port| counts.get(port).copied().unwrap_or_default();
+        let figures = self.tables.ports.keys().map(|port| PortFigures {
+            protocol: port.0,
+            published: port.1,
+            backends: self.backends_of(*port).unwrap_or_default(),
+            counted: Counted { connections: of(&connections, port), refused: of(&refused, port) },
+        });
+        Ok(figures.collect())
+    }
+
+    /// How many backends get connections to a published port; `None`: this node does not serve it.
+    pub fn backends_of(&self, port: Port) -> Option<usize> {
+        let mut backends = self.tables.ports.get(&port)?.clone();
+        backends.sort_unstable();
+        backends.dedup();
+        Some(backends.len())
+    }
+}

@@ -1,0 +1,120 @@
+//! Published ports that programs of this machine have.
+//!
+//! Who was first keeps a port. A program that was there before the port was published goes on being reached, and the
+//! cluster's service answers on the other nodes alone; a program that comes later gets nothing from outside, so that nobody
+//! on a host can take a service's connections over. On loopback addresses a program that listens there alone always wins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
+
+use super::backend_slots;
+use super::kernel_state::State;
+use super::mesh::note;
+use super::set_elements::{Changes, Port};
+use crate::conntrack::Senders;
+use crate::listeners::{Listener, Listeners, Reach};
+use crate::netlink::NetlinkError;
+
+#[derive(Debug)]
+pub struct Programs {
+    listeners: Listeners,
+    /// Published ports that are left to programs, with the backends that they would lead to.
+    pub left: BTreeMap<Port, Vec<SocketAddrV4>>,
+}
+
+impl Programs {
+    pub fn open() -> Result<Self, NetlinkError> {
+        Ok(Self { listeners: Listeners::open()?, left: BTreeMap::new() })
+    }
+
+    /// Nothing is left to anybody where the kernel does not tell who listens.
+    fn look(&mut self) -> BTreeMap<Port, Listener> {
+        self.listeners.look().unwrap_or_else(|error| {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot see which ports programs of this machine have");
+            BTreeMap::new()
+        })
+    }
+
+    /// The program that has a port, if it can be reached from outside.
+    pub fn holder(&mut self, port: Port) -> Option<Listener> {
+        self.look().get(&port).copied().filter(|listener| listener.reach == Reach::Everywhere)
+    }
+}
+
+impl State {
+    /// Decides which of the ports that are new here are left to programs.
+    pub(super) fn leave_ports(
+        &mut self,
+        published: &BTreeMap<Port, Vec<SocketAddrV4>>,
+        changes: &mut Changes,
+    ) {
+        let before = std::mem::take(&mut self.programs.left);
+        let is_new = |port: &Port| !self.tables.ports.contains_key(port);
+        if !published.keys().any(is_new) {
+            return;
+        }
+        let listening = self.programs.look();
+        for (&port, backends) in published.iter().filter(|(port, _)| is_new(port)) {
+            let Some(program) = listening.get(&port).filter(|program| program.reach == Reach::Everywhere)
+            else {
+                continue;
+            };
+            if !before.contains_key(&port) {
+                let (protocol, port, program) = (port.0, port.1, program.program());
+                tracing::warn!(
+                    "port {port}/{protocol} of this node stays with {program}, which listens on it; the service that \
+                     publishes it answers on other nodes"
+                );
+            }
+            self.programs.left.insert(port, backends.clone());
+        }
+        self.keep_loopback(&listening, published.keys().copied(), changes);
+    }
+
+    /// Lets connections of this machine to its loopback addresses reach programs that listen only there.
+    fn keep_loopback(
+        &mut self,
+        listening: &BTreeMap<Port, Listener>,
+        published: impl Iterator<Item = Port>,
+        changes: &mut Changes,
+    ) {
+        let inside =
+            |port: &Port| listening.get(port).is_some_and(|program| program.reach == Reach::Loopback);
+        let after: BTreeSet<Port> = published.filter(inside).collect();
+        for &port in after.difference(&self.tables.loopback) {
+            changes.loopback(port, false, true);
+        }
+        for &port in self.tables.loopback.difference(&after) {
+            changes.loopback(port, true, false);
+        }
+        self.tables.loopback = after;
+    }
+
+    /// Looks at the programs again: a port whose program has gone is served from now on.
+    pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
+        let listening = self.programs.look();
+        let (mut changes, mut senders) = (Changes::default(), Senders::default());
+        let is_free =
+            |port: &Port| listening.get(port).is_none_or(|program| program.reach == Reach::Loopback);
+        let free: Vec<Port> = self.programs.left.keys().copied().filter(is_free).collect();
+        for port in free {
+            let backends = self.programs.left.remove(&port).unwrap_or_default();
+            let by_client = self.tables.by_client.contains(&port);
+            let backends = if by_client {
+                backend_slots::for_clients(&backends)
+            } else {
+                backend_slots::assign(&[], &backends)
+            };
+            note(&mut senders, port, None, &backends);
+            changes.port(port, by_client, None, Some(&backends));
+            self.tables.ports.insert(port, backends);
+            tracing::info!("port {}/{} of this node is free and serves the cluster", port.1, port.0);
+        }
+        let published: Vec<Port> = self.tables.ports.keys().copied().collect();
+        self.keep_loopback(&listening, published.into_iter(), &mut changes);
+        self.commit(&changes)?;
+        self.release(senders);
+        Ok(())
+    }
+}

@@ -1,0 +1,151 @@
+//! `ADD` of a URL, fetched within a network of the build's own: what a command of it could not reach is not reached here.
+//!
+//! Names are looked up as the node does it, whose resolver may listen on its loopback device alone.
+
+use std::fs::{File, Permissions};
+use std::io::{self, Write};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::LAST_MODIFIED;
+use reqwest::{Client, Response, Url};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use swarm_image::{Hasher, Room};
+use tokio::runtime::Handle;
+use tokio_rustls::rustls;
+
+use super::step_cache::Scratch;
+use super::{Build, Failed};
+use crate::error_text::chain;
+
+/// Of one file.
+const LIMIT_BYTES: u64 = 8 << 30;
+/// Between two looks at what is free on the disk.
+const LOOK_BYTES: u64 = 64 << 20;
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+/// Between two pieces.
+const IDLE_LIMIT: Duration = Duration::from_secs(60);
+
+impl Build {
+    /// Has the files of these URLs in a directory each, `urls-0` and so on in `scratch`, unless they are there already.
+    pub(super) fn fetch(
+        &self,
+        urls: &[String],
+        checksum: Option<&str>,
+        scratch: &Scratch,
+    ) -> Result<(), Failed> {
+        for (number, url) in urls.iter().enumerate() {
+            let directory = scratch.named(&format!("urls-{number}"));
+            if directory.exists() {
+                continue;
+            }
+            std::fs::create_dir(&directory)?;
+            let (_running, netns) = self.network_of_its_own()?;
+            let names = Handle::current();
+            let fetch = || {
+                move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                runtime.block_on(async {
+                    tokio::select! {
+                        fetched = self.download(url, checksum, &directory, names) => fetched,
+                        () = self.cancellation() => self.proceed(),
+                    }
+                })
+            };
+            let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
+            let fetched = fetched.unwrap_or_else(|_| Err(io::Error::other("it was interrupted")));
+            fetched.map_err(|error| format!("{url}: {error}"))?;
+        }
+        Ok(())
+    }
+
+    async fn download(
+        &self,
+        url: &str,
+        checksum: Option<&str>,
+        directory: &Path,
+        names: Handle,
+    ) -> io::Result<()> {
+        // Another part of the process may have chosen a provider already; any will do.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let url: Url = url.parse().map_err(io::Error::other)?;
+        let name = url.path_segments().and_then(|mut parts| parts.next_back()).unwrap_or_default();
+        let name = if matches!(name, "" | "." | "..") { "download" } else { name };
+        let client = Client::builder()
+            .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
+            .dns_resolver(std::sync::Arc::new(NodeNames(names)))
+            .connect_timeout(CONNECT_LIMIT)
+            .read_timeout(IDLE_LIMIT)
+            .build();
+        let failed = |error: reqwest::Error| io::Error::other(chain(&error.without_url()));
+        let sent = client.map_err(failed)?.get(url.clone()).send().await;
+        let response = sent.and_then(Response::error_for_status).map_err(failed)?;
+        let changed = response.headers().get(LAST_MODIFIED).and_then(|at| timestamp(at.to_str().ok()?));
+        let mut file = File::create(directory.join(name))?;
+        self.receive(response, checksum, directory, &mut file).await?;
+        file.set_permissions(Permissions::from_mode(0o600))?;
+        changed.map_or(Ok(()), |at| file.set_modified(at))
+    }
+
+    async fn receive(
+        &self,
+        mut response: Response,
+        checksum: Option<&str>,
+        directory: &Path,
+        file: &mut File,
+    ) -> io::Result<()> {
+        let (mut hasher, mut bytes, mut unchecked) = (Hasher::default(), 0, LOOK_BYTES);
+        let failed = |error: reqwest::Error| io::Error::other(chain(&error.without_url()));
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            bytes += chunk.len() as u64;
+            unchecked += chunk.len() as u64;
+            if bytes > LIMIT_BYTES {
+                return Err(io::Error::other(format!("it has more than {LIMIT_BYTES} bytes")));
+            }
+            if unchecked >= LOOK_BYTES {
+                unchecked = 0;
+                Room::of(directory)?.shortage().map_or(Ok(()), |shortage| Err(io::Error::other(shortage)))?;
+            }
+            hasher.update(&chunk);
+            file.write_all(&chunk)?;
+        }
+        let actual = hasher.finish().to_string();
+        match checksum {
+            Some(wanted) if wanted != actual => {
+                Err(io::Error::other(format!("digest mismatch {actual}: {wanted} was asked for")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// It goes with the first of what is handed back.
+    fn network_of_its_own(&self) -> Result<(super::run::Running<'_>, OwnedFd), Failed> {
+        let running = self.running();
+        let netns = self.network.attach_outbound(&running.id).map_err(|error| chain(&error))?;
+        Ok((running, netns))
+    }
+}
+
+fn timestamp(text: &str) -> Option<SystemTime> {
+    let at = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
+    Some(at.into())
+}
+
+/// Looks names up in the node's own network.
+struct NodeNames(Handle);
+
+impl Resolve for NodeNames {
+    fn resolve(&self, name: Name) -> Resolving {
+        let look_up = move || -> io::Result<Vec<SocketAddr>> {
+            let found = (name.as_str(), 0).to_socket_addrs()?;
+            // Containers have no other addresses.
+            Ok(found.filter(SocketAddr::is_ipv4).collect())
+        };
+        let found = self.0.spawn_blocking(look_up);
+        Box::pin(async move { Ok(Box::new(found.await??.into_iter()) as Addrs) })
+    }
+}

@@ -1,0 +1,76 @@
+//! The files that an operator sends for a build. They stay for the next one, as a cache of builds, so that only what changed has to come.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use swarm_archive::{Kept, Mark};
+use swarm_image::{Digest, Room};
+
+use super::step_cache::{CacheUse, Store, remove};
+
+/// Read between two looks at the disk's room. That many bytes hold 8,192 files at the most.
+const STEP_BYTES: u64 = 4 << 20;
+
+/// Directories of an operator, while a build uses them.
+pub struct BuildFiles {
+    kept: Kept,
+    _cache: CacheUse,
+}
+
+impl BuildFiles {
+    /// `id`: under which they were sent before.
+    pub(super) fn open(store: &Arc<Store>, id: &[u8]) -> io::Result<Self> {
+        let id = format!("files {}", Digest::of(id));
+        // Two builds of them at the same time have them twice.
+        let (cache, _) = store.use_cache(&id, swarm_build::Sharing::Private, false)?;
+        let kept = Kept::open(&cache.path, &store.boot, remove)?;
+        Ok(Self { kept, _cache: cache })
+    }
+
+    /// Where the directories are, under their numbers.
+    pub fn top(&self) -> PathBuf {
+        self.kept.top()
+    }
+
+    pub fn marks(&self) -> impl Iterator<Item = Mark> {
+        self.kept.marks()
+    }
+
+    /// Takes what has changed. As many directories as `count` says are there afterwards, whatever came.
+    pub fn update(&mut self, input: impl Read, count: usize) -> io::Result<()> {
+        let top = self.top();
+        self.kept.update(Careful { input, top: &top, unchecked: STEP_BYTES })?;
+        for directory in (0..count).map(|number| top.join(number.to_string())) {
+            match fs::symlink_metadata(&directory) {
+                Ok(found) if found.is_dir() => {}
+                Ok(_) => return Err(io::Error::other("a directory is none")),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir(directory)?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Input that ends with an error before the disk is full of it.
+struct Careful<'a, R> {
+    input: R,
+    top: &'a Path,
+    unchecked: u64,
+}
+
+impl<R: Read> Read for Careful<'_, R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        if self.unchecked >= STEP_BYTES {
+            self.unchecked = 0;
+            if let Some(shortage) = Room::of(self.top)?.shortage() {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, shortage));
+            }
+        }
+        let read = self.input.read(bytes)?;
+        self.unchecked += read as u64;
+        Ok(read)
+    }
+}

@@ -1,0 +1,138 @@
+//! The image that was built: what its base has, the layers of its steps, and what it says about itself.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use swarm_build::{Plan, Source};
+use swarm_image::{Descriptor, Digest, MAX_LAYERS, Platform, archive};
+
+use super::step_cache::Layer;
+use super::{Build, Done};
+
+/// An image that was built. Its layers are open: they can be read, whatever is removed meanwhile.
+#[derive(Debug, Default)]
+pub struct BuiltImage {
+    names: Vec<String>,
+    config: Vec<u8>,
+    /// Bottom first.
+    layers: Vec<(Descriptor, File)>,
+    /// What the image that it began with says about itself.
+    pub(crate) base_documents: Vec<Vec<u8>>,
+}
+
+impl BuiltImage {
+    /// The blobs of its layers, bottom first.
+    pub fn layers(&self) -> impl Iterator<Item = &Descriptor> {
+        self.layers.iter().map(|(blob, _)| blob)
+    }
+
+    /// Writes an archive as `swarmctl image load` takes it, but for the layers that its reader has. Blocks.
+    ///
+    /// # Errors
+    /// It cannot be written, or a layer not be read.
+    pub fn write(&self, out: impl Write, is_there: impl Fn(&Digest) -> bool) -> io::Result<()> {
+        archive::write(out, &self.names, &self.config, &self.layers, is_there).map(drop)
+    }
+}
+
+impl Build {
+    /// Offers the lower layers that are packed by now to [`super::BuildRequest::finished_layers`], unless they are the whole image.
+    pub(super) fn offer_finished_layers(&self, plan: &Plan, done: &Done) {
+        let Some(offered) = &self.request.finished_layers else { return };
+        let layers: Vec<usize> = plan.layers().collect();
+        let top = layers.into_iter().rev().take_while(|step| done.is_packed(*step)).last();
+        let Some(result) = top.map(Source::Step).filter(|top| *top != plan.result) else { return };
+        let Platform { os, architecture, .. } = Platform::current();
+        let config = json!({ "os": os, "architecture": architecture, "history": [] }).to_string();
+        // What fails here fails again at the end, and is told then.
+        let Ok(image) = self.pack(&Plan { steps: Vec::new(), result, config, epoch: None }, done) else {
+            return;
+        };
+        offered.send_if_modified(|before| {
+            let is_more = image.layers.len() > before.layers.len();
+            if is_more {
+                *before = Arc::new(image);
+            }
+            is_more
+        });
+    }
+
+    /// Packs what was not packed by an earlier build.
+    pub(super) fn pack(&self, plan: &Plan, done: &Done) -> io::Result<BuiltImage> {
+        let (mut image, mut diff_ids) = (BuiltImage::default(), Vec::new());
+        let mut own: Vec<Arc<Layer>> = Vec::new();
+        let mut source = &plan.result;
+        while let Source::Step(step) = source {
+            own.push(Arc::clone(&done[*step].layer));
+            source = &done[*step].base;
+        }
+        if let Source::Image(name) = source {
+            let base = &self.images[name];
+            for layer in &base.manifest.layers {
+                image.layers.push((layer.blob.clone(), self.node_images.open_blob(&layer.blob.digest)?));
+                diff_ids.push(layer.diff_id);
+            }
+            image.base_documents = self.node_images.documents(base).map_err(io::Error::other)?;
+        }
+        for layer in own.iter().rev() {
+            let packed = layer.pack(|| self.proceed())?;
+            image.layers.push((packed.blob, layer.archive()?));
+            diff_ids.push(packed.diff_id);
+        }
+        if image.layers.len() > MAX_LAYERS {
+            return Err(io::Error::other(format!(
+                "it has more than {MAX_LAYERS} layers: join some RUN lines with &&"
+            )));
+        }
+        image.config = config(plan, &diff_ids, own.iter().map(|layer| layer.made_s).max())?;
+        image.names.clone_from(&self.request.names);
+        Ok(image)
+    }
+}
+
+/// The plan's, completed by what is known only now. `made_s`: when the last of the image's own layers was made. That is its time, and
+/// not now: what is built again without a change is the same image, and nothing that runs it is replaced.
+fn config(plan: &Plan, diff_ids: &[Digest], made_s: Option<i64>) -> io::Result<Vec<u8>> {
+    let mut config: Value = serde_json::from_str(&plan.config)?;
+    config["rootfs"] = json!({ "type": "layers", "diff_ids": diff_ids });
+    let mut none = Vec::new();
+    let history = config["history"].as_array_mut().unwrap_or(&mut none);
+    let given = plan.epoch.and_then(|seconds| i64::try_from(seconds).ok()).or(made_s);
+    let given = given.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+    // Without a layer of its own it is as old as what it begins with.
+    let of_base =
+        || history.iter().rev().map(|entry| &entry["created"]).find(|created| created.is_string()).cloned();
+    let created = given.map(|time| json!(time.to_string())).or_else(of_base);
+    let created = created.unwrap_or_else(|| json!(jiff::Timestamp::UNIX_EPOCH.to_string()));
+    for entry in history.iter_mut().filter(|entry| entry["created"].is_null()) {
+        entry["created"] = created.clone();
+    }
+    config["created"] = created;
+    Ok(serde_json::to_vec(&config)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(epoch: Option<u64>, made_s: Option<i64>, history: &Value, expect: &str) {
+        let (steps, config) = (Vec::new(), json!({ "history": history }).to_string());
+        let plan = Plan { steps, result: Source::Scratch, config, epoch };
+        let read = |bytes: Vec<u8>| serde_json::from_slice::<Value>(&bytes).unwrap();
+        let config = read(super::config(&plan, &[], made_s).unwrap());
+        assert_eq!(config["created"], expect);
+        assert_eq!(config["history"].as_array().unwrap().last().unwrap()["created"], expect);
+    }
+
+    #[test]
+    fn an_image_is_as_old_as_its_newest_layer() {
+        let history = json!([{ "created": "2020-01-01T00:00:00Z" }, { "created_by": "RUN make" }]);
+        check(None, Some(1_000_000_000), &history, "2001-09-09T01:46:40Z");
+        check(Some(5), Some(1_000_000_000), &history, "1970-01-01T00:00:05Z");
+        check(None, None, &history, "2020-01-01T00:00:00Z");
+        check(None, None, &json!([{}]), "1970-01-01T00:00:00Z");
+    }
+}

@@ -1,0 +1,254 @@
+//! What this node has of published ports and networks, for an operator in doubt: whether the kernel holds what it should, whether
+//! tasks of other nodes are reached and names answered, and what was counted. It changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use swarm_dns::look_up;
+use swarm_model::{Endpoint, NetworkTable, Protocol};
+use swarm_network::{Counted, NodeNetwork, OverlayReport, socket_within};
+use swarm_proto::v1 as wire;
+use tokio::net::TcpSocket;
+
+use super::Local;
+use crate::error_text::chain;
+
+/// Tasks that are asked for a sign of life, of one network. Each node begins behind itself, so that all are asked by somebody.
+const MAX_ASKED: usize = 256;
+const ASKED_AT_ONCE: usize = 32;
+const NETWORKS_AT_ONCE: usize = 32;
+/// For an answer. A packet may be lost: the kernel sends the next one after a second.
+const ANSWER_LIMIT: Duration = Duration::from_millis(1_500);
+/// Nobody listens there, mostly. Whoever refuses is there, too.
+const PORT: u16 = 9;
+/// Tasks that are named where several do not answer.
+const MAX_NAMED: usize = 5;
+
+pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> wire::NodeNetworks {
+    let of_all = Arc::clone(&node);
+    let _alone = of_all.examining.lock().await;
+    let mut report = wire::NodeNetworks::default();
+    let network = match node.network.ready().await {
+        Ok(network) => network,
+        Err(error) => {
+            report.findings.push(failure(
+                "published ports",
+                error,
+                "its log says more: journalctl -u swarmd",
+            ));
+            return report;
+        }
+    };
+    let is_wanted = |table: &NetworkTable| wanted.network.is_empty() || table.name == wanted.network;
+    let tables: Vec<Arc<NetworkTable>> = {
+        let programmed = node.networks.programmed.lock();
+        programmed.values().filter(|table| is_wanted(table)).cloned().collect()
+    };
+    for (table, reason) in node.networks.refused.lock().values().filter(|(table, _)| is_wanted(table)) {
+        let found =
+            format!("the kernel refuses it, its tasks cannot start; it is tried again by itself: {reason}");
+        let advice = "see on that node who has its tunnel number: ip -d link show type vxlan";
+        report.findings.push(failure(&subject(table), found, advice));
+    }
+    // The network is let go of before anybody is waited for.
+    let look = tokio::task::spawn_blocking(move || {
+        let counts = ports(&network, &mut report);
+        report.counts = counts;
+        let looked = tables.into_iter().filter_map(|table| look_at(&network, table, &mut report));
+        let looked: Vec<Looked> = looked.collect();
+        (report, looked)
+    });
+    let Ok((mut report, looked)) = look.await else { return wire::NodeNetworks::default() };
+    if wanted.only_counts {
+        report.findings.clear();
+        return report;
+    }
+    let ask = |looked: Looked| async move {
+        let Looked { table, member, others } = looked;
+        futures_util::join!(ask_tasks(&table, &member, others), ask_for_names(&table, &member))
+    };
+    let mut asked = futures_util::stream::iter(looked).map(ask).buffer_unordered(NETWORKS_AT_ONCE);
+    while let Some((unreached, names)) = asked.next().await {
+        report.unreached.extend(unreached);
+        report.findings.extend(names);
+    }
+    report
+}
+
+/// A network with a task here, from which others are asked.
+struct Looked {
+    table: Arc<NetworkTable>,
+    /// That task's namespace.
+    member: Arc<OwnedFd>,
+    others: Vec<Remote>,
+}
+
+/// A task on another node.
+struct Remote {
+    node_address: Ipv4Addr,
+    address: Ipv4Addr,
+    name: String,
+}
+
+fn ports(network: &NodeNetwork, report: &mut wire::NodeNetworks) -> Vec<wire::ConnectionCount> {
+    match network.differences() {
+        Ok(differences) => report.findings.extend(differs("published ports", &differences)),
+        Err(error) => report.findings.push(unknown("published ports", &error)),
+    }
+    for text in swarm_network::firewalls().unwrap_or_default() {
+        let (found, advice) = text.split_once("; ").unwrap_or((&text, ""));
+        report.findings.push(failure("published ports", found.to_owned(), advice));
+    }
+    let figures = network.port_figures().unwrap_or_else(|error| {
+        report.findings.push(unknown("published ports", &error));
+        Vec::new()
+    });
+    let count = |it: swarm_network::PortFigures| wire::ConnectionCount {
+        protocol: match it.protocol {
+            Protocol::Tcp => wire::port_spec::Protocol::Tcp as i32,
+            Protocol::Udp => wire::port_spec::Protocol::Udp as i32,
+        },
+        port: it.published.into(),
+        ..count(it.backends, it.counted)
+    };
+    figures.into_iter().map(count).collect()
+}
+
+fn count(backends: usize, counted: Counted) -> wire::ConnectionCount {
+    wire::ConnectionCount {
+        backends: u32::try_from(backends).unwrap_or(u32::MAX),
+        connections: counted.connections,
+        refused: counted.refused,
+        ..Default::default()
+    }
+}
+
+/// `None`: no task of this node is on it yet, or it cannot be looked at.
+fn look_at(
+    network: &NodeNetwork,
+    table: Arc<NetworkTable>,
+    report: &mut wire::NodeNetworks,
+) -> Option<Looked> {
+    let found = network.examine_overlay(table.number);
+    let OverlayReport { differences, without_key, member, counted } =
+        found.map_err(|error| report.findings.push(unknown(&subject(&table), &error))).ok()?;
+    report.findings.extend(differs(&subject(&table), &differences));
+    report.findings.extend(without_key.iter().map(|node| {
+        let found = format!("tasks on {node} are not reached: that node has no key for encrypted networks");
+        failure(&subject(&table), found, "its log says why: journalctl -u swarmd")
+    }));
+    for service in table.services.values() {
+        let Some(address) = service.address else { continue };
+        report.counts.push(wire::ConnectionCount {
+            service: service.name.clone(),
+            network: table.name.clone(),
+            ..count(service.backends.len(), counted.get(&address).copied().unwrap_or_default())
+        });
+    }
+    let others = whom_to_ask(&table, network.index()).into_iter();
+    let others = others.filter_map(|(address, endpoint)| {
+        let node_address = network.data_address(endpoint.node)?;
+        Some(Remote { node_address, address, name: endpoint.name.clone() })
+    });
+    Some(Looked { others: others.collect(), member: Arc::new(member?), table })
+}
+
+/// Of those that get connections, one task of each other node first, then more of them. The nodes behind this one come first.
+fn whom_to_ask(table: &NetworkTable, own: u16) -> Vec<(Ipv4Addr, &Endpoint)> {
+    let serving: BTreeSet<Ipv4Addr> =
+        table.services.values().flat_map(|service| &service.backends).copied().collect();
+    let mut tasks_before: BTreeMap<u16, usize> = BTreeMap::new();
+    let mut others: Vec<_> = serving
+        .into_iter()
+        .filter_map(|address| Some((address, table.endpoints.get(&address)?)))
+        .filter(|(_, endpoint)| endpoint.node != own)
+        .map(|(address, endpoint)| {
+            let rank = tasks_before.entry(endpoint.node).or_default();
+            *rank += 1;
+            ((*rank, endpoint.node < own, endpoint.node), (address, endpoint))
+        })
+        .collect();
+    others.sort_by_key(|(order, _)| *order);
+    others.into_iter().take(MAX_ASKED).map(|(_, other)| other).collect()
+}
+
+/// Other nodes from whose tasks no answer comes.
+async fn ask_tasks(table: &NetworkTable, member: &Arc<OwnedFd>, others: Vec<Remote>) -> Vec<wire::Unreached> {
+    let ask = |remote: Remote| {
+        let member = Arc::clone(member);
+        async move { (is_there(member, remote.address).await, remote) }
+    };
+    let answers = futures_util::stream::iter(others).map(ask).buffer_unordered(ASKED_AT_ONCE);
+    let answers: Vec<(bool, Remote)> = answers.collect().await;
+    let mut unreached: BTreeMap<Ipv4Addr, Vec<String>> = BTreeMap::new();
+    for (_, remote) in answers.iter().filter(|(answers, _)| !answers) {
+        unreached.entry(remote.node_address).or_default().push(remote.name.clone());
+    }
+    let unreached = unreached.into_iter().map(|(node, mut tasks)| {
+        tasks.sort_unstable();
+        tasks.truncate(MAX_NAMED);
+        wire::Unreached {
+            network: table.name.clone(),
+            data_address: node.to_string(),
+            tasks,
+            others_answer: answers.iter().any(|(answers, remote)| *answers && remote.node_address == node),
+        }
+    });
+    unreached.collect()
+}
+
+async fn is_there(member: Arc<OwnedFd>, address: Ipv4Addr) -> bool {
+    let open = move || socket_within(member.as_fd(), address.into());
+    let Ok(Ok(socket)) = tokio::task::spawn_blocking(open).await else { return false };
+    let connect = TcpSocket::from_std_stream(socket.into()).connect((address, PORT).into());
+    match tokio::time::timeout(ANSWER_LIMIT, connect).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+        Err(_) => false,
+    }
+}
+
+/// Asks as the task would, for a service of the network.
+async fn ask_for_names(table: &NetworkTable, member: &Arc<OwnedFd>) -> Option<wire::Finding> {
+    let named = table.services.values().find_map(|service| Some((&service.name, service.address?)));
+    let (name, address) = named?;
+    // With the network's name behind it: the task may be on another one that has such a service, too.
+    let name = &format!("{name}.{}", table.name);
+    let problem = match look_up(Arc::clone(member), name).await {
+        Ok(found) if found == [address] => return None,
+        Ok(found) => format!("tasks that ask for {name} are told {found:?}, not {address}"),
+        Err(error) => format!("tasks that ask for {name} get no answer: {error}"),
+    };
+    let advice = "restart swarmd on that node; its containers go on";
+    Some(failure(&subject(table), problem, advice))
+}
+
+fn subject(table: &NetworkTable) -> String {
+    format!("network {}", table.name)
+}
+
+fn differs(subject: &str, differences: &[String]) -> Option<wire::Finding> {
+    let (first, more) = (differences.first()?, differences.len() - 1);
+    let more = if more == 0 { String::new() } else { format!(", and {more} more") };
+    let found = format!("the kernel differs from what it was told: {first}{more}");
+    let advice = "it is mended within 30 s; if not, other software undoes it: journalctl -u swarmd";
+    Some(failure(subject, found, advice))
+}
+
+fn unknown(subject: &str, error: &dyn std::error::Error) -> wire::Finding {
+    failure(subject, format!("the kernel cannot be asked: {}", chain(error)), "restart swarmd on that node")
+}
+
+fn failure(subject: &str, found: String, advice: &str) -> wire::Finding {
+    wire::Finding {
+        subject: subject.to_owned(),
+        severity: wire::FindingSeverity::Failure as i32,
+        found,
+        advice: advice.to_owned(),
+    }
+}

@@ -1,0 +1,203 @@
+//! Fetching from the cluster's own image store, over the managers.
+//!
+//! Managers are asked in turn, the session's first; one that fails in the middle is followed by the next. What comes is
+//! verified against its digest whoever sends it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use swarm_image::{
+    ContentStore, Descriptor, Digest, ImageManifest, Lookup, MAX_DOCUMENT_BYTES, ManifestError, Platform,
+    media_type_of,
+};
+use swarm_proto::v1::images_client::ImagesClient;
+use swarm_proto::v1::{BlobChunk, GetBlobRequest};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use super::progress::Meter;
+use super::{Cause, Store};
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
+
+/// Blobs fetched at the same time: enough to fill a network whose managers read from different places.
+const PARALLEL_BLOBS: usize = 3;
+/// A manager that may have to fetch it from another one first.
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+/// Once it has begun to send. Its disk may hang while the manager itself answers.
+const SILENCE_LIMIT: Duration = Duration::from_secs(20);
+/// Index, manifest, configuration and layers: each round brings what the one before named.
+const ROUNDS_LIMIT: usize = 6;
+
+impl Store {
+    pub(super) async fn fetch_from_cluster(
+        &self,
+        digest: Digest,
+        progress: &watch::Sender<String>,
+    ) -> Result<(Descriptor, ImageManifest), Cause> {
+        let target = document(&self.managers, &self.content, digest).await?;
+        let manifest = self.fetch_missing(&target, ImageManifest::look_up, progress).await?;
+        Ok((target, manifest))
+    }
+
+    /// Fetches the documents of an image; its layers may be missing.
+    pub(super) async fn outline_from_cluster(
+        &self,
+        digest: Digest,
+        progress: &watch::Sender<String>,
+    ) -> Result<ImageManifest, Cause> {
+        let target = document(&self.managers, &self.content, digest).await?;
+        self.fetch_missing(&target, ImageManifest::outline, progress).await
+    }
+
+    /// The blobs of an image's layers that are not here, each once.
+    pub(super) fn missing_layers(&self, image: &ImageManifest) -> Vec<Descriptor> {
+        let blobs: BTreeMap<_, _> = image.layers.iter().map(|it| (it.blob.digest, &it.blob)).collect();
+        blobs.into_values().filter(|blob| !self.content.contains(&blob.digest)).cloned().collect()
+    }
+
+    pub(super) async fn fetch_blobs(&self, blobs: Vec<Descriptor>, meter: &Meter) -> Result<(), Cause> {
+        meter.expect(&blobs);
+        stream::iter(blobs)
+            .map(|blob| fetch(&self.managers, &self.content, blob, meter))
+            .buffer_unordered(PARALLEL_BLOBS)
+            .try_collect()
+            .await
+    }
+
+    /// Fetches what `look_up` says that is missing.
+    async fn fetch_missing(
+        &self,
+        target: &Descriptor,
+        look_up: impl Fn(&ContentStore, &Descriptor, &Platform) -> Result<Lookup, ManifestError>,
+        progress: &watch::Sender<String>,
+    ) -> Result<ImageManifest, Cause> {
+        let meter = Meter::new(progress.clone());
+        for _ in 0..ROUNDS_LIMIT {
+            let missing = match look_up(&self.content, target, &Platform::current()) {
+                Ok(Lookup::Complete(manifest)) => return Ok(*manifest),
+                Ok(Lookup::Missing(missing)) => missing,
+                Err(error) => return Err(Cause::stays(chain(&error))),
+            };
+            self.fetch_blobs(missing, &meter).await?;
+        }
+        Err(Cause::stays(format!("{} names more and more content", target.digest)))
+    }
+}
+
+/// The index or manifest of this digest, if it is here. Reads a file.
+pub(super) fn stored_document(content: &ContentStore, digest: Digest) -> Option<Descriptor> {
+    let size = content.size(&digest).ok().filter(|size| *size <= MAX_DOCUMENT_BYTES)?;
+    let bytes = content.read_part(&digest, 0, usize::try_from(size).ok()?).ok()?;
+    Some(Descriptor { media_type: media_type_of(&bytes).ok()?, digest, size })
+}
+
+/// Fetches the document that only its digest is known of, and finds out what it is.
+async fn document(managers: &Managers, content: &ContentStore, digest: Digest) -> Result<Descriptor, Cause> {
+    if let Some(here) = stored_document(content, digest) {
+        return Ok(here);
+    }
+    let bytes = from_any(managers, digest, |channel| read_document(channel, digest).boxed()).await?;
+    let media_type = media_type_of(&bytes);
+    let media_type =
+        media_type.map_err(|error| Cause::stays(format!("its manifest is malformed: {error}")))?;
+    content.write_bytes(&media_type, &bytes).map_err(|error| Cause::stays(chain(&error)))
+}
+
+async fn read_document(channel: Channel, digest: Digest) -> Result<Vec<u8>, Status> {
+    let mut chunks = open(channel, digest).await?;
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunks.try_next().await? {
+        bytes.extend_from_slice(&chunk.data);
+        if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
+            return Err(Status::data_loss(format!("{digest} is larger than any manifest may be")));
+        }
+    }
+    match Digest::of(&bytes) {
+        actual if actual == digest => Ok(bytes),
+        actual => Err(Status::data_loss(format!("{digest} was asked for, {actual} came"))),
+    }
+}
+
+async fn fetch(
+    managers: &Managers,
+    content: &ContentStore,
+    blob: Descriptor,
+    meter: &Meter,
+) -> Result<(), Cause> {
+    from_any(managers, blob.digest, |channel| ingest(channel, content, &blob, meter).boxed()).await
+}
+
+async fn ingest(
+    channel: Channel,
+    content: &ContentStore,
+    blob: &Descriptor,
+    meter: &Meter,
+) -> Result<(), Status> {
+    let chunks = open(channel, blob.digest).await?;
+    let reader = StreamReader::new(chunks.map_ok(|chunk| chunk.data).map_err(io::Error::other));
+    let received = |bytes| meter.received(blob.digest, bytes);
+    let ingested = content.ingest_async(blob, reader, received).await;
+    ingested.map(drop).map_err(|error| Status::data_loss(chain(&error)))
+}
+
+/// What comes ends with an error when no more does.
+async fn open(
+    channel: Channel,
+    digest: Digest,
+) -> Result<BoxStream<'static, Result<BlobChunk, Status>>, Status> {
+    let request = GetBlobRequest { digest: digest.to_string(), own_only: false, parts: Vec::new() };
+    let silent = move |_| Status::deadline_exceeded(format!("it does not send {digest}"));
+    let mut client = ImagesClient::new(channel);
+    let chunks = timeout(ANSWER_LIMIT, client.get_blob(request)).await.map_err(silent)??.into_inner();
+    let next = move |(mut chunks, limit): (Streaming<BlobChunk>, Duration)| async move {
+        let chunk = timeout(limit, chunks.message()).await.map_err(silent)??;
+        Ok(chunk.map(|chunk| (chunk, (chunks, SILENCE_LIMIT))))
+    };
+    Ok(stream::try_unfold((chunks, ANSWER_LIMIT), next).boxed())
+}
+
+async fn from_any<'a, T>(
+    managers: &Managers,
+    digest: Digest,
+    attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
+) -> Result<T, Cause> {
+    match ask_any(managers, attempt).await {
+        Ok(Some(answer)) => Ok(answer),
+        Ok(None) => Err(Cause::stays(format!("no manager has {digest}: load or pull the image again"))),
+        Err(failure) => Err(Cause::may_pass(format!("cannot fetch {digest}: {failure}"))),
+    }
+}
+
+/// Asks one manager after the other. `None`: all say that it is not there; else the last failure is told.
+pub(super) async fn ask_any<'a, T>(
+    managers: &Managers,
+    attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
+) -> Result<Option<T>, String> {
+    let mut failure = None;
+    for manager in managers.candidates() {
+        let channel = match managers.dial_for_content(&manager).await {
+            Ok(channel) => channel,
+            Err(error) => {
+                failure = Some(error.to_string());
+                continue;
+            }
+        };
+        match attempt(channel).await {
+            Ok(answer) => return Ok(Some(answer)),
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => {
+                managers.hang_up_content();
+                failure = Some(format!("manager {manager}: {}", status.message()));
+            }
+        }
+    }
+    failure.map_or(Ok(None), Err)
+}

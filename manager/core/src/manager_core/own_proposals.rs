@@ -1,0 +1,143 @@
+//! Steps towards what the state asks for: the Raft members, a new root, a new state format, stacks. Each was decided elsewhere.
+
+use swarm_model::{ClusterEncryption, NodeRole};
+
+use crate::admission::{Decision, Subject};
+use crate::leader::{Leader, StackStep};
+use crate::manager_core::ManagerCore;
+use crate::manager_core::pending_proposals::Proposer;
+use crate::raft_membership::{Membership, Situation, Step, wanted};
+use crate::store::Action;
+
+impl ManagerCore {
+    /// Before requests are admitted and views are shown: they look at it.
+    pub(super) fn look_around(&mut self) {
+        let membership = self.consensus.membership();
+        let reachable = self.consensus.reachable(self.now);
+        if membership == self.raft_status.membership && reachable == self.raft_status.reachable {
+            return;
+        }
+        self.raft_status.membership = membership;
+        self.raft_status.reachable = reachable;
+        for node in self.store.managers() {
+            self.watch.changed(node.id);
+        }
+    }
+
+    /// One step towards the membership that is wanted.
+    pub(super) fn steer_members(&mut self) {
+        if self.leader.is_none() || !self.consensus.may_change_members() {
+            return;
+        }
+        let wanted = wanted(&self.store);
+        let consensus = &self.consensus;
+        let situation = Situation {
+            own: self.config.raft_id,
+            membership: &self.raft_status.membership,
+            wanted: &wanted,
+            reachable: &self.raft_status.reachable,
+            caught_up: &|id| consensus.has_caught_up(id),
+        };
+        match situation.next_step() {
+            Some(Step::Change(change)) => {
+                tracing::info!(?change, "changing the members");
+                self.consensus.change_members(change);
+            }
+            Some(Step::HandOver { to }) => {
+                tracing::info!(raft.to = to, "handing leadership over: this node is to be no manager");
+                self.consensus.hand_over(to);
+            }
+            None => self.unseat(),
+        }
+    }
+
+    /// Lets a new root take over once every node has a certificate of it.
+    pub(super) fn steer_rotation(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        let Some(root_digest) = leader.finished_rotation(&self.store) else { return };
+        match self.propose(vec![Action::FinishRootRotation { root_digest }]) {
+            Ok(proposal) => self.writes.add(proposal, Proposer::Rotation),
+            Err(_) => {
+                if let Some(leader) = &mut self.leader {
+                    leader.rotation_unfinished();
+                }
+            }
+        }
+    }
+
+    /// Nothing that nodes carry goes in the clear any more once all of them encrypt.
+    pub(super) fn steer_encryption(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        if !leader.has_started_encryption(&self.store) {
+            return;
+        }
+        match self.propose(vec![Action::SetEncryption { encryption: ClusterEncryption::On }]) {
+            Ok(proposal) => self.writes.add(proposal, Proposer::Encryption),
+            Err(_) => self.leader.iter_mut().for_each(Leader::encryption_not_on),
+        }
+    }
+
+    /// Lets managers write what came with an upgrade once the last node has it.
+    pub(super) fn steer_format(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        let Some(to) = leader.readable_format(&self.store) else { return };
+        match self.propose(vec![Action::RaiseFormat { to }]) {
+            Ok(proposal) => {
+                tracing::info!(format = to, "every node is upgraded: the new state format is written");
+                self.writes.add(proposal, Proposer::Format);
+            }
+            Err(_) => {
+                if let Some(leader) = &mut self.leader {
+                    leader.format_not_raised();
+                }
+            }
+        }
+    }
+
+    /// What follows from how far the deployments of stacks are.
+    pub(super) fn steer_stacks(&mut self) {
+        let steps = self.leader.as_mut().map(|leader| leader.stack_steps(&self.store, self.now));
+        for step in steps.into_iter().flatten() {
+            match step {
+                StackStep::Note(action) => self.do_itself(Decision::one(action, Subject::Nothing)),
+                StackStep::Remove(command) => {
+                    // Refused while somebody uses it.
+                    if let Ok(decision) = self.admit(None, command) {
+                        self.do_itself(decision);
+                    }
+                }
+                StackStep::GoBack { stack, reason } => {
+                    tracing::warn!(
+                        stack.name = stack.name,
+                        reason,
+                        "a deployment failed: the stack goes back"
+                    );
+                    // With the rights of whose deployment it was: what its services read may be another's by now.
+                    let by = stack.current().and_then(|revision| revision.by.clone());
+                    let decision = self.look(by.as_ref(), |admission| admission.go_back(&stack, reason));
+                    self.do_itself(decision);
+                }
+            }
+        }
+    }
+
+    /// Nodes that were demoted and have left are told so by the store.
+    fn unseat(&mut self) {
+        let Membership { voters, learners } = &self.raft_status.membership;
+        let is_member = |id: &u64| voters.contains(id) || learners.contains(id);
+        let left = self.store.managers().filter(|node| node.spec.role == NodeRole::Worker);
+        let left = left.filter_map(|node| Some((node.id, node.raft_id.filter(|id| !is_member(id))?)));
+        let actions: Vec<_> = left.map(|(node, raft_id)| Action::UnseatManager { node, raft_id }).collect();
+        if actions.is_empty() || self.raft_status.unseating {
+            return;
+        }
+        if let Ok(proposal) = self.propose(actions) {
+            self.raft_status.unseating = true;
+            self.writes.add(proposal, Proposer::Unseat);
+        }
+    }
+
+    pub(super) fn unseated(&mut self) {
+        self.raft_status.unseating = false;
+    }
+}

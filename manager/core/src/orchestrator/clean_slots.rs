@@ -1,0 +1,78 @@
+//! Slots about which nothing is to be decided: most of them, at any time.
+
+use swarm_model::{DesiredState, Service, TaskState, UpdateState};
+
+use super::target_spec;
+use super::{Carrier, NodeCondition, SlotData, TaskInput, reaper};
+
+/// Whether slots may be left out of the look at a service of that many slots: what is decided about one of them does not
+/// hang on the others. While an update is under way, or some are too many, it does.
+pub(crate) fn may_leave_out(service: &Service, removed: bool, slots: usize) -> bool {
+    let is_enough = |wanted| slots <= wanted as usize;
+    !removed
+        && service.spec.mode.slots().is_none_or(is_enough)
+        && (service.spec.mode.is_job() || is_at_rest(service))
+}
+
+/// Neither is an update under way, nor one to be announced.
+fn is_at_rest(service: &Service) -> bool {
+    match &service.update {
+        None => service.revisions.len() <= 1,
+        Some(update) => {
+            update.to_revision == service.revision
+                && matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
+        }
+    }
+}
+
+/// Whether nothing is to be decided about a slot with these tasks: one runs, or is about to, what and where it should, and
+/// of those that ended before none has to go.
+pub(crate) fn is_clean<'v>(tasks: impl Iterator<Item = &'v TaskInput<'v>>, service: &Service) -> bool {
+    if service.spec.mode.is_job() {
+        return is_done(tasks, service);
+    }
+    let (mut present, mut ended) = (0, 0);
+    for task in tasks {
+        match task.task.outcome {
+            Some(_) => ended += 1,
+            None if is_as_wanted(task, service) => present += 1,
+            None => return false,
+        }
+    }
+    present == 1 && ended <= reaper::history(service)
+}
+
+/// Whether the slot of a job did its work in this run.
+fn is_done<'v>(tasks: impl Iterator<Item = &'v TaskInput<'v>>, service: &Service) -> bool {
+    let tasks: Vec<_> = tasks.collect();
+    let newest = tasks.iter().max_by_key(|it| (it.task.created_at, it.task.id));
+    let ended_well = |it: &&&TaskInput<'_>| {
+        let state = it.task.outcome.as_ref().map(|outcome| outcome.state);
+        state == Some(TaskState::Complete)
+            && it.task.desired == DesiredState::Running
+            && it.task.revision == service.revision
+    };
+    newest.filter(ended_well).is_some()
+        && tasks.iter().all(|it| it.task.outcome.is_some() && it.node != NodeCondition::Gone)
+        && tasks.len() <= reaper::history(service)
+}
+
+fn is_as_wanted(task: &TaskInput<'_>, service: &Service) -> bool {
+    let stays = match task.node {
+        NodeCondition::Usable => true,
+        // The scheduler's matter, and one that waits for its node.
+        NodeCondition::Unplaced | NodeCondition::Unknown => true,
+        NodeCondition::Draining
+        | NodeCondition::Down { .. }
+        | NodeCondition::Gone
+        | NodeCondition::Mismatch
+        | NodeCondition::Crowded => false,
+    };
+    stays
+        && task.task.desired == DesiredState::Running
+        && !task.task.unleased
+        && task.carrier != Carrier::Gone
+        && task.volumes != SlotData::Elsewhere
+        && target_spec::is_same(service, task.task.revision)
+        && task.observed.is_none_or(|observed| !observed.status.state.is_final())
+}

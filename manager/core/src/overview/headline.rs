@@ -1,0 +1,81 @@
+//! The first line, which is the answer, and the one below it.
+
+use std::collections::BTreeSet;
+
+use swarm_model::{NodeState, ObjectKind};
+
+use super::view::{ClusterOverview, Problem, ServiceGlance};
+use super::wording::{count, sentence};
+use crate::api::ManagerStatus;
+
+pub(super) fn verdict(problems: &[Problem]) -> String {
+    let warned = problems.iter().all(|problem| problem.is_warning);
+    let counted = problems.iter().filter(|problem| problem.is_warning == warned);
+    let kinds: Vec<ObjectKind> = counted.map(|problem| problem.subject.kind).collect();
+    if kinds.is_empty() {
+        return "All is well".to_owned();
+    }
+    let of = |kind: ObjectKind| match (kinds.iter().filter(|it| **it == kind).count(), kind) {
+        (0, _) => None,
+        (_, ObjectKind::Cluster) => Some("the cluster".to_owned()),
+        (number, kind) => Some(count(number, kind.name())),
+    };
+    let order =
+        [ObjectKind::Service, ObjectKind::Node, ObjectKind::Stack, ObjectKind::Volume, ObjectKind::Cluster];
+    let subjects: Vec<String> = order.into_iter().filter_map(of).collect();
+    let all = match &subjects[..] {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        all => all.concat(),
+    };
+    let is_one = subjects.len() == 1 && (kinds.len() == 1 || kinds[0] == ObjectKind::Cluster);
+    sentence(&match (warned, is_one) {
+        (false, true) => format!("{all} needs you"),
+        (false, false) => format!("{all} need you"),
+        (true, _) => format!("{all} will soon need you"),
+    })
+}
+
+/// What is well.
+pub(super) fn detail(overview: &ClusterOverview) -> String {
+    let services = services(overview);
+    let nodes = &overview.nodes;
+    let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count();
+    let managers = nodes.iter().filter_map(|node| node.view.manager);
+    let managers: Vec<ManagerStatus> = managers.collect();
+    let agree = |status: &&ManagerStatus| matches!(status, ManagerStatus::Leader | ManagerStatus::Reachable);
+    let agree = managers.iter().filter(agree).count();
+    let of = |some: usize, all: usize, what: &str| match (some, all) {
+        (1, 1) => format!("the {what}"),
+        (some, all) if some == all => format!("all {all} {what}s"),
+        (some, all) => format!("{some} of {all} {what}s"),
+    };
+    let ready =
+        format!("{} {} ready", of(ready, nodes.len(), "node"), if nodes.len() == 1 { "is" } else { "are" });
+    let agree = (managers.len() > 1).then(|| format!(", {} agree", of(agree, managers.len(), "manager")));
+    format!("{services} {}{}.", sentence(&ready), agree.unwrap_or_default()).trim_start().to_owned()
+}
+
+fn services(overview: &ClusterOverview) -> String {
+    let total = overview.services.len();
+    let bad = overview.services.iter().filter(|service| service.has_problem).count();
+    let is_well = |service: &&ServiceGlance| !service.has_problem;
+    let well: BTreeSet<&str> = overview.services.iter().filter(is_well).map(|it| &*it.summary.id).collect();
+    let moving = overview.under_way.iter().filter(|it| it.subject.kind == ObjectKind::Service);
+    let moving = moving.filter(|it| well.contains(&*it.subject.id)).count();
+    let well = total - bad - moving;
+    let changing = match moving {
+        0 => String::new(),
+        1 => ", one is on its way".to_owned(),
+        moving => format!(", {moving} are on their way"),
+    };
+    match (total, bad, well) {
+        (0, _, _) => "There is no service yet.".to_owned(),
+        (_, _, 0) if moving > 0 => format!("{} on the way.", sentence(&count(moving, "service"))),
+        (_, _, 0) => String::new(),
+        (_, 0, 1) => format!("One service runs as asked{changing}."),
+        (_, 0, well) if moving == 0 => format!("All {well} services run as asked."),
+        (_, 0, well) => format!("{well} services run as asked{changing}."),
+        (_, _, 1) => format!("One other service runs as asked{changing}."),
+        (_, _, well) => format!("The other {well} services run as asked{changing}."),
+    }
+}

@@ -1,0 +1,111 @@
+//! Who changed something just before it went wrong, from the audit trail.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use swarm_model::{ChangeRecord, Happening, ObjectKind, Service, Timestamp};
+
+use super::slot_causes::SOON;
+use super::wording;
+use crate::store::{Store, stack_of};
+
+/// Of a difference; the trail has it whole.
+const MAX_DIFFERENCE: usize = 80;
+
+/// The trail, sorted when it is first asked for: mostly nothing is wrong.
+pub(super) struct Changes<'a> {
+    store: &'a Store,
+    sorted: OnceCell<ByObject<'a>>,
+}
+
+/// The newest one first.
+type ByObject<'a> = BTreeMap<(ObjectKind, &'a str), Vec<(Timestamp, &'a ChangeRecord)>>;
+
+impl<'a> Changes<'a> {
+    pub fn of(store: &'a Store) -> Self {
+        Self { store, sorted: OnceCell::new() }
+    }
+
+    fn sort(&self) -> ByObject<'a> {
+        let mut changes = ByObject::new();
+        for event in self.store.audit().latest_changes() {
+            let Happening::Change(change) = &event.what else { continue };
+            let is_change = ["update", "rollback", "relocate", "deploy"].contains(&&*change.verb);
+            let key = match change.kind {
+                ObjectKind::Service | ObjectKind::Node => change.id.as_str(),
+                _ => change.name.as_str(),
+            };
+            if is_change {
+                changes.entry((change.kind, key)).or_default().push((event.time, &**change));
+            }
+        }
+        changes
+    }
+
+    fn of_object<'b>(&'b self, kind: ObjectKind, id: &'b str) -> &'b [(Timestamp, &'a ChangeRecord)] {
+        self.sorted.get_or_init(|| self.sort()).get(&(kind, id)).map_or(&[], Vec::as_slice)
+    }
+
+    /// As `ops-2 changed the image 5.2.0 → 5.3.0 six minutes before`; empty: nobody did.
+    pub fn of_service(&self, service: &Service, since: Timestamp) -> String {
+        let own = self.before(ObjectKind::Service, &service.id.to_string(), since);
+        let stack = stack_of(&service.spec.labels);
+        let own = own.or_else(|| self.before(ObjectKind::Stack, stack?, since));
+        own.unwrap_or_default()
+    }
+
+    /// Who changed it last.
+    pub fn who(&self, kind: ObjectKind, id: &str, now: Timestamp) -> Option<&'a str> {
+        let (at, change) = self.of_object(kind, id).first()?;
+        change.by.as_ref().filter(|_| now.since(*at) < SOON).map(|by| by.name.as_str())
+    }
+
+    pub fn before(&self, kind: ObjectKind, id: &str, since: Timestamp) -> Option<String> {
+        let is_soon = |at: Timestamp| at <= since && since.since(at) < SOON;
+        let (at, change) = self.of_object(kind, id).iter().find(|(at, _)| is_soon(*at))?;
+        let who = change.by.as_ref().map_or("the cluster itself", |by| &by.name);
+        let what = match change.verb.as_str() {
+            "rollback" => "rolled it back".to_owned(),
+            "relocate" => "left its data behind".to_owned(),
+            _ => format!("changed {}", difference(&change.difference)),
+        };
+        Some(format!("{who} {what} {} before", wording::span(since.since(*at))))
+    }
+}
+
+/// Of an image that moved from one tag to another, the tags are enough.
+fn difference(text: &str) -> String {
+    let parts = text.split(", ").map(|part| {
+        let Some((before, after)) = part.split_once(" -> ") else { return part.to_owned() };
+        let (what, before) = before.rsplit_once(' ').unwrap_or(("", before));
+        let tags = before.rsplit_once(':').zip(after.rsplit_once(':'));
+        match tags.filter(|((one, _), (other, _))| one == other && what.ends_with("image")) {
+            Some(((_, before), (_, after))) => format!("{what} {before} → {after}"),
+            None => format!("{what} {before} → {after}"),
+        }
+    });
+    let mut text = parts.collect::<Vec<_>>().join(", ");
+    if text.len() > MAX_DIFFERENCE {
+        text.truncate(text.floor_char_boundary(MAX_DIFFERENCE));
+        text.push('…');
+    }
+    match text.strip_prefix("image ") {
+        _ if text.is_empty() => "it".to_owned(),
+        Some(rest) => format!("the image {rest}"),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_tag_is_told_without_its_repository() {
+        let check = |text: &str, expect: &str| assert_eq!(difference(text), expect);
+        check("image shop/worker:5.2.0 -> shop/worker:5.3.0", "the image 5.2.0 → 5.3.0");
+        check("image a:1 -> b:2, replicas 3 -> 5", "the image a:1 → b:2, replicas 3 → 5");
+        check("env ~A, limits", "env ~A, limits");
+        check("", "it");
+    }
+}

@@ -1,0 +1,138 @@
+//! What is wrong with slots of a service, as a sentence, and the least that would mend it, as commands.
+
+use std::time::Duration;
+
+use swarm_model::{Service, ServiceMode, Timestamp, UpdateState};
+
+use super::service::Trouble;
+use super::slot::{Found, Why};
+use super::view::Remedy;
+use super::wording;
+use crate::orchestrator::makes_same_tasks;
+use crate::scheduler::typed;
+
+/// A trouble that begins so soon after an update comes of it.
+pub(super) const SOON: Duration = Duration::from_secs(60 * 60);
+/// Commands for one problem.
+pub(super) const MAX_REMEDIES: usize = 4;
+const GIB: u64 = 1 << 30;
+
+impl Trouble {
+    pub fn sentence(&self, service: &Service) -> String {
+        let Found { why, again, given_up, on_probation, .. } = &self.found;
+        let short = wording::short_name(&service.spec);
+        let names: Vec<String> = self.slots.iter().map(|slot| format!("{short}.{slot}")).collect();
+        let (who, is_one) = match names.len() {
+            0 => (short.to_owned(), true),
+            _ => (wording::list(&names, self.count), self.count == 1),
+        };
+        let form = |one: &str, many: &str| if is_one { one.to_owned() } else { many.to_owned() };
+        let again = if *again { " again and again" } else { "" };
+        let end = match (given_up, on_probation) {
+            (true, _) => ", and no further try is made",
+            (false, true) => "; another try runs, and counts once it has lasted",
+            (false, false) => "",
+        };
+        match why {
+            Why::OutOfMemory { limit } => {
+                let limit = limit.map_or_else(
+                    || "the node's; the service has no limit".to_owned(),
+                    |limit| format!("limit {}", size(limit)),
+                );
+                format!("{who} {} killed{again}: out of memory ({limit}){end}", form("is", "are"))
+            }
+            Why::Failed(reason) => format!("{who} {}{again}: {reason}{end}", form("fails", "fail")),
+            Why::Refused(reason) => format!("{who} cannot start: {reason}{end}"),
+            Why::NoPlace(reason) => format!("{who} {} not run: {}", form("does", "do"), reason.why),
+            Why::NodeDown => format!("{who} {} with it", form("is missing", "are missing")),
+            Why::Awaits { other, reason } => format!("{who} {} for {other}: {reason}", form("waits", "wait")),
+            Why::Late(doing) => format!("{who} {} not come up: {doing}", form("does", "do")),
+            Why::Paused(message) if service.spec.mode.is_job() => format!("its last run failed: {message}"),
+            Why::Paused(message) => format!("the update stopped half way: {message}"),
+        }
+    }
+
+    /// The best one first. `running`: slots that are served.
+    pub fn remedies(&self, service: &Service, running: u32) -> Vec<Remedy> {
+        let name = &service.spec.name;
+        let update = |flags: String| format!("swarmctl service update {flags} {name}");
+        let mut commands: Vec<String> = Vec::new();
+        let comes_of_update = match &self.found.why {
+            Why::OutOfMemory { .. } | Why::Failed(_) | Why::Refused(_) | Why::Late(_) | Why::Paused(_) => {
+                true
+            }
+            Why::NoPlace(_) | Why::NodeDown | Why::Awaits { .. } => false,
+        };
+        if comes_of_update && may_return(service, self.found.since) {
+            commands.push(format!("swarmctl service rollback {name}"));
+        }
+        match &self.found.why {
+            Why::OutOfMemory { limit } => {
+                commands.extend(limit.map(|limit| update(format!("--limit-memory {}", typed(more(limit))))));
+            }
+            Why::Refused(reason) => commands.extend(login(reason)),
+            Why::NoPlace(reason) => {
+                commands.extend(reason.ways.iter().map(|way| way.command.clone()));
+                if commands.is_empty() {
+                    commands.push(fewer(service, running));
+                }
+            }
+            Why::Awaits { other, .. } => commands.push(update(format!("--depends-on-rm {other}"))),
+            Why::Paused(_) => commands.push(update("--force".to_owned())),
+            Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
+            Why::Failed(_) | Why::NodeDown | Why::Late(_) => {}
+        }
+        let leads_nowhere = commands.is_empty() && self.found.why != Why::NodeDown;
+        commands.extend(leads_nowhere.then(|| format!("swarmctl explain service {name}")));
+        commands.into_iter().map(Remedy::anywhere).collect()
+    }
+}
+
+/// Whether what fails since then came with an update that can be taken back.
+fn may_return(service: &Service, since: Timestamp) -> bool {
+    let Some(update) = &service.update else { return false };
+    let is_returned = match update.state {
+        UpdateState::Updating | UpdateState::Paused | UpdateState::Completed => false,
+        UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted => true,
+    };
+    let before = service.revisions.get(&update.from_revision);
+    let is_other = before.is_some_and(|before| !makes_same_tasks(before, &service.spec));
+    let is_soon = update.started_at <= since && since.since(update.started_at) < SOON;
+    !is_returned && is_other && is_soon && !service.spec.mode.is_job()
+}
+
+/// Half as much again; where that is little, twice as much.
+fn more(limit: u64) -> u64 {
+    let more = if limit < GIB { limit.saturating_mul(2) } else { limit.saturating_add(limit / 2) };
+    more.checked_next_multiple_of(1 << 20).unwrap_or(limit)
+}
+
+/// To ask for what there is room for; else to make room.
+fn fewer(service: &Service, running: u32) -> String {
+    match service.spec.mode {
+        ServiceMode::Replicated { replicas } if (1..replicas).contains(&running) => {
+            format!("swarmctl service scale {}={running}", service.spec.name)
+        }
+        ServiceMode::Replicated { .. }
+        | ServiceMode::Global
+        | ServiceMode::ReplicatedJob { .. }
+        | ServiceMode::GlobalJob => "swarmctl cluster join-token worker".to_owned(),
+    }
+}
+
+/// Where a registry does not know the cluster. The text is a node's, so that nothing but a domain is taken from it.
+fn login(reason: &str) -> Option<String> {
+    let refusals = [" does not give access", " refuses this user"];
+    let before = refusals.into_iter().find_map(|refusal| Some(reason.split_once(refusal)?.0))?;
+    let domain = before.rsplit(' ').next()?;
+    let is_domain = domain.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && domain.chars().all(|c| c.is_ascii_alphanumeric() || ".:-".contains(c));
+    is_domain.then(|| format!("swarmctl registry login {domain}"))
+}
+
+/// In the largest binary unit that shows it exactly.
+pub(super) fn size(bytes: u64) -> String {
+    const UNITS: [(u32, &str); 3] = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let exact = UNITS.into_iter().find(|(shift, _)| bytes != 0 && bytes.trailing_zeros() >= *shift);
+    exact.map_or_else(|| format!("{bytes} bytes"), |(shift, unit)| format!("{} {unit}", bytes >> shift))
+}

@@ -1,0 +1,243 @@
+//! All that is replicated: what is missing here is in no backup. A new kind of object is a field, its line in
+//! [`Tables::list`], and its [`Row`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use swarm_model::{
+    Cluster, FileId, FileObject, Image, Network, NetworkId, Node, NodeId, NodeRole, OperatorAccount,
+    OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume,
+};
+
+use super::ServiceRecord;
+use super::audit::Audit;
+use super::operators::Operators;
+use super::service_record::share_spec;
+use super::stored_object::{DecodeError, ObjectKey, StoredObject};
+use super::table::{Entries, Row, Saved, Table};
+use super::tombstones::{RemovedNodes, RemovedServices};
+use crate::raft_membership;
+
+/// A clone is cheap, and stays as it is.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Tables {
+    /// Time of the last entry. Entries happen one after the other whatever the clocks of their proposers say.
+    pub clock: Table<Timestamp>,
+    pub cluster: Table<Arc<Cluster>>,
+    /// Of the whole state. A version that does not read it must not read the rest either: it would drop what it does not
+    /// know.
+    pub format: Table<u32>,
+    pub nodes: Table<Arc<Node>>,
+    pub removed_nodes: RemovedNodes,
+    pub operators: Operators,
+    pub audit: Audit,
+    pub services: Table<ServiceRecord>,
+    pub removed_services: RemovedServices,
+    pub tasks: Table<Arc<Task>>,
+    pub images: Table<Arc<Image>>,
+    /// Secrets and configs.
+    pub files: Table<Arc<FileObject>>,
+    pub volumes: Table<Arc<Volume>>,
+    pub networks: Table<Arc<Network>>,
+    /// Number of the network that was made last: the next one gets a higher one, so that those of networks that are gone rest.
+    pub last_network: Table<u32>,
+    pub stacks: Table<Arc<Stack>>,
+}
+
+pub(super) const CLOCK: u8 = 0;
+pub(super) const FORMAT: u8 = 13;
+
+impl Tables {
+    /// Each with its number, which begins its keys and never changes, and with the first format of the state that has it:
+    /// earlier versions refuse a table that they do not know. In the order of an export.
+    fn list(&mut self) -> [(u8, u32, &mut dyn Saved); 19] {
+        [
+            (CLOCK, 0, &mut self.clock),
+            (1, 0, &mut self.cluster),
+            (FORMAT, 3, &mut self.format),
+            (2, 0, &mut self.nodes),
+            (6, 0, &mut self.removed_nodes.0),
+            (7, 0, &mut self.operators.accounts),
+            (8, 0, &mut self.operators.removed),
+            (9, 0, &mut self.audit.changes),
+            (10, 0, &mut self.audit.tasks),
+            (12, 3, &mut self.audit.nodes),
+            (3, 0, &mut self.services),
+            (11, 0, &mut self.removed_services.indexes),
+            (4, 0, &mut self.tasks),
+            (5, 0, &mut self.images),
+            (15, 3, &mut self.files),
+            (14, 3, &mut self.volumes),
+            (16, 8, &mut self.networks),
+            (17, 8, &mut self.last_network),
+            (18, 9, &mut self.stacks),
+        ]
+    }
+
+    pub fn clock(&self) -> Timestamp {
+        self.clock.get(&()).copied().unwrap_or_default()
+    }
+
+    /// See [`Cluster::format`].
+    pub fn format(&self) -> u32 {
+        self.cluster.get(&()).map_or(0, |cluster| cluster.format)
+    }
+
+    pub fn load(&mut self, object: &StoredObject) -> Result<(), DecodeError> {
+        let number = object.key.0.first();
+        match self.list().into_iter().find(|(known, ..)| Some(known) == number) {
+            Some((_, _, table)) => table.load(object),
+            None => Err(DecodeError::Table(object.key.0.to_vec())),
+        }
+    }
+
+    /// Every object, encoded as it is asked for.
+    pub fn objects(&self) -> impl Iterator<Item = StoredObject> + use<> {
+        let all = self.entries(|table, format| table.all(format));
+        all.filter_map(|(key, value)| Some(StoredObject { key, value: value? }))
+    }
+
+    /// What the last checkpoint does not have, or has and is gone.
+    pub fn unsaved(&self) -> impl Iterator<Item = (ObjectKey, Option<bytes::Bytes>)> + use<> {
+        self.entries(|table, format| table.unsaved(format))
+    }
+
+    pub fn saved(&mut self) {
+        self.list().into_iter().for_each(|(_, _, table)| table.saved());
+    }
+
+    fn entries(
+        &self,
+        of: fn(&dyn Saved, u32) -> Entries,
+    ) -> impl Iterator<Item = (ObjectKey, Option<bytes::Bytes>)> + use<> {
+        let (format, mut tables) = (self.format(), self.clone());
+        let known = tables.list().into_iter().filter(|(_, since, _)| *since <= format);
+        let tables: Vec<(u8, Entries)> =
+            known.map(|(number, _, table)| (number, of(table, format))).collect();
+        let key = |number, id: Vec<u8>| ObjectKey([&[number][..], &id].concat().into());
+        tables
+            .into_iter()
+            .flat_map(move |(number, entries)| entries.map(move |(id, value)| (key(number, id), value)))
+    }
+}
+
+impl Row for Timestamp {
+    type Id = ();
+
+    fn id(&self) -> &() {
+        &()
+    }
+}
+
+impl Row for Arc<Cluster> {
+    type Id = ();
+
+    fn id(&self) -> &() {
+        &()
+    }
+}
+
+impl Row for u32 {
+    type Id = ();
+
+    fn id(&self) -> &() {
+        &()
+    }
+}
+
+impl Row for Arc<Node> {
+    type Id = NodeId;
+
+    fn id(&self) -> &NodeId {
+        &self.id
+    }
+
+    /// A manager from the first has its number from its id.
+    fn settle(&mut self) {
+        if self.spec.role == NodeRole::Manager && self.manager_address.is_some() && self.raft_id.is_none() {
+            Self::make_mut(self).raft_id = Some(raft_membership::first_raft_id(self.id));
+        }
+    }
+}
+
+impl Row for ServiceRecord {
+    type Id = ServiceId;
+
+    fn id(&self) -> &ServiceId {
+        &self.service.id
+    }
+
+    fn settle(&mut self) {
+        share_spec(Arc::make_mut(&mut self.service));
+    }
+}
+
+impl Row for Arc<Task> {
+    type Id = TaskId;
+
+    fn id(&self) -> &TaskId {
+        &self.id
+    }
+}
+
+impl Row for Arc<Image> {
+    type Id = String;
+
+    fn id(&self) -> &String {
+        &self.name
+    }
+}
+
+impl Row for Arc<FileObject> {
+    type Id = FileId;
+
+    fn id(&self) -> &FileId {
+        &self.id
+    }
+}
+
+impl Row for Arc<Volume> {
+    type Id = String;
+
+    fn id(&self) -> &String {
+        &self.name
+    }
+}
+
+impl Row for Arc<Network> {
+    type Id = NetworkId;
+
+    fn id(&self) -> &NetworkId {
+        &self.id
+    }
+}
+
+impl Row for Arc<Stack> {
+    type Id = String;
+
+    fn id(&self) -> &String {
+        &self.name
+    }
+
+    /// What did not change from one revision to the next is one object again.
+    fn settle(&mut self) {
+        let mut before: BTreeMap<String, Arc<ServiceSpec>> = BTreeMap::new();
+        for revision in Self::make_mut(self).revisions.values_mut() {
+            let services = &mut Arc::make_mut(revision).services;
+            for (name, spec) in services.iter_mut() {
+                if let Some(same) = before.get(name).filter(|before| *before == spec) {
+                    *spec = Arc::clone(same);
+                }
+            }
+            before.clone_from(services);
+        }
+    }
+}
+
+impl Row for Arc<OperatorAccount> {
+    type Id = OperatorId;
+
+    fn id(&self) -> &OperatorId {
+        &self.id
+    }
+}

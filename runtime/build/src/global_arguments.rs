@@ -1,0 +1,72 @@
+//! Arguments that hold before the first `FROM`.
+
+use crate::budget::Budget;
+use crate::expand::{Expander, Variables};
+use crate::instruction::Command;
+use crate::parse::parse;
+use crate::run::is_proxy;
+use crate::stages::{self, Written};
+use crate::{Error, Request, platform};
+
+/// `declared`: the instructions before the first `FROM`.
+pub(crate) fn global(
+    request: &Request,
+    target: &str,
+    declared: &[Written],
+    escape: char,
+    budget: &Budget,
+) -> Result<Variables, Error> {
+    let mut arguments = platform::arguments(&request.platform);
+    arguments.insert("TARGETSTAGE".to_owned(), target.to_owned());
+    for (name, value) in &mut arguments {
+        if let Some(given) = request.arguments.get(name) {
+            value.clone_from(given);
+        }
+    }
+    for written in declared {
+        let Command::Arg(declared) = &written.command else { continue };
+        for (name, default) in declared {
+            let expander = Expander { variables: &arguments, escape, quotes: true, budget };
+            let default = || default.as_ref().map(|default| expander.expand(default)).transpose();
+            let value = request.arguments.get(name).cloned().map_or_else(default, |given| Ok(Some(given)));
+            let value = value.map_err(|reason| Error { line: written.line, reason })?;
+            arguments.extend(value.map(|value| (name.clone(), value)));
+        }
+    }
+    Ok(arguments)
+}
+
+const EPOCH: &str = "SOURCE_DATE_EPOCH";
+
+/// Of the names of `--build-arg`, those that nothing in the Dockerfile asks for: most likely they are misspelt.
+pub fn unused<'a>(dockerfile: &str, given: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
+    let read = parse(dockerfile).and_then(|dockerfile| stages::read(&dockerfile));
+    let Ok((global, stages)) = read else { return Vec::new() };
+    let written = global.iter().chain(stages.iter().flat_map(|stage| &stage.steps));
+    let declared: Vec<&str> = written
+        .filter_map(|written| match &written.command {
+            Command::Arg(declared) => Some(declared.iter().map(|(name, _)| name.as_str())),
+            _ => None,
+        })
+        .flatten()
+        .collect();
+    let platform = platform::arguments("");
+    let is_used = |name: &str| {
+        declared.contains(&name) || platform.contains_key(name) || name == EPOCH || is_proxy(name)
+    };
+    given.into_iter().map(String::as_str).filter(|name| !is_used(name)).collect()
+}
+
+/// `SOURCE_DATE_EPOCH`: seconds, or the name of a context, whose files have no common time here.
+pub(crate) fn epoch(request: &Request, arguments: &mut Variables) -> Result<Option<u64>, Error> {
+    let value = request.arguments.get(EPOCH).or_else(|| arguments.get(EPOCH)).cloned().unwrap_or_default();
+    if value.is_empty() || value == "context" || request.contexts.contains_key(&value) {
+        arguments.remove(EPOCH);
+        return Ok(None);
+    }
+    let wrong = |_| Error {
+        line: 0,
+        reason: format!("invalid {EPOCH}: {value}; it is a number of seconds since 1970"),
+    };
+    value.parse().map(Some).map_err(wrong)
+}

@@ -1,0 +1,142 @@
+//! Staying with a command in the foreground: its signals, its terminal, its end.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use nix::sys::signal::{SigSet, Signal as KnownSignal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, waitpid};
+use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
+
+use crate::exec_session::WindowSize;
+use crate::launch::standard_files::resize;
+use crate::shim::main_loop::exit_code;
+use crate::signal::Signal;
+use crate::sys;
+
+/// Bytes that are passed on at once.
+const PIECE_BYTES: usize = 32 << 10;
+
+/// Passes signals on to a child and, with its terminal, what is typed here and shown there, until it has ended; its exit code, as a
+/// shell shows it.
+///
+/// # Errors
+/// This process cannot wait for it.
+pub fn attend(child: i32, terminal: Option<&OwnedFd>) -> io::Result<i32> {
+    let child = Pid::from_raw(child).ok_or(io::ErrorKind::InvalidInput)?;
+    let caught = [
+        KnownSignal::SIGCHLD,
+        KnownSignal::SIGWINCH,
+        KnownSignal::SIGTERM,
+        KnownSignal::SIGINT,
+        KnownSignal::SIGHUP,
+        KnownSignal::SIGQUIT,
+        KnownSignal::SIGUSR1,
+        KnownSignal::SIGUSR2,
+    ];
+    let caught: SigSet = caught.into_iter().collect();
+    caught.thread_block()?;
+    let signals = SignalFd::with_flags(&caught, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let _raw = terminal.and_then(|_| RawInput::begin());
+    terminal.map_or(Ok(()), take_size)?;
+    let process = pidfd_open(child, PidfdFlags::empty())?;
+    let (mut reads, mut shows) = (terminal.is_some(), terminal.is_some());
+    loop {
+        if let Some((_, status)) = waitpid(Some(child), WaitOptions::NOHANG)? {
+            // What it has written is there already.
+            while let Some(terminal) = terminal.filter(|_| shows) {
+                shows = is_ready(terminal)? && pass_on(terminal, io::stdout());
+            }
+            return Ok(exit_code(status));
+        }
+        let stdin = io::stdin();
+        let mut files = vec![PollFd::new(&signals, PollFlags::IN)];
+        if let Some(terminal) = terminal {
+            // Files that are not wanted now are not asked for anything.
+            let wanted = |wanted: bool| if wanted { PollFlags::IN } else { PollFlags::empty() };
+            files.push(PollFd::new(terminal, wanted(shows)));
+            if reads {
+                files.push(PollFd::new(&stdin, PollFlags::IN));
+            }
+        }
+        match poll(&mut files, None) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let ready: Vec<bool> = files.iter().map(|file| !file.revents().is_empty()).collect();
+        drop(files);
+        while let Some(signal) = signals.read_signal()? {
+            match (KnownSignal::try_from(signal.ssi_signo.cast_signed()), terminal) {
+                (Ok(KnownSignal::SIGCHLD), _) => {}
+                (Ok(KnownSignal::SIGWINCH), Some(terminal)) => take_size(terminal)?,
+                (Ok(signal), _) => {
+                    let signal = Signal::from_number(signal as i32).map_err(io::Error::other)?;
+                    // It may have ended meanwhile.
+                    let _ = sys::send_signal(process.as_fd(), signal);
+                }
+                (Err(_), _) => {}
+            }
+        }
+        if let Some(terminal) = terminal {
+            shows = shows && (!ready[1] || pass_on(terminal, io::stdout()));
+            reads = reads && (ready.get(2) != Some(&true) || pass_on(&stdin, terminal));
+        }
+    }
+}
+
+fn is_ready(file: &OwnedFd) -> io::Result<bool> {
+    let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
+    Ok(poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&now))? > 0)
+}
+
+/// `false`: there will be no more.
+fn pass_on(from: impl AsFd, to: impl AsFd) -> bool {
+    let mut piece = vec![0; PIECE_BYTES];
+    let length = match rustix::io::read(from, &mut piece[..]) {
+        Err(Errno::INTR | Errno::AGAIN) => return true,
+        Ok(0) | Err(_) => return false,
+        Ok(length) => length,
+    };
+    let mut left = &piece[..length];
+    while !left.is_empty() {
+        match rustix::io::write(&to, left) {
+            Ok(written) => left = &left[written..],
+            Err(Errno::INTR | Errno::AGAIN) => {}
+            Err(_) => return false,
+        }
+    }
+    true
+}
+
+/// Gives a terminal the size of this process's own, if that has one.
+fn take_size(terminal: &OwnedFd) -> io::Result<()> {
+    match tcgetwinsize(io::stdin()) {
+        Ok(size) if size.ws_col > 0 => {
+            resize(terminal, WindowSize { columns: size.ws_col, rows: size.ws_row })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Every key goes to the container while this is there.
+struct RawInput(Termios);
+
+impl RawInput {
+    /// `None` where input is no terminal.
+    fn begin() -> Option<Self> {
+        let stdin = io::stdin();
+        let before = if isatty(&stdin) { tcgetattr(&stdin).ok()? } else { return None };
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(&stdin, OptionalActions::Now, &raw).ok()?;
+        Some(Self(before))
+    }
+}
+
+impl Drop for RawInput {
+    fn drop(&mut self) {
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}

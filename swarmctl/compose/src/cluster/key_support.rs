@@ -1,0 +1,137 @@
+//! What becomes of a key on a cluster.
+
+use super::Note;
+use crate::error::Error;
+use crate::yaml_node::{Node, Value};
+
+pub type Set<T> = fn(&mut T, &Node) -> Result<(), Error>;
+
+pub enum Meaning<T> {
+    /// It does what it says.
+    Honoured(Set<T>),
+    /// As that, but only with these values.
+    Values(&'static [&'static str], Set<T>),
+    /// It does something near: what that is. The function tells whether it makes a difference.
+    Near(&'static str, fn(&mut T, &Node) -> Result<bool, Error>),
+    /// Why it cannot be, and what to write instead.
+    Refused(&'static str, &'static str),
+}
+
+pub struct Line<T> {
+    /// `deploy.replicas`; a `*` is every entry of a list or mapping.
+    pub path: &'static str,
+    pub meaning: Meaning<T>,
+    /// For the reference.
+    pub remark: &'static str,
+}
+
+const fn line<T>(path: &'static str, meaning: Meaning<T>) -> Line<T> {
+    Line { path, meaning, remark: "" }
+}
+
+/// With a remark for the reference.
+pub const fn but<T>(remark: &'static str, mut line: Line<T>) -> Line<T> {
+    line.remark = remark;
+    line
+}
+
+pub const fn honoured<T>(path: &'static str, set: Set<T>) -> Line<T> {
+    line(path, Meaning::Honoured(set))
+}
+
+/// It was honoured when the files were read, or needs nothing on a cluster.
+pub const fn nothing_to_do<T>(path: &'static str) -> Line<T> {
+    honoured(path, |_, _| Ok(()))
+}
+
+pub const fn values<T>(path: &'static str, values: &'static [&'static str], set: Set<T>) -> Line<T> {
+    line(path, Meaning::Values(values, set))
+}
+
+pub const fn near<T>(
+    path: &'static str,
+    how: &'static str,
+    set: fn(&mut T, &Node) -> Result<bool, Error>,
+) -> Line<T> {
+    line(path, Meaning::Near(how, set))
+}
+
+pub const fn refused<T>(path: &'static str, why: &'static str, instead: &'static str) -> Line<T> {
+    line(path, Meaning::Refused(why, instead))
+}
+
+/// Goes through the lines in their order: later ones may rely on earlier ones. `key` leads to the node.
+pub fn apply<T>(
+    lines: &[Line<T>],
+    node: &Node,
+    target: &mut T,
+    key: &str,
+    notes: &mut Vec<Note>,
+) -> Result<(), Error> {
+    for Line { path, meaning, .. } in lines {
+        for (path, found) in nodes_at(node, path) {
+            let within = |error: Error| error.within(&path);
+            match meaning {
+                Meaning::Honoured(set) => set(target, found).map_err(within)?,
+                Meaning::Values(values, set) => {
+                    one_of(found, values).and_then(|()| set(target, found)).map_err(within)?;
+                }
+                Meaning::Near(how, set) if says_something(found) && set(target, found).map_err(within)? => {
+                    let key = format!("{key}.{path}");
+                    notes.push(Note { place: found.place.clone(), key, text: (*how).to_owned() });
+                }
+                Meaning::Refused(why, instead) if says_something(found) => {
+                    return Err(found.error(format!("cannot be: {why}")).advice(*instead).within(&path));
+                }
+                Meaning::Near(..) | Meaning::Refused(..) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Each with the keys that lead there.
+fn nodes_at<'n>(node: &'n Node, path: &str) -> Vec<(String, &'n Node)> {
+    let mut nodes = vec![(String::new(), node)];
+    for name in path.split('.') {
+        let below = nodes.into_iter().flat_map(|(path, node)| {
+            let at = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+            match (&node.value, name) {
+                (Value::Map(map), "*") => map.iter().map(|(name, node)| (at(name), node)).collect(),
+                (Value::List(list), "*") => list.iter().map(|node| (path.clone(), node)).collect(),
+                _ => node.get(name).map(|node| (at(name), node)).into_iter().collect::<Vec<_>>(),
+            }
+        });
+        nodes = below.collect();
+    }
+    // A variable that nobody has set says nothing.
+    nodes.retain(|(_, node)| node.value != Value::Null && node.text() != Some(""));
+    nodes
+}
+
+fn one_of(node: &Node, known: &[&str]) -> Result<(), Error> {
+    let word = node.text().unwrap_or_default();
+    if known.contains(&word) {
+        return Ok(());
+    }
+    let why = match word.split(':').next() {
+        Some("service") => "is not there yet",
+        Some("container") => "names a container of one machine",
+        _ => "is nothing that a cluster can do",
+    };
+    let advice = match known {
+        [] => "leave it out".to_owned(),
+        known => format!("leave it out, or write {}", known.join(" or ")),
+    };
+    Err(node.error(format!("{word:?} {why}")).advice(advice))
+}
+
+fn says_something(node: &Node) -> bool {
+    match &node.value {
+        Value::Null | Value::Bool(false) | Value::Int(0) => false,
+        Value::Text(text) => !text.is_empty(),
+        Value::List(list) => !list.is_empty(),
+        Value::Map(map) => !map.is_empty(),
+        Value::Bool(true) | Value::Int(_) | Value::Float(_) => true,
+    }
+}

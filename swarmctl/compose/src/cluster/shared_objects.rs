@@ -1,0 +1,194 @@
+//! What services share: networks, volumes, secrets and configs.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use swarm_model::{FileKind, MountKind, NetworkSpec};
+
+use super::draft::{pairs, text};
+use super::key_support::{Line, apply, but, honoured, near, nothing_to_do, refused, values};
+use super::{Content, File, Stack, Volume};
+use crate::error::Error;
+use crate::project::Project;
+use crate::yaml_node::{Node, Value};
+
+/// What the files' names are called on the cluster.
+#[derive(Clone, Default)]
+pub struct Shared {
+    pub project: String,
+    pub networks: BTreeMap<String, String>,
+    pub volumes: BTreeMap<String, MountKind>,
+    pub secrets: BTreeMap<String, String>,
+    pub configs: BTreeMap<String, String>,
+    /// Services by their `container_name`.
+    pub containers: BTreeMap<String, String>,
+}
+
+const MTU: &str = "com.docker.network.driver.mtu";
+const ENCRYPTED: &str = "encrypted";
+
+#[rustfmt::skip]
+pub static NETWORK: &[Line<NetworkSpec>] = &[
+    honoured("name", |it, node| { it.name = text(node); Ok(()) }),
+    nothing_to_do("external"),
+    but("there is one kind of network, which spans all nodes", values("driver", &["overlay", "bridge"], |_, _| Ok(()))),
+    near("driver_opts", "of a driver's options there are the largest packet and encryption", |it, node| {
+        it.mtu = node.text_of(MTU).parse().ok();
+        // Docker's own is on as soon as it is named.
+        it.encrypted = node.get(ENCRYPTED).is_some() && node.text_of(ENCRYPTED) != "false";
+        Ok(node.map().is_some_and(|options| options.keys().any(|name| ![MTU, ENCRYPTED].contains(&name.as_str()))))
+    }),
+    honoured("internal", |it, node| { it.internal = node.value == Value::Bool(true); Ok(()) }),
+    honoured("attachable", |it, node| { it.attachable = node.value == Value::Bool(true); Ok(()) }),
+    honoured("labels", |it, node| { it.labels = pairs(node); Ok(()) }),
+    nothing_to_do("enable_ipv4"),
+    honoured("enable_ipv6", |it, node| { it.ipv6 = node.value == Value::Bool(true); Ok(()) }),
+    nothing_to_do("ipam.driver"),
+    refused("ipam.options", "there is one way to give addresses, without options", "leave it out"),
+    refused("ipam.config.*.ip_range", "the cluster chooses addresses of the whole subnet", "leave it out"),
+    refused("ipam.config.*.aux_addresses", "the cluster chooses addresses", "leave it out"),
+    but("one subnet of IPv4 and one of IPv6", honoured("ipam.config", |it, node| node.list().iter().try_for_each(|pool| add_pool(it, pool)))),
+];
+
+#[rustfmt::skip]
+pub static VOLUME: &[Line<Kept>] = &[
+    nothing_to_do("name"),
+    nothing_to_do("external"),
+    honoured("labels", |it, node| { it.volume.labels = pairs(node); Ok(()) }),
+    values("driver", &["local"], |_, _| Ok(())),
+    but("NFS, and directories of the nodes", honoured("driver_opts", |it, node| { it.kind = options(node)?; Ok(()) })),
+];
+
+#[rustfmt::skip]
+pub static FILE: &[Line<File>] = &[
+    nothing_to_do("name"),
+    nothing_to_do("external"),
+    honoured("file", |it, node| { it.content = Content::Path(text(node)); Ok(()) }),
+    honoured("content", |it, node| { it.content = Content::Text(text(node)); Ok(()) }),
+    nothing_to_do("environment"),
+    honoured("labels", |it, node| { it.labels = pairs(node); Ok(()) }),
+    values("template_driver", &["golang"], |it, node| { it.is_template = node.text() == Some("golang"); Ok(()) }),
+    refused("driver", "nodes ask no other programs for secrets", "write file: or environment:"),
+    refused("driver_opts", "nodes ask no other programs for secrets", "write file: or environment:"),
+];
+
+/// A volume, and how it is mounted where it is none of the cluster's.
+#[derive(Default)]
+pub struct Kept {
+    volume: Volume,
+    kind: Option<MountKind>,
+}
+
+pub fn read(project: &Project, stack: &mut Stack) -> Result<Shared, Error> {
+    let containers =
+        project.entries("services").map(|(name, it)| (it.text_of("container_name").to_owned(), name.clone()));
+    let mut shared =
+        Shared { project: project.name.clone(), containers: containers.collect(), ..Shared::default() };
+    for (key, node) in project.entries("networks") {
+        let mut network = NetworkSpec::default();
+        let path = format!("networks.{key}");
+        apply(NETWORK, node, &mut network, &path, &mut stack.notes)
+            .map_err(|error| error.within(key).within("networks"))?;
+        shared.networks.insert(key.clone(), network.name.clone());
+        if !node.is_true("external") {
+            stack.networks.push(network);
+        }
+    }
+    for (key, node) in project.entries("volumes") {
+        let mut kept = Kept::default();
+        let path = format!("volumes.{key}");
+        apply(VOLUME, node, &mut kept, &path, &mut stack.notes)
+            .map_err(|error| error.within(key).within("volumes"))?;
+        let is_own = kept.kind.is_none() && !node.is_true("external");
+        let name = node.text_of("name").to_owned();
+        let kind = kept.kind.unwrap_or_else(|| MountKind::volume(name.clone()));
+        shared.volumes.insert(key.clone(), kind);
+        if is_own {
+            stack.volumes.insert(name, kept.volume);
+        }
+    }
+    shared.secrets = files(project, FileKind::Secret, "secrets", stack)?;
+    shared.configs = files(project, FileKind::Config, "configs", stack)?;
+    Ok(shared)
+}
+
+fn files(
+    project: &Project,
+    kind: FileKind,
+    key: &str,
+    stack: &mut Stack,
+) -> Result<BTreeMap<String, String>, Error> {
+    let mut names = BTreeMap::new();
+    for (name, node) in project.entries(key) {
+        let within = |error: Error| error.within(name).within(key);
+        let value = node.text_of("#value").to_owned();
+        let content = Content::Text(value);
+        let mut file = File { labels: BTreeMap::new(), is_template: false, content };
+        apply(FILE, node, &mut file, &format!("{key}.{name}"), &mut stack.notes).map_err(within)?;
+        if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
+            let variable = text(variable);
+            let error = node.error(format!("needs the variable {variable}"));
+            return Err(within(
+                error.advice(format!("write {variable}=… in .env, or in front of the command")),
+            ));
+        }
+        let real = node.text_of("name").to_owned();
+        names.insert(name.clone(), real.clone());
+        if !node.is_true("external") {
+            stack.files.insert((kind, real), file);
+        }
+    }
+    Ok(names)
+}
+
+fn add_pool(network: &mut NetworkSpec, pool: &Node) -> Result<(), Error> {
+    let is_ipv6 = pool.text_of("subnet").contains(':');
+    let is_taken = if is_ipv6 { network.ipv6_subnet.is_some() } else { network.subnet.is_some() };
+    if is_taken {
+        return Err(pool.error("is one subnet too many").advice("leave one of IPv4, and one of IPv6"));
+    }
+    if !is_ipv6 {
+        network.subnet = address(pool, "subnet", "10.9.0.0/16")?;
+        network.gateway = address(pool, "gateway", "10.9.0.1")?;
+        return Ok(());
+    }
+    if !pool.text_of("gateway").is_empty() {
+        return Err(pool
+            .error("has a gateway, which the cluster chooses for IPv6")
+            .advice("leave gateway out"));
+    }
+    network.ipv6 = true;
+    network.ipv6_subnet = address(pool, "subnet", "fd12:3456:789a:1::/64")?;
+    Ok(())
+}
+
+fn address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Result<Option<T>, Error> {
+    match pool.text_of(key) {
+        "" => Ok(None),
+        given => given.parse().map(Some).map_err(|_| {
+            let error = pool.error(format!("{given:?} is no {key}")).advice(format!("write {example}"));
+            error.within(key)
+        }),
+    }
+}
+
+/// What `mount` would be told.
+fn options(node: &Node) -> Result<Option<MountKind>, Error> {
+    let (device, options) = (node.text_of("device"), node.text_of("o"));
+    let mut others: Vec<&str> = options.split(',').filter(|option| !option.is_empty()).collect();
+    match node.text_of("type") {
+        "nfs" | "nfs4" => {
+            let server = others.iter().find_map(|option| option.strip_prefix("addr=")).unwrap_or_default();
+            others.retain(|option| !option.starts_with("addr="));
+            let source =
+                if device.starts_with(':') { format!("{server}{device}") } else { device.to_owned() };
+            Ok(Some(MountKind::Nfs { source, options: others.join(",") }))
+        }
+        "" | "none" if others.contains(&"bind") => Ok(Some(MountKind::Bind { source: device.to_owned() })),
+        "" if device.is_empty() => Ok(None),
+        other => {
+            let error = node.error(format!("has the type {other:?}, which nodes do not mount"));
+            Err(error.advice("write type: nfs, or leave driver_opts out"))
+        }
+    }
+}

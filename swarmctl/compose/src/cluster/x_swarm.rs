@@ -1,0 +1,92 @@
+//! `x-swarm` of a service: what Compose has no key for.
+
+use swarm_model::{Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
+
+use super::draft::Draft;
+use crate::error::Error;
+use crate::yaml_node::{Node, Value};
+
+pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
+    let Value::Map(keys) = &ours.value else {
+        return Err(ours.error("has no keys").advice("write schedule: \"0 3 * * *\" below it"));
+    };
+    for (key, node) in keys {
+        let set = match key.as_str() {
+            "schedule" => schedule(node).map(|schedule| draft.member.spec.schedule = Some(schedule)),
+            "ports" => ports(node, &mut draft.member.spec.ports),
+            "session_affinity" => {
+                let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
+                one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
+            }
+            _ => Err(node.error("is not known").advice("there are schedule, ports and session_affinity")),
+        };
+        set.map_err(|error| error.within(key))?;
+    }
+    Ok(())
+}
+
+fn schedule(node: &Node) -> Result<Schedule, Error> {
+    let of =
+        |cron: &str| Schedule { cron: cron.to_owned(), time_zone: String::new(), overlap: Overlap::Skip };
+    if let Some(cron) = node.text() {
+        return Ok(of(cron));
+    }
+    let overlap = match node.text_of("overlap") {
+        "" | "skip" => Overlap::Skip,
+        "queue" => Overlap::Queue,
+        other => {
+            return Err(node.error(format!("has the overlap {other:?}")).advice("write skip or queue"));
+        }
+    };
+    let known = ["cron", "time_zone", "overlap"];
+    if let Some((key, node)) =
+        node.map().into_iter().flatten().find(|(key, _)| !known.contains(&key.as_str()))
+    {
+        return Err(node.error("is not known").advice("there are cron, time_zone and overlap").within(key));
+    }
+    Ok(Schedule { time_zone: node.text_of("time_zone").to_owned(), overlap, ..of(node.text_of("cron")) })
+}
+
+/// Options of published ports, by the container's port.
+fn ports(node: &Node, published: &mut [PortSpec]) -> Result<(), Error> {
+    let example = "write 80: {traffic: local-only, proxy_protocol: v2} below it";
+    for (target, options) in node.map().ok_or_else(|| node.error("has no keys").advice(example))? {
+        let mut meant = published.iter_mut().filter(|port| port.target.to_string() == *target).peekable();
+        let set = match meant.peek() {
+            Some(_) => meant.try_for_each(|port| port_options(options, port)),
+            None => {
+                Err(options.error("is not published").advice("name the container's side of one of ports"))
+            }
+        };
+        set.map_err(|error| error.within(target))?;
+    }
+    Ok(())
+}
+
+fn port_options(options: &Node, port: &mut PortSpec) -> Result<(), Error> {
+    const TRAFFIC: [(&str, Traffic); 3] = [
+        ("cluster", Traffic::Cluster),
+        ("prefer-local", Traffic::PreferLocal),
+        ("local-only", Traffic::LocalOnly),
+    ];
+    let known = "there are traffic and proxy_protocol";
+    for (key, node) in options.map().ok_or_else(|| options.error("has no keys").advice(known))? {
+        let set = match key.as_str() {
+            "traffic" => one_of(node, &TRAFFIC).map(|traffic| port.traffic = traffic),
+            "proxy_protocol" => {
+                one_of(node, &[("v2", true), ("none", false)]).map(|is_on| port.proxy_protocol = is_on)
+            }
+            _ => Err(node.error("is not known").advice(known)),
+        };
+        set.map_err(|error| error.within(key))?;
+    }
+    Ok(())
+}
+
+fn one_of<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, Error> {
+    let chosen = choices.iter().find(|(word, _)| node.text() == Some(word));
+    chosen.map(|(_, value)| *value).ok_or_else(|| {
+        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+        node.error("has a value that is not known").advice(format!("write {}", words.join(" or ")))
+    })
+}

@@ -1,0 +1,182 @@
+//! Keys that contradict each other.
+
+use std::collections::BTreeMap;
+
+use crate::error::Error;
+use crate::project::Project;
+use crate::yaml_node::{Node, Value};
+
+type Check = fn(&Node) -> Result<(), Error>;
+
+pub fn check(project: &mut Project) -> Result<(), Error> {
+    const CHECKS: [Check; 7] = [source, build, network_mode, health_check, replicas, watch, mounts];
+    let mut containers: BTreeMap<String, String> = BTreeMap::new();
+    for (name, service) in project.services_mut().into_iter().flatten() {
+        let within = |error: Error| error.within(name).within("services");
+        CHECKS.iter().try_for_each(|check| check(service)).map_err(within)?;
+        limits(service).map_err(within)?;
+        scale(service);
+        let container = service.text_of("container_name");
+        if !container.is_empty()
+            && let Some(other) = containers.insert(container.to_owned(), name.clone())
+        {
+            let error = service.error(format!("has the container_name {container:?}, as {other} has"));
+            return Err(within(error.advice("leave container_name out")));
+        }
+    }
+    for (kind, sources) in
+        [("configs", &["file", "environment", "content"][..]), ("secrets", &["file", "environment"])]
+    {
+        for (name, file) in project.entries(kind) {
+            content(file, sources).map_err(|error| error.within(name).within(kind))?;
+        }
+    }
+    for (name, volume) in project.entries("volumes").filter(|(_, volume)| volume.is_true("external")) {
+        let other = volume
+            .map()
+            .into_iter()
+            .flatten()
+            .find(|(key, _)| !["name", "external"].contains(&key.as_str()) && !key.starts_with("x-"));
+        if let Some((key, node)) = other {
+            let error = node.error(format!("is external, so it has no {key}"));
+            return Err(error.advice(format!("leave {key} out")).within(name).within("volumes"));
+        }
+    }
+    Ok(())
+}
+
+fn source(service: &Node) -> Result<(), Error> {
+    let has = |key| service.get(key).is_some();
+    if has("build") || has("provider") || !service.text_of("image").is_empty() {
+        return Ok(());
+    }
+    Err(service.error("has neither an image nor a build").advice("write image: NAME"))
+}
+
+fn build(service: &Node) -> Result<(), Error> {
+    let Some(build) = service.get("build") else { return Ok(()) };
+    if !build.text_of("dockerfile").is_empty() && !build.text_of("dockerfile_inline").is_empty() {
+        return Err(build.error("has both dockerfile and dockerfile_inline").advice("leave one of them out"));
+    }
+    let platform = service.text_of("platform");
+    let mut platforms = build.texts_of("platforms").peekable();
+    if platform.is_empty() || platforms.peek().is_none() || platforms.any(|built| built == platform) {
+        return Ok(());
+    }
+    Err(build
+        .error(format!("is not for {platform}, on which the service runs"))
+        .advice(format!("add {platform} to its platforms")))
+}
+
+fn network_mode(service: &Node) -> Result<(), Error> {
+    let mode = service.text_of("network_mode");
+    if mode.is_empty() || service.entries_of("networks").next().is_none() {
+        return Ok(());
+    }
+    Err(service
+        .error(format!("has both networks and the network_mode {mode}"))
+        .advice("leave one of them out"))
+}
+
+fn health_check(service: &Node) -> Result<(), Error> {
+    let Some(check) = service.get("healthcheck") else { return Ok(()) };
+    match check.texts_of("test").next() {
+        None | Some("CMD" | "CMD-SHELL" | "NONE") => Ok(()),
+        Some(first) => Err(check
+            .error(format!("has a test that begins with {first:?}"))
+            .advice("put CMD, CMD-SHELL or NONE in front of it")
+            .within("healthcheck")),
+    }
+}
+
+fn replicas(service: &Node) -> Result<(), Error> {
+    let replicas = service.get("deploy").and_then(|deploy| deploy.get("replicas"));
+    let scale = service.get("scale");
+    let both = scale.zip(replicas);
+    if let Some((scale, _)) = both.filter(|(scale, replicas)| scale != replicas) {
+        return Err(scale.error("differs from deploy.replicas").advice("leave scale out").within("scale"));
+    }
+    let Some(number) = scale.or(replicas) else { return Ok(()) };
+    let count = number.int().unwrap_or(0);
+    if count < 0 {
+        return Err(number.error(format!("has {count} replicas")).advice("write 0 or more"));
+    }
+    if count > 1 && !service.text_of("container_name").is_empty() {
+        let error = number.error(format!("has {count} replicas and one container_name"));
+        return Err(error.advice("leave container_name out"));
+    }
+    Ok(())
+}
+
+fn watch(service: &Node) -> Result<(), Error> {
+    let rules = service.get("develop").and_then(|develop| develop.get("watch")).map_or(&[][..], Node::list);
+    let lacks = |rule: &&Node| {
+        rule.text_of("target").is_empty() && !["rebuild", "restart"].contains(&rule.text_of("action"))
+    };
+    match rules.iter().find(lacks) {
+        None => Ok(()),
+        Some(rule) => {
+            Err(rule.error("has no target to copy files to").advice("write target: PATH").within("develop"))
+        }
+    }
+}
+
+fn mounts(service: &Node) -> Result<(), Error> {
+    let mut targets = std::collections::BTreeSet::new();
+    let list = |key| service.get(key).map_or(&[][..], Node::list).iter();
+    let tmpfs = list("tmpfs")
+        .map(|node| (node.text().and_then(|line| line.split(':').next()).unwrap_or_default(), node));
+    for (target, node) in tmpfs.chain(list("volumes").map(|node| (node.text_of("target"), node))) {
+        if !targets.insert(target) {
+            let error = node.error(format!("mounts something at {target}, where something else is mounted"));
+            return Err(error.advice("leave one of them out"));
+        }
+    }
+    Ok(())
+}
+
+/// The same limit may stand at two places.
+fn limits(service: &Node) -> Result<(), Error> {
+    const BOTH: [(&str, &str, &str); 4] = [
+        ("cpus", "limits", "cpus"),
+        ("mem_limit", "limits", "memory"),
+        ("mem_reservation", "reservations", "memory"),
+        ("pids_limit", "limits", "pids"),
+    ];
+    let resources = service.get("deploy").and_then(|deploy| deploy.get("resources"));
+    for (key, part, name) in BOTH {
+        let here = service.get(key).filter(|here| !matches!(here.value, Value::Int(0) | Value::Float(0.0)));
+        let Some((here, there)) = here.zip(resources.and_then(|resources| resources.get(part))) else {
+            continue;
+        };
+        if there.get(name) != Some(here) {
+            let error = here.error(format!("differs from deploy.resources.{part}.{name}"));
+            return Err(error.advice(format!("leave {key} out, and write it there")).within(key));
+        }
+    }
+    Ok(())
+}
+
+fn scale(service: &mut Node) {
+    let Some(scale) = service.get("scale").cloned() else { return };
+    if let Some(deploy) = service.map_mut().and_then(|map| map.get_mut("deploy")).and_then(Node::map_mut) {
+        deploy.insert("replicas".to_owned(), scale);
+    }
+}
+
+fn content(file: &Node, sources: &[&str]) -> Result<(), Error> {
+    let given = sources.iter().filter(|source| file.get(source).is_some()).count();
+    match given {
+        // A config may be empty; a secret is somewhere.
+        1 if sources.contains(&"content")
+            || sources.iter().any(|source| !file.text_of(source).is_empty()) =>
+        {
+            Ok(())
+        }
+        0 if file.is_true("external") => Ok(()),
+        0 | 1 => Err(file.error("has no content").advice(format!("write {}: …", sources[0]))),
+        _ => Err(file
+            .error(format!("has more than one of {}", sources.join(", ")))
+            .advice("leave all but one out")),
+    }
+}

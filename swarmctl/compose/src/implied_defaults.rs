@@ -1,0 +1,121 @@
+//! What an application has without saying so: its network, its names, and what services need of each other.
+
+use crate::error::Error;
+use crate::yaml_node::{Map, Node, Value};
+
+/// `name` is the project's.
+pub fn normalise(application: &mut Node, name: &str) -> Result<(), Error> {
+    let place = application.place.clone();
+    let Some(root) = application.map_mut() else { return Ok(()) };
+    root.remove("version");
+    root.insert("name".to_owned(), Node::new(Value::text(name), &place));
+    let empty = || Node::new(Value::Map(Map::new()), &place);
+    let mut uses_default = false;
+    if let Some(services) = root.entry("services".to_owned()).or_insert_with(empty).map_mut() {
+        for (name, service) in services {
+            uses_default |= networks(service);
+            service_defaults(service).map_err(|error| error.within(name).within("services"))?;
+        }
+    }
+    if uses_default && let Some(networks) = root.entry("networks".to_owned()).or_insert_with(empty).map_mut()
+    {
+        networks.entry("default".to_owned()).or_insert_with(|| Node::new(Value::Null, &place));
+    }
+    for kind in ["networks", "volumes", "configs", "secrets"] {
+        let Some(resources) = root.get_mut(kind).and_then(Node::map_mut) else { continue };
+        for (key, resource) in resources {
+            name_resource(key, resource, name);
+        }
+    }
+    Ok(())
+}
+
+/// Joins the default network if the service names none; whether it is on it.
+fn networks(service: &mut Node) -> bool {
+    if service.get("provider").is_some() || service.get("network_mode").is_some() {
+        return false;
+    }
+    let place = service.place.clone();
+    let Some(map) = service.map_mut() else { return false };
+    let networks =
+        map.entry("networks".to_owned()).or_insert_with(|| Node::new(Value::Map(Map::new()), &place));
+    let Some(networks) = networks.map_mut() else { return false };
+    if networks.is_empty() {
+        networks.insert("default".to_owned(), Node::new(Value::Null, &place));
+    }
+    networks.contains_key("default")
+}
+
+fn service_defaults(service: &mut Node) -> Result<(), Error> {
+    let needed = needed(service);
+    let place = service.place.clone();
+    let Some(map) = service.map_mut() else { return Ok(()) };
+    if let Some(policy) = map.get_mut("pull_policy").filter(|policy| policy.text() == Some("if_not_present"))
+    {
+        policy.value = Value::text("missing");
+    }
+    if let Some(build) = map.get_mut("build") {
+        build_defaults(build);
+    }
+    let dependencies =
+        map.entry("depends_on".to_owned()).or_insert_with(|| Node::new(Value::Map(Map::new()), &place));
+    let Some(dependencies) = dependencies.map_mut() else { return Ok(()) };
+    for (name, dependency) in &mut *dependencies {
+        if dependency.get("condition").is_none() {
+            let error = dependency.error("has no condition").advice("write condition: service_started");
+            return Err(error.within(name).within("depends_on"));
+        }
+        let place = dependency.place.clone();
+        if let Some(dependency) = dependency.map_mut() {
+            dependency.entry("required".to_owned()).or_insert_with(|| Node::new(Value::Bool(true), &place));
+        }
+    }
+    for (name, restart) in needed {
+        dependencies.entry(name).or_insert_with(|| {
+            let entries = [
+                ("condition", Value::text("service_started")),
+                ("restart", Value::Bool(restart)),
+                ("required", Value::Bool(true)),
+            ];
+            let entries = entries.map(|(key, value)| (key.to_owned(), Node::new(value, &place)));
+            Node::new(Value::Map(entries.into()), &place)
+        });
+    }
+    Ok(())
+}
+
+/// Services that this one cannot do without, and whether it restarts with them.
+fn needed(service: &Node) -> Vec<(String, bool)> {
+    let first = |text: &str| text.split(':').next().unwrap_or_default().to_owned();
+    let linked = service
+        .texts_of("links")
+        .map(|link| (if link.matches(':').count() == 1 { first(link) } else { link.to_owned() }, true));
+    let shared = ["network_mode", "ipc", "pid", "uts", "cgroup"].into_iter();
+    let shared =
+        shared.filter_map(|key| Some((service.text_of(key).strip_prefix("service:")?.to_owned(), true)));
+    let mounted = service.texts_of("volumes_from").filter(|from| !from.starts_with("container:"));
+    linked.chain(shared).chain(mounted.map(|from| (first(from), false))).collect()
+}
+
+fn build_defaults(build: &mut Node) {
+    let place = build.place.clone();
+    let Some(map) = build.map_mut() else { return };
+    if !map.contains_key("dockerfile") && !map.contains_key("dockerfile_inline") {
+        map.insert("dockerfile".to_owned(), Node::new(Value::text("Dockerfile"), &place));
+    }
+    // What nobody has set is no argument.
+    if let Some(arguments) = map.get_mut("args").and_then(Node::map_mut) {
+        arguments.retain(|_, value| value.value != Value::Null);
+    }
+}
+
+fn name_resource(key: &str, resource: &mut Node, project: &str) {
+    if resource.value == Value::Null {
+        resource.value = Value::Map(Map::new());
+    }
+    let name = if resource.is_true("external") { key.to_owned() } else { format!("{project}_{key}") };
+    let place = resource.place.clone();
+    if let Some(map) = resource.map_mut() {
+        map.entry("name".to_owned()).or_insert_with(|| Node::new(Value::text(name), &place));
+    }
+}

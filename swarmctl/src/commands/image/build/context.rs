@@ -1,0 +1,175 @@
+//! What a build is made of on this machine: the Dockerfile, and of each directory what its `.dockerignore` leaves.
+
+use std::ffi::OsString;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use swarm_archive::{Choice, Listing};
+use swarm_build::Ignore;
+use tempfile::TempDir;
+
+use super::git;
+use crate::context::Files;
+use crate::failure::{Failure, Result};
+
+/// Of a Dockerfile, and of the rules.
+const MAX_TEXT_BYTES: u64 = 1 << 20;
+const STDIN: &str = "-";
+
+pub struct Source {
+    pub dockerfile: String,
+    /// `None`: standard input.
+    file: Option<PathBuf>,
+    /// Further ones first; then that which the Dockerfile copies from, if there is one.
+    directories: Vec<PathBuf>,
+    rules: Vec<Ignore>,
+    /// Directories that were fetched, and go with this.
+    fetched: Vec<TempDir>,
+}
+
+impl Source {
+    /// `file`: the Dockerfile, where it is not the one in `directory`.
+    pub fn read(directory: &Path, file: Option<&Path>, mut further: Vec<PathBuf>) -> Result<Self> {
+        let mut fetched = Vec::new();
+        let mut fetch = |place: &Path| -> Result<Option<PathBuf>> {
+            let repository = git::fetch(place.to_str().unwrap_or_default())?;
+            Ok(repository.map(|(home, directory)| {
+                fetched.push(home);
+                directory
+            }))
+        };
+        for place in &mut further {
+            *place = fetch(place)?.unwrap_or_else(|| place.clone());
+        }
+        let repository = fetch(directory)?;
+        let in_repository = repository.as_ref().zip(file).map(|(directory, file)| directory.join(file));
+        let file = in_repository.as_deref().or(file);
+        let directory = repository.as_deref().unwrap_or(directory);
+        let has_directory = directory != Path::new(STDIN);
+        let in_directory = directory.join("Dockerfile");
+        let file = match file {
+            Some(file) => file,
+            None if has_directory => &in_directory,
+            None => Path::new(STDIN),
+        };
+        let mut directories = further;
+        if has_directory {
+            directories.push(directory.to_owned());
+        }
+        if let Some(missing) = directories.iter().find(|directory| !directory.is_dir()) {
+            return Err(Failure::failed(format!("{} is no directory of this machine", missing.display()))
+                .next("swarmctl image build -t NAME . builds from the current one"));
+        }
+        let dockerfile = if file == Path::new(STDIN) {
+            text(io::stdin().lock(), Path::new("standard input"))?
+        } else {
+            let opened = std::fs::File::open(file).map_err(|error| {
+                let failure =
+                    Failure::failed(format!("cannot read {}", file.display())).why(error.to_string());
+                failure.next("-f FILE names another Dockerfile")
+            })?;
+            text(opened, file)?
+        };
+        let mut rules = directories.iter().map(|directory| ignored(directory)).collect::<Result<Vec<_>>>()?;
+        // Rules beside the Dockerfile, which may be one of several, go before those of the directory.
+        let mut own = OsString::from(file);
+        own.push(".dockerignore");
+        if has_directory
+            && let Some(own) = rules_in(Path::new(&own))?
+            && let Some(last) = rules.last_mut()
+        {
+            *last = own;
+        }
+        let file = (file != Path::new(STDIN)).then(|| file.to_owned());
+        Ok(Self { dockerfile, file, directories, rules, fetched })
+    }
+
+    /// The Dockerfile, and directories with all that may change in them. `None`: not all of them are the operator's own.
+    pub fn places(&self) -> Option<(&Path, &[PathBuf])> {
+        Some((self.file.as_deref().filter(|_| self.fetched.is_empty())?, &self.directories))
+    }
+
+    /// Whether something at this path would be sent. `directory` counts the [`Self::places`].
+    pub fn takes(&self, directory: usize, path: &Path) -> bool {
+        choose(&self.rules[directory], path) != Choice::Leave
+    }
+
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn list(&self) -> io::Result<Listing> {
+        Listing::of(&self.directories, |number, path| choose(&self.rules[number], path))
+    }
+
+    /// By which nodes find what they were sent of these directories: nobody else can name it, so nobody else has written it.
+    pub fn id(&self) -> String {
+        let key = Files::open().and_then(|files| files.build_key());
+        // Without a place to remember it, everything is sent each time.
+        let key = key.unwrap_or_else(|_| format!("{:032x}", rand::random::<u128>()));
+        let directories = self.directories.iter().map(|it| it.canonicalize().unwrap_or_else(|_| it.clone()));
+        directories.fold(key, |id, directory| format!("{id}\0{}", directory.display()))
+    }
+}
+
+fn choose(rules: &Ignore, path: &Path) -> Choice {
+    let path = path.to_string_lossy();
+    match rules.excludes(&path) {
+        false => Choice::Take,
+        true if rules.may_include_below(&path) => Choice::Look,
+        true => Choice::Leave,
+    }
+}
+
+fn ignored(directory: &Path) -> Result<Ignore> {
+    Ok(rules_in(&directory.join(".dockerignore"))?.unwrap_or_default())
+}
+
+fn rules_in(path: &Path) -> Result<Option<Ignore>> {
+    let file = match std::fs::File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|error| unreadable(path, &error))?,
+    };
+    let rules = Ignore::parse(&text(file, path)?);
+    rules.map(Some).map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+}
+
+fn text(from: impl Read, path: &Path) -> Result<String> {
+    let mut text = String::new();
+    from.take(MAX_TEXT_BYTES + 1).read_to_string(&mut text).map_err(|error| unreadable(path, &error))?;
+    if text.len() as u64 > MAX_TEXT_BYTES {
+        return Err(Failure::failed(format!("{} has more than 1 MiB", path.display())));
+    }
+    Ok(text)
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    Failure::failed(format!("cannot read {}", path.display())).why(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn rules_beside_the_dockerfile_go_before_those_of_the_directory() {
+        let home = std::env::temp_dir().join(format!("swarmctl-build-{}", std::process::id()));
+        fs::create_dir_all(home.join("deploy")).unwrap();
+        for (name, content) in [
+            ("deploy/Dockerfile", "FROM scratch"),
+            ("Dockerfile", "FROM busybox"),
+            (".dockerignore", "*\n!a"),
+            ("deploy/Dockerfile.dockerignore", "a"),
+        ] {
+            fs::write(home.join(name), content).unwrap();
+        }
+        let takes = |file: Option<&Path>| {
+            let source = Source::read(&home, file, Vec::new()).unwrap_or_else(|failure| panic!("{failure}"));
+            let takes = |path: &str| choose(&source.rules[0], Path::new(path)) == Choice::Take;
+            (source.dockerfile.clone(), takes("a"), takes("b"))
+        };
+        assert_eq!(takes(None), ("FROM busybox".to_owned(), true, false));
+        assert_eq!(takes(Some(&home.join("deploy/Dockerfile"))), ("FROM scratch".to_owned(), false, true));
+        fs::remove_dir_all(home).unwrap();
+    }
+}

@@ -1,0 +1,102 @@
+//! Stacks that are there: listed, returned to what they were, removed.
+
+use std::process::ExitCode;
+use std::time::Instant;
+
+use swarm_proto::v1;
+
+use super::{print_changes, progress};
+use crate::cli::{ListArgs, WaitArgs};
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::output::{ANY, Format, Row, ago, filter, print, rfc3339};
+
+pub async fn list(client: &Client, args: &ListArgs) -> Result<()> {
+    let stacks = client.stacks().list(v1::ListStacksRequest {}).await?.into_inner().stacks;
+    let row = |stack: &v1::Stack| {
+        let updated = stack.meta.map_or(0, |meta| meta.updated_at);
+        Row::default()
+            .column("NAME", "Name", stack.name.clone())
+            .column("SERVICES", "Services", stack.services.len())
+            .column("REVISION", "Revision", stack.revision)
+            .column("STATE", "State", state(stack))
+            .column("DEPLOYED", "DeployedSince", ago(updated))
+            .field("DeployedAt", rfc3339(updated))
+            .field("Message", stack.message.clone())
+            .field("Orchestrator", "Swarm")
+    };
+    let rows = filter(stacks.iter().map(row).collect(), &args.filter, &[("name", "Name", ANY)])?;
+    if args.quiet {
+        rows.iter().filter_map(|row| row.text("Name")).for_each(|name| println!("{name}"));
+        return Ok(());
+    }
+    print(&rows, &args.format.format, &["NAME", "SERVICES", "REVISION", "STATE", "DEPLOYED"])
+}
+
+fn state(stack: &v1::Stack) -> String {
+    stack.state().as_str_name().to_lowercase().replace('_', " ")
+}
+
+pub fn history(stack: &v1::Stack, format: &Format) -> Result<()> {
+    let row = |revision: &v1::stack::Revision| {
+        let current = if revision.number == stack.revision { " (current)" } else { "" };
+        Row::default()
+            .column("REVISION", "Revision", format!("{}{current}", revision.number))
+            .column("DEPLOYED", "DeployedSince", ago(revision.at))
+            .column("BY", "By", if revision.by.is_empty() { "the managers" } else { &revision.by })
+            .column("CHANGES", "Changes", revision.summary.clone())
+            .field("DeployedAt", rfc3339(revision.at))
+            .field("Number", revision.number)
+    };
+    let rows: Vec<Row> = stack.revisions.iter().rev().map(row).collect();
+    print(&rows, format, &["REVISION", "DEPLOYED", "BY", "CHANGES"])
+}
+
+pub async fn roll_back(
+    client: &Client,
+    name: String,
+    to_revision: u64,
+    dry_run: bool,
+    wait: &WaitArgs,
+) -> Result<ExitCode> {
+    let began = Instant::now();
+    let request = v1::RollbackStackRequest { name, to_revision, dry_run, ..Default::default() };
+    let answer = client.stacks().rollback(request).await?.into_inner();
+    answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let stack = answer.stack.ok_or_else(|| Failure::failed("the manager answered without a stack"))?;
+    if dry_run {
+        print_changes::full(&stack.name, &answer.changes, &[]).iter().for_each(|line| println!("{line}"));
+        return Ok(if answer.changes.is_empty() { ExitCode::SUCCESS } else { super::deploy::PENDING.into() });
+    }
+    if !wait.quiet {
+        print_changes::brief(&stack.name, &answer.changes).iter().for_each(|line| eprintln!("{line}"));
+    }
+    progress::follow(client, stack, &answer.changes, began, wait).await.map(|()| ExitCode::SUCCESS)
+}
+
+pub async fn remove(client: &Client, name: &str, volumes: bool, wait: &WaitArgs) -> Result<()> {
+    let stack = client.stacks().get(v1::GetStackRequest { name: name.to_owned() }).await?.into_inner();
+    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let is_own =
+        |service: &v1::Service| service.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name));
+    let services = all.into_iter().filter(is_own).collect();
+    let request = v1::RemoveStackRequest { name: name.to_owned(), volumes };
+    client.stacks().remove(request).await?;
+    if !wait.detach {
+        progress::until_removed(client, stack, services, wait).await?;
+    }
+    println!("{name}");
+    let kept = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let is_kept = |volume: &&v1::Volume| {
+        volume.labels.get(swarm_model::Stack::LABEL).is_some_and(|stack| stack == name) && !volume.removed
+    };
+    let kept: Vec<&str> = kept.iter().filter(is_kept).map(|volume| volume.name.as_str()).collect();
+    if !kept.is_empty() && !wait.quiet {
+        eprintln!(
+            "its volumes stay: {}   delete them: swarmctl volume rm {}",
+            kept.join(", "),
+            kept.join(" ")
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,381 @@
+//! Volumes that begin with what is in a directory here. They are filled before anything is deployed that would write to them, once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use swarm_compose::cluster;
+use swarm_model::{Mount, MountKind, Stack};
+use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter};
+use swarm_proto::v1;
+
+use super::super::exec::copy;
+use super::directory_survey::{Survey, digest};
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::output::size;
+
+/// Of a volume: what its directory held when it began, see [`digest`].
+const DIGEST_LABEL: &str = "swarm.path.digest";
+/// Between two words about how far it is.
+const TELL_EVERY: Duration = Duration::from_secs(5);
+
+/// For a volume that was removed to be gone.
+const DELETION: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(250);
+
+type Volumes = BTreeMap<String, v1::Volume>;
+
+/// A volume, and what it begins with.
+pub struct Beginning {
+    pub volume: v1::CreateVolumeRequest,
+    pub path: String,
+    pub survey: Survey,
+}
+
+/// Those that are there, by name.
+pub async fn volumes(client: &Client) -> Result<Volumes> {
+    let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    let volumes = volumes.into_iter().filter(|volume| !volume.removed);
+    Ok(volumes.map(|volume| (volume.name.clone(), volume)).collect())
+}
+
+/// After `down --volumes` the nodes need a moment. If they take longer, the managers say why nothing can be deployed.
+pub async fn await_deletions(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let is_new = |name: &String| stack.volumes.contains_key(name) && !there.contains_key(name);
+    let until = Instant::now() + DELETION;
+    while stack.volumes.keys().any(is_new) && Instant::now() < until {
+        let volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+        if !volumes.iter().any(|volume| volume.removed && is_new(&volume.name)) {
+            break;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// What the files call external, somebody has made: an empty one would look as if its data were lost.
+pub fn check_external(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let mounted = stack.services.values().flat_map(|member| member.spec.task.container.volumes());
+    let missing = |name: &&str| !stack.volumes.contains_key(*name) && !there.contains_key(*name);
+    match mounted.into_iter().find(missing) {
+        Some(name) => Err(Failure::failed(format!("there is no volume {name}"))
+            .why("the files say that it is external: that it is there already")
+            .next(format!("swarmctl volume ls   or, for an empty one: swarmctl volume create {name}"))),
+        None => Ok(()),
+    }
+}
+
+/// A file that became data, because a service wrote it, stays that: what lies here now would take its place.
+pub fn check_written(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let path = |name: &String| there.get(name).filter(|it| is_filled(it))?.labels.get(Stack::PATH_LABEL);
+    match stack.files.keys().find_map(|(_, name)| Some((name, path(name)?))) {
+        Some((name, path)) => Err(Failure::failed(format!("{path} is data by now, in volume {name}"))
+            .why("services wrote to it, and the file here would take its place")
+            .next(format!(
+                "empty the file here, to keep what they wrote; to begin with it: swarmctl down, swarmctl volume rm {name}, swarmctl up"
+            ))),
+        None => Ok(()),
+    }
+}
+
+/// Content does not become data by accident, such as an editor's file that git ignores: no later change of it would be deployed.
+pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    let path_of = |mount: &Mount| match &mount.kind {
+        MountKind::Volume { name, .. } if !there.contains_key(name) => {
+            stack.volumes.get(name)?.begins_with.clone()
+        }
+        _ => None,
+    };
+    let specs = stack.services.values().map(|member| &member.spec);
+    let mounts = specs.flat_map(|spec| spec.task.container.mounts.iter().map(|mount| (&spec.name, mount)));
+    let new: Vec<_> =
+        mounts.filter_map(|(service, mount)| Some((service, &mount.target, path_of(mount)?))).collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    for (service, target, path) in new {
+        let specs = services.iter().filter_map(|it| it.spec.as_ref()).filter(|spec| spec.name == *service);
+        let mut mounts =
+            specs.filter_map(|spec| spec.task.as_ref()?.container.as_ref()).flat_map(|it| &it.mounts);
+        let is_content = |it: &v1::Mount| it.read_only && matches!(it.kind, Some(v1::mount::Kind::Tmpfs(_)));
+        if mounts.any(|mount| mount.target == *target && is_content(mount))
+            && let Some(why) = super::local_files::why_data_unasked(&path)
+        {
+            let path = shown(&path);
+            return Err(Failure::failed(format!(
+                "{path} was sent along so far, and would become a volume that no later change reaches"
+            ))
+            .why(why)
+            .next(format!("undo that; or, if services are to write there: touch {path}/.gitkeep")));
+        }
+    }
+    Ok(())
+}
+
+/// Those that nobody has filled yet, and that no task has seen. One whose filling broke off is among them.
+pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes) -> Result<Vec<Beginning>> {
+    let is_used =
+        |name: &str| there.get(name).is_some_and(|volume| !volume.services.is_empty() || is_filled(volume));
+    let mut beginnings = Vec::new();
+    for volume in spec.volumes.iter().filter(|volume| !is_used(&volume.name)) {
+        let begins_with = stack.volumes.get(&volume.name).and_then(|volume| volume.begins_with.clone());
+        let Some(path) = begins_with else { continue };
+        let survey = Survey::of(Path::new(&path)).map_err(|error| unreadable(&path, &error))?;
+        if volume.scope() == v1::VolumeScope::PerNode {
+            if survey.files == 0 {
+                continue;
+            }
+            let what = format!("{} cannot be on all nodes", shown(&path));
+            return Err(Failure::failed(what).why("each node has a volume of its own there").next(
+                "copy it into the image (build:); up to 200 files and 2 MiB, :ro behind the mount is enough",
+            ));
+        }
+        beginnings.push(Beginning { volume: volume.clone(), path, survey });
+    }
+    Ok(beginnings)
+}
+
+/// What services do not see, although it looks so: changes in directories that volumes began with.
+pub fn unseen_changes(stack: &cluster::Stack, there: &Volumes, beginnings: &[Beginning]) -> Vec<String> {
+    let mut unseen = Vec::new();
+    let begins = |name: &String| beginnings.iter().any(|beginning| beginning.volume.name == *name);
+    for (name, volume) in stack.volumes.iter().filter(|(name, _)| !begins(name)) {
+        let began = there.get(name).and_then(|volume| volume.labels.get(DIGEST_LABEL));
+        let (Some(path), Some(began)) = (&volume.begins_with, began) else { continue };
+        if digest(Path::new(path)).is_ok_and(|now| now.is_some_and(|now| now != *began)) {
+            unseen.push(format!(
+                "{} has changed since volume {name} was made for it, and services see only what is in the volume. If they only read \
+                 there, write :ro behind the mount; to begin anew, without what services wrote: swarmctl down, swarmctl volume rm {name}, swarmctl up",
+                shown(path)
+            ));
+        }
+    }
+    unseen
+}
+
+/// Made for a filling that broke off, and for what the directory held then: labels say that, and never change.
+fn is_outdated(known: &v1::Volume, wanted: &v1::CreateVolumeRequest) -> bool {
+    let is_empty = known.services.is_empty() && known.copies.iter().all(|copy| copy.bytes == Some(0));
+    let is_untouched = known.warm_copies == 0 && known.backups.is_none();
+    let digest = |labels: &BTreeMap<String, String>| labels.get(DIGEST_LABEL).cloned();
+    is_empty && is_untouched && digest(&known.labels) != digest(&wanted.labels)
+}
+
+/// Its nodes delete what they have of it first, which is nothing.
+async fn make_anew(client: &Client, volume: v1::CreateVolumeRequest) -> Result<()> {
+    client.volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
+    let until = Instant::now() + DELETION;
+    loop {
+        match client.volumes().create(volume.clone()).await {
+            Err(status) if status.code() == tonic::Code::FailedPrecondition && Instant::now() < until => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            made => return Ok(made.map(drop)?),
+        }
+    }
+}
+
+/// As far as its node has said it.
+fn is_filled(volume: &v1::Volume) -> bool {
+    volume.copies.iter().any(|copy| copy.bytes.is_some_and(|bytes| bytes > 0))
+}
+
+pub async fn fill(
+    client: &Client,
+    spec: &v1::StackSpec,
+    beginnings: Vec<Beginning>,
+    quiet: bool,
+) -> Result<()> {
+    for Beginning { mut volume, path, survey } in beginnings {
+        let began = Instant::now();
+        volume.labels.insert(Stack::LABEL.to_owned(), spec.name.clone());
+        let digest = digest(Path::new(&path)).map_err(|error| unreadable(&path, &error))?;
+        volume.labels.extend(digest.map(|digest| (DIGEST_LABEL.to_owned(), digest)));
+        let name = volume.name.clone();
+        let there = volumes(client).await?;
+        // It is there if an earlier filling broke off.
+        match there.get(&name) {
+            None => {
+                let made = client.volumes().create(volume).await?.into_inner();
+                if !made.owner_id.is_empty() {
+                    eprintln!(
+                        "warning: a node has data of volume {name} already, as after a cluster restore: services go on with that, not with {}. \
+                         Which node: swarmctl volume inspect {name}",
+                        shown(&path)
+                    );
+                    continue;
+                }
+            }
+            Some(known) if is_outdated(known, &volume) => make_anew(client, volume).await?,
+            Some(_) => {}
+        }
+        // Volumes that one task mounts have to be on one node.
+        let (together, constraints) = mounted_with(spec, &name);
+        let home = together.iter().filter_map(|name| there.get(*name)).map(|volume| &volume.owner_id);
+        let node = home.filter(|node| !node.is_empty()).min().cloned().unwrap_or_default();
+        let import = v1::ImportVolume { name: name.clone(), node, constraints, ..Default::default() };
+        if !quiet {
+            eprintln!("{name}: filling it from {}", amount(&path, &survey));
+        }
+        let told = Told {
+            name: name.clone(),
+            sent: 0,
+            all: survey.bytes,
+            next: (!quiet).then(|| began + TELL_EVERY),
+        };
+        let filled = copy::fill(client, import, move |pieces| pack(Path::new(&path), pieces, told)).await;
+        filled.map_err(|failure| failure.about(&format!("volume {name}")))?;
+        if !quiet {
+            eprintln!("{name}: filled in {:.1} s", began.elapsed().as_secs_f64());
+        }
+    }
+    Ok(())
+}
+
+/// What is in a directory, or the file itself; all as it was at one moment, or nothing: half of a change is no database.
+fn pack(path: &Path, pieces: PieceWriter, told: Told) -> io::Result<()> {
+    let before = Survey::of(path)?;
+    let name = if path.is_dir() { ".".to_owned() } else { swarm_archive::name_of(path) };
+    let out = Telling { pieces, told };
+    swarm_archive::pack(path, &name, true, BufWriter::with_capacity(PIECE_BYTES, out))?;
+    if Survey::of(path)? == before {
+        return Ok(());
+    }
+    let path = path.display();
+    Err(io::Error::other(format!(
+        "something has written to {path} while it was copied: end that first (docker compose down)"
+    )))
+}
+
+/// How far it is.
+struct Told {
+    name: String,
+    sent: u64,
+    all: u64,
+    /// `None`: nobody wants to know.
+    next: Option<Instant>,
+}
+
+struct Telling {
+    pieces: PieceWriter,
+    told: Told,
+}
+
+impl Write for Telling {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.pieces.write(bytes)?;
+        let Told { name, sent, all, next } = &mut self.told;
+        *sent += written as u64;
+        if next.is_some_and(|next| next <= Instant::now()) {
+            eprintln!("{name}: {} of {}", size(*sent), size(*all));
+            *next = Some(Instant::now() + TELL_EVERY);
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.pieces.flush()
+    }
+}
+
+fn unreadable(path: &str, error: &io::Error) -> Failure {
+    let failure = Failure::failed(format!("cannot read all of {}", shown(path))).why(error.to_string());
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            failure.next("end what uses it on this machine (docker compose down), then: sudo -E swarmctl up")
+        }
+        _ => failure,
+    }
+}
+
+/// `./data (12 files, 1.5MB)`
+pub fn amount(path: &str, survey: &Survey) -> String {
+    let files = if survey.files == 1 { "1 file".to_owned() } else { format!("{} files", survey.files) };
+    format!("{} ({files}, {})", shown(path), size(survey.bytes))
+}
+
+/// As from here.
+pub fn shown(path: &str) -> String {
+    let here = std::env::current_dir().unwrap_or_default();
+    match Path::new(path).strip_prefix(here) {
+        Ok(below) => format!("./{}", below.display()),
+        Err(_) => path.to_owned(),
+    }
+}
+
+/// Volumes that services mount together with this one, directly or through others, and what these services ask of their nodes.
+fn mounted_with<'a>(spec: &'a v1::StackSpec, volume: &'a str) -> (BTreeSet<&'a str>, Vec<String>) {
+    let (mut volumes, mut constraints) = (BTreeSet::from([volume]), BTreeSet::new());
+    let tasks = || spec.services.iter().filter_map(|service| service.task.as_ref());
+    loop {
+        let before = volumes.len();
+        for task in tasks() {
+            let mounts = task.container.iter().flat_map(|container| &container.mounts);
+            let mounted: Vec<&str> = mounts
+                .filter_map(|mount| match &mount.kind {
+                    Some(v1::mount::Kind::VolumeName(name)) if !name.is_empty() => Some(name.as_str()),
+                    _ => None,
+                })
+                .collect();
+            if mounted.iter().any(|name| volumes.contains(name)) {
+                volumes.extend(mounted);
+                // Who shares the network of another service is where that may be.
+                let carrier = task.container.as_ref().map_or("", |container| &container.network_of);
+                let carrier = spec.services.iter().find(|service| service.name == carrier);
+                let carrier = carrier.and_then(|service| service.task.as_ref()?.placement.as_ref());
+                let placement = task.placement.iter().chain(carrier);
+                constraints.extend(placement.clone().flat_map(|placement| placement.constraints.clone()));
+                let platforms = placement.flat_map(|placement| &placement.platforms);
+                constraints
+                    .extend(platforms.map(|platform| format!("node.platform.arch=={}", platform.arch)));
+            }
+        }
+        if volumes.len() == before {
+            return (volumes, constraints.into_iter().collect());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(volumes: &[&str], constraint: &str) -> v1::ServiceSpec {
+        let mount = |name: &&str| v1::Mount {
+            kind: Some(v1::mount::Kind::VolumeName((*name).to_owned())),
+            ..Default::default()
+        };
+        let mounts = volumes.iter().map(mount).collect();
+        let placement = v1::Placement { constraints: vec![constraint.to_owned()], ..Default::default() };
+        let container = Some(v1::ContainerSpec { mounts, ..Default::default() });
+        let task = Some(v1::TaskSpec { container, placement: Some(placement), ..Default::default() });
+        v1::ServiceSpec { name: constraint.to_owned(), task, ..Default::default() }
+    }
+
+    /// `up` told to remove a volume that it had just filled.
+    #[test]
+    fn a_volume_whose_filling_broke_off_is_made_for_what_there_is_now() {
+        let labels = |digest: &str| BTreeMap::from([(DIGEST_LABEL.to_owned(), digest.to_owned())]);
+        let known = v1::Volume { labels: labels("1"), ..Default::default() };
+        let wanted = |digest: &str| v1::CreateVolumeRequest { labels: labels(digest), ..Default::default() };
+        assert!(is_outdated(&known, &wanted("2")) && !is_outdated(&known, &wanted("1")));
+        // Whatever may hold something stays.
+        for bytes in [None, Some(1)] {
+            let copies = vec![v1::VolumeCopy { bytes, ..Default::default() }];
+            assert!(!is_outdated(&v1::Volume { copies, ..known.clone() }, &wanted("2")));
+        }
+        let services = vec!["db".to_owned()];
+        assert!(!is_outdated(&v1::Volume { services, ..known }, &wanted("2")));
+    }
+
+    #[test]
+    fn volumes_of_one_task_begin_on_one_node_that_it_may_run_on() {
+        let services = vec![service(&["c", "b"], "1"), service(&["a", "b"], "2"), service(&["d"], "3")];
+        let spec = v1::StackSpec { services, ..Default::default() };
+        assert_eq!(mounted_with(&spec, "a"), (["a", "b", "c"].into(), vec!["1".to_owned(), "2".to_owned()]));
+        assert_eq!(mounted_with(&spec, "d"), (["d"].into(), vec!["3".to_owned()]));
+    }
+}

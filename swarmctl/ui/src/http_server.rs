@@ -1,0 +1,202 @@
+//! Answers browsers over HTTP on the loopback.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use http::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, REFRESH, SET_COOKIE,
+};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::access::{Admitted, Guard};
+use crate::event_stream::follow;
+use crate::screens::{find, named, options};
+use crate::shared_state::{Site, Tab};
+use crate::view::{View, value};
+
+const STYLE: &str = include_str!("../assets/style.css");
+const SCRIPT: &str = include_str!("../assets/live.js");
+
+const MAX_CONNECTIONS: usize = 64;
+/// Of a command line.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// Events on their way to a tab.
+const MAX_EVENTS: usize = 16;
+
+/// Own files only, inline values of styles, and no frame around it. Nobody else learns where one was; but our own forms have to say
+/// where they come from, which browsers leave out with `no-referrer`.
+const SAFETY: [(HeaderName, &str); 6] = [
+    (
+        http::header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; style-src-attr 'unsafe-inline'; img-src data:; connect-src 'self'; \
+         form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    ),
+    (http::header::X_FRAME_OPTIONS, "DENY"),
+    (http::header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (http::header::REFERRER_POLICY, "same-origin"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+];
+
+type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+/// As long as it is polled.
+pub async fn serve(listener: TcpListener, guard: Arc<Guard>, site: Arc<Site>) {
+    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+        let Ok((stream, peer)) = listener.accept().await else {
+            // Too many open files, mostly: it passes.
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            continue;
+        };
+        let (guard, site) = (Arc::clone(&guard), Arc::clone(&site));
+        let is_ours = is_ours(peer);
+        tokio::spawn(async move {
+            let reply = service_fn(move |request| {
+                let (guard, site) = (Arc::clone(&guard), Arc::clone(&site));
+                async move {
+                    let refusal = "Not allowed: this page is another user's.\n";
+                    Ok::<_, Infallible>(match is_ours {
+                        true => answer(&guard, site, request).await,
+                        false => text(StatusCode::FORBIDDEN, refusal.to_owned()),
+                    })
+                }
+            });
+            let mut http = http1::Builder::new();
+            let _ = http.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), reply).await;
+            drop(place);
+        });
+    }
+}
+
+/// Whether who connects from this machine is the user who began this, or root. Others may have seen the address that the browser was
+/// told. Only Linux says it.
+fn is_ours(peer: SocketAddr) -> bool {
+    let SocketAddr::V4(peer) = peer else { return false };
+    let Ok(sockets) = std::fs::read_to_string("/proc/net/tcp") else { return true };
+    let own = std::fs::metadata("/proc/self").map(|it| it.uid().to_string()).unwrap_or_default();
+    let behind_sudo = std::env::var("SUDO_UID").ok().filter(|_| own == "0");
+    let end = format!("{:08X}:{:04X}", u32::from_ne_bytes(peer.ip().octets()), peer.port());
+    let mut sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let socket = sockets.find(|fields| fields.get(1) == Some(&&*end));
+    let owner = socket.and_then(|fields| fields.get(7).copied()).unwrap_or_default();
+    owner == "0" || owner == own || behind_sudo.as_deref() == Some(owner)
+}
+
+async fn answer(guard: &Guard, site: Arc<Site>, request: Request<Incoming>) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let mut response = match guard.admit(&head) {
+        Err(why) => text(StatusCode::FORBIDDEN, format!("Not allowed: {why}.\n")),
+        // The page itself goes on to the first screen: a browser that was sent there by another page would not show the cookie.
+        Ok(Admitted::New) => {
+            let mut response = text(StatusCode::OK, "Opening the page …\n");
+            let cookie = HeaderValue::try_from(guard.cookie()).expect("digits and names");
+            response.headers_mut().insert(SET_COOKIE, cookie);
+            response.headers_mut().insert(REFRESH, HeaderValue::from_static("0; url=/"));
+            response
+        }
+        Ok(Admitted::Known) => route(site, &head, body).await,
+    };
+    for (name, value) in SAFETY {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn route(site: Arc<Site>, head: &http::request::Parts, body: Incoming) -> Response<Body> {
+    let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+    match (&head.method, path) {
+        (&Method::POST, "/run") => run(&site, body).await,
+        (&Method::GET, "/run") => not_by(Method::POST),
+        (&Method::GET, "/style.css") => file("text/css; charset=utf-8", STYLE),
+        (&Method::GET, "/live.js") => file("text/javascript; charset=utf-8", SCRIPT),
+        (&Method::GET, "/find") => search(&site, query).await,
+        (&Method::GET, _) => match path.strip_prefix("/live") {
+            Some(path) => live(site, path, query),
+            None => page(&site, path, query).await,
+        },
+        _ => not_by(Method::GET),
+    }
+}
+
+async fn run(site: &Site, body: Incoming) -> Response<Body> {
+    let Ok(body) = Limited::new(body, MAX_BODY_BYTES).collect().await else {
+        return text(StatusCode::PAYLOAD_TOO_LARGE, "not run: this is no command line\n");
+    };
+    let form = body.to_bytes();
+    let line = value(&String::from_utf8_lossy(&form), "run").unwrap_or_default();
+    text(StatusCode::OK, site.runner.run(&line).await + "\n")
+}
+
+async fn search(site: &Site, query: &str) -> Response<Body> {
+    let question = value(query, "q").unwrap_or_default();
+    let known = site.cluster.known().await;
+    let found = known.overview.as_ref().map(|overview| find(overview, &question)).unwrap_or_default();
+    if value(query, "list").is_some() {
+        return html(StatusCode::OK, options(&found).0);
+    }
+    let Some(place) = named(&found, &question).and_then(|place| HeaderValue::try_from(place).ok()) else {
+        return html(StatusCode::OK, site.found(&known, &question).html.0);
+    };
+    let mut response = text(StatusCode::SEE_OTHER, "");
+    response.headers_mut().insert(LOCATION, place);
+    response
+}
+
+async fn page(site: &Site, path: &str, query: &str) -> Response<Body> {
+    let Some(view) = View::parse(path, query) else {
+        return text(StatusCode::NOT_FOUND, "There is no such page. The first one is at /\n");
+    };
+    let known = site.cluster.known().await;
+    html(StatusCode::OK, site.page(&view, &known, &mut Tab::default()).await.html.0)
+}
+
+fn live(site: Arc<Site>, path: &str, query: &str) -> Response<Body> {
+    let Some(view) = View::parse(path, query) else {
+        return text(StatusCode::NOT_FOUND, "There is no such page.\n");
+    };
+    let (sender, events) = mpsc::channel(MAX_EVENTS);
+    let turn = site.turn();
+    tokio::spawn(follow(site, view, sender, turn));
+    let frames = ReceiverStream::new(events).map(|event| Ok(Frame::data(event)));
+    typed(StatusCode::OK, "text/event-stream", StreamBody::new(frames).boxed_unsync())
+}
+
+fn not_by(method: Method) -> Response<Body> {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, format!("Only by {method}.\n"));
+    response.headers_mut().insert(ALLOW, HeaderValue::try_from(method.as_str()).expect("a word"));
+    response
+}
+
+fn file(kind: &'static str, content: &'static str) -> Response<Body> {
+    typed(StatusCode::OK, kind, Full::from(content).boxed_unsync())
+}
+
+fn html(status: StatusCode, content: String) -> Response<Body> {
+    typed(status, "text/html; charset=utf-8", Full::from(content).boxed_unsync())
+}
+
+fn text(status: StatusCode, content: impl Into<Bytes>) -> Response<Body> {
+    typed(status, "text/plain; charset=utf-8", Full::new(content.into()).boxed_unsync())
+}
+
+fn typed(status: StatusCode, kind: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}

@@ -1,0 +1,108 @@
+//! What is around every screen: where one is, the one search box, whether this is the truth of now, and what to type.
+
+use maud::{DOCTYPE, Markup, html};
+
+use super::{Live, Mark};
+use crate::cluster_watch::Known;
+use crate::screens::Screen;
+use crate::text::Clock;
+
+const TICK: &str = "M2 9l4 4 8-10' fill='none' stroke='%230a8ca8' stroke-width='3";
+const CROSS: &str = "M3 3l10 10M13 3L3 13' fill='none' stroke='%23d9480f' stroke-width='3";
+const TRIANGLE: &str = "M8 2l7 12H1z' fill='%23c98500";
+const HALF: &str = "M8 1a7 7 0 0 0 0 14z' fill='%230a8ca8";
+
+/// In the tab, as the mark of the verdict.
+pub fn icon(mark: Mark) -> Markup {
+    let path = match mark {
+        Mark::Well => TICK,
+        Mark::Warning => TRIANGLE,
+        Mark::Bad => CROSS,
+        Mark::UnderWay => HALF,
+    };
+    let picture =
+        format!("<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'><path d='{path}'/></svg>");
+    html! { link rel="icon" #icon href={ "data:image/svg+xml," (picture) }; }
+}
+
+/// The number of problems, which alone is announced.
+pub fn sum(known: &Known) -> Markup {
+    let problems = known.overview.as_ref().map(|overview| &overview.problems);
+    html! {
+        a #sum href="/" {
+            @match problems {
+                None => "nothing heard yet",
+                Some(problems) => {
+                    i class=(Mark::of(problems).class()) {} " "
+                    @match problems.len() { 0 => "all well", 1 => "1 problem", number => { (number) " problems" } }
+                }
+            }
+        }
+    }
+}
+
+/// Shown while the last word is old. The script fills the time in.
+pub fn notice(why: Option<&str>) -> Markup {
+    html! {
+        p #notice role="alert" {
+            @match why {
+                Some(why) => { "No manager answers: " (why) "." },
+                None => { "swarmctl ui does not answer: it has ended, or hangs." }
+            }
+            " This is the cluster as it was at " span { "the loading of this page" } "."
+            @if why.is_some() { " Trying again all the time." }
+        }
+    }
+}
+
+pub fn document(cluster: &str, known: &Known, screen: &Screen, live: &mut Live) -> Markup {
+    let link = if known.lost.is_some() { "offline" } else { "live" };
+    html! {
+        (DOCTYPE)
+        html lang="en" data-link=(link) {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width";
+                title { (screen.title(cluster)) }
+                (live.part(icon(screen.mark)))
+                link rel="stylesheet" href="/style.css";
+                script src="/live.js" defer {}
+            }
+            body {
+                (header(cluster, known, screen, live))
+                (live.part(notice(known.lost.as_deref())))
+                main { (screen.main) }
+                footer {
+                    code #type data-page=(screen.command) { (screen.command) }
+                    span {
+                        kbd { "c" } " copy this " kbd { "j" } kbd { "k" } " move " kbd { "/" } " find or do"
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn header(cluster: &str, known: &Known, screen: &Screen, live: &mut Live) -> Markup {
+    let last = screen.path.len();
+    // Until the script says better: without it, the page is as old as this.
+    let clock = Clock::here();
+    let as_of = format!("as of {}", clock.second(clock.micros()));
+    html! {
+        header {
+            nav.where aria-label="Where you are" {
+                a href="/" aria-current=[(last == 0).then_some("page")] { (cluster) }
+                @for (at, (name, address)) in screen.path.iter().enumerate() {
+                    a href=(address) aria-current=[(at + 1 == last).then_some("page")] { (name) }
+                }
+            }
+            form #find role="search" action="/find" {
+                input name="q" type="search" role="combobox" aria-expanded="false" aria-controls="found" aria-label="Find or do anything"
+                    placeholder="Find or do anything" autocomplete="off" spellcheck="false" value=(screen.asked);
+                kbd { "/" }
+                ul #found role="listbox" aria-label="Found" hidden {}
+            }
+            div.now { span role="status" { (live.part(sum(known))) } " " span #link { (as_of) } }
+        }
+    }
+}

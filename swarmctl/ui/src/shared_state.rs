@@ -1,0 +1,175 @@
+//! What all tabs share, and what is remembered for each.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use maud::Markup;
+use swarm_proto::v1;
+use swarm_proto::v1::ObjectKind;
+use tokio::sync::oneshot;
+
+use crate::cluster_watch::{Cluster, Known, Untold};
+use crate::parts::{Live, Look, Rights, Seen, document};
+use crate::run_command::Runner;
+use crate::screens::{FirstSteps, Screen, found, nodes, now, object, stack};
+use crate::text::Clock;
+use crate::view::{Place, View};
+
+/// Browsers open six connections to a host: the others are for what is loaded.
+const MAX_STREAMS: usize = 4;
+/// How old a story may be: a tab looks each second, and whenever the cluster has changed.
+const STORY_AGE: Duration = Duration::from_millis(200);
+
+pub struct Site {
+    /// The cluster's name for people.
+    pub name: String,
+    pub rights: Rights,
+    pub cluster: Cluster,
+    pub runner: Runner,
+    pub streams: Mutex<VecDeque<oneshot::Sender<()>>>,
+}
+
+/// What is remembered while a tab is open.
+#[derive(Default)]
+pub struct Tab {
+    seen: Seen,
+    /// Whether nothing ran when it was opened.
+    began_empty: Option<bool>,
+    story: Option<(Instant, v1::Explanation)>,
+}
+
+impl Tab {
+    /// The object that it shows.
+    pub fn subject(&self) -> Option<&v1::Subject> {
+        self.story.as_ref()?.1.subject.as_ref()
+    }
+}
+
+/// A page, and its elements that follow the cluster.
+pub struct Page {
+    pub title: String,
+    pub html: Markup,
+    pub live: Live,
+}
+
+impl Site {
+    /// Ends when it is another tab's turn to follow the cluster.
+    pub fn turn(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        streams.retain(|stream| !stream.is_closed());
+        if streams.len() >= MAX_STREAMS {
+            streams.pop_front();
+        }
+        streams.push_back(sender);
+        receiver
+    }
+
+    pub async fn page(&self, view: &View, known: &Known, tab: &mut Tab) -> Page {
+        let mut live = Live::default();
+        let screen = self.screen(view, known, tab, &mut live).await;
+        self.framed(known, &screen, live)
+    }
+
+    /// The answer to what was typed into the search box.
+    pub fn found(&self, known: &Known, question: &str) -> Page {
+        let view = View::parse("/", "").expect("the first page is there");
+        let mut live = Live::default();
+        let screen = match &known.overview {
+            Some(overview) => found(&self.look(&view, known, overview), &self.runner, question),
+            None => silence(&mut live, known),
+        };
+        self.framed(known, &screen, live)
+    }
+
+    fn framed(&self, known: &Known, screen: &Screen, mut live: Live) -> Page {
+        let html = document(&self.name, known, screen, &mut live);
+        Page { title: screen.title(&self.name), html, live }
+    }
+
+    fn look<'a>(&'a self, view: &'a View, known: &'a Known, overview: &'a v1::ClusterOverview) -> Look<'a> {
+        Look { view, clock: Clock::here(), rights: self.rights, overview, events: &known.events }
+    }
+
+    async fn screen(&self, view: &View, known: &Known, tab: &mut Tab, live: &mut Live) -> Screen {
+        let Some(overview) = &known.overview else { return silence(live, known) };
+        tab.seen.meet(&overview.problems);
+        let look = self.look(view, known, overview);
+        match &view.place {
+            Place::Now => {
+                let first = if *tab.began_empty.get_or_insert(overview.services.is_empty()) {
+                    Some(FirstSteps { join: self.cluster.join_command().await })
+                } else {
+                    None
+                };
+                now(&look, live, &tab.seen, first.as_ref())
+            }
+            Place::Nodes if view.spread.is_empty() => nodes(&look, live),
+            Place::Nodes => match self.cluster.spread(&view.spread).await {
+                Ok(overview) => nodes(&Look { overview: &overview, ..look }, live),
+                Err(Untold::Unknown(why) | Untold::Unanswered(why)) => {
+                    Screen::nothing(live, &format!("Where {} runs is not known", view.spread), &why)
+                }
+            },
+            Place::Object(kind, name) => {
+                if let Err(why) = self.learn(*kind, name, known, tab).await {
+                    return Screen::nothing(live, &format!("Nothing is known of {name}"), &why);
+                }
+                let Some((_, story)) = &tab.story else { return silence(live, known) };
+                match kind {
+                    ObjectKind::Stack => stack(&look, live, &tab.seen, name, story),
+                    _ => object(&look, live, &tab.seen, story),
+                }
+            }
+        }
+    }
+
+    /// Has the tab know the newest story of an object. While nobody answers, the last one stays.
+    async fn learn(&self, kind: ObjectKind, name: &str, known: &Known, tab: &mut Tab) -> Result<(), String> {
+        let Some(overview) = &known.overview else { return Ok(()) };
+        if tab.story.as_ref().is_some_and(|(at, _)| at.elapsed() < STORY_AGE || known.lost.is_some()) {
+            return Ok(());
+        }
+        let told = match &known.lost {
+            None => self.cluster.explain(kind, name).await,
+            Some(why) => Err(Untold::Unanswered(why.to_string())),
+        };
+        let story = match told {
+            Ok(story) => story,
+            Err(Untold::Unanswered(_)) if tab.story.is_some() => return Ok(()),
+            Err(Untold::Unanswered(why) | Untold::Unknown(why)) => glance(kind, name, overview).ok_or(why)?,
+        };
+        tab.story = Some((Instant::now(), story));
+        Ok(())
+    }
+}
+
+/// What the overview alone tells of an object.
+fn glance(kind: ObjectKind, name: &str, overview: &v1::ClusterOverview) -> Option<v1::Explanation> {
+    let (id, state) = match kind {
+        ObjectKind::Service => {
+            let service = overview.services.iter().find(|it| it.name == name)?;
+            (service.id.clone(), format!("{} of {} run", service.running, service.desired))
+        }
+        ObjectKind::Node => {
+            let node = overview.nodes.iter().find(|it| it.hostname == name)?;
+            (node.id.clone(), if node.has_problem { "it needs you".to_owned() } else { "ready".to_owned() })
+        }
+        ObjectKind::Stack => {
+            let services = overview.services.iter().filter(|it| it.stack == name).count();
+            (String::new(), (services > 0).then(|| format!("{services} services"))?)
+        }
+        _ => return None,
+    };
+    let subject = Some(v1::Subject { kind: kind as i32, id, name: name.to_owned() });
+    Some(v1::Explanation { subject, verdict: format!("{name}: {state}"), ..Default::default() })
+}
+
+fn silence(live: &mut Live, known: &Known) -> Screen {
+    Screen::nothing(
+        live,
+        "Nothing was heard of the cluster yet",
+        known.lost.as_deref().unwrap_or("it is asked"),
+    )
+}

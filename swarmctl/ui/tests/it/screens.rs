@@ -1,0 +1,199 @@
+//! What the pages say, and how they follow the cluster.
+
+use std::time::{Duration, Instant};
+
+use swarm_model::OperatorRole;
+use swarm_proto::v1::ClusterOverview;
+use swarm_ui::{Operator, Page};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::sample_cluster;
+
+/// As much of a browser as the page's safety needs.
+pub struct Browser {
+    pub host: String,
+    pub cookie: String,
+    pub cookie_rules: String,
+    pub cluster: watch::Sender<ClusterOverview>,
+}
+
+#[derive(Debug)]
+pub struct Answer {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
+}
+
+impl Browser {
+    pub async fn open(overview: ClusterOverview) -> Self {
+        Self::open_as(OperatorRole::Admin, overview).await
+    }
+
+    pub async fn open_as(role: OperatorRole, overview: ClusterOverview) -> Self {
+        let (cluster, receiver) = watch::channel(overview);
+        let operator = Operator {
+            cluster: "prod".to_owned(),
+            role,
+            channel: sample_cluster::serve(receiver).await,
+            reason: |status| status.message().to_owned(),
+            program: "/bin/echo".into(),
+            target: vec!["--context".to_owned(), "prod".to_owned()],
+            check: |_| Ok(()),
+        };
+        let page = Page::listen(0).await.expect("a port");
+        let address = page.address_to_open();
+        let (host, path) =
+            address.strip_prefix("http://").and_then(|it| it.split_once('/')).expect("an address");
+        let (host, path) = (host.to_owned(), format!("/{path}"));
+        tokio::spawn(page.serve(operator));
+        let mut browser = Self { host, cookie: String::new(), cookie_rules: String::new(), cluster };
+        let head = browser.get(&path).await.head;
+        let cookie =
+            head.lines().find_map(|line| line.strip_prefix("set-cookie: ")).expect("a cookie").to_owned();
+        browser.cookie = cookie.split(';').next().expect("its value").to_owned();
+        browser.cookie_rules = cookie;
+        browser
+    }
+
+    pub async fn get(&self, path: &str) -> Answer {
+        self.send("GET", path, &[("Host", &self.host), ("Cookie", &self.cookie)], "").await
+    }
+
+    pub async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+        let mut stream = self.begin(method, path, headers, body).await;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.expect("an answer");
+        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
+        Answer { status, head: head.to_owned(), body: body.to_owned() }
+    }
+
+    async fn begin(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.host).await.expect("it listens");
+        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let length = body.len();
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(request.as_bytes()).await.expect("it reads");
+        stream
+    }
+
+    /// Reads a tab's events until they have `text`.
+    async fn live(&self, path: &str) -> Live {
+        Live(
+            self.begin("GET", path, &[("Host", &self.host), ("Cookie", &self.cookie)], "").await,
+            String::new(),
+        )
+    }
+}
+
+struct Live(TcpStream, String);
+
+impl Live {
+    /// Everything up to that text.
+    async fn until(&mut self, text: &str) -> String {
+        let mut piece = vec![0; 64 << 10];
+        loop {
+            if let Some(at) = self.1.find(text) {
+                let rest = self.1.split_off(at + text.len());
+                return std::mem::replace(&mut self.1, rest);
+            }
+            let read = timeout(Duration::from_secs(10), self.0.read(&mut piece)).await;
+            let read = read.unwrap_or_else(|_| panic!("no {text:?} in {:?}", self.1)).expect("it goes on");
+            assert!(read > 0, "it ended before {text:?}: {}", self.1);
+            self.1.push_str(&String::from_utf8_lossy(&piece[..read]));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_first_line_is_the_answer_and_a_problem_has_its_command() {
+    let browser = Browser::open(sample_cluster::shop()).await;
+    let page = browser.get("/").await.body;
+    for part in [
+        "<title>✕ 3 · prod</title>",
+        "Two services and one node need you",
+        r#"<small>on ams-09</small><code>systemctl start swarmd</code><button type="button" name="copy">Copy</button></form>"#,
+        r#"name="run" value="swarmctl service update --limit-memory 3G shop_worker""#,
+        r#"<a href="/node/ams-09">ams-09</a>"#,
+        "5 of 12 done, 2 watched, none failed.",
+    ] {
+        assert!(page.contains(part), "no {part}\n{page}");
+    }
+}
+
+#[tokio::test]
+async fn read_only_operators_see_no_run() {
+    let browser = Browser::open_as(OperatorRole::ReadOnly, sample_cluster::shop()).await;
+    for path in ["/", "/service/shop_worker", "/node/ams-09", "/stack/shop", "/find?q=swarmctl+node+ls"] {
+        let page = browser.get(path).await.body;
+        assert!(page.contains("Copy") && !page.contains(r#"name="run""#), "{path}: {page}");
+    }
+}
+
+#[tokio::test]
+async fn an_open_page_follows_the_cluster_and_reorders_nothing() {
+    let browser = Browser::open(sample_cluster::shop()).await;
+    let mut live = browser.live("/live/").await;
+    live.until("event: beat").await;
+    browser.cluster.send_modify(|overview| {
+        overview.problems.remove(0);
+        overview.verdict = "One service and one node need you".to_owned();
+    });
+    let told = live.until("event: beat").await;
+    assert!(told.contains("One service and one node need you") && told.contains("✕ 2 · prod"), "{told}");
+    let (solved, other) =
+        (told.find("solved").expect("it is ticked"), told.find("problem-search_query").expect("it is there"));
+    assert!(solved < other, "the solved one keeps its place: {told}");
+    assert!(!told.contains("id=\"services\""), "what did not change is not sent: {told}");
+}
+
+#[tokio::test]
+async fn logs_come_as_they_are_written() {
+    let browser = Browser::open(sample_cluster::shop()).await;
+    let mut live = browser.live("/live/service/shop_web").await;
+    let told = live.until("/product/99").await;
+    assert!(told.contains("event: log") && told.contains("&lt;b&gt;18 ms"), "{told}");
+}
+
+#[tokio::test]
+async fn a_browser_has_connections_left_however_many_tabs_are_open() {
+    let browser = Browser::open(sample_cluster::calm()).await;
+    let mut first = browser.live("/live/").await;
+    first.until("event: beat").await;
+    let mut others = Vec::new();
+    for _ in 0..4 {
+        others.push(browser.live("/live/nodes").await);
+    }
+    first.until("event: rest").await;
+    for other in &mut others {
+        other.until("event: beat").await;
+    }
+}
+
+#[tokio::test]
+async fn a_large_cluster_opens_quickly_and_limits_hold() {
+    let browser = Browser::open(sample_cluster::fleet(1_000, 100_000)).await;
+    browser.get("/").await;
+    for path in ["/", "/nodes"] {
+        let begin = Instant::now();
+        let page = browser.get(path).await.body;
+        println!("{path}: {} kB in {:?}", page.len() / 1_000, begin.elapsed());
+        assert_eq!(page.matches("style=\"--f:").count(), 1_000);
+        assert!(page.len() < 400_000 && page.matches("href=\"/service/").count() < 60, "{}", page.len());
+    }
+    let browser = Browser::open(sample_cluster::fleet(1_001, 100_000)).await;
+    assert!(browser.get("/nodes").await.body.contains("those in trouble"));
+}
+
+#[tokio::test]
+async fn pages_say_what_is_not_there() {
+    let browser = Browser::open(sample_cluster::calm()).await;
+    assert_eq!(browser.get("/such/page/is/not").await.status, 404);
+    assert!(browser.get("/service/gone").await.body.contains("there is no gone"));
+    assert!(browser.get("/find?q=gone").await.body.contains("Nothing is called so"));
+}
