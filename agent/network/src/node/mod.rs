@@ -24,7 +24,7 @@ mod set_elements;
 mod task_networks;
 mod tunnel;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use swarm_model::{ClusterEncryption, TunnelKey};
 
 use crate::address_plan::AddressPlan;
-use crate::netlink::{Socket, Subsystem};
+use crate::netlink::{NetlinkError, Socket, Subsystem};
 use crate::netns;
 use crate::overlay::{Member, NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay};
 use crate::tunnels::{self, Told, TunnelError, Tunnels};
@@ -72,6 +72,8 @@ pub struct NodeNetwork {
     /// With a lock of its own: a network with thousands of tasks holds up no other start. Taken after that of `state`, if both
     /// are.
     overlays: Arc<Mutex<Overlays>>,
+    /// As `overlays` were told last. Its lock is taken before those above.
+    tunnel_ends: Mutex<BTreeMap<u16, Ipv4Addr>>,
     /// To other nodes, for networks that are encrypted. Its lock is taken before those above.
     encrypted: Mutex<Encrypted>,
     watcher: Watcher,
@@ -129,6 +131,7 @@ impl NodeNetwork {
         }
         let state = State::load(route, firewall, tunnel, &config)?;
         crate::conntrack::forget_resets_soon();
+        let tunnel_ends = Mutex::new(state.ends());
         let underlay = Underlay {
             route: Socket::open(Subsystem::Route)?,
             local: config.data_address,
@@ -140,7 +143,7 @@ impl NodeNetwork {
         let state = Arc::new(Mutex::new(state));
         let watcher = Watcher::start(Arc::clone(&state), Arc::clone(&overlays))?;
         let host = netns::current().map_err(OpenError::Watcher)?;
-        Ok(Self { state, overlays, encrypted: Mutex::default(), watcher, pool, warnings, host })
+        Ok(Self { state, overlays, tunnel_ends, encrypted: Mutex::default(), watcher, pool, warnings, host })
     }
 
     /// Things of the machine that will keep traffic from flowing, each with what to do about it.
@@ -150,12 +153,8 @@ impl NodeNetwork {
 
     /// Makes the kernel's mesh equal to `mesh`; the kernel's work is proportional to what differs from the last one.
     pub fn apply_mesh(&self, mesh: &Mesh) -> Result<(), MeshError> {
-        let ends = {
-            let mut state = self.state.lock();
-            state.apply_mesh(mesh)?;
-            state.ends()
-        };
-        self.overlays.lock().set_nodes(ends)?;
+        self.state.lock().apply_mesh(mesh)?;
+        self.follow_tunnel_ends()?;
         let told = Told {
             nodes: mesh.nodes.clone(),
             keys: mesh.tunnel_keys.clone(),
@@ -165,6 +164,17 @@ impl NodeNetwork {
         let mut encrypted = self.encrypted.lock();
         encrypted.tunnels.iter_mut().for_each(|tunnels| tunnels.tell(&told));
         encrypted.told = Some(told);
+        Ok(())
+    }
+
+    /// Tells the networks where the tunnels to other nodes end, if that is news: most changes of the mesh need not wait for them.
+    fn follow_tunnel_ends(&self) -> Result<(), NetlinkError> {
+        let mut told = self.tunnel_ends.lock();
+        let ends = self.state.lock().ends();
+        if *told != ends {
+            told.clone_from(&ends);
+            self.overlays.lock().set_nodes(ends)?;
+        }
         Ok(())
     }
 
@@ -216,12 +226,8 @@ impl NodeNetwork {
         }
         self.overlays.lock().set_encrypted_nodes(tunnels.ends()?)?;
         if let Some(met) = tunnels.met() {
-            let ends = {
-                let mut state = self.state.lock();
-                state.set_met(met.clone())?;
-                state.ends()
-            };
-            self.overlays.lock().set_nodes(ends)?;
+            self.state.lock().set_met(met.clone())?;
+            self.follow_tunnel_ends()?;
         }
         Ok(Some(keys))
     }
@@ -247,10 +253,15 @@ impl NodeNetwork {
     /// that a service lost go on.
     pub fn apply_overlay(&self, number: u16, overlay: Option<&Overlay>) -> Result<(), OverlayError> {
         let mut overlays = self.overlays.lock();
+        let was_idle = overlays.release_due().is_none();
         match overlay {
-            Some(overlay) => overlays.apply(number, overlay),
-            None => overlays.remove(number),
+            Some(overlay) => overlays.apply(number, overlay)?,
+            None => overlays.remove(number)?,
         }
+        if was_idle && overlays.release_due().is_some() {
+            self.watcher.wake();
+        }
+        Ok(())
     }
 
     /// Joins an attached task to a network with this address; it may have been joined already. Gives what keeps the network
@@ -260,6 +271,11 @@ impl NodeNetwork {
         if !self.overlays.lock().has_member(name) {
             let member = Member::open(netns)?;
             self.overlays.lock().add_member(name, member);
+            // It may have been detached meanwhile, and then nobody else takes it off.
+            let is_attached = self.state.lock().tasks.contains_key(name);
+            if !is_attached {
+                self.detach(name)?;
+            }
         }
         self.overlays.lock().join(name, number, address)
     }
@@ -346,10 +362,9 @@ impl NodeNetwork {
 
     /// Removes a task's rules at once and lets its namespace go. Unknown names are nothing to do.
     pub fn detach(&self, name: &str) -> Result<(), TaskError> {
+        let detached = self.state.lock().detach(name);
         let left = self.overlays.lock().leave(name);
-        let disconnected = left.map_or(Ok(()), |left| left.disconnect(name));
-        self.state.lock().detach(name)?;
-        disconnected
+        detached.and(left.map_or(Ok(()), |left| left.disconnect(name)))
     }
 
     /// Removes the devices and rules of tasks that are neither attached nor adopted. Gives the number of devices.

@@ -5,6 +5,7 @@
 
 use std::io::{PipeReader, PipeWriter};
 use std::os::fd::AsFd;
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -43,6 +44,7 @@ const NF_TABLES: u32 = 7;
 #[derive(Debug)]
 pub struct Watcher {
     closer: Option<PipeWriter>,
+    waker: UnixDatagram,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -51,18 +53,29 @@ impl Watcher {
     pub fn start(state: Arc<Mutex<State>>, overlays: Arc<Mutex<Overlays>>) -> Result<Self, OpenError> {
         let own = state.lock().ports();
         let (closed, closer) = std::io::pipe().map_err(OpenError::Watcher)?;
+        let (woken, waker) = UnixDatagram::pair().map_err(OpenError::Watcher)?;
+        for end in [&woken, &waker] {
+            end.set_nonblocking(true).map_err(OpenError::Watcher)?;
+        }
         let routing = [LINKS, IPV4_ROUTES, IPV4_RULES, IPV4_SETTINGS, IPV6_ROUTES, IPV6_RULES, IPV6_SETTINGS];
         let watch = Watch {
             route: Monitor::open(Subsystem::Route, &routing)?,
             netfilter: Monitor::open(Subsystem::Netfilter, &[NF_TABLES])?,
             own,
             closed,
+            woken,
         };
         let connections = Socket::open(Subsystem::Netfilter)?;
         let thread = std::thread::Builder::new().name("network-watcher".to_owned());
         let thread =
             thread.spawn(move || keep(&state, &overlays, &watch, connections)).map_err(OpenError::Watcher)?;
-        Ok(Self { closer: Some(closer), thread: Some(thread) })
+        Ok(Self { closer: Some(closer), waker, thread: Some(thread) })
+    }
+
+    /// Something is due that the kernel does not tell of in the node's own namespace.
+    pub fn wake(&self) {
+        // Where there is no room, it has been woken.
+        let _ = self.waker.send(&[0]);
     }
 }
 
@@ -81,9 +94,10 @@ fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch, mut con
     let mut audit = Instant::now() + AUDIT_INTERVAL;
     let mut programs = Instant::now() + PROGRAMS_INTERVAL;
     loop {
-        // A statement of its own: the lock must not be held while this waits.
-        let release = [state.lock().release_due(), overlays.lock().release_due()];
-        let due = release.into_iter().flatten().fold(audit.min(programs), Instant::min);
+        // A statement each: neither lock is held while this waits, for the other one or for the kernel.
+        let of_ports = state.lock().release_due();
+        let of_services = overlays.lock().release_due();
+        let due = [of_ports, of_services].into_iter().flatten().fold(audit.min(programs), Instant::min);
         let changed = match watch.wait(due) {
             Woken::Closed => return,
             Woken::Changed => true,
@@ -174,17 +188,19 @@ struct Watch {
     own: [u32; 2],
     /// Ends with the watcher.
     closed: PipeReader,
+    woken: UnixDatagram,
 }
 
 impl Watch {
     fn wait(&self, due: Instant) -> Woken {
         let left = due.saturating_duration_since(Instant::now());
-        let fds = [self.closed.as_fd(), self.route.as_fd(), self.netfilter.as_fd()];
+        let fds = [self.closed.as_fd(), self.route.as_fd(), self.netfilter.as_fd(), self.woken.as_fd()];
         let mut fds = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         // Rounded up, so that the last wait is no row of empty ones.
         let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
         // A signal that interrupts it is a time that has come too early.
         let _ = poll(&mut fds, timeout);
+        while self.woken.recv(&mut [0]).is_ok() {}
         if fds[0].any() == Some(true) {
             Woken::Closed
         } else if self.take() {

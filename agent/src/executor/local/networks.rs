@@ -56,28 +56,30 @@ pub(super) fn program(node: Arc<Local>, tables: Networks) {
 fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
     let network = node.network.open_now().ok_or("the node's network is not open")?;
     let before = node.networks.programmed.lock().clone();
-    // First those that are gone: another one may have got the number. Of one that failed, something may be there.
     let refused_before = node.networks.refused.lock().clone();
+    let (mut programmed, mut refused) = (tables.clone(), BTreeMap::new());
+    let mut program = |(id, table): (&NetworkId, &Arc<NetworkTable>)| {
+        let Err(error) = apply(node, &network, table) else { return };
+        if refused_before.get(id).is_none_or(|(_, before)| *before != error) {
+            tracing::error!(network = table.name, error, "a network cannot be programmed; trying again");
+        }
+        programmed.remove(id);
+        refused.insert(*id, (Arc::clone(table), error));
+    };
+    // Running tasks wait for these, and for the names; making and removing networks takes far longer.
+    let has_changed = |(id, table): &(&NetworkId, &Arc<NetworkTable>)| {
+        before.get(id).is_some_and(|known| !Arc::ptr_eq(known, table))
+    };
+    tables.iter().filter(has_changed).for_each(&mut program);
+    node.networks.names.set_networks(&tables);
+    // Those that are gone before new ones, which may have got their numbers. Of one that failed, something may be there.
     let failed = refused_before.iter().map(|(id, (table, _))| (id, table));
     for (_, table) in before.iter().chain(failed).filter(|(id, _)| !tables.contains_key(id)) {
         if let Err(error) = network.apply_overlay(table.number, None) {
             tracing::warn!(network = table.name, error = chain(&error), "a network cannot be removed");
         }
     }
-    let (mut programmed, mut refused) = (tables.clone(), BTreeMap::new());
-    for (id, table) in &tables {
-        if before.get(id).is_some_and(|known| Arc::ptr_eq(known, table)) {
-            continue;
-        }
-        if let Err(error) = apply(node, &network, table) {
-            if refused_before.get(id).is_none_or(|(_, before)| *before != error) {
-                tracing::error!(network = table.name, error, "a network cannot be programmed; trying again");
-            }
-            programmed.remove(id);
-            refused.insert(*id, (Arc::clone(table), error));
-        }
-    }
-    node.networks.names.set_networks(&tables);
+    tables.iter().filter(|(id, _)| !before.contains_key(id)).for_each(program);
     *node.networks.programmed.lock() = programmed;
     let count = refused.len();
     *node.networks.refused.lock() = refused;
