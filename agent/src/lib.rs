@@ -16,17 +16,18 @@
 #![deny(unsafe_code)]
 
 mod agent;
+mod ask_silent_hosts;
 mod builds;
 mod clock;
 mod container;
 mod departure;
-mod description;
 mod devices;
 mod error_text;
 mod executor;
 mod images;
 mod logs;
 mod manager_connections;
+mod node_description;
 mod node_to_node;
 mod pidfd;
 mod session;
@@ -35,18 +36,17 @@ mod task_streams;
 mod tunnel_check;
 mod volumes;
 mod wait_for_ports;
-mod witness;
 
 pub use agent::{Agent, AgentConfig, AgentStatus};
 pub use builds::{BuildError, BuildEvent, BuildRequest, BuiltImage};
 pub use departure::Departures;
-pub use description::describe;
 pub use executor::{
     Answers, Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader,
     NetworkOptions, OpenLocalError,
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};
+pub use node_description::describe;
 pub use node_to_node::{BlockingStream, ExpectedVolume, Moves, NODE_PORT};
 pub use state_store::{StateError, StateStore};
 pub use swarm_agent_core::{Connection, Link, Parallelism, fake::Delays};

@@ -14,11 +14,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
+use crate::ask_silent_hosts::Witness;
 use crate::executor::{Answers, Executor};
 use crate::logs::LogStreams;
 use crate::manager_connections::Managers;
 use crate::task_streams::TaskStreams;
-use crate::witness::Witness;
 
 /// Messages to the manager that wait for the network. A manager that is slower than this is given up: the next session
 /// opens with a full report, so nothing is lost.

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use swarm_model::DataPort;
 
 use crate::agent::Questions;
-use crate::witness::lives;
+use crate::ask_silent_hosts::lives;
 
 /// Nodes that are asked.
 const MAX_NODES: usize = 256;

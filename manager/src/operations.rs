@@ -9,7 +9,7 @@ mod images;
 pub mod permissions;
 mod services;
 mod stacks;
-mod visits;
+mod task_visits;
 mod volumes;
 mod watch;
 
@@ -29,7 +29,7 @@ use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
 pub use choose_builder::BuildCall;
 pub use images::Step;
-pub use visits::Visit;
+pub use task_visits::Visit;
 pub use volumes::VolumeCall;
 pub use watch::Filter;
 

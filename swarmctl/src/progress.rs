@@ -1,8 +1,8 @@
 //! Live progress of services towards a goal, from the managers' watch. Decides when a command is done, and when it
 //! cannot be: what is drawn and what is decided are both functions of [`Picture`].
 
+mod convergence;
 mod draw;
-mod picture;
 
 use std::pin::Pin;
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::interrupt::interrupt;
+use convergence::Verdict;
+pub use convergence::{Goal, Picture, TASK_STATES, name as task_state, reason as task_reason};
 use draw::Drawing;
 pub use draw::{is_live, max_lines, redrawn};
-use picture::Verdict;
-pub use picture::{Goal, Picture, TASK_STATES, name as task_state, reason as task_reason};
 
 /// How often elapsed time and reasons are redrawn, and how often a standstill is looked at.
 const REDRAW: Duration = Duration::from_millis(250);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::run::RunArgs;
+use crate::run_container::RunArgs;
 
 /// The daemon of a node: runs its containers and, on managers, keeps the cluster's state.
 ///

@@ -13,8 +13,8 @@ mod daemon;
 mod dev;
 mod local_socket;
 mod node;
-mod run;
-mod runtime_cli;
+mod oci_runtime_cli;
+mod run_container;
 mod systemd;
 
 use std::io::IsTerminal;
@@ -45,13 +45,13 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_wireguard::ARGUMENT) {
         return swarm_wireguard::main();
     }
-    if let Some(arguments) = runtime_cli::arguments() {
-        return runtime_cli::run(arguments);
+    if let Some(arguments) = oci_runtime_cli::arguments() {
+        return oci_runtime_cli::run(arguments);
     }
     ALLOCATOR.serve_daemon();
     let cli = Cli::parse();
     if let Some(Command::Run(args)) = cli.command {
-        return exit_code(run::run(*args));
+        return exit_code(run_container::run(*args));
     }
     log_to_stderr(cli.log_json);
     let outcome = runtime().and_then(|runtime| {

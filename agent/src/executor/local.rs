@@ -266,7 +266,7 @@ impl LocalExecutor {
 
 impl Executor for LocalExecutor {
     fn reaches(&self, addresses: Vec<Ipv4Addr>, port: DataPort) -> BoxFuture<'static, bool> {
-        Box::pin(async move { crate::witness::lives(&addresses, port).await })
+        Box::pin(async move { crate::ask_silent_hosts::lives(&addresses, port).await })
     }
 
     fn persist(&self, changes: Vec<Change>) {

@@ -20,9 +20,9 @@ pub(crate) mod relocate;
 pub(crate) mod rollback;
 pub(crate) mod service;
 pub(crate) mod stack;
+pub(crate) mod task_visits;
 #[cfg(test)]
 mod tests;
-pub(crate) mod visit;
 pub(crate) mod volume;
 
 use swarm_model::{

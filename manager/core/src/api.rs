@@ -10,7 +10,7 @@ mod view;
 pub use crate::admission::Command;
 pub use crate::admission::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    rollback::*, service::*, stack::*, visit::*, volume::*,
+    rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
 pub use crate::overview::{
     ClusterOverview, Excluded, Explanation, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,

@@ -5,8 +5,8 @@
 //! nothing about tasks: it sends what the store says.
 
 mod assignments;
+mod drain_gates;
 mod files;
-mod gates;
 mod mesh;
 mod networks;
 #[cfg(test)]
@@ -14,7 +14,7 @@ mod tests;
 mod versioned_table;
 
 pub(crate) use assignments::Assignments;
+pub(crate) use drain_gates::Gates;
 pub(crate) use files::{Files, Need};
-pub(crate) use gates::Gates;
 pub(crate) use mesh::Mesh;
 pub(crate) use networks::{FORMAT as NETWORKS_FORMAT, Networks};

@@ -32,8 +32,8 @@ mod update;
 mod attempt;
 mod clean_slots;
 mod plan_builder;
+mod service_slots;
 mod slot;
-mod slots;
 mod target_spec;
 
 #[cfg(test)]
@@ -51,8 +51,8 @@ pub(crate) use target_spec::{did_its_work, ended_well, is_same, makes_same_tasks
 pub(crate) use update::proven_revision;
 
 use plan_builder::PlanBuilder;
+use service_slots::Slots;
 use slot::Slot;
-use slots::Slots;
 use target_spec::{Phase, Target};
 
 /// Decides for one service. `now` is the leader's clock; `new_task_id` draws ids.
@@ -62,7 +62,7 @@ pub fn reconcile(
     new_task_id: &mut dyn FnMut() -> TaskId,
 ) -> ServicePlan {
     let mut builder = PlanBuilder::new(view, now, new_task_id);
-    let Slots { dirty: mut slots, mut clean, leaving, leaving_from } = slots::slots(view);
+    let Slots { dirty: mut slots, mut clean, leaving, leaving_from } = service_slots::slots(view);
     let mut are_leaving = false;
     for task in leaving {
         are_leaving |= !task.remove(view.service, &mut builder);

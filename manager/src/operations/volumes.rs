@@ -9,7 +9,7 @@ use swarm_model::{
     OperatorRole, TaskId, TaskStreamCall, VolumeScope,
 };
 
-use super::visits::choose_writer;
+use super::task_visits::choose_writer;
 use super::{OperationError, Operations};
 
 /// What an operator wants to do with a volume's data.

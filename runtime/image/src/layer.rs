@@ -30,7 +30,7 @@ use crate::{ContentStore, Digest, ImageManifest, IngestError, Renewal, StoreErro
 
 mod confined;
 mod delta;
-mod index;
+mod frame_index;
 mod pack;
 mod path;
 mod unpack;

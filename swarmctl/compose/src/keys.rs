@@ -10,7 +10,7 @@ pub use deploy::DEPLOY;
 pub use resources::{CONFIG, MODEL, NETWORK, SECRET, VOLUME};
 pub use service::SERVICE;
 
-use crate::kind::*;
+use crate::value_kind::*;
 
 pub const APPLICATION: Kind = Kind::Object(&[
     key("name", Kind::Text),

@@ -18,9 +18,9 @@ mod yaml;
 
 // What it means.
 mod keys;
-mod kind;
 mod shell_words;
 mod units;
+mod value_kind;
 
 // What follows from all of it.
 mod contradictions;
@@ -37,8 +37,8 @@ pub mod cluster;
 pub use budget::MAX_FILE;
 pub use error::Error;
 pub use interpolate::Variables;
-pub use kind::Form;
 pub use project::{Project, Request, open};
+pub use value_kind::Form;
 pub use yaml_node::{Map, Node, Place, Replaces, Value};
 
 /// Where files are read. Paths are absolute, but for `-`, which is the standard input.

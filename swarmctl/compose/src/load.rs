@@ -10,7 +10,7 @@ use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::{Filler, Variables};
 use crate::keys::{APPLICATION, SERVICE};
-use crate::kind::{Kind, Scope};
+use crate::value_kind::{Kind, Scope};
 use crate::yaml_node::{Map, Node, Replaces, Value, settle};
 use crate::{dotenv, paths, yaml};
 

@@ -8,8 +8,8 @@ use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::Variables;
 use crate::keys::APPLICATION;
-use crate::kind::{Form, Printed, Scope};
 use crate::load::{Loader, Text};
+use crate::value_kind::{Form, Printed, Scope};
 use crate::yaml_node::{Map, Node, Value};
 use crate::{contradictions, environment, implied_defaults, paths, references};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use swarm_model::Stack;
 use swarm_proto::v1;
 
-use super::picture::{self, Goal, Picture, REASON_AFTER, Verdict};
+use super::convergence::{self, Goal, Picture, REASON_AFTER, Verdict};
 
 /// Slots that get a line of their own; more are only counted.
 const MAX_SLOT_LINES: usize = 20;
@@ -216,9 +216,9 @@ fn slot_line(number: usize, slots: usize, slot: Option<&v1::Task>) -> String {
     let Some(task) = slot else { return format!("{number}/{slots}: new") };
     let on =
         if task.node_hostname.is_empty() { String::new() } else { format!(" on {}", task.node_hostname) };
-    let reason = picture::reason(task);
+    let reason = convergence::reason(task);
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    format!("{number}/{slots}: {:<10}{on}{reason}", picture::name(picture::state(task)))
+    format!("{number}/{slots}: {:<10}{on}{reason}", convergence::name(convergence::state(task)))
 }
 
 fn reason(picture: &Picture) -> Option<String> {

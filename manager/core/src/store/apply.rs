@@ -2,6 +2,7 @@
 //! a no-op with an error for its proposer.
 
 mod clock;
+mod cluster;
 mod data;
 mod files;
 mod moves;
@@ -18,8 +19,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_model::{
-    Autolock, Cluster, ClusterEncryption, EventId, FileId, HostPort, Image, Node, NodeId, NodeRole,
-    OperatorId, RootRotation, Service, ServiceId, Task, TaskId, Timestamp,
+    Autolock, ClusterEncryption, EventId, FileId, HostPort, Image, Node, NodeId, OperatorId, Service,
+    ServiceId, Task, TaskId, Timestamp,
 };
 
 use super::audit::describe;
@@ -250,78 +251,6 @@ impl Store {
             }
             Action::ForgetStack { stack } => self.forget_stack(stack),
         }
-    }
-
-    fn set_in_cluster(&mut self, stamp: Stamp, set: impl FnOnce(&mut Cluster)) -> Result {
-        self.change_cluster(stamp, |cluster| {
-            set(cluster);
-            Ok(())
-        })
-    }
-
-    fn create_cluster(&mut self, stamp: Stamp, cluster: Cluster) -> Result {
-        if self.cluster().is_some() {
-            return Err(ApplyError::ClusterExists);
-        }
-        self.put_cluster(Cluster {
-            version: stamp.index,
-            created_at: stamp.at,
-            updated_at: stamp.at,
-            ..cluster
-        });
-        Ok(Changed::Cluster)
-    }
-
-    fn set_join_secret(&mut self, stamp: Stamp, role: NodeRole, secret: String) -> Result {
-        self.change_cluster(stamp, |cluster| {
-            match role {
-                NodeRole::Worker => cluster.join.worker = secret,
-                NodeRole::Manager => cluster.join.manager = secret,
-            }
-            Ok(())
-        })
-    }
-
-    fn begin_rotation(&mut self, stamp: Stamp, base: u64, rotation: Box<RootRotation>) -> Result {
-        self.change_cluster(stamp, |cluster| {
-            if cluster.version != base {
-                return Err(ApplyError::OutOfSequence { given: base, current: cluster.version });
-            }
-            cluster.rotation = Some(Box::new(RootRotation { started_at: stamp.at, ..*rotation }));
-            Ok(())
-        })
-    }
-
-    fn finish_rotation(&mut self, stamp: Stamp, root_digest: &str) -> Result {
-        self.change_cluster(stamp, |cluster| {
-            let rotation = cluster.rotation.take_if(|rotation| rotation.root_digest == root_digest);
-            let rotation = rotation.ok_or(ApplyError::Gone("rotation"))?;
-            cluster.root_certificate = rotation.root_certificate;
-            cluster.root_key = rotation.root_key;
-            cluster.join = rotation.join;
-            Ok(())
-        })
-    }
-
-    fn change_cluster(
-        &mut self,
-        stamp: Stamp,
-        change: impl FnOnce(&mut Cluster) -> std::result::Result<(), ApplyError>,
-    ) -> Result {
-        let mut cluster = Cluster::clone(self.cluster().ok_or(ApplyError::NoCluster)?);
-        change(&mut cluster)?;
-        cluster.version = stamp.index;
-        cluster.updated_at = stamp.at;
-        self.put_cluster(cluster);
-        Ok(Changed::Cluster)
-    }
-
-    fn put_cluster(&mut self, cluster: Cluster) {
-        // States of earlier formats do not say which they have.
-        if cluster.format >= 3 {
-            self.tables.format.put(cluster.format);
-        }
-        self.tables.cluster.put(Arc::new(cluster));
     }
 
     fn put_image(&mut self, stamp: Stamp, image: Image) -> Result {

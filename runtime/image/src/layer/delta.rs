@@ -15,7 +15,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::index::{Group, Index, Kind, Listing, Name, parent, plain};
+use super::frame_index::{Group, Index, Kind, Listing, Name, parent, plain};
 use super::pack::attributes;
 use super::unpack::{UnpackLimits, Unpacker};
 use crate::compression::Inflate;

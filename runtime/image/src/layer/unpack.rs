@@ -9,7 +9,7 @@ use rustix::fs::{FileType, Mode, OFlags};
 
 use super::LayerError;
 use super::confined::{self, Attributes, Failure, HasMode, Tree};
-use super::index::{Index, Listing};
+use super::frame_index::{Index, Listing};
 use super::path::{EntryPath, Meaning};
 use crate::compression::{Inflate, InflateLimits};
 use crate::digest::Hasher;

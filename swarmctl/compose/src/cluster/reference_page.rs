@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::key_support::{Line, Meaning};
 use super::{build, service, shared_objects};
 use crate::keys::{BUILD, CONFIG, NETWORK, SECRET, SERVICE, VOLUME};
-use crate::kind::Kind;
+use crate::value_kind::Kind;
 
 const HEAD: &str = "\
 # Compose files

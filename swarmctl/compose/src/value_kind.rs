@@ -3,11 +3,11 @@
 mod merge;
 mod print;
 mod read;
-mod short;
+mod short_syntax;
 
 pub use print::{Form, Printed};
 pub use read::Scope;
-pub use short::*;
+pub use short_syntax::*;
 
 use crate::error::Error;
 use crate::yaml_node::Node;

@@ -1,0 +1,82 @@
+//! Actions on the cluster itself: its founding, settings, join secrets and root.
+
+use std::sync::Arc;
+
+use swarm_model::{Cluster, NodeRole, RootRotation};
+
+use super::{ApplyError, Changed, Result, Stamp};
+use crate::store::Store;
+
+impl Store {
+    pub(super) fn set_in_cluster(&mut self, stamp: Stamp, set: impl FnOnce(&mut Cluster)) -> Result {
+        self.change_cluster(stamp, |cluster| {
+            set(cluster);
+            Ok(())
+        })
+    }
+
+    pub(super) fn create_cluster(&mut self, stamp: Stamp, cluster: Cluster) -> Result {
+        if self.cluster().is_some() {
+            return Err(ApplyError::ClusterExists);
+        }
+        self.put_cluster(Cluster {
+            version: stamp.index,
+            created_at: stamp.at,
+            updated_at: stamp.at,
+            ..cluster
+        });
+        Ok(Changed::Cluster)
+    }
+
+    pub(super) fn set_join_secret(&mut self, stamp: Stamp, role: NodeRole, secret: String) -> Result {
+        self.change_cluster(stamp, |cluster| {
+            match role {
+                NodeRole::Worker => cluster.join.worker = secret,
+                NodeRole::Manager => cluster.join.manager = secret,
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn begin_rotation(&mut self, stamp: Stamp, base: u64, rotation: Box<RootRotation>) -> Result {
+        self.change_cluster(stamp, |cluster| {
+            if cluster.version != base {
+                return Err(ApplyError::OutOfSequence { given: base, current: cluster.version });
+            }
+            cluster.rotation = Some(Box::new(RootRotation { started_at: stamp.at, ..*rotation }));
+            Ok(())
+        })
+    }
+
+    pub(super) fn finish_rotation(&mut self, stamp: Stamp, root_digest: &str) -> Result {
+        self.change_cluster(stamp, |cluster| {
+            let rotation = cluster.rotation.take_if(|rotation| rotation.root_digest == root_digest);
+            let rotation = rotation.ok_or(ApplyError::Gone("rotation"))?;
+            cluster.root_certificate = rotation.root_certificate;
+            cluster.root_key = rotation.root_key;
+            cluster.join = rotation.join;
+            Ok(())
+        })
+    }
+
+    pub(super) fn change_cluster(
+        &mut self,
+        stamp: Stamp,
+        change: impl FnOnce(&mut Cluster) -> std::result::Result<(), ApplyError>,
+    ) -> Result {
+        let mut cluster = Cluster::clone(self.cluster().ok_or(ApplyError::NoCluster)?);
+        change(&mut cluster)?;
+        cluster.version = stamp.index;
+        cluster.updated_at = stamp.at;
+        self.put_cluster(cluster);
+        Ok(Changed::Cluster)
+    }
+
+    pub(super) fn put_cluster(&mut self, cluster: Cluster) {
+        // States of earlier formats do not say which they have.
+        if cluster.format >= 3 {
+            self.tables.format.put(cluster.format);
+        }
+        self.tables.cluster.put(Arc::new(cluster));
+    }
+}
