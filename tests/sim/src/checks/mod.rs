@@ -109,7 +109,7 @@ impl World {
         checks.writers.note(&step);
         let violations = [
             ("acknowledged writes", operator.history.check(truth)),
-            ("states rise", states::check(&step)),
+            ("states rise", states::check(&step, plan.wrong_clocks)),
             ("slots", slots::check(&step, &checks.seen, &mut checks.slots)),
             ("addresses", addresses::check(&step)),
             ("ports", ports::check(&step)),
@@ -118,8 +118,9 @@ impl World {
             ("guests", guests::check(&step)),
             ("reservations", reservations::check(&step)),
             ("placement", placement::check(&step, &mut checks.placement)),
+            ("restarts", restarts::check_attempts(&step)),
             // A delay is cut short or begins anew where the next leader's clock is hours from the last one's.
-            ("restarts", if plan.wrong_clocks { Vec::new() } else { restarts::check(&step) }),
+            ("restarts", if plan.wrong_clocks { Vec::new() } else { restarts::check_delays(&step) }),
             ("updates", updates::check(&step, &checks.seen, &mut checks.updates)),
             ("outcomes", outcomes::check(&step)),
             ("harm", if *is_chaos { harm::check(&step) } else { Vec::new() }),

@@ -9,7 +9,18 @@ use super::Step;
 /// Longest back-off.
 const CEILING: Duration = Duration::from_secs(300);
 
-pub fn check(step: &Step<'_>) -> Vec<String> {
+pub fn check_attempts(step: &Step<'_>) -> Vec<String> {
+    let new = step.after.tasks.values().filter(|task| !step.before.tasks.contains_key(&task.id));
+    new.filter_map(|task| {
+        let policy = &step.after.spec_of(task)?.task.restart;
+        let (restarts, most) = (u64::from(task.restarts), policy.max_attempts);
+        (most > 0 && policy.window.is_zero() && restarts > most)
+            .then(|| format!("task {} is restart {restarts} of at most {most}", task.id))
+    })
+    .collect()
+}
+
+pub fn check_delays(step: &Step<'_>) -> Vec<String> {
     let mut violations = Vec::new();
     for task in step.after.tasks.values() {
         let before = step.before.tasks.get(&task.id);
@@ -32,10 +43,7 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
 /// A task that follows one that ended by itself.
 fn too_early(step: &Step<'_>, task: &Task) -> Option<String> {
     let policy = &step.after.spec_of(task)?.task.restart;
-    let (restarts, most) = (u64::from(task.restarts), policy.max_attempts);
-    if most > 0 && policy.window.is_zero() && restarts > most {
-        return Some(format!("task {} is restart {restarts} of at most {most}", task.id));
-    }
+    let restarts = task.restarts;
     let others = || step.after.slot(task.service, task.slot).filter(|other| other.id != task.id);
     let newest = others()
         .filter(|other| other.desired < DesiredState::Remove && other.created_at < task.created_at)

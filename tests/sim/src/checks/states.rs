@@ -4,7 +4,8 @@ use swarm_model::Outcome;
 
 use super::Step;
 
-pub fn check(step: &Step<'_>) -> Vec<String> {
+pub fn check(step: &Step<'_>, wrong_clocks: bool) -> Vec<String> {
+    let is_same = if wrong_clocks { is_same_or_earlier } else { Outcome::eq };
     let mut violations = Vec::new();
     for before in step.before.tasks.values() {
         let Some(after) = step.after.tasks.get(&before.id) else { continue };
@@ -31,7 +32,7 @@ pub fn check(step: &Step<'_>) -> Vec<String> {
 }
 
 /// Its times are brought back when a clock that was ahead is corrected.
-fn is_same(before: &Outcome, after: &Outcome) -> bool {
+fn is_same_or_earlier(before: &Outcome, after: &Outcome) -> bool {
     let is_earlier = after.at <= before.at && after.ran_since <= before.ran_since;
     is_earlier && *before == Outcome { at: before.at, ran_since: before.ran_since, ..after.clone() }
 }
