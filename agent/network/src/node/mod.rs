@@ -89,6 +89,8 @@ struct Encrypted {
     told: Option<Told>,
     /// `None`: no network needs them.
     tunnels: Option<Tunnels>,
+    /// Where they end, as the networks were told last.
+    ends: BTreeMap<u16, Ipv4Addr>,
 }
 
 impl NodeNetwork {
@@ -197,11 +199,12 @@ impl NodeNetwork {
         encrypted.told.iter().for_each(|told| tunnels.tell(told));
         let is_new = !tunnels.has_keys();
         self.seal(&tunnels, is_new)?;
+        encrypted.ends = tunnels.ends()?;
         let underlay = Underlay {
             route: tunnels.socket()?,
             local: Ipv4Addr::UNSPECIFIED,
             mtu: mtu - TUNNEL_OVERHEAD,
-            nodes: tunnels.ends()?,
+            nodes: encrypted.ends.clone(),
         };
         self.overlays.lock().set_encrypted(underlay, is_new)?;
         let is_kernels = tunnels.is_kernels();
@@ -219,12 +222,16 @@ impl NodeNetwork {
     /// `None`: it has no such tunnels.
     pub fn tend_tunnels(&self) -> Result<Option<Vec<TunnelKey>>, TunnelError> {
         let mut encrypted = self.encrypted.lock();
-        let Some(tunnels) = &mut encrypted.tunnels else { return Ok(None) };
+        let Encrypted { tunnels: Some(tunnels), ends: told, .. } = &mut *encrypted else { return Ok(None) };
         let keys = tunnels.tend()?;
         if self.state.lock().sealing.device.is_none() {
             self.seal(tunnels, false)?;
         }
-        self.overlays.lock().set_encrypted_nodes(tunnels.ends()?)?;
+        let ends = tunnels.ends()?;
+        if *told != ends {
+            told.clone_from(&ends);
+            self.overlays.lock().set_encrypted_nodes(ends)?;
+        }
         if let Some(met) = tunnels.met() {
             self.state.lock().set_met(met.clone())?;
             self.follow_tunnel_ends()?;

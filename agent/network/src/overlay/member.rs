@@ -84,7 +84,7 @@ pub struct Left {
 impl Left {
     /// The kernel waits with each device until no processor uses it any more: tens of milliseconds.
     pub fn disconnect(self, task: &str) -> Result<(), TaskError> {
-        for (network, port) in &self.ports {
+        let disconnect = |(network, port): &(Arc<OwnedFd>, u32)| {
             let delete = || {
                 let mut batch = Batch::new();
                 link::delete(&mut batch, *port);
@@ -92,8 +92,10 @@ impl Left {
             };
             netns::within(network.as_fd(), delete)
                 .map_err(|source| TaskError::Namespace { name: task.to_owned(), source })?
-                .map_err(|source| TaskError::Netlink { name: task.to_owned(), source })?;
-        }
-        Ok(())
+                .map_err(|source| TaskError::Netlink { name: task.to_owned(), source })
+        };
+        // One that fails keeps no other one from going. It goes with the task's namespace.
+        let results: Vec<_> = self.ports.iter().map(disconnect).collect();
+        results.into_iter().collect()
     }
 }
