@@ -47,9 +47,9 @@ x-swarm:
   schedule: \"0 3 * * *\"
   # Or, with a time zone, and what becomes of a run that is due while the one before goes on: skip it, or queue it.
   schedule: {cron: \"0 3 * * *\", time_zone: Europe/Berlin, overlap: skip}
-  # Of published ports, by the container's port: as `--publish …,traffic=…,proxy-protocol=…`.
+  # Of published ports, by the container's port and protocol: as `--publish …,traffic=…,proxy-protocol=…`.
   ports:
-    80: {traffic: local-only, proxy_protocol: v2}
+    80/tcp: {traffic: local-only, proxy_protocol: v2}
   # Connections of one client go to the same task.
   session_affinity: client-ip
 ```

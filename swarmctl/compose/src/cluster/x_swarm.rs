@@ -47,16 +47,19 @@ fn schedule(node: &Node) -> Result<Schedule, Error> {
     Ok(Schedule { time_zone: node.text_of("time_zone").to_owned(), overlap, ..of(node.text_of("cron")) })
 }
 
-/// Options of published ports, by the container's port.
+/// Options of published ports, by the container's port and protocol.
 fn ports(node: &Node, published: &mut [PortSpec]) -> Result<(), Error> {
-    let example = "write 80: {traffic: local-only, proxy_protocol: v2} below it";
+    let example = "write 80/tcp: {traffic: local-only, proxy_protocol: v2} below it";
     for (target, options) in node.map().ok_or_else(|| node.error("has no keys").advice(example))? {
-        let mut meant = published.iter_mut().filter(|port| port.target.to_string() == *target).peekable();
+        let mut meant = published
+            .iter_mut()
+            .filter(|port| format!("{}/{}", port.target, port.protocol) == *target)
+            .peekable();
         let set = match meant.peek() {
             Some(_) => meant.try_for_each(|port| port_options(options, port)),
-            None => {
-                Err(options.error("is not published").advice("name the container's side of one of ports"))
-            }
+            None => Err(options
+                .error("is not published")
+                .advice("name the container's side of one of ports, as 80/tcp")),
         };
         set.map_err(|error| error.within(target))?;
     }

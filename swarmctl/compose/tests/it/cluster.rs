@@ -94,7 +94,7 @@ fn a_service_runs_as_its_keys_say() {
         &[("/schedule/time_zone", r#""Europe/Berlin""#), ("/schedule/overlap", r#""Queue""#)],
     );
     check(
-        "ports: ['8080:80', '8443:443'], x-swarm: {ports: {80: {traffic: local-only, proxy_protocol: v2}}, session_affinity: client-ip}",
+        "ports: ['8080:80', '8443:443'], x-swarm: {ports: {80/tcp: {traffic: local-only, proxy_protocol: v2}}, session_affinity: client-ip}",
         &[
             ("/ports/0/traffic", r#""LocalOnly""#),
             ("/ports/0/proxy_protocol", "true"),
@@ -305,12 +305,12 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
         "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports and session_affinity",
     );
     check_refused(
-        "x-swarm: {ports: {80: {}}}",
-        "compose.yaml:2:39: services.web.x-swarm.ports.80 is not published: name the container's side of one of ports",
+        "x-swarm: {ports: {80/tcp: {}}}",
+        "compose.yaml:2:39: services.web.x-swarm.ports.80/tcp is not published: name the container's side of one of ports, as 80/tcp",
     );
     check_refused(
-        "ports: [80], x-swarm: {ports: {80: {proxy_protocol: v1}}}",
-        "compose.yaml:2:77: services.web.x-swarm.ports.80.proxy_protocol has a value that is not known: write v2 or none",
+        "ports: [80], x-swarm: {ports: {80/tcp: {proxy_protocol: v1}}}",
+        "compose.yaml:2:61: services.web.x-swarm.ports.80/tcp.proxy_protocol has a value that is not known: write v2 or none",
     );
     check_refused(
         "mem_limit: 1k",
