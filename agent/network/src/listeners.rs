@@ -3,7 +3,7 @@
 //! A port that the cluster publishes is translated before any program sees the packet: publishing 22 would lock the operator
 //! out of every host. So a port that a program has is left to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -18,6 +18,7 @@ pub struct Listener {
     pub reach: Reach,
     /// The kernel's number of the socket.
     inode: u32,
+    user: u32,
 }
 
 /// From where a program can be reached.
@@ -32,8 +33,6 @@ pub enum Reach {
 #[derive(Debug)]
 pub struct Listeners {
     socket: Socket,
-    /// From these the kernel gives ports to whoever asks for any: a UDP socket there waits for answers.
-    ephemeral: RangeInclusive<u16>,
 }
 
 // linux/inet_diag.h and linux/sock_diag.h
@@ -47,10 +46,7 @@ const UDP_UNCONNECTED: u32 = 1 << 7;
 
 impl Listeners {
     pub fn open() -> Result<Self, NetlinkError> {
-        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-        let mut ends = range.split_whitespace().filter_map(|end| end.parse().ok());
-        let ephemeral = ends.next().unwrap_or(32_768)..=ends.next().unwrap_or(60_999);
-        Ok(Self { socket: Socket::open(Subsystem::SocketDiagnosis)?, ephemeral })
+        Ok(Self { socket: Socket::open(Subsystem::SocketDiagnosis)? })
     }
 
     /// All listeners, by port.
@@ -66,7 +62,6 @@ impl Listeners {
                 })?;
             }
         }
-        found.retain(|&(protocol, port), _| protocol == Protocol::Tcp || !self.ephemeral.contains(&port));
         Ok(found)
     }
 
@@ -103,12 +98,20 @@ impl Listeners {
     }
 }
 
+/// UDP sockets on ephemeral ports that are reported: each new one costs a look through all processes.
+const MAX_LASTING: usize = 32;
+
 /// The names of all programs that other machines can reach, for reports.
 #[derive(Debug)]
 pub struct ListeningPrograms {
     listeners: Listeners,
     /// By the kernel's number of the socket.
     names: BTreeMap<u32, String>,
+    /// From these the kernel gives ports to whoever asks for any. A UDP socket there mostly waits for an answer, and is taken for a
+    /// listener only if it lasts: WireGuard's is there.
+    ephemeral: RangeInclusive<u16>,
+    /// The kernel's numbers of such sockets, at the last look.
+    seen: BTreeSet<u32>,
 }
 
 impl ListeningPrograms {
@@ -117,7 +120,10 @@ impl ListeningPrograms {
     /// # Errors
     /// The kernel cannot be asked.
     pub fn open() -> Result<Self, NetlinkError> {
-        Ok(Self { listeners: Listeners::open()?, names: BTreeMap::new() })
+        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+        let mut ends = range.split_whitespace().filter_map(|end| end.parse().ok());
+        let ephemeral = ends.next().unwrap_or(32_768)..=ends.next().unwrap_or(60_999);
+        Ok(Self { listeners: Listeners::open()?, names: BTreeMap::new(), ephemeral, seen: BTreeSet::new() })
     }
 
     /// Names by port. Takes some 0.1 ms, and a look through all processes when a program is new.
@@ -127,6 +133,16 @@ impl ListeningPrograms {
     pub fn look(&mut self) -> Result<BTreeMap<(Protocol, u16), String>, NetlinkError> {
         let mut found = self.listeners.look()?;
         found.retain(|_, listener| listener.reach == Reach::Everywhere);
+        let (seen, mut lasting) = (std::mem::take(&mut self.seen), 0);
+        found.retain(|&(protocol, port), listener| {
+            if protocol == Protocol::Tcp || !self.ephemeral.contains(&port) {
+                return true;
+            }
+            self.seen.insert(listener.inode);
+            let lasts = seen.contains(&listener.inode);
+            lasting += usize::from(lasts);
+            lasts && lasting <= MAX_LASTING
+        });
         let known = std::mem::take(&mut self.names);
         for listener in found.values() {
             let name = || known.get(&listener.inode).cloned().unwrap_or_else(|| listener.program());
@@ -149,10 +165,16 @@ fn parse(body: &[u8]) -> Option<(u16, Listener)> {
         IpAddr::V6(address) if address.is_loopback() => Reach::Loopback,
         IpAddr::V6(_) => Reach::Everywhere,
     };
-    Some((port, Listener { reach, inode: u32::from_ne_bytes(body.get(68..72)?.try_into().ok()?) }))
+    let number = |at: usize| Some(u32::from_ne_bytes(body.get(at..at + 4)?.try_into().ok()?));
+    Some((port, Listener { reach, user: number(64)?, inode: number(68)? }))
 }
 
 impl Listener {
+    /// Root's, or that of an account that a package made: not of somebody who logs in, nor `nobody`.
+    pub fn is_of_system(&self) -> bool {
+        self.user < 1_000
+    }
+
     /// The program's name, as `ps` has it. Looks through all processes: for messages alone.
     pub fn program(&self) -> String {
         let wanted = format!("socket:[{}]", self.inode);
@@ -178,13 +200,20 @@ mod tests {
     fn this_test_is_found_by_its_port() {
         let everywhere = TcpListener::bind("0.0.0.0:0").unwrap();
         let inside = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = UdpSocket::bind("0.0.0.0:0").unwrap();
         let found = Listeners::open().unwrap().look().unwrap();
         let listener = found[&(Protocol::Tcp, everywhere.local_addr().unwrap().port())];
         assert_eq!(listener.reach, Reach::Everywhere);
         let own = fs::read_to_string("/proc/self/comm").unwrap();
         assert_eq!(listener.program(), own.trim());
         assert_eq!(found[&(Protocol::Tcp, inside.local_addr().unwrap().port())].reach, Reach::Loopback);
-        assert!(!found.contains_key(&(Protocol::Udp, client.local_addr().unwrap().port())));
+    }
+
+    #[test]
+    fn a_socket_on_an_ephemeral_port_is_a_client_unless_it_lasts() {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let port = (Protocol::Udp, socket.local_addr().unwrap().port());
+        let mut programs = ListeningPrograms::open().unwrap();
+        assert!(!programs.look().unwrap().contains_key(&port));
+        assert!(programs.look().unwrap().contains_key(&port));
     }
 }

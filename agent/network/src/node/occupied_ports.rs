@@ -2,10 +2,12 @@
 //!
 //! Who was first keeps a port. A program that was there before the port was published goes on being reached, and the
 //! cluster's service answers on the other nodes alone; a program that comes later gets nothing from outside, so that nobody
-//! on a host can take a service's connections over. On loopback addresses a program that listens there alone always wins.
+//! on a host can take a service's connections over. On loopback addresses, one of the system that listens there alone wins
+//! also if it comes later, as after a boot it may.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
+use std::time::{Duration, Instant};
 
 use super::backend_slots;
 use super::kernel_state::State;
@@ -15,19 +17,24 @@ use crate::conntrack::Senders;
 use crate::listeners::{Listener, Listeners, Reach};
 use crate::netlink::NetlinkError;
 
+/// For so long a program keeps its port without listening: one that restarts would never get it back.
+const RESTART: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 pub struct Programs {
     listeners: Listeners,
     /// Published ports that are left to programs, with the backends that they would lead to.
     pub left: BTreeMap<Port, Vec<SocketAddrV4>>,
+    /// Of these, the ones on which nothing listens.
+    free_since: BTreeMap<Port, Instant>,
 }
 
 impl Programs {
     pub fn open() -> Result<Self, NetlinkError> {
-        Ok(Self { listeners: Listeners::open()?, left: BTreeMap::new() })
+        Ok(Self { listeners: Listeners::open()?, left: BTreeMap::new(), free_since: BTreeMap::new() })
     }
 
-    /// Nothing is left to anybody where the kernel does not tell who listens.
+    /// No further port is left to anybody where the kernel does not tell who listens.
     fn look(&mut self) -> BTreeMap<Port, Listener> {
         self.listeners.look().unwrap_or_else(|error| {
             let error = &error as &dyn std::error::Error;
@@ -39,6 +46,15 @@ impl Programs {
     /// The program that has a port, if it can be reached from outside.
     pub fn holder(&mut self, port: Port) -> Option<Listener> {
         self.look().get(&port).copied().filter(|listener| listener.reach == Reach::Everywhere)
+    }
+
+    /// Ports that were left to programs which are gone for good.
+    fn abandoned(&mut self, listening: &BTreeMap<Port, Listener>, now: Instant) -> Vec<Port> {
+        let is_free =
+            |port: &Port| listening.get(port).is_none_or(|program| program.reach == Reach::Loopback);
+        let since = |port: Port| (port, self.free_since.get(&port).copied().unwrap_or(now));
+        self.free_since = self.left.keys().copied().filter(is_free).map(since).collect();
+        self.free_since.extract_if(.., |_, since| now >= *since + RESTART).map(|(port, _)| port).collect()
     }
 }
 
@@ -56,11 +72,10 @@ impl State {
         }
         let listening = self.programs.look();
         for (&port, backends) in published.iter().filter(|(port, _)| is_new(port)) {
-            let Some(program) = listening.get(&port).filter(|program| program.reach == Reach::Everywhere)
-            else {
-                continue;
-            };
             if !before.contains_key(&port) {
+                let Some(program) = listening.get(&port).filter(|it| it.reach == Reach::Everywhere) else {
+                    continue;
+                };
                 let (protocol, port, program) = (port.0, port.1, program.program());
                 tracing::warn!(
                     "port {port}/{protocol} of this node stays with {program}, which listens on it; the service that \
@@ -79,8 +94,13 @@ impl State {
         published: impl Iterator<Item = Port>,
         changes: &mut Changes,
     ) {
-        let inside =
-            |port: &Port| listening.get(port).is_some_and(|program| program.reach == Reach::Loopback);
+        let was_first =
+            |port: &Port| !self.tables.ports.contains_key(port) || self.tables.loopback.contains(port);
+        let inside = |port: &Port| {
+            listening
+                .get(port)
+                .is_some_and(|it| it.reach == Reach::Loopback && (it.is_of_system() || was_first(port)))
+        };
         let after: BTreeSet<Port> = published.filter(inside).collect();
         for &port in after.difference(&self.tables.loopback) {
             changes.loopback(port, false, true);
@@ -93,12 +113,9 @@ impl State {
 
     /// Looks at the programs again: a port whose program has gone is served from now on.
     pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
-        let listening = self.programs.look();
+        let listening = self.programs.listeners.look()?;
         let (mut changes, mut senders) = (Changes::default(), Senders::default());
-        let is_free =
-            |port: &Port| listening.get(port).is_none_or(|program| program.reach == Reach::Loopback);
-        let free: Vec<Port> = self.programs.left.keys().copied().filter(is_free).collect();
-        for port in free {
+        for port in self.programs.abandoned(&listening, Instant::now()) {
             let backends = self.programs.left.remove(&port).unwrap_or_default();
             let by_client = self.tables.by_client.contains(&port);
             let backends = if by_client {

@@ -29,6 +29,22 @@ fn a_port_that_a_program_has_is_left_to_it() {
 }
 
 #[test]
+fn a_program_that_restarts_keeps_its_port() {
+    with_nodes(2, |world| {
+        let task = world.task(2, 0, "web.1");
+        let start = || Server::start(world.hosts.netns_fd(1).unwrap(), "sshd", PORT);
+        let sshd = start();
+        world.publish(PORT, &[&task]);
+        drop(sshd);
+        world.publish(PORT, &[&task]);
+        // The node looks every two seconds.
+        std::thread::sleep(std::time::Duration::from_millis(2_200));
+        let _sshd = start();
+        assert_eq!(world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name, "sshd");
+    });
+}
+
+#[test]
 fn a_program_that_comes_later_takes_no_connections_over() {
     with_nodes(1, |world| {
         let task = world.task(1, 0, "web.1");
@@ -52,6 +68,20 @@ fn a_program_on_loopback_stays_with_its_machine_while_the_world_gets_the_service
             let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
             assert_eq!(world.at_node(1, || ask(inside)).unwrap().name, "database");
         }
+    });
+}
+
+#[test]
+fn a_user_who_comes_later_takes_no_connections_over_on_loopback() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        world.publish(PORT, &[&task]);
+        let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
+        let thief = world.at_node(1, || std::net::TcpListener::bind(inside).unwrap());
+        std::os::unix::fs::fchown(&thief, Some(65_534), None).unwrap();
+        // The node looks every two seconds.
+        std::thread::sleep(std::time::Duration::from_millis(2_200));
+        assert_eq!(world.at_node(1, || tcp(inside)).unwrap().name, "web.1");
     });
 }
 
