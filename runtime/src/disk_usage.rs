@@ -19,10 +19,11 @@ const MAX_DEEPER: usize = 64;
 /// The unit in which a file tells its blocks, whatever the file system's is.
 const BLOCK_BYTES: u64 = 512;
 
-/// Bytes on disk of what the container in this directory wrote. Ends as soon as there are more than `enough`.
-pub fn written_bytes(directory: &Path, enough: u64) -> io::Result<u64> {
+/// Bytes on disk of what the container in this directory wrote. Ends as soon as there are more than `enough`. A file
+/// counts as `least_per_file` at the least.
+pub fn written_bytes(directory: &Path, enough: u64, least_per_file: u64) -> io::Result<u64> {
     let directory = openat(CWD, directory, flags(), Mode::empty())?;
-    let mut count = Count { bytes: 0, enough, entries: u64::MAX, deeper: Vec::new() };
+    let mut count = Count { bytes: 0, enough, least_per_file, entries: u64::MAX, deeper: Vec::new() };
     for part in WRITTEN {
         match openat(&directory, part, flags(), Mode::empty()) {
             Ok(part) => count.add(part)?,
@@ -36,7 +37,7 @@ pub fn written_bytes(directory: &Path, enough: u64) -> io::Result<u64> {
 /// are looked at than `entries`.
 pub fn stored_bytes(directory: &Path, entries: u64) -> io::Result<(u64, bool)> {
     let directory = openat(CWD, directory, flags(), Mode::empty())?;
-    let mut count = Count { bytes: 0, enough: u64::MAX, entries, deeper: Vec::new() };
+    let mut count = Count { bytes: 0, enough: u64::MAX, least_per_file: 0, entries, deeper: Vec::new() };
     count.add(directory)?;
     Ok((count.bytes, count.entries > 0))
 }
@@ -56,6 +57,7 @@ fn ignore_change(error: Errno) -> io::Result<()> {
 struct Count {
     bytes: u64,
     enough: u64,
+    least_per_file: u64,
     /// That may still be looked at.
     entries: u64,
     /// Still to be looked into.
@@ -95,7 +97,8 @@ impl Count {
             let is_directory = FileType::from_raw_mode(file.stx_mode.into()) == FileType::Directory;
             // A file of several names is counted once in all, its share under each.
             let names = if is_directory { 1 } else { u64::from(file.stx_nlink).max(1) };
-            self.bytes = self.bytes.saturating_add(file.stx_blocks * BLOCK_BYTES / names);
+            self.bytes =
+                self.bytes.saturating_add((file.stx_blocks * BLOCK_BYTES).max(self.least_per_file) / names);
             if !is_directory {
                 continue;
             }

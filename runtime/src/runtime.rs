@@ -314,12 +314,13 @@ impl Runtime {
     }
 
     /// Bytes on disk of what a container has written to its own file system; once there are more than `enough`, the
-    /// count ends. Files that are open but have no name any more are not seen.
+    /// count ends. A file counts as `least_per_file` at the least, as an empty one takes an inode. Files that are open but
+    /// have no name any more are not seen.
     ///
     /// # Errors
     /// Where its files cannot be read.
-    pub fn written_bytes(&self, id: &str, enough: u64) -> io::Result<u64> {
-        written_bytes(self.directory(id).path(), enough)
+    pub fn written_bytes(&self, id: &str, enough: u64, least_per_file: u64) -> io::Result<u64> {
+        written_bytes(self.directory(id).path(), enough, least_per_file)
     }
 
     /// The layers of every container that has not ended, as it was started with them. What is still being started may

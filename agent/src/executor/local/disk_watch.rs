@@ -23,18 +23,20 @@ use super::{Local, containers};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Between two trials whether the disk can be written to, which cost it something.
 const TRY_EVERY: Duration = Duration::from_secs(5);
-/// A busy disk has its time, too.
+/// A trial that takes longer counts as a disk that hangs.
 const TRIAL_LIMIT: Duration = Duration::from_secs(20);
-/// After counting, so many times as long nothing is counted.
+/// The pause after counting is so many times as long as that took.
 const REST: u32 = 9;
 /// Counting within one look ends at the first container after this time.
 const COUNT_FOR: Duration = Duration::from_millis(100);
 /// A container without a limit is ended only when the disk is nearly full, and only if it filled this part of it within
-/// [`LATELY`]: who has been large for long is not who fills it.
+/// [`LATELY`] and goes on: who has been large for long, or has stopped writing, is not who fills it.
 const GREEDY_PART: u64 = 8;
 const LATELY: Duration = Duration::from_secs(3600);
 /// Such a container is counted again after everybody wrote this part of the disk, or of what is kept of a full one.
 const STEP_PART: u64 = 16;
+/// What an empty file counts towards a limit: as a small one, so that the limit bounds inodes too.
+const FILE_BYTES: u64 = 4 << 10;
 /// After one was ended, for its files to be removed.
 const RECOVERY: Duration = Duration::from_secs(30);
 
@@ -134,7 +136,8 @@ impl Local {
 #[derive(Debug, Default)]
 struct Writers {
     free_bytes: u64,
-    /// By everybody, since the first look.
+    free_inodes: u64,
+    /// By everybody, since the first look. Inodes count as [`inode_bytes`].
     written_bytes: u64,
     counts: BTreeMap<TaskId, Count>,
     /// The container that was counted last: the next look begins behind it.
@@ -151,18 +154,22 @@ struct Count {
     when: Instant,
     /// An earlier one, of some time ago.
     before: (Instant, u64),
+    /// Since the last count it wrote a good part of what everybody did.
+    grows: bool,
 }
 
 impl Writers {
     fn look(&mut self, node: &Local) {
         let Ok(room) = Room::of(&node.config.directory) else { return };
-        self.note(room.free_bytes);
+        self.note(&room);
         let limits = node.disk_limits();
         self.counts.retain(|task, _| limits.contains_key(task));
         let begun = Instant::now();
         for (task, limit) in self.due(&limits, &room) {
             let at = self.written_bytes;
-            match node.runtime.written_bytes(&task.to_string(), limit.unwrap_or(u64::MAX)) {
+            let least = if limit.is_some() { FILE_BYTES } else { inode_bytes(&room) };
+            self.last = Some(task);
+            match node.runtime.written_bytes(&task.to_string(), limit.unwrap_or(u64::MAX), least) {
                 Ok(bytes) => {
                     let count = self.count(task, bytes, at, Instant::now());
                     if let Some(limit_bytes) = self.exceeded(count, limit, &room) {
@@ -179,9 +186,10 @@ impl Writers {
         }
     }
 
-    fn note(&mut self, free_bytes: u64) {
-        self.written_bytes += self.free_bytes.saturating_sub(free_bytes);
-        self.free_bytes = free_bytes;
+    fn note(&mut self, room: &Room) {
+        let files = self.free_inodes.saturating_sub(room.free_inodes).saturating_mul(inode_bytes(room));
+        self.written_bytes += self.free_bytes.saturating_sub(room.free_bytes).max(files);
+        (self.free_bytes, self.free_inodes) = (room.free_bytes, room.free_inodes);
     }
 
     /// Those whose count may matter by now, beginning behind the last one.
@@ -206,9 +214,11 @@ impl Writers {
             Some(last) => last.before,
             None => (when, bytes),
         };
-        let count = Count { bytes, at, when, before };
+        let grows = self.counts.get(&task).is_some_and(|last| {
+            bytes.saturating_sub(last.bytes).saturating_mul(GREEDY_PART) > at.saturating_sub(last.at)
+        });
+        let count = Count { bytes, at, when, before, grows };
         self.counts.insert(task, count);
-        self.last = Some(task);
         count
     }
 
@@ -221,7 +231,7 @@ impl Writers {
             Some(limit) => (count.bytes > limit).then_some(limit),
             None => {
                 let lately = count.bytes.saturating_sub(count.before.1);
-                (is_short(room) && !waits && lately > greed).then_some(greed)
+                (is_short(room) && !waits && count.grows && lately > greed).then_some(greed)
             }
         }
     }
@@ -237,7 +247,12 @@ impl Writers {
 }
 
 fn is_short(room: &Room) -> bool {
-    room.free_bytes < room.kept_bytes()
+    room.shortage().is_some()
+}
+
+/// An inode's share of the disk: who takes an eighth of them has filled an eighth of it.
+fn inode_bytes(room: &Room) -> u64 {
+    room.total_bytes.checked_div(room.total_inodes).unwrap_or(0).max(FILE_BYTES)
 }
 
 #[cfg(test)]
@@ -257,10 +272,11 @@ mod tests {
         let both = [(one, Some(50 * MIB)), (two, None)];
         let mut writers = Writers::default();
         let mut due = |free: u64, counted: &[TaskId]| {
-            writers.note(free * MIB);
+            writers.note(&room(free * MIB));
             let due = writers.due(&limits, &room(free * MIB));
             for task in counted {
                 writers.count(*task, 40 * MIB, writers.written_bytes, Instant::now());
+                writers.last = Some(*task);
             }
             due
         };
@@ -276,6 +292,21 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_is_also_filled_with_empty_files() {
+        let task = TaskId::from_u128(1);
+        let limits = BTreeMap::from([(task, None)]);
+        let room = |free_inodes| Room { free_inodes, total_inodes: 100_000, ..room(800 * MIB) };
+        let (mut writers, now) = (Writers::default(), Instant::now());
+        writers.note(&room(90_000));
+        writers.count(task, 0, writers.written_bytes, now);
+        let full = room(10);
+        writers.note(&full);
+        assert_eq!(writers.due(&limits, &full), [(task, None)]);
+        let count = writers.count(task, 89_990 * inode_bytes(&full), writers.written_bytes, now);
+        assert_eq!(writers.exceeded(count, None, &full), Some(200 * MIB));
+    }
+
+    #[test]
     fn without_a_limit_only_who_fills_a_full_disk_is_ended() {
         let task = TaskId::from_u128(1);
         let mut writers = Writers::default();
@@ -287,6 +318,8 @@ mod tests {
         let grown = writers.count(task, 1_101 * MIB, 0, begin + LATELY / 2);
         assert_eq!(writers.exceeded(grown, None, &full), Some(200 * MIB));
         assert_eq!(writers.exceeded(grown, None, &roomy), None);
+        let idle = writers.count(task, 1_102 * MIB, 400 * MIB, begin + LATELY / 2);
+        assert_eq!(writers.exceeded(idle, None, &full), None, "another one fills it");
         writers.count(task, 1_110 * MIB, 0, begin + LATELY * 2);
         let slow = writers.count(task, 1_150 * MIB, 0, begin + LATELY * 3);
         assert_eq!(writers.exceeded(slow, None, &full), None);
