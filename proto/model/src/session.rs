@@ -275,19 +275,18 @@ impl Assignment {
             || !own.is_empty() && ports(&other.ports).iter().any(|port| own.contains(port))
     }
 
-    /// Whether both write to the same volume of the node.
-    pub fn shares_volume(&self, other: &Self) -> bool {
-        self.written_volumes().any(|own| other.written_volumes().any(|it| it == own))
+    /// Whether both write to the same volume or directory of the node.
+    pub fn shares_data(&self, other: &Self) -> bool {
+        self.written_sources().any(|own| other.written_sources().any(|it| it == own))
     }
 
-    fn written_volumes(&self) -> impl Iterator<Item = &str> {
-        let mounts = self.spec.container.mounts.iter().filter(|mount| !mount.read_only);
+    /// Names of volumes, and paths, which no such name is.
+    fn written_sources(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.spec.container.mounts.iter().filter(|mount| mount.holds_data());
         mounts.filter_map(|mount| match &mount.kind {
             MountKind::Volume { name, .. } => Some(name.as_str()),
-            MountKind::Anonymous { .. }
-            | MountKind::Bind { .. }
-            | MountKind::Nfs { .. }
-            | MountKind::Tmpfs { .. } => None,
+            MountKind::Bind { source } => Some(source.trim_end_matches('/')),
+            MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => None,
         })
     }
 }

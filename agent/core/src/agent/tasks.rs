@@ -169,11 +169,11 @@ impl AgentCore {
             *other != task && entry.assignment.service == wanted.service && entry.phase != Phase::New
         });
         let holds = |entry: &Entry| {
-            // Services may write to a volume together, but none takes it over from one that still ends.
+            // Services may write to a volume or directory together, but none takes it over from one that still ends.
             let succeeds = begins
                 && entry.desired() == DesiredState::Remove
                 && entry.assignment.service != wanted.service
-                && entry.assignment.shares_volume(wanted);
+                && entry.assignment.shares_data(wanted);
             entry.phase.may_run() && (succeeds || entry.assignment.excludes(wanted))
         };
         self.tasks.iter().find(|(other, entry)| **other != task && holds(entry)).map(|(other, _)| *other)
