@@ -12,8 +12,8 @@ use std::time::Duration;
 use swarm_model::Departure;
 use tokio::process::Command;
 
-/// For systemd to say how it does.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// For systemd to say how it does. It is never busier than when the host goes down.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often it is told that the daemon is still at work, and for how long it believes that.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -48,9 +48,15 @@ pub async fn patiently<T>(work: impl Future<Output = T>) -> T {
 pub async fn departure() -> Departure {
     let mut asked = Command::new("systemctl");
     asked.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
-    match tokio::time::timeout(ANSWER_TIMEOUT, asked.output()).await {
-        Ok(Ok(answer)) if answer.stdout.trim_ascii() == b"stopping" => Departure::Shutdown,
-        Ok(Ok(_) | Err(_)) | Err(_) => Departure::Restart,
+    let answer =
+        tokio::time::timeout(ANSWER_TIMEOUT, asked.output()).await.unwrap_or_else(|late| Err(late.into()));
+    match answer.as_ref().map(|answer| answer.stdout.trim_ascii()) {
+        Ok(b"stopping") => Departure::Shutdown,
+        Ok(b"") | Err(_) => {
+            tracing::warn!(?answer, "systemd does not say whether the host goes down: tasks go on");
+            Departure::Restart
+        }
+        Ok(_) => Departure::Restart,
     }
 }
 
