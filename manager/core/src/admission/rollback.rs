@@ -36,11 +36,20 @@ impl Command for RollbackService {
         }
         let ports = service.revisions.get(&to).map_or(&[][..], |spec| &spec.ports);
         let ports = publish(admission.store, admission.claims, ports, Some(service))?;
+        let replicas = match service
+            .revisions
+            .get(&to)
+            .and_then(|spec| spec.mode.slots())
+            .zip(service.spec.mode.slots())
+        {
+            Some((then, now)) if then != now => format!(", with {now} replicas as now (it had {then})"),
+            Some(_) | None => String::new(),
+        };
         let status = UpdateStatus {
             state: UpdateState::RollbackStarted,
             started_at: admission.now,
             completed_at: None,
-            message: format!("rolling back to revision {to}, as asked"),
+            message: format!("rolling back to revision {to}, as asked{replicas}"),
             from_revision: service.revision,
             to_revision: service.revision + 1,
             at_once: false,

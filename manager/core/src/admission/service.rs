@@ -146,13 +146,24 @@ impl Command for UpdateService {
         admission.check_company(&spec, Some(&service.spec))?;
         let ports = publish(admission.store, admission.claims, &spec.ports, Some(service))?;
         let replaces = replaces_tasks(service, &spec, &ports);
-        let revision = service.revision + u64::from(replaces || spec.ports != service.spec.ports);
+        let reaches_nodes = replaces || spec.ports != service.spec.ports;
+        let is_quiet = !reaches_nodes && is_quiet_revision(service, &spec);
+        let revision = service.revision + u64::from(reaches_nodes || is_quiet);
         let update = match service.update.as_ref().filter(|update| is_paused(update) && !replaces) {
             Some(paused) => {
                 let update = UpdateStatus { to_revision: revision, ..paused.clone() };
                 Some(if lets_go_on(&service.spec, &spec) { resumed(update, admission.now) } else { update })
             }
             None if revision == service.revision => service.update.clone(),
+            None if is_quiet => Some(UpdateStatus {
+                state: UpdateState::Completed,
+                started_at: admission.now,
+                completed_at: Some(admission.now),
+                message: "update completed: no task had to be replaced".to_owned(),
+                from_revision: service.revision,
+                to_revision: revision,
+                at_once: false,
+            }),
             // It waits for its time, unless somebody cannot.
             None if spec.schedule.is_some() && spec.task.force_update == service.spec.task.force_update => {
                 service.update.clone()
@@ -358,6 +369,19 @@ fn replaces_tasks(service: &Service, spec: &ServiceSpec, ports: &[PortSpec]) -> 
 
 pub(super) fn is_paused(update: &UpdateStatus) -> bool {
     matches!(update.state, UpdateState::Paused | UpdateState::RollbackPaused)
+}
+
+/// Whether a change that no task notices, as of a label, is a revision all the same: else `service rollback` would take back the
+/// update before it, too. It is part of an update that goes on, and a job would be run again for it.
+fn is_quiet_revision(service: &Service, spec: &ServiceSpec) -> bool {
+    let is_over = |update: &UpdateStatus| {
+        matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
+    };
+    let is_at_rest =
+        service.update.as_ref().is_some_and(|it| is_over(it) && it.to_revision == service.revision);
+    is_at_rest
+        && !spec.mode.is_job()
+        && ServiceSpec { mode: service.spec.mode, ..spec.clone() } != *service.spec
 }
 
 /// Whether a new spec with the same tasks lets a paused update go on: the same spec again does, and so do other rules for

@@ -502,3 +502,24 @@ fn a_label_that_goes_moves_the_tasks_that_need_it() {
         world.running("web").len() == 2 && world.hosts("web").into_iter().collect::<Vec<_>>() == [second]
     });
 }
+
+/// It took back the image before, too.
+#[test]
+fn a_rollback_after_a_change_of_a_label_takes_back_the_label() {
+    let mut world = World::with_agents(4, 1, 3);
+    let spec = specs::service("web", 1);
+    create(&mut world, &spec);
+    world.wait_running("web", 1);
+    let second = specs::with_image(&spec, "2");
+    update(&mut world, "web", Arc::clone(&second));
+    world.run_for(Duration::from_secs(30));
+    let task = world.running("web")[0].task.id;
+    let labels = [("tier".to_owned(), "front".to_owned())].into();
+    update(&mut world, "web", Arc::new(ServiceSpec { labels, ..(*second).clone() }));
+    let version = get(&mut world, "web").service.version;
+    world
+        .command(RollbackService { service: "web".to_owned(), version, to_revision: None })
+        .expect("it goes back");
+    world.run_for(Duration::from_secs(30));
+    assert_eq!((&get(&mut world, "web").service.spec, world.running("web")[0].task.id), (&second, task));
+}
