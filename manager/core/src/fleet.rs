@@ -81,7 +81,7 @@ struct Member {
     /// Its swarmd would drop some of what the cluster's tasks may have by now.
     outdated: bool,
     /// It cannot encrypt, while all others do.
-    cut_off: bool,
+    cannot_encrypt: bool,
     /// Why it is away, or about to be, and since when. As long as it is unknown: as the leader before had it.
     absence: Option<(AbsenceCause, Timestamp)>,
     /// Where it stands in `deadlines`; it may be due later by then.
@@ -122,10 +122,13 @@ pub(crate) struct Fleet {
     /// Nodes whose state is still unknown.
     unknown: BTreeSet<NodeId>,
     loss: NodeLoss,
-    /// Half of the nodes or more did not answer: so many, of how many, when last, and so long it counts.
+    /// When half of the nodes or more last did not answer: so many did not,
     unanswered: usize,
+    /// of so many,
     expected: usize,
+    /// at this time,
     many_seen: Timestamp,
+    /// and until this one nobody is taken for lost alone.
     many_until: Timestamp,
     pace: Pace,
 }
@@ -182,7 +185,7 @@ impl Fleet {
             return_time,
             disk_shortage: None,
             outdated: false,
-            cut_off: false,
+            cannot_encrypt: false,
             absence: None,
             deadline: None,
         };
@@ -295,7 +298,7 @@ impl Fleet {
         }
     }
 
-    /// Its host answered one of them. Whether its silence is another one by that.
+    /// Its host answered one of them. Returns whether its [`Silence`] changed.
     pub fn answered(&mut self, node: NodeId, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(&node) else { return false };
         // What was not asked, or was asked before it was lost, tells nothing.
@@ -333,8 +336,8 @@ impl Fleet {
         }
     }
 
-    /// Looks at nodes that were not heard for some time. Deadlines are moved only here, so that a heartbeat costs no
-    /// ordering.
+    /// Looks at nodes that were not heard for some time. A heartbeat never postpones a deadline, so that it costs no
+    /// ordering: that happens here.
     pub fn judge(&mut self, now: Timestamp) -> Findings {
         if let Some(any) = self.members.values().next() {
             let answering =
@@ -534,9 +537,9 @@ impl Fleet {
     }
 
     /// False: that was known.
-    pub fn set_cut_off(&mut self, node: NodeId, cut_off: bool) -> bool {
+    pub fn set_cannot_encrypt(&mut self, node: NodeId, cannot_encrypt: bool) -> bool {
         let Some(member) = self.members.get_mut(&node) else { return false };
-        std::mem::replace(&mut member.cut_off, cut_off) != cut_off
+        std::mem::replace(&mut member.cannot_encrypt, cannot_encrypt) != cannot_encrypt
     }
 
     /// Whether a node that is there takes nothing new for now: its swarmd is older than all others, or its disk is full, which keeps no
@@ -544,20 +547,20 @@ impl Fleet {
     pub fn refuses_new(&self, node: NodeId, has_data: bool) -> bool {
         self.members
             .get(&node)
-            .is_some_and(|m| m.outdated || m.cut_off || !has_data && m.disk_shortage.is_some())
+            .is_some_and(|m| m.outdated || m.cannot_encrypt || !has_data && m.disk_shortage.is_some())
     }
 
     /// Whether new tasks may go there: a node that is just reconnecting, has a full disk or an older swarmd than all others
     /// gets nothing new.
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        self.serves_data(node) && self.members.get(&node).is_some_and(|m| m.disk_shortage.is_none())
+    pub fn takes_new_tasks(&self, node: NodeId) -> bool {
+        self.takes_tasks_with_data(node) && self.members.get(&node).is_some_and(|m| m.disk_shortage.is_none())
     }
 
     /// Whether tasks may start there that have their data there, and so nowhere else to go.
-    pub fn serves_data(&self, node: NodeId) -> bool {
+    pub fn takes_tasks_with_data(&self, node: NodeId) -> bool {
         let talks = |m: &Member| m.session.is_some() && m.silence == Silence::Nothing;
         self.members
             .get(&node)
-            .is_some_and(|m| m.state == NodeState::Ready && talks(m) && !m.outdated && !m.cut_off)
+            .is_some_and(|m| m.state == NodeState::Ready && talks(m) && !m.outdated && !m.cannot_encrypt)
     }
 }

@@ -102,15 +102,15 @@ pub(crate) struct Leader {
     /// Nodes with other keys of encrypted tunnels than the store says.
     tunnel_keys: BTreeMap<NodeId, Vec<TunnelKey>>,
     /// Whether another format may be written by now.
-    formats_moved: bool,
+    formats_dirty: bool,
     /// Root certificates that nodes were told to believe.
     told_roots: Arc<str>,
     /// Whether a rotation of the root may have ended.
-    rotation_moved: bool,
+    rotation_dirty: bool,
     /// Whether everything may be encrypted by now.
-    encryption_moved: bool,
+    encryption_dirty: bool,
     /// Whether it is time to look at stacks.
-    stacks_moved: bool,
+    stacks_dirty: bool,
 }
 
 /// What a node reported of itself since this manager leads, beside its tasks and volumes.
@@ -160,11 +160,11 @@ impl Leader {
             managers: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             tunnel_keys: BTreeMap::new(),
-            formats_moved: true,
+            formats_dirty: true,
             told_roots: Arc::from(""),
-            rotation_moved: true,
-            encryption_moved: true,
-            stacks_moved: true,
+            rotation_dirty: true,
+            encryption_dirty: true,
+            stacks_dirty: true,
         };
         leader.know_managers(store);
         leader.fleet.set_loss(store.cluster().map(|cluster| cluster.node_loss).unwrap_or_default());
@@ -210,6 +210,13 @@ impl Leader {
 
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.fleet.sessions().chain(self.farewells()).chain(self.unconfirmed.keys().copied())
+    }
+
+    /// What listens on ready nodes.
+    pub fn programs(&self) -> impl Iterator<Item = (NodeId, HostPort, &str)> {
+        let ready = self.facts.iter().filter(|(node, _)| self.node_state(**node) == NodeState::Ready);
+        ready
+            .flat_map(|(node, facts)| facts.programs.iter().map(|(port, name)| (*node, *port, name.as_str())))
     }
 
     /// Which program of which ready node has a port, for the operator.
@@ -300,14 +307,14 @@ impl Leader {
                     self.dirty_slots.forget_all();
                     self.plan.retry_all();
                     self.volumes.look_again();
-                    self.stacks_moved = true;
+                    self.stacks_dirty = true;
                     self.timers.set(Timer::Sweep, Some(now + self.sweep));
                 }
                 Timer::Spread => {
                     self.spread_again(store, now);
                     self.timers.set(Timer::Spread, Some(now + SPREAD_INTERVAL));
                 }
-                Timer::Stacks => self.stacks_moved = true,
+                Timer::Stacks => self.stacks_dirty = true,
                 Timer::Service(service) => {
                     self.dirty.insert(service);
                 }

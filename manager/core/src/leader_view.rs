@@ -148,7 +148,7 @@ impl<'a> LeaderView<'a> {
     }
 
     /// Empty: it is no member any more.
-    fn hostname(&self, node: NodeId) -> String {
+    pub fn hostname(&self, node: NodeId) -> String {
         self.store.node(node).map(|node| node.engine.hostname.clone()).unwrap_or_default()
     }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use derive_more::From;
+use swarm_model::NodeId;
 
 use crate::scheduler::Refusal;
 
@@ -14,6 +15,8 @@ pub(crate) struct Reason {
     pub ways: Vec<Way>,
     /// It ends by itself within moments.
     pub passes: bool,
+    /// The node that an operator has drained or paused, if that is why.
+    pub closed_node: Option<NodeId>,
 }
 
 /// One way out.
@@ -23,6 +26,8 @@ pub(crate) struct Way {
     pub purpose: String,
     /// To be run as it is.
     pub command: String,
+    /// What is lost by it, for where the command stands without its purpose. Empty: nothing.
+    pub caution: String,
 }
 
 /// Why a service's tasks have no node.
@@ -37,8 +42,17 @@ impl Reason {
         Self { why: why.into(), ..Self::default() }
     }
 
-    pub fn or(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
-        self.ways.push(Way { purpose: purpose.into(), command: command.into() });
+    pub fn or(self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
+        self.or_at_a_loss(purpose, command, "")
+    }
+
+    pub fn or_at_a_loss(
+        mut self,
+        purpose: impl Into<String>,
+        command: impl Into<String>,
+        caution: impl Into<String>,
+    ) -> Self {
+        self.ways.push(Way { purpose: purpose.into(), command: command.into(), caution: caution.into() });
         self
     }
 
@@ -65,7 +79,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.why)?;
         let mut told = "";
-        for Way { purpose, command } in &self.ways {
+        for Way { purpose, command, .. } in &self.ways {
             if purpose != told {
                 write!(f, "; {purpose}: {command}")?;
             }

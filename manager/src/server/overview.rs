@@ -190,7 +190,8 @@ fn subject(subject: &Subject) -> v1::Subject {
 }
 
 fn remedy(remedy: &Remedy) -> v1::Remedy {
-    v1::Remedy { command: remedy.command.clone(), host: remedy.host.clone() }
+    let Remedy { command, host, caution } = remedy.clone();
+    v1::Remedy { command, host, caution }
 }
 
 fn problem(problem: &Problem) -> v1::Problem {

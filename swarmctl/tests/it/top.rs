@@ -26,7 +26,7 @@ fn overview() -> v1::ClusterOverview {
         id: id.to_owned(),
         subject: Some(subject(id)),
         cause: "it \u{1b}]0;fails\u{7}".to_owned(),
-        remedies: vec![v1::Remedy { command: format!("swarmctl completion {id}"), host: String::new() }],
+        remedies: vec![v1::Remedy { command: format!("swarmctl completion {id}"), ..Default::default() }],
         ..Default::default()
     };
     let problems = vec![problem("web"), problem("bash")];

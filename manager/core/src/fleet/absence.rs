@@ -123,9 +123,12 @@ impl Fleet {
                     .to_owned()
             }
             (_, NodeState::Down, _) => {
-                format!("nothing heard of it for {} s", member.since.since(member.last_heard).as_secs())
+                format!(
+                    "it was given up after {} s of silence",
+                    member.since.since(member.last_heard).as_secs()
+                )
             }
-            (Silence::LongRestart, ..) => format!(
+            (Silence::AgentOverdue, ..) => format!(
                 "its agent is silent, as half of all or more are, and its host answers: its tasks go on, and are replaced after {} min",
                 MANY_AGENTS.as_secs() / 60
             ),
@@ -140,7 +143,7 @@ impl Fleet {
             ),
             (Silence::Nothing, NodeState::Ready, Some(_)) => match &member.disk_shortage {
                 Some(shortage) => format!("it gets no new tasks: {shortage}"),
-                None if member.cut_off => {
+                None if member.cannot_encrypt => {
                     "it gets no new tasks: it cannot encrypt, and all others do: swarmctl cluster doctor"
                         .to_owned()
                 }

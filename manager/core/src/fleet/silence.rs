@@ -24,7 +24,7 @@ pub(crate) enum Silence {
     /// Its host answers.
     Agent,
     /// The same, for longer than an agent may: it said that it restarts, or too many are silent.
-    LongRestart,
+    AgentOverdue,
     Host,
     /// The host, for long enough to be lost; but too many are.
     Held,
@@ -110,7 +110,7 @@ impl Limits {
         let silence = if self.is_suspected(silences) {
             Silence::Host
         } else if silences.agent >= agent && silences.announced < Duration::MAX {
-            Silence::LongRestart
+            Silence::AgentOverdue
         } else if silences.agent >= self.host() {
             Silence::Agent
         } else {

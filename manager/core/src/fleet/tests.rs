@@ -124,7 +124,7 @@ fn an_agent_that_hangs_on_a_living_host_is_lost_after_half_a_minute() {
     scene.hung.insert(2);
     scene.run_to(2_000);
     assert_eq!(scene.fleet.silence(node(2)), Silence::Agent);
-    assert!(!scene.fleet.is_reachable(node(2)), "it gets nothing new");
+    assert!(!scene.fleet.takes_new_tasks(node(2)), "it gets nothing new");
     scene.run_to(29_900);
     assert_eq!(scene.lost(), []);
     assert_eq!(scene.fleet.state(node(2)), NodeState::Ready);
@@ -157,7 +157,7 @@ fn what_runs_under_half_of_the_agents_goes_on_without_them() {
     scene.hung.extend([2, 3, 4]);
     scene.run_to(200_000);
     assert_eq!(scene.lost(), []);
-    assert_eq!(scene.fleet.silence(node(2)), Silence::LongRestart);
+    assert_eq!(scene.fleet.silence(node(2)), Silence::AgentOverdue);
     assert!(scene.fleet.explain(node(2)).contains("as half of all or more are"));
     // They come back one by one.
     for number in 2..=4 {
@@ -185,7 +185,7 @@ fn a_closed_session_is_no_worse_sign_than_a_silent_one() {
     let mut scene = Scene::new(3);
     scene.fleet.close(SessionId(2));
     scene.hung.insert(2);
-    assert!(!scene.fleet.is_reachable(node(2)));
+    assert!(!scene.fleet.takes_new_tasks(node(2)));
     scene.run_to(29_900);
     assert_eq!(scene.lost(), []);
 }
@@ -292,7 +292,7 @@ fn a_newer_session_replaces_the_older_one() {
     assert_eq!(fleet.open(node(1), SessionId(1), at(0), SECOND), None);
     assert_eq!(fleet.open(node(1), SessionId(2), at(5), SECOND), Some(SessionId(1)));
     assert_eq!(fleet.close(SessionId(1)), None);
-    assert!(fleet.is_reachable(node(1)));
+    assert!(fleet.takes_new_tasks(node(1)));
 }
 
 #[test]
@@ -310,10 +310,10 @@ fn a_node_with_a_full_disk_gets_nothing_new_and_says_why() {
     assert!(!fleet.note_disk(node(1), None));
     assert!(fleet.note_disk(node(1), Some("3 MiB free".to_owned())));
     assert!(!fleet.note_disk(node(1), Some("2 MiB free".to_owned())), "no news");
-    assert!(!fleet.is_reachable(node(1)) && fleet.state(node(1)) == NodeState::Ready);
+    assert!(!fleet.takes_new_tasks(node(1)) && fleet.state(node(1)) == NodeState::Ready);
     assert_eq!(fleet.explain(node(1)), "it gets no new tasks: 2 MiB free");
     assert!(fleet.note_disk(node(1), None));
-    assert!(fleet.is_reachable(node(1)));
+    assert!(fleet.takes_new_tasks(node(1)));
 }
 
 /// Each later loss was held for half a minute, as if a switch were gone.

@@ -31,13 +31,13 @@ impl Leader {
 
     pub(super) fn cluster_changed(&mut self, store: &Store, effects: &mut Vec<Effect>) {
         let Some(cluster) = store.cluster() else { return };
-        self.rotation_moved = true;
-        self.formats_moved = true;
+        self.rotation_dirty = true;
+        self.formats_dirty = true;
         self.fleet.set_loss(cluster.node_loss);
         self.mesh.set_health_port(cluster.health_port);
         self.encryption_changed(store);
         // Perhaps it may be noted from now on.
-        store.nodes().for_each(|node| self.note_moved(node.id));
+        store.nodes().for_each(|node| self.recheck_absence(node.id));
         self.hear_descriptions_again(store);
         let roots: Arc<str> = cluster.roots().into();
         if roots == self.told_roots {
@@ -52,7 +52,7 @@ impl Leader {
 
     pub(super) fn certified(&mut self, node: NodeId, certificate: Certificate) {
         self.facts.entry(node).or_default().certificate = Some(certificate);
-        self.rotation_moved = true;
+        self.rotation_dirty = true;
     }
 
     /// What is left of a node's certificate, if it should have been renewed by now.
@@ -62,7 +62,7 @@ impl Leader {
 
     /// The digest of the root that may take over now. Answers once for each time that something moved.
     pub fn finished_rotation(&mut self, store: &Store) -> Option<String> {
-        if !std::mem::take(&mut self.rotation_moved) {
+        if !std::mem::take(&mut self.rotation_dirty) {
             return None;
         }
         let rotation = store.cluster()?.rotation.as_ref()?;
@@ -72,7 +72,7 @@ impl Leader {
 
     /// The end of a rotation could not be proposed.
     pub fn rotation_unfinished(&mut self) {
-        self.rotation_moved = true;
+        self.rotation_dirty = true;
     }
 
     pub fn rotation(&self, store: &Store) -> Option<RotationView> {

@@ -82,10 +82,10 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         let Some(node) = store.node(id) else { return };
-        self.note_moved(id);
+        self.recheck_absence(id);
         self.note_going(id);
         // Managers hold the state's format back, and it may be none any more.
-        self.formats_moved = true;
+        self.formats_dirty = true;
         let told = self.facts.get(&id).and_then(|facts| facts.told_role);
         if told.is_some_and(|told| told != node.acting_role())
             && let Some(session) = self.fleet.session(id)
@@ -135,9 +135,9 @@ impl Leader {
         self.facts.remove(&node.id);
         self.volumes.forget_node(node.id);
         self.volumes_lost_node(store);
-        self.rotation_moved = true;
-        self.encryption_moved = true;
-        self.formats_moved = true;
+        self.rotation_dirty = true;
+        self.encryption_dirty = true;
+        self.formats_dirty = true;
         for task in store.tasks_on_node(node.id) {
             self.refresh_serving(task.id, store, watch);
             self.mark_dirty(task);

@@ -99,7 +99,7 @@ impl Leader {
     }
 
     /// The node came or went.
-    pub(super) fn note_moved(&mut self, node: NodeId) {
+    pub(super) fn recheck_absence(&mut self, node: NodeId) {
         self.departures.moved.insert(node);
     }
 

@@ -32,17 +32,17 @@ impl Leader {
                 report.in_clear = None;
             }
         }
-        self.encryption_moved = true;
+        self.encryption_dirty = true;
         let heard: Vec<NodeId> = self.facts.keys().copied().collect();
-        heard.into_iter().for_each(|node| self.note_cut_off(node, store));
+        heard.into_iter().for_each(|node| self.note_cannot_encrypt(node, store));
     }
 
     /// Nobody would reach a task on a node that cannot encrypt while all others do.
-    fn note_cut_off(&mut self, node: NodeId, store: &Store) {
+    fn note_cannot_encrypt(&mut self, node: NodeId, store: &Store) {
         let all_encrypt = store.cluster().is_some_and(|it| it.encryption == ClusterEncryption::On);
         let report = self.facts.get(&node).and_then(|facts| facts.encryption.as_ref());
-        let cut_off = all_encrypt && report.is_some_and(|report| report.failure.is_some());
-        if self.fleet.set_cut_off(node, cut_off) {
+        let cannot_encrypt = all_encrypt && report.is_some_and(|report| report.failure.is_some());
+        if self.fleet.set_cannot_encrypt(node, cannot_encrypt) {
             if let Some(node) = store.node(node) {
                 self.plan.upsert_node(node, &self.fleet);
             }
@@ -61,20 +61,20 @@ impl Leader {
 
     pub(super) fn hear_encryption(&mut self, node: NodeId, report: EncryptionReport, store: &Store) {
         self.facts.entry(node).or_default().encryption = Some(report);
-        self.note_cut_off(node, store);
-        self.encryption_moved = true;
+        self.note_cannot_encrypt(node, store);
+        self.encryption_dirty = true;
     }
 
     /// Whether encryption of everything has started everywhere. Answers once for each time that something moved.
     pub fn has_started_encryption(&mut self, store: &Store) -> bool {
-        std::mem::take(&mut self.encryption_moved)
+        std::mem::take(&mut self.encryption_dirty)
             && store.cluster().is_some_and(|cluster| cluster.encryption == ClusterEncryption::Starting)
             && self.unencrypted(store).next().is_none()
     }
 
     /// It could not be proposed.
     pub fn encryption_not_on(&mut self) {
-        self.encryption_moved = true;
+        self.encryption_dirty = true;
     }
 
     /// Some of the nodes that do not encrypt what they should, each with the reason.

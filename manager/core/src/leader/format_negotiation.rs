@@ -17,7 +17,7 @@ const MAX_NAMED: usize = 10;
 impl Leader {
     pub(super) fn note_format(&mut self, node: NodeId, reads: u32, store: &Store) {
         self.facts.entry(node).or_default().reads_format = Some(reads);
-        self.formats_moved = true;
+        self.formats_dirty = true;
         if self.fleet.set_outdated(node, reads < store.format()) {
             self.wake_global(store);
         }
@@ -26,7 +26,7 @@ impl Leader {
     /// A newer format that every node knows by now. Answers once for each time that something moved.
     pub fn readable_format(&mut self, store: &Store) -> Option<u32> {
         let current = store.cluster()?.format;
-        if !std::mem::take(&mut self.formats_moved) || current >= STATE_FORMAT {
+        if !std::mem::take(&mut self.formats_dirty) || current >= STATE_FORMAT {
             return None;
         }
         let counted = store.nodes().filter(|node| self.counts(node));
@@ -41,7 +41,7 @@ impl Leader {
 
     /// The new format could not be proposed.
     pub fn format_not_raised(&mut self) {
-        self.formats_moved = true;
+        self.formats_dirty = true;
     }
 
     /// A worker that is down holds up nobody: should it be back as it was, it gets no new tasks.

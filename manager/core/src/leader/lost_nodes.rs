@@ -1,5 +1,5 @@
 //! Nodes that are not heard: their hosts are asked, their tasks get no new connections, and those that are gone are lost.
-//! When that is, `dispatcher` decides.
+//! When that is, `fleet` decides.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -45,7 +45,7 @@ impl Leader {
         }
         for node in found.overdue {
             tracing::warn!(node.id = %node, "node is not back from its shutdown");
-            self.note_moved(node);
+            self.recheck_absence(node);
             watch.changed(node);
         }
         for lost in found.lost {
@@ -93,7 +93,7 @@ impl Leader {
         nodes.iter().take(MAX_ASKED).for_each(|node| self.fleet.unanswered(*node, witness));
     }
 
-    /// It says something. Answers its node.
+    /// The agent was heard: ends its silence, and returns its node.
     pub(super) fn broke_silence(&mut self, heard: Heard, store: &Store, watch: &mut Watch) -> NodeId {
         if heard.broke != Silence::Nothing {
             self.silence_changed(heard.node, store, watch);
@@ -129,7 +129,7 @@ impl Leader {
 
     /// Whether tasks there that need leases stand still: nobody renews them, whatever was said of a restart.
     pub(super) fn lacks_leases(&self, node: NodeId) -> bool {
-        self.fleet.state(node) == NodeState::Down || self.fleet.silence(node) == Silence::LongRestart
+        self.fleet.state(node) == NodeState::Down || self.fleet.silence(node) == Silence::AgentOverdue
     }
 
     pub(super) fn node_lost(
@@ -141,7 +141,7 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         effects.extend(lost.session.map(|session| Effect::CloseSession { session, reason }));
-        self.note_moved(lost.node);
+        self.recheck_absence(lost.node);
         self.assignments.close(lost.node);
         self.files.close(lost.node);
         self.silence_changed(lost.node, store, watch);
@@ -151,8 +151,8 @@ impl Leader {
     /// The node came or went: what its tasks are worth is decided anew.
     pub(super) fn node_changed_state(&mut self, node: NodeId, store: &Store, watch: &mut Watch) {
         watch.changed(node);
-        self.formats_moved = true;
-        self.encryption_moved = true;
+        self.formats_dirty = true;
+        self.encryption_dirty = true;
         if let Some(node) = store.node(node) {
             self.plan.upsert_node(node, &self.fleet);
         }

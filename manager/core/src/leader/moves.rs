@@ -66,7 +66,7 @@ impl Leader {
                 let reason = "the other node takes no tasks any more".to_owned();
                 vec![Action::GiveUpMove { id: *id, reason }]
             }
-            MoveStage::Copying if self.is_near(&states, *max_pause) && self.fleet.is_reachable(*to) => {
+            MoveStage::Copying if self.is_near(&states, *max_pause) && self.fleet.takes_new_tasks(*to) => {
                 if let Err(reason) = self.check_room(volumes, from, *to, store) {
                     return vec![Action::GiveUpMove { id: *id, reason }];
                 }

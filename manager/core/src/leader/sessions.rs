@@ -50,7 +50,7 @@ impl Leader {
             self.note_status(node, task, status, store, now, watch);
         }
         self.note_unreported(node, &reported, store, now, watch);
-        self.note_moved(node);
+        self.recheck_absence(node);
         self.hear_departure(node, registration.departure, store, now, watch);
         if was_known {
             watch.changed(node);

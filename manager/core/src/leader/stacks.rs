@@ -46,7 +46,7 @@ enum Progress {
 impl Leader {
     /// Nothing until it is time for another look.
     pub fn stack_steps(&mut self, store: &Store, now: Timestamp) -> Vec<StackStep> {
-        if !std::mem::take(&mut self.stacks_moved) {
+        if !std::mem::take(&mut self.stacks_dirty) {
             return Vec::new();
         }
         let mut steps = Vec::new();

@@ -1,20 +1,25 @@
-//! Why a task that stays with its data does not run, and both ways out of it: wait, or leave the data behind. And how far
+//! Why a task that stays with its data does not run, and the ways out of it: have its node back, or leave the data behind. And how far
 //! data is that moves.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Availability, CopyProgress, Departure, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, ServiceSpec,
-    Task, Volume,
+    Availability, CopyProgress, Departure, MoveState, Node, NodeId, NodeState, OnNodeLoss, Refresh, Service,
+    ServiceSpec, Task, Volume,
 };
 
 use super::LeaderView;
 use crate::api::WarmCopyView;
+use crate::orchestrator::placement;
 use crate::overview::node_name;
-use crate::reason::{Reason, Way};
+use crate::reason::Reason;
+use crate::scheduler::quoted;
 
 /// A task that begins within this time from the moment on that a copy took its volume's place says so.
 const NEWS: Duration = Duration::from_secs(600);
+const WITHOUT_DATA: &str = "starts WITHOUT its data";
+const FROM_A_COPY: &str = "loses what was written since the copy";
 
 impl LeaderView<'_> {
     /// `None`: it is no such task, or its node is no obstacle.
@@ -27,17 +32,19 @@ impl LeaderView<'_> {
         // As the task began: one without a lease may still write.
         let spec = service.revisions.get(&task.revision).unwrap_or(&service.spec);
         let Some(node) = self.store.node(owner) else {
-            let mut reason = self.held("its data is on a removed node", spec, task.slot)?;
+            let mut reason = Reason::of("its data is on a removed node");
             let copy = self.store.single_volumes(spec).find_map(|volume| {
                 let node = volume.nodes.iter().find_map(|node| self.store.node(*node))?;
                 Some((&volume.name, node_name(node)))
             });
             if let Some((volume, hostname)) = copy {
-                let purpose = format!("{hostname} has a copy, to go on with that");
-                let command = format!("swarmctl volume move {volume} {hostname}");
-                reason.ways.insert(0, Way { purpose, command });
+                reason = reason.or_at_a_loss(
+                    format!("{hostname} has a copy, to go on with that"),
+                    format!("swarmctl volume move {volume} {hostname}"),
+                    FROM_A_COPY,
+                );
             }
-            return Some(reason);
+            return self.held(reason, spec, task.slot);
         };
         let hostname = &node.engine.hostname;
         let is_down = self.leader.fleet.state(owner) == NodeState::Down;
@@ -50,29 +57,74 @@ impl LeaderView<'_> {
         let state = match (self.leader.fleet.state(owner), node.spec.availability) {
             (_, Availability::Active) if shuts_down => "shut down for a while",
             (NodeState::Down, _) => "down",
-            (NodeState::Ready | NodeState::Unknown, Availability::Active | Availability::DrainWithData) => {
-                return None;
+            (NodeState::Ready | NodeState::Unknown, Availability::Active) => {
+                let reason = self.excluded_from_data(service, task, node)?;
+                // One that runs goes on, and is not given up.
+                return if task.node.is_some() { Some(reason) } else { self.held(reason, spec, task.slot) };
             }
+            (NodeState::Ready | NodeState::Unknown, Availability::DrainWithData) => return None,
             // What runs there goes on, or is about to stop.
             (NodeState::Ready | NodeState::Unknown, _) if task.node.is_some() => return None,
             (NodeState::Ready | NodeState::Unknown, Availability::Drain) => "drained",
             (NodeState::Ready | NodeState::Unknown, Availability::Pause) => "paused",
         };
-        self.held(&format!("its data is on {hostname}, which is {state}: it waits"), spec, task.slot)
+        let mut reason = Reason::of(format!("its data is on {hostname}, which is {state}: it waits"));
+        // Also of one that is down: that it comes back is not enough.
+        if matches!(node.spec.availability, Availability::Drain | Availability::Pause) {
+            let activate = format!("swarmctl node update --availability active {}", node_name(node));
+            reason = Reason { closed_node: Some(owner), ..reason.or("to go on with its data", activate) };
+        }
+        self.held(reason, spec, task.slot)
     }
 
-    /// For a task whose data is out of reach; `None`: a warm copy takes over by itself.
-    fn held(&self, why: &str, spec: &ServiceSpec, slot: u32) -> Option<Reason> {
+    /// A constraint rules out the node that has the task's data: it starts nowhere, and one that runs there for the last time.
+    pub fn excluded_from_data(&self, service: &Service, task: &Task, node: &Node) -> Option<Reason> {
+        let constraints = &placement(service, task.revision)?.constraints;
+        let broken = constraints.iter().find(|constraint| !constraint.matches(node))?;
+        let volume = self.store.single_volumes(&service.spec).next();
+        if service.spec.mode.is_global() || volume.is_some_and(|volume| volume.moving.is_some()) {
+            return None;
+        }
+        let end = if task.node.is_some() {
+            "it goes on, but can neither be updated nor start again"
+        } else {
+            "it waits"
+        };
+        let why =
+            format!("its data is on {}, which the constraint {broken} excludes: {end}", node.engine.hostname);
+        let remove = format!(
+            "swarmctl service update --constraint-rm {} {}",
+            quoted(&broken.to_string()),
+            service.spec.name
+        );
+        let reason = Reason::of(why).or("to stay with its data", remove);
+        let fits = |it: &&Arc<Node>| {
+            it.spec.availability == Availability::Active
+                && self.leader.fleet.takes_new_tasks(it.id)
+                && constraints.iter().all(|constraint| constraint.matches(it))
+        };
+        Some(match volume.and_then(|volume| Some((volume, self.store.nodes().find(fits)?))) {
+            Some((volume, to)) => reason.or(
+                "to take its data along",
+                format!("swarmctl volume move {} {}", volume.name, node_name(to)),
+            ),
+            None => reason,
+        })
+    }
+
+    /// Adds the last resort for a task whose data is out of reach; `None`: a warm copy takes over by itself.
+    fn held(&self, reason: Reason, spec: &ServiceSpec, slot: u32) -> Option<Reason> {
         let volume = self.store.single_volumes(spec).find(|it| it.kept_copies().next().is_some());
         let is_there = volume.map(|volume| self.leader.newest_copy(volume).is_some());
         let relocate = format!("swarmctl service relocate {} --slot {slot}", spec.name);
         match (spec.on_node_loss(), is_there) {
             (OnNodeLoss::Warm, Some(true)) => None,
             (OnNodeLoss::Warm, _) => {
-                Some(Reason::of(format!("{why}; the first node with a copy that is back takes over")))
+                let why = format!("{}; the first node with a copy that is back takes over", reason.why);
+                Some(Reason { why, ..reason })
             }
-            (_, Some(_)) => Some(Reason::of(why).or("to go on with its warm copy", relocate)),
-            (_, None) => Some(Reason::of(why).or("to start without that data", relocate)),
+            (_, Some(_)) => Some(reason.or_at_a_loss("to go on with its warm copy", relocate, FROM_A_COPY)),
+            (_, None) => Some(reason.or_at_a_loss("to start without that data", relocate, WITHOUT_DATA)),
         }
     }
 

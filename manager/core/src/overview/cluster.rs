@@ -1,9 +1,12 @@
-//! What concerns the cluster as a whole, its volumes and its stacks.
+//! What concerns the cluster as a whole, its volumes and its stacks; and what will go wrong with services that run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{Availability, NodeRole, NodeState, ObjectKind, Stack, StackState, Timestamp, Volume};
+use swarm_model::{
+    Availability, HostPort, NodeRole, NodeState, ObjectKind, Service, ServiceId, Stack, StackState,
+    Timestamp, Volume,
+};
 
 use super::nodes;
 use super::view::{Problem, Remedy, Subject, UnderWay};
@@ -38,7 +41,61 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let volumes = view.store.volumes().filter(|volume| !volume.removed);
     let volumes = volumes.flat_map(|volume| [backup(volume, now), warm_copy(view, volume, now)]);
     let whole = [unknown(view), managers(view, now), rotation(view, now), versions(view, now)];
-    whole.into_iter().chain(volumes).flatten().chain(subnets(view)).collect()
+    whole
+        .into_iter()
+        .chain(volumes)
+        .flatten()
+        .chain(subnets(view))
+        .chain(shared_ports(view, now))
+        .chain(excluded(view, now))
+        .collect()
+}
+
+fn service_subject(service: &Service) -> Subject {
+    Subject { kind: ObjectKind::Service, id: service.id.to_string(), name: service.spec.name.clone() }
+}
+
+/// Published ports on which programs of nodes listen.
+fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+    let mut by_port: BTreeMap<(ServiceId, HostPort), Vec<String>> = BTreeMap::new();
+    for (node, port, program) in view.leader.programs() {
+        if let Some(service) = view.store.port_holder(port) {
+            by_port.entry((service, port)).or_default().push(format!("{program} on {}", view.hostname(node)));
+        }
+    }
+    let problem = |((service, port), programs): ((ServiceId, HostPort), Vec<String>)| {
+        let subject = service_subject(view.store.service(service)?);
+        let cause = format!(
+            "port {port} is also that of {}: there it leads to the program if that had it first, and not to the service",
+            wording::list(&programs, programs.len())
+        );
+        Some(warning(&format!("port {port}"), subject, "shares a port", now, cause))
+    };
+    by_port.into_iter().filter_map(problem).collect()
+}
+
+/// Services with a task that runs only because it has not ended yet.
+fn excluded(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
+    let problem = |service: &std::sync::Arc<Service>| {
+        let (slot, reason) = view.store.tasks_of_service(service.id).find_map(|task| {
+            let owner = view.store.data_node(service, task.revision, task.slot);
+            let node =
+                view.store.node(owner.filter(|_| owner == task.node && view.leader.serves(task.id))?)?;
+            Some((task.slot, view.excluded_from_data(service, task, node)?))
+        })?;
+        let cause = format!("{}.{slot}: {}", wording::short_name(&service.spec), reason.why);
+        let remedies = reason.ways.into_iter().map(|way| Remedy::anywhere(way.command)).collect();
+        let id = format!("constraint {}", service.id);
+        Some(Problem {
+            remedies,
+            ..warning(&id, service_subject(service), "would not start again", now, cause)
+        })
+    };
+    let may_be = |it: &&std::sync::Arc<Service>| {
+        !it.spec.task.placement.constraints.is_empty()
+            && (it.spec.keeps_data() || view.store.single_volumes(&it.spec).next().is_some())
+    };
+    view.store.services().filter(may_be).filter_map(problem).collect()
 }
 
 /// Networks whose subnet the hosts are in: one that the cluster chose, or that a node joined from later.

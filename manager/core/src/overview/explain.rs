@@ -1,12 +1,12 @@
 //! The whole story of one object: its problems, what keeps its tasks from nodes, its tasks, and what happened to it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    Event, Happening, Node, NodeState, ObjectKind, Resources, Service, Stack, StackState, Task, TaskId,
-    TaskState,
+    Event, Happening, Node, NodeId, NodeState, ObjectKind, Resources, Service, Stack, StackState, Task,
+    TaskId, TaskState,
 };
 
 use super::Overview;
@@ -115,13 +115,18 @@ impl Overview {
             (_, None) => "new".to_owned(),
         };
         let waiting = tasks.iter().find(|task| task.is_live() && task.node.is_none());
+        let held = tasks.iter().filter(|task| view.held_by_data(task).is_some());
+        let waited_for: BTreeSet<NodeId> =
+            held.filter_map(|task| view.store.data_node(service, task.revision, task.slot)).collect();
         Explanation {
             verdict,
             problems,
             facts: facts_of_service(view, service, glance),
             exclusions: waiting.map_or_else(Vec::new, |task| exclusions(view, service, task)),
             tasks: shown(view, &tasks),
-            history: history(view.store, |event| is_of_service(event, service)),
+            history: history(view.store, |event| {
+                is_of_service(event, service) || is_of_nodes(event, &waited_for)
+            }),
             failed: last_failed(view, &tasks),
             subject,
         }
@@ -192,18 +197,14 @@ impl Overview {
             ("says".to_owned(), seen.message),
         ];
         facts.retain(|(_, value)| !value.is_empty());
-        let id = node.id.to_string();
+        let nodes = BTreeSet::from([node.id]);
         Explanation {
             verdict,
             problems,
             facts,
             exclusions: Vec::new(),
             tasks: shown(view, &tasks),
-            history: history(view.store, |event| match &event.what {
-                Happening::Node(it) => it.node == node.id,
-                Happening::Change(it) => it.kind == ObjectKind::Node && it.id == id,
-                Happening::Task(_) => false,
-            }),
+            history: history(view.store, |event| is_of_nodes(event, &nodes)),
             failed: None,
             subject,
         }
@@ -356,6 +357,16 @@ fn is_of_service(event: &Event, service: &Service) -> bool {
                 || it.kind == ObjectKind::Stack && Some(it.name.as_str()) == stack_of(&service.spec.labels)
         }
         Happening::Node(_) => false,
+    }
+}
+
+fn is_of_nodes(event: &Event, nodes: &BTreeSet<NodeId>) -> bool {
+    match &event.what {
+        Happening::Node(it) => nodes.contains(&it.node),
+        Happening::Change(it) => {
+            it.kind == ObjectKind::Node && it.id.parse().is_ok_and(|id| nodes.contains(&id))
+        }
+        Happening::Task(_) => false,
     }
 }
 

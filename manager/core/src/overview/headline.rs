@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{NodeState, ObjectKind};
+use swarm_model::{Availability, NodeState, ObjectKind};
 
 use super::view::{ClusterOverview, Problem, ServiceGlance};
 use super::wording::{count, sentence};
@@ -49,10 +49,22 @@ pub(super) fn detail(overview: &ClusterOverview) -> String {
         (some, all) if some == all => format!("all {all} {what}s"),
         (some, all) => format!("{some} of {all} {what}s"),
     };
-    let ready =
-        format!("{} {} ready", of(ready, nodes.len(), "node"), if nodes.len() == 1 { "is" } else { "are" });
+    let verb = if nodes.len() == 1 { "is" } else { "are" };
+    let ready = format!("{} {verb} ready{}", of(ready, nodes.len(), "node"), closed(overview));
     let agree = (managers.len() > 1).then(|| format!(", {} agree", of(agree, managers.len(), "manager")));
     format!("{services} {}{}.", sentence(&ready), agree.unwrap_or_default()).trim_start().to_owned()
+}
+
+/// As ` (1 drained, 2 paused)`: they are ready, and get no tasks.
+fn closed(overview: &ClusterOverview) -> String {
+    let ready = overview.nodes.iter().filter(|node| node.view.state == NodeState::Ready);
+    let part = |word: &str, which: &[Availability]| {
+        let count = ready.clone().filter(|node| which.contains(&node.view.node.spec.availability)).count();
+        (count > 0).then(|| format!("{count} {word}"))
+    };
+    let drained = part("drained", &[Availability::Drain, Availability::DrainWithData]);
+    let parts: Vec<String> = drained.into_iter().chain(part("paused", &[Availability::Pause])).collect();
+    if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) }
 }
 
 fn services(overview: &ClusterOverview) -> String {

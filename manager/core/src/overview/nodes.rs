@@ -1,6 +1,6 @@
 //! Nodes: which are not there, or soon will not be, and which are being emptied.
 
-use swarm_model::{Availability, Node, NodeState, ObjectKind, Timestamp};
+use swarm_model::{AbsenceCause, Availability, Node, NodeState, ObjectKind, Timestamp};
 
 use super::recent_changes::Changes;
 use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
@@ -46,7 +46,7 @@ pub(super) fn problem(view: &LeaderView<'_>, glance: &NodeGlance, now: Timestamp
         NodeState::Down => {
             let force = if is_manager { "--force " } else { "" };
             let remove = Remedy::anywhere(format!("swarmctl node rm {force}{name}"));
-            let has_left = message.starts_with("it left");
+            let has_left = fleet.absence(node.id) == Some(Some(AbsenceCause::Left));
             let cause = match (has_left, is_manager) {
                 (true, _) => "it left the cluster".to_owned(),
                 (false, true) => format!("{message}; it is a manager"),
@@ -62,7 +62,9 @@ pub(super) fn problem(view: &LeaderView<'_>, glance: &NodeGlance, now: Timestamp
             let cause = "the other managers do not reach it, and count on its vote".to_owned();
             Some(new("manager lost", now, cause, vec![start()]))
         }
-        NodeState::Ready if view.leader.is_outdated(node.id, view.store) || !fleet.is_reachable(node.id) => {
+        NodeState::Ready
+            if view.leader.is_outdated(node.id, view.store) || !fleet.takes_new_tasks(node.id) =>
+        {
             // Its agent may be back in a moment.
             fleet.session(node.id)?;
             let examine = vec![Remedy::on(&name, "swarmctl cluster doctor")];

@@ -103,6 +103,10 @@ impl Problems {
         let mut remedies = Vec::new();
         own.iter().for_each(|it| add(&mut remedies, it.remedies(service, summary.running)));
         let sentences = own.iter().take(MAX_SENTENCES).map(|trouble| trouble.sentence(service));
+        let closed = own.iter().find_map(|trouble| {
+            let Why::NoPlace(reason) = &trouble.found.why else { return None };
+            Some(changes.of_node(view.store.node(reason.closed_node?)?, trouble.found.since))
+        });
         self.of_services.insert(summary.name.clone(), self.found.len());
         self.found.push(Problem {
             id: format!("service {}", summary.id),
@@ -112,7 +116,7 @@ impl Problems {
             state: state(glance, &own),
             since,
             cause: sentences.collect::<Vec<_>>().join("; "),
-            change: changes.of_service(service, since),
+            change: closed.unwrap_or_else(|| changes.of_service(service, since)),
             remedies,
         });
     }
@@ -143,8 +147,11 @@ impl Problems {
             problem.cause.push_str(&trouble.sentence(&glance.service));
         }
         // To give the node up comes last.
-        let last = problem.remedies.pop();
+        let mut last = problem.remedies.pop();
         let room = trouble.remedies(&glance.service, glance.summary.running);
+        if room.iter().any(|remedy| !remedy.caution.is_empty()) {
+            last = last.map(|remove| remove.with_caution("gives up the data that is on it"));
+        }
         add(&mut problem.remedies, room.into_iter().take(1).collect());
         problem.remedies.extend(last);
     }

@@ -3,10 +3,10 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use swarm_model::{ChangeRecord, Happening, ObjectKind, Service, Timestamp};
+use swarm_model::{ChangeRecord, Happening, Node, ObjectKind, Service, Timestamp};
 
 use super::slot_causes::SOON;
-use super::wording;
+use super::{nodes, wording};
 use crate::store::{Store, stack_of};
 
 /// Of a difference; the trail has it whole.
@@ -52,6 +52,12 @@ impl<'a> Changes<'a> {
         let stack = stack_of(&service.spec.labels);
         let own = own.or_else(|| self.before(ObjectKind::Stack, stack?, since));
         own.unwrap_or_default()
+    }
+
+    /// As `db-1: ops-2 changed availability active → drain one second before`; empty: nobody did.
+    pub fn of_node(&self, node: &Node, since: Timestamp) -> String {
+        let change = self.before(ObjectKind::Node, &node.id.to_string(), since);
+        change.map_or_else(String::new, |change| format!("{}: {change}", nodes::name(node)))
     }
 
     /// Who changed it last.

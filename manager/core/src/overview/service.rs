@@ -302,6 +302,10 @@ fn progress(
         0 => text.push_str(", none failed"),
         failed => text.push_str(&format!(", {failed} failed")),
     }
+    match tasks().filter(|it| it.is_live() && it.node.is_none()).count() {
+        0 => {}
+        waiting => text.push_str(&format!(", {waiting} without a node")),
+    }
     let runs = tasks().filter_map(|task| view.leader.observations.get(task.id)?.running_since);
     let last = runs.max().map(|last| last.since(update.started_at));
     let reached = done + counts.watched;

@@ -143,6 +143,8 @@ impl<'a> Judge<'a> {
         let state = match self.is_updated(task.revision) {
             None => SlotState::Runs,
             Some(false) => SlotState::Runs,
+            // Only its place was to change, and what is to take it has none yet.
+            Some(true) if tasks.iter().any(|it| it.is_live() && it.node.is_none()) => SlotState::Runs,
             Some(true) if self.is_due(since + self.service.spec.update.monitor) => SlotState::Updated,
             Some(true) => SlotState::Watched,
         };

@@ -15,6 +15,7 @@ use crate::scheduler::typed;
 pub(super) const SOON: Duration = Duration::from_secs(60 * 60);
 /// Commands for one problem.
 pub(super) const MAX_REMEDIES: usize = 4;
+const TRIES_AGAIN: &str = "tries the version that failed once more";
 const GIB: u64 = 1 << 30;
 
 impl Trouble {
@@ -71,14 +72,17 @@ impl Trouble {
                 commands.extend(limit.map(|limit| update(format!("--limit-memory {}", typed(more(limit))))));
             }
             Why::Refused(reason) => commands.extend(login(reason)),
+            Why::NoPlace(reason) if reason.ways.is_empty() => commands.push(fewer(service, running)),
             Why::NoPlace(reason) => {
-                commands.extend(reason.ways.iter().map(|way| way.command.clone()));
-                if commands.is_empty() {
-                    commands.push(fewer(service, running));
-                }
+                let ways = reason.ways.iter();
+                return ways.map(|way| Remedy::anywhere(&way.command).with_caution(&way.caution)).collect();
             }
             Why::Awaits { other, .. } => commands.push(update(format!("--depends-on-rm {other}"))),
-            Why::Paused(_) => commands.push(update("--force".to_owned())),
+            Why::Paused(_) if service.spec.mode.is_job() => commands.push(update("--force".to_owned())),
+            Why::Paused(_) => {
+                let again = Remedy::anywhere(update("--force".to_owned())).with_caution(TRIES_AGAIN);
+                return commands.into_iter().map(Remedy::anywhere).chain([again]).collect();
+            }
             Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
             Why::Failed(_) | Why::NodeDown | Why::Late(_) => {}
         }

@@ -68,6 +68,8 @@ pub struct Remedy {
     pub command: String,
     /// The host on which to type it; empty: anywhere.
     pub host: String,
+    /// What is lost by it, as `starts WITHOUT its data`; empty: nothing.
+    pub caution: String,
 }
 
 /// Something that was asked for, and is not done.
@@ -178,10 +180,14 @@ pub struct Excluded {
 
 impl Remedy {
     pub(super) fn anywhere(command: impl Into<String>) -> Self {
-        Self { command: command.into(), host: String::new() }
+        Self { command: command.into(), host: String::new(), caution: String::new() }
     }
 
     pub(super) fn on(host: &str, command: &str) -> Self {
-        Self { command: command.to_owned(), host: host.to_owned() }
+        Self { host: host.to_owned(), ..Self::anywhere(command) }
+    }
+
+    pub(super) fn with_caution(self, caution: &str) -> Self {
+        Self { caution: caution.to_owned(), ..self }
     }
 }

@@ -83,7 +83,7 @@ impl<'a> Terms<'a> {
 
     /// The same of a node that has the task's data.
     pub(super) fn fit_with_data(&self, host: &Host, here: Here) -> bool {
-        host.serves_data() && self.has_room(host, here)
+        host.takes_tasks_with_data() && self.has_room(host, here)
     }
 
     fn has_room(&self, host: &Host, here: Here) -> bool {

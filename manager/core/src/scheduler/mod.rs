@@ -47,8 +47,8 @@ use waiting::Waiting;
 
 pub(crate) use constraint_classes::{admits, runs_on};
 pub use refusal::{Cause, Closest, Exclusion, NearMiss, Refusal};
-pub(crate) use suggestions::typed;
 pub use suggestions::{Change, Fix};
+pub(crate) use suggestions::{quoted, typed};
 
 /// All that placing needs to know; see the module.
 #[derive(Debug, Default)]

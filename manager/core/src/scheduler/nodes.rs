@@ -244,7 +244,7 @@ impl Host {
     }
 
     /// Whether it is open to tasks whose data it has, at least.
-    pub(super) fn serves_data(&self) -> bool {
+    pub(super) fn takes_tasks_with_data(&self) -> bool {
         let keeps = |node: &Arc<Node>| match node.spec.availability {
             Availability::DrainWithData => true,
             Availability::Active => self.is_full,

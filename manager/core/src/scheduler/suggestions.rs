@@ -178,7 +178,7 @@ pub(crate) fn typed(bytes: u64) -> String {
 }
 
 /// As one word of a shell. Keys and values of constraints have no single quotes.
-fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=".contains(c);
     if text.chars().all(plain) { text.to_owned() } else { format!("'{text}'") }
 }

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{ClusterOverview, Explain, GetOverview, Problem};
+use swarm_manager_core::api::{ClusterOverview, EventView, Explain, GetOverview, Problem};
 use swarm_model::{
-    Actor, Certificate, Condition, Dependency, FailureAction, Limits, Mount, MountKind, OperatorRole,
-    Resources, RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
+    Actor, Availability, Certificate, Condition, Dependency, FailureAction, Happening, Limits, Mount,
+    MountKind, ObjectKind, OperatorRole, Resources, RestartCondition, RestartPolicy, ServiceSpec,
+    UpdateOrder,
 };
 
 use crate::lifecycle::{create, get, update};
 use crate::sim::{World, specs};
+use crate::volumes::set_availability;
 
 fn overview(world: &mut World) -> Arc<ClusterOverview> {
     world.query(GetOverview::default()).expect("it is answered").expect("it is new").overview
@@ -32,6 +34,9 @@ fn told(problem: &Problem) -> String {
     for remedy in &problem.remedies {
         let host = if remedy.host.is_empty() { String::new() } else { format!("{}: ", remedy.host) };
         text.push_str(&format!("\n$ {host}{}", remedy.command));
+        if !remedy.caution.is_empty() {
+            text.push_str(&format!(" # {}", remedy.caution));
+        }
     }
     text
 }
@@ -139,13 +144,76 @@ fn services_that_miss_tasks_because_of_a_lost_node_are_part_of_its_problem() {
     check(
         &mut world,
         "One node needs you. One other service runs as asked. 2 of 3 nodes are ready.",
-        &["host-0 + db: down\nnothing heard of it for 3 s; it is a manager; \
+        &["host-0 + db: down\nit was given up after 3 s of silence; it is a manager; \
            db.1 does not run: its data is on host-0, which is down: it waits\n\
-           $ host-0: systemctl restart swarmd\n$ swarmctl service relocate db --slot 1\n$ swarmctl node rm --force host-0"],
+           $ host-0: systemctl restart swarmd\n$ swarmctl service relocate db --slot 1 # starts WITHOUT its data\n\
+           $ swarmctl node rm --force host-0 # gives up the data that is on it"],
     );
     world.revive(agent);
     world.run_for(Duration::from_secs(5));
     check(&mut world, "All is well. All 2 services run as asked. All 3 nodes are ready.", &[]);
+}
+
+/// All that was proposed was to start without the data, and without a word of that.
+#[test]
+fn data_on_a_drained_node_is_reached_by_making_the_node_active() {
+    let mut world = World::with_agents(4, 1, 3);
+    let mut spec = specs::service("db", 1);
+    let kind = MountKind::volume("data".to_owned());
+    spec.task.container.mounts.push(Mount { kind, target: "/data".to_owned(), read_only: false });
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    update(&mut world, "db", specs::with_image(&spec, "2"));
+    world.run_for(Duration::from_secs(30));
+    let (agent, _) = one_of(&mut world, "db");
+    let home = world.agents[agent].node;
+    set_availability(&mut world, home, Availability::Drain);
+    world.run_for(Duration::from_secs(10));
+    check(
+        &mut world,
+        "One service needs you. All 3 nodes are ready (1 drained).",
+        &["db: 0 of 1 run\ndb.1 does not run: its data is on host-0, which is drained: it waits\n\
+           host-0: the cluster itself changed availability active → drain one second before\n\
+           $ swarmctl node update --availability active host-0\n\
+           $ swarmctl service relocate db --slot 1 # starts WITHOUT its data"],
+    );
+    let story = world.query(Explain { object: "db".to_owned(), kind: None }).expect("it is there");
+    let is_drain =
+        |it: &EventView| matches!(&it.event.what, Happening::Change(it) if it.kind == ObjectKind::Node);
+    assert!(story.history.iter().any(is_drain), "{:?}", story.history);
+    set_availability(&mut world, home, Availability::Active);
+    world.run_for(Duration::from_secs(5));
+    check(&mut world, "All is well. One service runs as asked. All 3 nodes are ready.", &[]);
+}
+
+/// All was well until the task ended; then another node was proposed, which could not help.
+#[test]
+fn a_constraint_that_excludes_the_node_with_the_data_is_told_before_it_is_an_outage() {
+    let mut world = World::with_agents(4, 1, 3);
+    let mut spec = crate::data::database();
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    spec.task
+        .placement
+        .constraints
+        .push(swarm_model::Constraint::parse("node.hostname==host-2").expect("a constraint"));
+    update(&mut world, "db", Arc::new(spec));
+    world.run_for(Duration::from_secs(10));
+    let why = "its data is on host-0, which the constraint node.hostname==host-2 excludes";
+    let ways = "$ swarmctl service update --constraint-rm node.hostname==host-2 db\n$ swarmctl volume move data host-2";
+    let soon = format!(
+        "soon db: would not start again\ndb.1: {why}: it goes on, but can neither be updated nor start again\n{ways}"
+    );
+    check(
+        &mut world,
+        "One service will soon need you. One service runs as asked. All 3 nodes are ready.",
+        &[&soon],
+    );
+    let (agent, task) = one_of(&mut world, "db");
+    world.agents[agent].end(task, 1);
+    world.run_for(Duration::from_secs(10));
+    let now = told(&overview(&mut world).problems[0]);
+    assert!(now.contains(&format!("{why}: it waits")) && now.contains(ways), "{now}");
 }
 
 #[test]
@@ -182,7 +250,7 @@ fn an_update_that_paused_and_a_task_that_fails_again_and_again() {
     world.run_for(Duration::from_secs(5));
     let paused = "web: update paused\nthe update stopped half way: slot 1: exit code 1: no such file (1 of 2 slots failed)\n\
                   the cluster itself changed the image 1 → 2 one second before\n\
-                  $ swarmctl service rollback web\n$ swarmctl service update --force web";
+                  $ swarmctl service rollback web\n$ swarmctl service update --force web # tries the version that failed once more";
     check(&mut world, "One service needs you. All 2 nodes are ready.", &[paused]);
     let mut spec = specs::service("api", 1);
     spec.task.restart.condition = RestartCondition::Any;

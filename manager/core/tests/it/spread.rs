@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{CreateService, GetService, ServiceView, UpdateService};
-use swarm_model::{NodeId, ServiceSpec, UpdateOrder, UpdateState};
+use swarm_model::{NodeId, OnNodeLoss, ServiceSpec, UpdateOrder, UpdateState};
 
 use crate::sim::{World, specs};
 
@@ -119,6 +119,43 @@ fn tasks_that_had_to_crowd_are_spread_when_nodes_are_back() {
         world.run_for(Duration::from_secs(120));
         assert_eq!(world.entries_written, written, "it settles");
     }
+}
+
+#[test]
+fn a_lower_limit_of_replicas_per_node_moves_those_beyond_it() {
+    let mut world = World::with_agents(1, 1, 3);
+    let mut spec = specs::service("web", 3);
+    // With a limit nothing else spreads them.
+    spec.task.placement.max_replicas_per_node = Some(3);
+    (1..3).for_each(|host| world.vanish(host));
+    world.run_for(Duration::from_secs(60));
+    create(&mut world, &spec);
+    world.wait_running("web", 3);
+    (1..3).for_each(|host| world.revive(host));
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(counts(&mut world), [3]);
+    spec.task.placement.max_replicas_per_node = Some(1);
+    update(&mut world, Arc::new(spec));
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(counts(&mut world), [1, 1, 1]);
+}
+
+/// They were chosen to move, never did, and kept others from it for ten minutes at a time.
+#[test]
+fn services_that_wait_for_their_nodes_keep_no_other_from_spreading() {
+    let mut world = World::with_agents(1, 1, 2);
+    world.vanish(1);
+    world.run_for(Duration::from_secs(10));
+    for number in 0..20 {
+        let mut spec = specs::service(&format!("stays-{number}"), 2);
+        spec.on_node_loss = Some(OnNodeLoss::Wait);
+        create(&mut world, &spec);
+    }
+    create(&mut world, &specs::service("web", 8));
+    world.wait_running("web", 8);
+    world.revive(1);
+    world.run_for(Duration::from_secs(120));
+    assert_eq!(counts(&mut world), [4, 4]);
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn subject(subject: &v1::Subject) -> Value {
 }
 
 fn remedy(remedy: &v1::Remedy) -> Value {
-    json!({ "Command": remedy.command, "Host": remedy.host })
+    json!({ "Command": remedy.command, "Host": remedy.host, "Caution": remedy.caution })
 }
 
 fn problem(problem: &v1::Problem) -> Value {

@@ -124,7 +124,9 @@ impl Page {
             self.line(&format!("    on {}:", remedy.host));
         }
         let indent = if remedy.host.is_empty() { "    " } else { "      " };
-        self.line(&format!("{indent}{}", remedy.command));
+        // As a comment, so that the line can be copied whole.
+        let caution = if remedy.caution.is_empty() { "" } else { "  # " };
+        self.line(&format!("{indent}{}{caution}{}", remedy.command, remedy.caution));
     }
 
     fn under_way(&mut self, way: &v1::UnderWay) {
@@ -170,8 +172,17 @@ mod tests {
             state: "4 of 6 run".to_owned(),
             cause: "worker.2 and worker.5 are killed: out of memory (limit 2 GiB)".to_owned(),
             remedies: vec![
-                v1::Remedy { command: command.to_owned(), host: String::new() },
-                v1::Remedy { command: "systemctl restart swarmd".to_owned(), host: "a".to_owned() },
+                v1::Remedy { command: command.to_owned(), ..Default::default() },
+                v1::Remedy {
+                    command: "systemctl restart swarmd".to_owned(),
+                    host: "a".to_owned(),
+                    ..Default::default()
+                },
+                v1::Remedy {
+                    command: "swarmctl x".to_owned(),
+                    caution: "loses it".to_owned(),
+                    ..Default::default()
+                },
             ],
             ..Default::default()
         };
@@ -185,6 +196,7 @@ mod tests {
             &format!("    {command}"),
             "    on a:",
             "      systemctl restart swarmd",
+            "    swarmctl x  # loses it",
             "",
         ];
         assert_eq!(page.finish(), lines.join("\n"));

@@ -84,10 +84,11 @@ fn others(others: &[v1::Subject]) -> Markup {
 
 fn mends(look: &Look<'_>, at: usize, remedy: &v1::Remedy) -> Markup {
     let or = if at > 0 { "or" } else { "" };
-    if remedy.host.is_empty() {
-        return command(look, or, &remedy.command);
+    html! {
+        @if remedy.host.is_empty() { (command(look, or, &remedy.command)) }
+        @else { (copied(format!("{or} on {}", remedy.host).trim_start(), &remedy.command)) }
+        @if !remedy.caution.is_empty() { p.soft { "That " (plain(&remedy.caution)) "." } }
     }
-    copied(format!("{or} on {}", remedy.host).trim_start(), &remedy.command)
 }
 
 /// What was asked for, and is not done.

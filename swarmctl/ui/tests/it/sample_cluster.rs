@@ -89,7 +89,7 @@ pub fn shop() -> v1::ClusterOverview {
 }
 
 fn remedy(host: &str, command: &str) -> Option<v1::Remedy> {
-    Some(v1::Remedy { command: command.to_owned(), host: host.to_owned() })
+    Some(v1::Remedy { command: command.to_owned(), host: host.to_owned(), caution: String::new() })
 }
 
 fn problems() -> Vec<v1::Problem> {

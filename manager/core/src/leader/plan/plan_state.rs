@@ -55,10 +55,12 @@ impl PlanState {
             Departure::Leave => "leaving the cluster",
         });
         let state = match fleet.state(node.id) {
-            NodeState::Ready if pressure.is_none() && !fleet.serves_data(node.id) => NodeState::Unknown,
+            NodeState::Ready if pressure.is_none() && !fleet.takes_tasks_with_data(node.id) => {
+                NodeState::Unknown
+            }
             state @ (NodeState::Ready | NodeState::Unknown | NodeState::Down) => state,
         };
-        let is_full = fleet.serves_data(node.id) && !fleet.is_reachable(node.id);
+        let is_full = fleet.takes_tasks_with_data(node.id) && !fleet.takes_new_tasks(node.id);
         let since = fleet.since(node.id);
         self.scheduler.upsert_node(node, NodeStatus { state, since, pressure, is_full });
     }

@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 impl Leader {
     pub(in crate::leader) fn spread_again(&mut self, store: &Store, now: Timestamp) {
-        self.give_up_moves(store, now);
+        self.give_up_spreading(store, now);
         if self.plan.under_way.is_some() || self.fleet.unknown().next().is_some() {
             return;
         }
@@ -47,7 +47,7 @@ impl Leader {
         }
     }
 
-    fn give_up_moves(&mut self, store: &Store, now: Timestamp) {
+    fn give_up_spreading(&mut self, store: &Store, now: Timestamp) {
         let late = self.plan.spreading.iter().filter(|(_, since)| now.since(**since) >= PATIENCE);
         for task in late.map(|(task, _)| *task).collect::<Vec<_>>() {
             self.plan.spreading.remove(&task);
@@ -103,5 +103,6 @@ fn moves_freely(spec: &ServiceSpec) -> bool {
         || !spec.task.container.generic_resources.is_empty()
         || spec.task.placement.max_replicas_per_node.is_some();
     let usual = if alone { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
-    !data && !spec.has_chosen_address() && spec.update.order.unwrap_or(usual) == UpdateOrder::StartFirst
+    let stays = data || spec.keeps_data() || spec.is_fenced() || spec.has_chosen_address();
+    !stays && spec.update.order.unwrap_or(usual) == UpdateOrder::StartFirst
 }

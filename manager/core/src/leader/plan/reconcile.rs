@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_model::{
-    Availability, DesiredState, GenericSupply, Node, NodeState, Resources, Service, ServiceId, ServiceSpec,
-    Task, TaskId, Timestamp, UpdateState, UpdateStatus,
+    Availability, DesiredState, GenericSupply, Node, NodeId, NodeState, Resources, Service, ServiceId,
+    ServiceSpec, Task, TaskId, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::place::request;
@@ -174,8 +174,10 @@ impl Leader {
             NodeState::Ready => {
                 let placement = orchestrator::placement(service, task.revision);
                 let fits = placement.is_none_or(|it| self.plan.scheduler.still_fits(id, it));
-                let fits =
-                    fits && !self.has_outgrown(task, node, store) && !has_lost_resources(task, node, store);
+                let fits = fits
+                    && !self.has_outgrown(task, node, store)
+                    && !is_one_too_many(task, service, id, store)
+                    && !has_lost_resources(task, node, store);
                 match fits {
                     true if self.plan.spreading.contains_key(&task.id) => NodeCondition::Crowded,
                     true => NodeCondition::Usable,
@@ -198,6 +200,20 @@ impl Leader {
         });
         !reserved.fold(Resources::default(), Resources::saturating_add).fits_in(size)
     }
+}
+
+/// Whether an update has lowered the limit of replicas per node, and the task is among the youngest there, which give way.
+fn is_one_too_many(task: &Task, service: &Service, node: NodeId, store: &Store) -> bool {
+    let limit = |spec: &ServiceSpec| spec.task.placement.max_replicas_per_node;
+    let Some(most) = limit(&service.spec) else { return false };
+    let was_higher = |it: &Task| {
+        service.revisions.get(&it.revision).is_some_and(|spec| limit(spec).is_none_or(|then| then > most))
+    };
+    let stays =
+        |it: &Task| it.service == task.service && it.is_live() && orchestrator::is_same(service, it.revision);
+    let comes_first =
+        |it: &&Arc<Task>| stays(it) && it.slot != task.slot && (!was_higher(it) || age(it) < age(task));
+    was_higher(task) && stays(task) && store.tasks_on_node(node).filter(comes_first).count() >= most as usize
 }
 
 fn again(service: &Service, spec: Arc<ServiceSpec>, message: String, now: Timestamp) -> ServiceUpdate {

@@ -455,7 +455,10 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     }
     let replicas = |spec: &ServiceSpec| spec.mode.slots().map_or_else(String::new, |slots| slots.to_string());
     list.changed("replicas", &replicas(old), &replicas(new));
+    list.changed("entrypoint", &was.entrypoint.join(" "), &is.entrypoint.join(" "));
     list.changed("args", &was.args.join(" "), &is.args.join(" "));
+    list.differs("user", (&was.user, &was.groups) != (&is.user, &is.groups));
+    list.differs("workdir", was.workdir != is.workdir);
     list.map("env", &by_key(&was.env), &by_key(&is.env));
     list.map("secret", &files(old, FileKind::Secret), &files(new, FileKind::Secret));
     list.map("config", &files(old, FileKind::Config), &files(new, FileKind::Config));

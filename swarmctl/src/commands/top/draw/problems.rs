@@ -150,8 +150,9 @@ pub fn about(problem: &v1::Problem, first: usize, column: usize, state: &State) 
 pub fn remedies(remedies: &[v1::Remedy], first: usize, column: usize, state: &State) -> Vec<Row> {
     let mut rows = Vec::new();
     for (number, remedy) in (first..).zip(remedies) {
-        let v1::Remedy { command, host } = remedy;
+        let v1::Remedy { command, host, caution } = remedy;
         let text = if host.is_empty() { command.clone() } else { format!("on {host}: {command}") };
+        let text = if caution.is_empty() { text } else { format!("{text}  # {caution}") };
         let has_key = number <= 9 && state.may_run && !state.printed;
         let text_at = if state.printed { column } else { column + 3 };
         let lines = wrapped(&text, state.width.saturating_sub(text_at + 1));

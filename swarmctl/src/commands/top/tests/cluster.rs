@@ -21,7 +21,7 @@ fn subject(kind: v1::ObjectKind, id: &str, name: &str) -> Option<v1::Subject> {
 }
 
 fn remedy(host: &str, command: &str) -> v1::Remedy {
-    v1::Remedy { command: command.to_owned(), host: host.to_owned() }
+    v1::Remedy { command: command.to_owned(), host: host.to_owned(), caution: String::new() }
 }
 
 fn service(stack: &str, name: &str, replicas: u32) -> v1::ServiceSummary {
