@@ -8,7 +8,7 @@ use swarm_proto::v1;
 use super::cluster::{role_name, wire_availability, wire_role};
 use super::doctor::hostname;
 use super::print_objects;
-use super::relocate::{Loss, tell_of_data};
+use super::relocate::{Loss, check_has_no_data, tell_of_data};
 use super::service::{counted_resources, generic_resources};
 use super::task;
 use super::volume::drain;
@@ -42,7 +42,7 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
                 let request = v1::ListTasksRequest { node_id, ..Default::default() };
                 tasks.extend(client.tasks().list(request).await?.into_inner().tasks);
             }
-            task::print_tasks(tasks, &list)
+            task::print_tasks(client, tasks, &list).await
         }
         NodeCommand::Promote { nodes } => set_role(client, nodes, Role::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, Role::Worker).await,
@@ -50,6 +50,9 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
         NodeCommand::Rm { nodes, force } => {
             for name in nodes {
                 let found = get(client, &name).await?;
+                if !force {
+                    check_has_no_data(client, &found, &name).await?;
+                }
                 client.nodes().remove(v1::RemoveNodeRequest { node_id: found.id.clone(), force }).await?;
                 tell_of_data(client, &found, &Loss::Removed).await?;
                 println!("{name}");
@@ -164,7 +167,7 @@ fn is_now(status: i32, role: Role) -> bool {
     }
 }
 
-async fn get(client: &Client, name: &str) -> Result<v1::Node> {
+pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Node> {
     let node = if name == "self" {
         client.local("node … self")?.status(v1::LocalStatusRequest {}).await?.into_inner().node_id
     } else {
@@ -183,7 +186,7 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
         client.local("node ls")?.status(v1::LocalStatusRequest {}).await?.into_inner().node_id
     };
     let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
-    let rows = nodes.iter().map(|node| row(node, &own, args.no_trunc)).collect();
+    let rows = nodes.iter().map(|node| row(node, &own, args)).collect();
     let keys = [
         ("id", "FullID", ANY),
         ("name", "Hostname", ANY),
@@ -209,11 +212,11 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     Ok(())
 }
 
-fn row(node: &v1::Node, own: &str, full: bool) -> Row {
+fn row(node: &v1::Node, own: &str, args: &ListArgs) -> Row {
     let engine = node.engine.clone().unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
-    let id = short(&node.id, full);
-    let id = if node.id == own { format!("{id} *") } else { id };
+    let id = short(&node.id, args.no_trunc);
+    let id = if node.id == own && args.format.format == Format::Table { format!("{id} *") } else { id };
     Row::default()
         .column("ID", "ID", id)
         .column("HOSTNAME", "Hostname", engine.hostname)

@@ -39,13 +39,43 @@ pub async fn tell_of_data(client: &Client, node: &v1::Node, loss: &Loss<'_>) -> 
             "they stop, and start there again once it is active. To take volumes along: drain with --move-data"
         }
         Loss::Removed => "they wait, until they are told to start without it",
-        Loss::LabelRemoved(_) => "they go on there, although they ask for that label",
+        Loss::LabelRemoved(_) => {
+            "they go on there, but ask for that label: once they end, they do not start again"
+        }
     };
     eprintln!(
         "{} with data on {hostname}: {what}.\nTo start one elsewhere, without that data: swarmctl service relocate SERVICE",
         listed(&named)
     );
     Ok(())
+}
+
+/// Data that was changed to want another node stays where it is.
+pub async fn tell_of_constraints(client: &Client, service: &v1::Service) -> Result<()> {
+    let placement = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.placement.as_ref());
+    if service.data.is_empty() || placement.is_none_or(|placement| placement.constraints.is_empty()) {
+        return Ok(());
+    }
+    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    let runs = |it: &&v1::TaskStatus| it.state() == v1::TaskState::Running && !it.message.is_empty();
+    let told = tasks.iter().filter_map(|task| Some((task, task.status.as_ref().filter(runs)?)));
+    for (task, status) in told.take(MAX_NAMED) {
+        eprintln!("note: {}.{}: {}", task.service_name, task.slot, status.message);
+    }
+    Ok(())
+}
+
+/// A node that is removed is never let in again, so its data is not given up by a slip. One that left has been told of that.
+pub async fn check_has_no_data(client: &Client, node: &v1::Node, name: &str) -> Result<()> {
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let named: Vec<String> = services.iter().flat_map(|service| with_data_on(service, &node.id)).collect();
+    if named.is_empty() || node.state() != v1::NodeState::Down || node.state_message.starts_with("it left") {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("{name} has the data of {}", listed(&named)))
+        .why("they go on when it is back; a node that was removed is not let in again")
+        .next(format!("if it is lost for good: swarmctl node rm --force {name}")))
 }
 
 fn asks_for_label(service: &v1::Service, key: &str) -> bool {
@@ -106,6 +136,18 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
                 warm_copies::summary(volume)
             ),
             None => println!("{task} starts elsewhere WITHOUT its data, which stays on {hostname}."),
+        }
+    }
+    for volume in volumes.iter().filter(|it| it.services.contains(name) && it.warm.is_empty()) {
+        let is_given_up = |node: &str| wanted.iter().any(|owner| owner.node_id == node);
+        let older =
+            volume.copies.iter().filter(|it| !it.node_hostname.is_empty() && !is_given_up(&it.node_id));
+        for v1::VolumeCopy { node_hostname: host, .. } in older {
+            println!(
+                "But {host} has volume {} from EARLIER: if {name} starts there, it goes on with that. To keep it away, first: swarmctl node \
+                 update --availability pause {host}",
+                volume.name
+            );
         }
     }
     let is_backed_up =

@@ -33,7 +33,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
                 let request = v1::ListTasksRequest { service_id, ..Default::default() };
                 tasks.extend(client.tasks().list(request).await?.into_inner().tasks);
             }
-            print_tasks(tasks, &list)
+            print_tasks(client, tasks, &list).await
         }
         ServiceCommand::Inspect { services, pretty, format } => {
             let mut found = Vec::new();
@@ -178,8 +178,14 @@ async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -
     }
     let mut changed = Vec::new();
     for (name, replicas) in counts {
-        changed.push(change(client, name, |spec| flags::scale(spec, replicas)).await?);
+        let service = change(client, name, |spec| flags::scale(spec, replicas)).await?;
         println!("{name} scaled to {replicas}");
+        if service.update.as_ref().is_some_and(|update| update.state() == v1::update_status::State::Paused) {
+            eprintln!(
+                "note: the update of {name} stays paused, and new tasks have the version before it: swarmctl status"
+            );
+        }
+        changed.push(service);
     }
     for service in changed {
         follow(client, &service, Goal::Running, wait).await?;
@@ -189,6 +195,11 @@ async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -
 
 async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArgs) -> Result<()> {
     if flags.rollback {
+        let spec = get(client, name).await?.spec.unwrap_or_default();
+        if flags.changes(&spec) {
+            return Err(Failure::usage("--rollback cannot be combined with other changes")
+                .next(format!("swarmctl service rollback {name}, and then the update")));
+        }
         return rollback(client, name, None, wait).await;
     }
     let mut without_effect = Vec::new();
@@ -199,6 +210,7 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
     let service = change(client, name, edit).await?;
     without_effect.iter().for_each(|note| eprintln!("note: {note}"));
     println!("{name}");
+    relocate::tell_of_constraints(client, &service).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
     follow(client, &service, goal, wait).await
 }
@@ -229,6 +241,11 @@ async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs)
     let answer = client.services().rollback(request).await?.into_inner();
     let service = answer.service.ok_or_else(|| Failure::failed("the manager answered without a service"))?;
     println!("{name}");
+    if let Some(update) =
+        service.update.as_ref().filter(|it| !wait.quiet && it.to_revision == service.revision)
+    {
+        eprintln!("{}", update.message);
+    }
     match follow(client, &service, Goal::Updated, wait).await {
         // Here it is what was asked for.
         Err(failure) if failure.code == Code::RolledBack => Ok(()),

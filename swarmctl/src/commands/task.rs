@@ -19,7 +19,7 @@ pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
     match command {
         TaskCommand::Ls(args) => {
             let tasks = client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks;
-            print_tasks(tasks, &args)
+            print_tasks(client, tasks, &args).await
         }
         TaskCommand::Inspect { tasks, format } => {
             let mut objects = Vec::new();
@@ -55,11 +55,14 @@ async fn kill(client: &Client, task: String) -> Result<()> {
     }
 }
 
-/// Prints tasks as `service ps` does: newest of each slot first, its history below it.
-pub fn print_tasks(mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
-    let created = |task: &v1::Task| task.meta.map_or(0, |meta| meta.created_at);
+/// Prints tasks as `service ps` does: of each slot the newest that is wanted first, its history below it. After a
+/// rollback that is not the newest of all.
+pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
+    let rank = |task: &v1::Task| {
+        (task.desired() <= v1::DesiredState::Running, task.meta.map_or(0, |meta| meta.created_at))
+    };
     tasks.sort_by(|a, b| {
-        (&a.service_name, a.slot, created(b), &b.id).cmp(&(&b.service_name, b.slot, created(a), &a.id))
+        (&a.service_name, a.slot, rank(b), &b.id).cmp(&(&b.service_name, b.slot, rank(a), &a.id))
     });
     let mut previous = None;
     let rows = tasks.iter().map(|task| {
@@ -72,12 +75,16 @@ pub fn print_tasks(mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
     let keys = [
         ("id", "FullID", ANY),
         ("name", "FullName", ANY),
-        ("node", "Node", ANY),
+        ("node", "NodeID", ANY),
         ("service", "Service", ANY),
         ("desired-state", "DesiredState", &["ready", "running", "shutdown", "remove"]),
         ("state", "State", &TASK_STATES),
     ];
-    let rows = filter(rows, &args.filter, &keys)?;
+    let mut filters = args.filter.clone();
+    for (_, node) in filters.iter_mut().filter(|(key, _)| key == "node") {
+        *node = super::node::get(client, node).await?.id;
+    }
+    let rows = filter(rows, &filters, &keys)?;
     if args.quiet {
         rows.iter().filter_map(|row| row.text("FullID")).for_each(|id| println!("{id}"));
         return Ok(());
@@ -106,6 +113,7 @@ fn row(task: &v1::Task, history: bool, full: bool) -> Row {
         .column("PORTS", "Ports", host_ports(task))
         .field("FullID", task.id.clone())
         .field("FullName", name)
+        .field("NodeID", task.node_id.clone())
         .field("Slot", task.slot)
         .field("Service", task.service_name.clone())
         .field("State", state)

@@ -13,7 +13,7 @@ pub struct UpdateFlags {
     #[arg(long)]
     image: Option<String>,
     /// New arguments
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", allow_hyphen_values = true)]
     args: Option<String>,
     /// Replace all tasks even if nothing changed
     #[arg(long)]
@@ -41,6 +41,12 @@ impl UpdateFlags {
         if let Some(args) = &self.args {
             container.args = parse::words(args);
         }
+    }
+
+    pub fn changes(&self, spec: &v1::ServiceSpec) -> bool {
+        let mut changed = spec.clone();
+        self.apply(&mut changed);
+        changed != *spec
     }
 
     /// What was to be removed and is not there, for the operator.

@@ -6,7 +6,7 @@ use crate::failure::{Failure, Result};
 /// Values of a key that takes whatever there is.
 pub const ANY: &[&str] = &[];
 
-/// Keeps the rows that every `KEY=VALUE` filter accepts; of several values for one key any may match. `keys` are the ones
+/// Keeps the rows that every `KEY=VALUE` filter accepts; of several values for one key any may match, of labels all. `keys` are the ones
 /// that a list has: name, field of the row, and the values that it can have.
 ///
 /// # Errors
@@ -29,16 +29,23 @@ pub fn filter(
     }
     let accepts = |row: &Row, key: &str, field: &str| {
         let mut wanted = filters.iter().filter(|(name, _)| name == key).map(|(_, value)| value).peekable();
-        let actual = row.text(field).unwrap_or_default().to_lowercase();
+        let actual = row.text(field).unwrap_or_default();
+        if key == "label" {
+            return wanted.all(|value| has_label(&actual, value));
+        }
+        let actual = actual.to_lowercase();
         wanted.peek().is_none() || wanted.any(|value| matches(key, &actual, &value.to_lowercase()))
     };
     Ok(rows.into_iter().filter(|row| keys.iter().all(|(key, field, _)| accepts(row, key, field))).collect())
 }
 
+fn has_label(labels: &str, wanted: &str) -> bool {
+    labels.split(',').any(|label| label == wanted || label.split('=').next() == Some(wanted))
+}
+
 fn matches(key: &str, actual: &str, wanted: &str) -> bool {
     match key {
-        "id" | "name" | "node" => actual.starts_with(wanted),
-        "label" => actual.split(',').any(|label| label == wanted || label.split('=').next() == Some(wanted)),
+        "id" | "name" => actual.starts_with(wanted),
         _ => actual == wanted || actual.split(' ').next() == Some(wanted),
     }
 }
@@ -46,6 +53,20 @@ fn matches(key: &str, actual: &str, wanted: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `service rm $(service ls -q -f … -f …)` removed too much.
+    #[test]
+    fn all_labels_must_be_there_as_they_are_written() {
+        let found = |labels: &[&str]| {
+            let filters: Vec<_> = labels.iter().map(|it| ("label".to_owned(), (*it).to_owned())).collect();
+            let rows = vec![Row::default().field("Labels", "old=yes,tier=front")];
+            filter(rows, &filters, &[("label", "Labels", ANY)]).unwrap().len()
+        };
+        assert_eq!(
+            [found(&[]), found(&["tier=front", "old"]), found(&["tier=front", "new"]), found(&["TIER"])],
+            [1, 1, 0, 0]
+        );
+    }
 
     #[test]
     fn a_value_that_nothing_can_have_is_refused() {

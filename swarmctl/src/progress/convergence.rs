@@ -234,7 +234,10 @@ impl Picture {
             let for_good = self.broke(task) && self.since_change(now) >= REPLACED_WITHIN;
             let last = ended.max_by_key(|task| task.meta.map(|meta| meta.created_at)).unwrap_or(task);
             // Its agent told the exit code; what the managers make of it may not be known yet.
-            let told = last.status.as_ref().filter(|status| status.error.is_empty());
+            let told = last
+                .status
+                .as_ref()
+                .filter(|it| it.error.is_empty() || it.state() == v1::TaskState::Complete);
             let why = match told.and_then(|status| status.exit_code) {
                 Some(0) => "it ended by itself".to_owned(),
                 Some(code) => format!("exit code {code}"),

@@ -135,8 +135,8 @@ fn interrupted() -> Status {
 fn leaves_data(slots: &[String]) -> Status {
     let service = slots[0].rsplit_once('.').map_or(slots[0].as_str(), |(service, _)| service);
     Status::failed_precondition(format!(
-        "this node has the data of {}, which would wait for it for ever. To have them start elsewhere, without that data: on a \
-         manager, swarmctl node update --availability drain for this node, then swarmctl service relocate {service}; to leave \
+        "this node has the data of {}, which would wait for it for ever. To take their volumes along: on a manager, swarmctl node \
+         update --availability drain --move-data for this node. To have them start elsewhere, without that data: swarmctl node update --availability drain for this node, then swarmctl service relocate {service}; to leave \
          all the same: swarmctl cluster leave --force",
         slots.join(", ")
     ))

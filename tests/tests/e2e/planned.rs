@@ -156,7 +156,7 @@ fn a_node_with_data_says_how_to_leave_all_the_same() {
     let create = [&["service", "create", "--name", "db"], &mount[..], &["busybox:1"]].concat();
     cluster.ctl_ok(&create);
     let refused = cluster.ctl_at(2, &["cluster", "leave"]);
-    let ways = ["db.1", "service relocate db", "--force"];
+    let ways = ["db.1", "--move-data", "service relocate db", "--force"];
     assert!(refused.code == 1 && ways.iter().all(|way| refused.stderr.contains(way)), "{refused:?}");
     assert_eq!(cluster.running("db").len(), 1, "it goes on");
     let forced = cluster.ctl_at(2, &["cluster", "leave", "--force"]);

@@ -63,3 +63,36 @@ fn the_status_names_what_is_wrong_and_its_commands_mend_it() {
     });
     cluster.ctl_fails(&["explain", "hgo"], 1, "did you mean hog?");
 }
+
+#[test]
+fn data_is_not_given_up_or_written_twice_by_a_slip() {
+    let mut cluster = Cluster::start(2);
+    let path = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    let data = cluster.directory().join("bound");
+    std::fs::create_dir(&data).expect("a directory");
+    let mount = format!("type=bind,source={},target=/data", data.display());
+    let slow = "trap 'sleep 2; echo ends >> /data/log; exit' TERM; echo begins >> /data/log; while :; do sleep 0.1; done";
+    let create = ["service", "create", "--name", "db", "--update-monitor", "1s", "--mount", &mount];
+    let create =
+        [&create[..], &["--constraint", "node.hostname==node-2", "busybox:1", "sh", "-c", slow]].concat();
+    cluster.ctl_ok(&create);
+    cluster.ctl_ok(&["service", "rm", "db"]);
+    cluster.ctl_ok(&create);
+    assert_eq!(std::fs::read_to_string(data.join("log")).expect("it wrote"), "begins\nends\nbegins\n");
+
+    let on = |node: &str| cluster.ctl_ok(&["service", "ps", "-q", "--filter", &format!("node={node}"), "db"]);
+    let id = cluster.ctl_ok(&["node", "ls", "-q", "--filter", "name=node-2"]);
+    assert_eq!([on(id.trim()), on("node-2"), on("self")].map(|ids| ids.lines().count()), [1, 1, 0]);
+    cluster.ctl_fails(
+        &["service", "update", "--rollback", "--replicas", "2", "db"],
+        64,
+        "cannot be combined",
+    );
+    cluster.ctl_fails(&["service", "update", "--rollback", "db"], 1, "no earlier revision");
+
+    cluster.crash_host(2);
+    cluster.wait_node(2, "Down");
+    cluster.ctl_fails(&["node", "rm", "node-2"], 1, "has the data of db.1");
+    cluster.ctl_ok(&["node", "rm", "--force", "node-2"]);
+}

@@ -66,12 +66,13 @@ fn mode(spec: &v1::ServiceSpec) -> Value {
     match spec.mode.and_then(|mode| mode.mode) {
         None => json!({ "Replicated": { "Replicas": 1 } }),
         Some(Mode::Replicated(it)) => json!({ "Replicated": { "Replicas": it.replicas } }),
-        Some(Mode::Global(_)) => json!({ "Global": {} }),
+        // Not empty as Docker's, which `{{if}}` would take for false.
+        Some(Mode::Global(_)) => json!({ "Global": { "TasksPerNode": 1 } }),
         Some(Mode::ReplicatedJob(it)) => json!({ "ReplicatedJob": {
             "TotalCompletions": it.total_completions,
             "MaxConcurrent": if it.max_concurrent == 0 { it.total_completions } else { it.max_concurrent },
         } }),
-        Some(Mode::GlobalJob(_)) => json!({ "GlobalJob": {} }),
+        Some(Mode::GlobalJob(_)) => json!({ "GlobalJob": { "TasksPerNode": 1 } }),
     }
 }
 
