@@ -70,6 +70,7 @@ impl State {
         let parameters = tunnel.parameters;
         tables.nodes = tables.node_addresses(config.data_address);
         tables.open_to_tasks.clone_from(&config.open_to_tasks);
+        let programs = Programs::open(&tables)?;
         let mut state = Self {
             route,
             netfilter,
@@ -83,7 +84,7 @@ impl State {
             chains: BTreeSet::new(),
             structure: Structure::new(),
             stale: true,
-            programs: Programs::open()?,
+            programs,
             can_hash: None,
             gone: None,
             repairs: 0,

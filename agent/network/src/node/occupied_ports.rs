@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::backend_slots;
 use super::kernel_state::State;
 use super::mesh::note;
-use super::set_elements::{Changes, Port};
+use super::set_elements::{Changes, Port, Tables};
 use crate::conntrack::Senders;
 use crate::listeners::{Listener, Listeners, Reach};
 use crate::netlink::NetlinkError;
@@ -30,8 +30,11 @@ pub struct Programs {
 }
 
 impl Programs {
-    pub fn open() -> Result<Self, NetlinkError> {
-        Ok(Self { listeners: Listeners::open()?, left: BTreeMap::new(), free_since: BTreeMap::new() })
+    /// `tables`: as the daemon before this one left them.
+    pub fn open(tables: &Tables) -> Result<Self, NetlinkError> {
+        let left = tables.loopback.iter().filter(|port| !tables.ports.contains_key(port));
+        let left = left.map(|port| (*port, Vec::new())).collect();
+        Ok(Self { listeners: Listeners::open()?, left, free_since: BTreeMap::new() })
     }
 
     /// No further port is left to anybody where the kernel does not tell who listens.
@@ -101,7 +104,8 @@ impl State {
                 .get(port)
                 .is_some_and(|it| it.reach == Reach::Loopback && (it.is_of_system() || was_first(port)))
         };
-        let after: BTreeSet<Port> = published.filter(inside).collect();
+        let after: BTreeSet<Port> =
+            published.filter(inside).chain(self.programs.left.keys().copied()).collect();
         for &port in after.difference(&self.tables.loopback) {
             changes.loopback(port, false, true);
         }

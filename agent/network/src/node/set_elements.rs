@@ -33,7 +33,8 @@ pub struct Tables {
     pub host_ports: BTreeMap<Port, SocketAddrV4>,
     /// Ports of nodes that tasks may use: the operator's choice.
     pub open_to_tasks: BTreeSet<Port>,
-    /// Published ports that programs of this machine have on loopback addresses.
+    /// Published ports that programs of this machine have on loopback addresses. One that is not among `ports` is theirs on
+    /// all addresses: so the next daemon knows it.
     pub loopback: BTreeSet<Port>,
     /// Tasks that reach nothing but their networks.
     pub confined: BTreeSet<Ipv4Addr>,
@@ -183,6 +184,10 @@ impl Tables {
             targets: set(TARGETS)?.iter().filter_map(decode_target).collect(),
             host_ports: set(HOST_PORTS)?.iter().filter_map(decode_host_port).collect(),
             confined: set(CONFINED)?.iter().filter_map(|element| decode_address(&element.key)).collect(),
+            loopback: set(LOOPBACK_PROGRAMS)?
+                .iter()
+                .filter_map(|element| decode_port(&element.key))
+                .collect(),
             ..Self::default()
         })
     }

@@ -32,14 +32,15 @@ fn a_port_that_a_program_has_is_left_to_it() {
 fn a_program_that_restarts_keeps_its_port() {
     with_nodes(2, |world| {
         let task = world.task(2, 0, "web.1");
-        let start = || Server::start(world.hosts.netns_fd(1).unwrap(), "sshd", PORT);
-        let sshd = start();
+        let sshd = Server::start(world.hosts.netns_fd(1).unwrap(), "sshd", PORT);
         world.publish(PORT, &[&task]);
         drop(sshd);
+        // An upgrade may restart both.
+        world.open(1);
         world.publish(PORT, &[&task]);
         // The node looks every two seconds.
         std::thread::sleep(std::time::Duration::from_millis(2_200));
-        let _sshd = start();
+        let _sshd = Server::start(world.hosts.netns_fd(1).unwrap(), "sshd", PORT);
         assert_eq!(world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name, "sshd");
     });
 }
