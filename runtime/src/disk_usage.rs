@@ -19,25 +19,48 @@ const MAX_DEEPER: usize = 64;
 /// The unit in which a file tells its blocks, whatever the file system's is.
 const BLOCK_BYTES: u64 = 512;
 
-/// Bytes on disk of what the container in this directory wrote. Ends as soon as there are more than `enough`. A file
-/// counts as `least_per_file` at the least.
-pub fn written_bytes(directory: &Path, enough: u64, least_per_file: u64) -> io::Result<u64> {
+/// What a container wrote to its own file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Written {
+    /// On disk. A file counts as [`Self::FILE_BYTES`] at the least, so that a limit of bytes bounds inodes too.
+    pub bytes: u64,
+    /// With directories, and each name of a file.
+    pub files: u64,
+}
+
+impl Written {
+    /// What a small file takes.
+    pub const FILE_BYTES: u64 = 4 << 10;
+    /// Of a container that has made its files too deep to be counted.
+    pub const HIDDEN: Self = Self { bytes: u64::MAX, files: u64::MAX };
+}
+
+/// Of the container in this directory. Ends as soon as there are more than `enough` bytes.
+pub fn written(directory: &Path, enough: u64) -> io::Result<Written> {
     let directory = openat(CWD, directory, flags(), Mode::empty())?;
-    let mut count = Count { bytes: 0, enough, least_per_file, entries: u64::MAX, deeper: Vec::new() };
+    let mut count = Count {
+        bytes: 0,
+        files: 0,
+        enough,
+        least_per_file: Written::FILE_BYTES,
+        entries: u64::MAX,
+        deeper: Vec::new(),
+    };
     for part in WRITTEN {
         match openat(&directory, part, flags(), Mode::empty()) {
             Ok(part) => count.add(part)?,
             Err(error) => ignore_change(error)?,
         }
     }
-    Ok(count.bytes)
+    Ok(if count.entries == 0 { Written::HIDDEN } else { Written { bytes: count.bytes, files: count.files } })
 }
 
 /// Bytes on disk of what is in a directory that containers write to, and whether that is all: no more files and directories
 /// are looked at than `entries`.
 pub fn stored_bytes(directory: &Path, entries: u64) -> io::Result<(u64, bool)> {
     let directory = openat(CWD, directory, flags(), Mode::empty())?;
-    let mut count = Count { bytes: 0, enough: u64::MAX, least_per_file: 0, entries, deeper: Vec::new() };
+    let mut count =
+        Count { bytes: 0, files: 0, enough: u64::MAX, least_per_file: 0, entries, deeper: Vec::new() };
     count.add(directory)?;
     Ok((count.bytes, count.entries > 0))
 }
@@ -56,6 +79,7 @@ fn ignore_change(error: Errno) -> io::Result<()> {
 
 struct Count {
     bytes: u64,
+    files: u64,
     enough: u64,
     least_per_file: u64,
     /// That may still be looked at.
@@ -87,6 +111,7 @@ impl Count {
                 continue;
             }
             self.entries -= 1;
+            self.files += 1;
             let file = match statx(directory, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
                 Ok(file) => file,
                 Err(error) => {
@@ -106,8 +131,7 @@ impl Count {
                 Ok(inner) if level < LEVELS => self.add_content(inner.as_fd(), level + 1)?,
                 Ok(inner) if self.deeper.len() < MAX_DEEPER => self.deeper.push(inner),
                 Ok(_) => {
-                    let too_much = self.enough.checked_add(1).unwrap_or(0);
-                    (self.bytes, self.entries) = (self.bytes.max(too_much), 0);
+                    self.entries = 0;
                     break;
                 }
                 Err(error) => ignore_change(error)?,

@@ -45,7 +45,7 @@ mod sys;
 pub use cgroup::CgroupError;
 pub use confidential::{Confidential, GivenFile};
 pub use container::{Container, Process, Usage};
-pub use disk_usage::stored_bytes;
+pub use disk_usage::{Written, stored_bytes};
 pub use error::{AdoptError, ContainerError, OpenError, RemoveError, SessionError, StartError};
 pub use exec_session::{CopySpec, ExecSpec, Opening, Session, SessionEvent, Streams, WindowSize};
 pub use exit::{Exit, Outcome};

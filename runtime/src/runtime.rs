@@ -16,7 +16,7 @@ use crate::cgroup::{Cgroup, Cpusets, DeviceProgram, DeviceRule, Layout};
 use crate::container::{Container, ended};
 use crate::container_directory::{Directory, Launch, OWN, State, WRITTEN};
 use crate::devices;
-use crate::disk_usage::written_bytes;
+use crate::disk_usage::{Written, written};
 use crate::error::{AdoptError, OpenError, RemoveError, StartError};
 use crate::exit::Exit;
 use crate::hung_paths::UnansweredPaths;
@@ -313,14 +313,13 @@ impl Runtime {
         }
     }
 
-    /// Bytes on disk of what a container has written to its own file system; once there are more than `enough`, the
-    /// count ends. A file counts as `least_per_file` at the least, as an empty one takes an inode. Files that are open but
-    /// have no name any more are not seen.
+    /// What a container has written to its own file system; once there are more than `enough` bytes, the
+    /// count ends. Files that are open but have no name any more are not seen.
     ///
     /// # Errors
     /// Where its files cannot be read.
-    pub fn written_bytes(&self, id: &str, enough: u64, least_per_file: u64) -> io::Result<u64> {
-        written_bytes(self.directory(id).path(), enough, least_per_file)
+    pub fn written(&self, id: &str, enough: u64) -> io::Result<Written> {
+        written(self.directory(id).path(), enough)
     }
 
     /// The layers of every container that has not ended, as it was started with them. What is still being started may

@@ -77,11 +77,13 @@ fn what_an_ended_container_wrote_is_given_back_and_its_output_stays() {
     let files = |id: &str| host.home.path().join("run").join(id).join("upper");
 
     assert!(files("ended").join("big").exists());
-    let written = host.runtime.written_bytes("ended", u64::MAX, 0).unwrap();
+    let written = host.runtime.written("ended", u64::MAX).unwrap().bytes;
     assert!((1 << 20..2 << 20).contains(&written), "{written}");
-    assert!(host.runtime.written_bytes("runs", u64::MAX, 0).unwrap() < 1 << 20);
+    let little = host.runtime.written("runs", u64::MAX).unwrap();
+    assert!(little.bytes < 1 << 20);
     std::fs::write(files("runs").join("empty"), "").unwrap();
-    assert!(host.runtime.written_bytes("runs", u64::MAX, 1 << 30).unwrap() >= 1 << 30, "it takes an inode");
+    let more = host.runtime.written("runs", u64::MAX).unwrap();
+    assert_eq!((more.files - little.files, more.bytes - little.bytes), (1, 4 << 10), "it takes an inode");
     assert_eq!(host.runtime.layers_in_use().unwrap().len(), 1, "by the one that runs");
     for id in ["ended", "runs"] {
         host.runtime.discard_files(id).unwrap();

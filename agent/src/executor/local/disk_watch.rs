@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use swarm_agent_core::Event;
 use swarm_image::Room;
 use swarm_model::TaskId;
+use swarm_runtime::Written;
 use tokio::task::JoinHandle;
 
 use super::{Local, containers};
@@ -35,10 +36,6 @@ const GREEDY_PART: u64 = 8;
 const LATELY: Duration = Duration::from_secs(3600);
 /// Such a container is counted again after everybody wrote this part of the disk, or of what is kept of a full one.
 const STEP_PART: u64 = 16;
-/// What an empty file counts towards a limit: as a small one, so that the limit bounds inodes too.
-const FILE_BYTES: u64 = 4 << 10;
-/// After one was ended, for its files to be removed.
-const RECOVERY: Duration = Duration::from_secs(30);
 
 /// Tells the core whenever the disk becomes nearly full or cannot be written to, and when it can be used again.
 pub(super) async fn watch_room(node: Arc<Local>) {
@@ -101,12 +98,13 @@ fn make_file(directory: &Path) -> io::Result<()> {
 
 /// Ends containers that filled more of the disk than they may.
 pub(super) async fn watch_writers(node: Arc<Local>) {
-    let mut writers = Writers::default();
+    let mut writers =
+        [Measure::Bytes, Measure::Inodes].map(|measure| Writers { measure, ..Writers::default() });
     let mut pause = LOOK_EVERY;
     while node.rest(pause).await {
         let (worker, begun) = (Arc::clone(&node), Instant::now());
         let looked = tokio::task::spawn_blocking(move || {
-            writers.look(&worker);
+            writers.iter_mut().for_each(|writers| writers.look(&worker));
             writers
         });
         let Ok(after) = looked.await else { return };
@@ -132,18 +130,46 @@ impl Local {
     }
 }
 
+/// What a disk can run out of.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Measure {
+    #[default]
+    Bytes,
+    /// By the same rules, as a disk of its own on which each file takes [`Written::FILE_BYTES`].
+    Inodes,
+}
+
+impl Measure {
+    fn room(self, room: Room) -> Room {
+        let bytes = |inodes: u64| inodes.saturating_mul(Written::FILE_BYTES);
+        match self {
+            Self::Bytes => room,
+            Self::Inodes => {
+                Room { free_bytes: bytes(room.free_inodes), total_bytes: bytes(room.total_inodes), ..room }
+            }
+        }
+    }
+
+    fn of(self, written: Written) -> u64 {
+        match self {
+            Self::Bytes => written.bytes,
+            Self::Inodes => written.files.saturating_mul(Written::FILE_BYTES),
+        }
+    }
+}
+
 /// Who filled how much of the disk.
 #[derive(Debug, Default)]
 struct Writers {
+    measure: Measure,
     free_bytes: u64,
-    free_inodes: u64,
-    /// By everybody, since the first look. Inodes count as [`inode_bytes`].
+    /// Not the free ones: XFS reckons those from the free bytes.
+    used_inodes: u64,
+    /// By everybody, since the first look.
     written_bytes: u64,
     counts: BTreeMap<TaskId, Count>,
     /// The container that was counted last: the next look begins behind it.
     last: Option<TaskId>,
-    /// Until then a full disk is being freed.
-    recovering: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -160,20 +186,20 @@ struct Count {
 
 impl Writers {
     fn look(&mut self, node: &Local) {
-        let Ok(room) = Room::of(&node.config.directory) else { return };
+        let Ok(room) = Room::of(&node.config.directory).map(|room| self.measure.room(room)) else { return };
         self.note(&room);
-        let limits = node.disk_limits();
+        let mut limits = node.disk_limits();
+        limits.retain(|_, limit| self.measure == Measure::Bytes || limit.is_none());
         self.counts.retain(|task, _| limits.contains_key(task));
         let begun = Instant::now();
         for (task, limit) in self.due(&limits, &room) {
             let at = self.written_bytes;
-            let least = if limit.is_some() { FILE_BYTES } else { inode_bytes(&room) };
             self.last = Some(task);
-            match node.runtime.written_bytes(&task.to_string(), limit.unwrap_or(u64::MAX), least) {
-                Ok(bytes) => {
-                    let count = self.count(task, bytes, at, Instant::now());
-                    if let Some(limit_bytes) = self.exceeded(count, limit, &room) {
-                        return self.end(node, task, limit_bytes);
+            match node.runtime.written(&task.to_string(), limit.unwrap_or(u64::MAX)) {
+                Ok(written) => {
+                    let count = self.count(task, self.measure.of(written), at, Instant::now());
+                    if let Some(limit_bytes) = Self::exceeded(count, limit, &room) {
+                        return Self::end(node, task, limit_bytes);
                     }
                 }
                 Err(error) => {
@@ -187,9 +213,10 @@ impl Writers {
     }
 
     fn note(&mut self, room: &Room) {
-        let files = self.free_inodes.saturating_sub(room.free_inodes).saturating_mul(inode_bytes(room));
+        let used_inodes = room.total_inodes.saturating_sub(room.free_inodes);
+        let files = used_inodes.saturating_sub(self.used_inodes).saturating_mul(Written::FILE_BYTES);
         self.written_bytes += self.free_bytes.saturating_sub(room.free_bytes).max(files);
-        (self.free_bytes, self.free_inodes) = (room.free_bytes, room.free_inodes);
+        (self.free_bytes, self.used_inodes) = (room.free_bytes, used_inodes);
     }
 
     /// Those whose count may matter by now, beginning behind the last one.
@@ -223,36 +250,30 @@ impl Writers {
     }
 
     /// The limit that a container is beyond.
-    fn exceeded(&self, count: Count, limit: Option<u64>, room: &Room) -> Option<u64> {
+    fn exceeded(count: Count, limit: Option<u64>, room: &Room) -> Option<u64> {
         // In whole MiB, to be read.
         let greed = (room.total_bytes / GREEDY_PART) >> 20 << 20;
-        let waits = self.recovering.is_some_and(|until| count.when < until);
         match limit {
             Some(limit) => (count.bytes > limit).then_some(limit),
             None => {
                 let lately = count.bytes.saturating_sub(count.before.1);
-                (is_short(room) && !waits && count.grows && lately > greed).then_some(greed)
+                let fills = count.grows && lately > greed || count.bytes == Written::HIDDEN.bytes;
+                (is_short(room) && fills).then_some(greed)
             }
         }
     }
 
-    fn end(&mut self, node: &Local, task: TaskId, limit_bytes: u64) {
+    fn end(node: &Local, task: TaskId, limit_bytes: u64) {
         tracing::warn!(task.id = %task, limit_bytes, "a container filled more of the disk than it may, and is killed");
         if let Some(local) = node.tasks.lock().get_mut(&task) {
             local.wrote_too_much = Some(limit_bytes);
         }
         containers::kill(node, task);
-        self.recovering = Some(Instant::now() + RECOVERY);
     }
 }
 
 fn is_short(room: &Room) -> bool {
-    room.shortage().is_some()
-}
-
-/// An inode's share of the disk: who takes an eighth of them has filled an eighth of it.
-fn inode_bytes(room: &Room) -> u64 {
-    room.total_bytes.checked_div(room.total_inodes).unwrap_or(0).max(FILE_BYTES)
+    room.free_bytes < room.kept_bytes()
 }
 
 #[cfg(test)]
@@ -295,15 +316,29 @@ mod tests {
     fn a_disk_is_also_filled_with_empty_files() {
         let task = TaskId::from_u128(1);
         let limits = BTreeMap::from([(task, None)]);
-        let room = |free_inodes| Room { free_inodes, total_inodes: 100_000, ..room(800 * MIB) };
+        let room = |free_inodes| {
+            Measure::Inodes.room(Room { free_inodes, total_inodes: 100_000, ..room(800 * MIB) })
+        };
         let (mut writers, now) = (Writers::default(), Instant::now());
         writers.note(&room(90_000));
         writers.count(task, 0, writers.written_bytes, now);
         let full = room(10);
         writers.note(&full);
         assert_eq!(writers.due(&limits, &full), [(task, None)]);
-        let count = writers.count(task, 89_990 * inode_bytes(&full), writers.written_bytes, now);
-        assert_eq!(writers.exceeded(count, None, &full), Some(200 * MIB));
+        let bytes = Measure::Inodes.of(Written { bytes: 0, files: 89_990 });
+        let count = writers.count(task, bytes, writers.written_bytes, now);
+        assert!(Writers::exceeded(count, None, &full).is_some());
+    }
+
+    #[test]
+    fn inodes_that_xfs_can_no_longer_make_were_not_written() {
+        let xfs =
+            |free: u64| Room { free_inodes: free / 512, total_inodes: 1_000 + free / 512, ..room(free) };
+        let mut writers = Writers::default();
+        writers.note(&xfs(100 * MIB));
+        let before = writers.written_bytes;
+        writers.note(&xfs(10 * MIB));
+        assert_eq!(writers.written_bytes - before, 90 * MIB);
     }
 
     #[test]
@@ -313,15 +348,20 @@ mod tests {
         let begin = Instant::now();
         let (full, roomy) = (room(MIB), room(800 * MIB));
         let large = writers.count(task, 900 * MIB, 0, begin);
-        assert_eq!(writers.exceeded(large, None, &full), None, "it has been so large for long");
-        assert_eq!(writers.exceeded(large, Some(100 * MIB), &roomy), Some(100 * MIB));
+        assert_eq!(Writers::exceeded(large, None, &full), None, "it has been so large for long");
+        assert_eq!(Writers::exceeded(large, Some(100 * MIB), &roomy), Some(100 * MIB));
         let grown = writers.count(task, 1_101 * MIB, 0, begin + LATELY / 2);
-        assert_eq!(writers.exceeded(grown, None, &full), Some(200 * MIB));
-        assert_eq!(writers.exceeded(grown, None, &roomy), None);
+        assert_eq!(Writers::exceeded(grown, None, &full), Some(200 * MIB));
+        assert_eq!(Writers::exceeded(grown, None, &roomy), None);
         let idle = writers.count(task, 1_102 * MIB, 400 * MIB, begin + LATELY / 2);
-        assert_eq!(writers.exceeded(idle, None, &full), None, "another one fills it");
+        assert_eq!(Writers::exceeded(idle, None, &full), None, "another one fills it");
         writers.count(task, 1_110 * MIB, 0, begin + LATELY * 2);
         let slow = writers.count(task, 1_150 * MIB, 0, begin + LATELY * 3);
-        assert_eq!(writers.exceeded(slow, None, &full), None);
+        assert_eq!(Writers::exceeded(slow, None, &full), None);
+        let hidden = writers.count(TaskId::from_u128(2), Written::HIDDEN.bytes, 0, begin);
+        assert_eq!(
+            [&full, &roomy].map(|room| Writers::exceeded(hidden, None, room)),
+            [Some(200 * MIB), None]
+        );
     }
 }
