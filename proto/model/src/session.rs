@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -275,17 +276,18 @@ impl Assignment {
             || !own.is_empty() && ports(&other.ports).iter().any(|port| own.contains(port))
     }
 
-    /// Whether both write to the same volume or directory of the node.
+    /// Whether both write to the same volume or directory of the node. Judged by names: links are not followed.
     pub fn shares_data(&self, other: &Self) -> bool {
-        self.written_sources().any(|own| other.written_sources().any(|it| it == own))
+        self.written_sources()
+            .any(|own| other.written_sources().any(|it| it.starts_with(own) || own.starts_with(it)))
     }
 
     /// Names of volumes, and paths, which no such name is.
-    fn written_sources(&self) -> impl Iterator<Item = &str> {
+    fn written_sources(&self) -> impl Iterator<Item = &Path> {
         let mounts = self.spec.container.mounts.iter().filter(|mount| mount.holds_data());
         mounts.filter_map(|mount| match &mount.kind {
-            MountKind::Volume { name, .. } => Some(name.as_str()),
-            MountKind::Bind { source } => Some(source.trim_end_matches('/')),
+            MountKind::Volume { name, .. } => Some(Path::new(name)),
+            MountKind::Bind { source } => Some(Path::new(source)),
             MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => None,
         })
     }
