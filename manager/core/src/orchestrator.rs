@@ -41,7 +41,7 @@ mod tests;
 
 use swarm_model::{TaskId, Timestamp};
 
-pub(crate) use clean_slots::{is_clean, may_leave_out};
+pub(crate) use clean_slots::{is_at_rest, is_clean, may_leave_out};
 pub use input::{
     Carrier, NodeCondition, Observed, Place, Places, Room, ServiceInput, SlotData, TaskInput, Waits,
 };

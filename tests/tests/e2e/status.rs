@@ -93,6 +93,6 @@ fn data_is_not_given_up_or_written_twice_by_a_slip() {
 
     cluster.crash_host(2);
     cluster.wait_node(2, "Down");
-    cluster.ctl_fails(&["node", "rm", "node-2"], 1, "has the data of db.1");
+    cluster.ctl_fails(&["node", "rm", "node-2"], 1, "has data (db.1)");
     cluster.ctl_ok(&["node", "rm", "--force", "node-2"]);
 }

@@ -1,8 +1,8 @@
 //! Members: admission, what the operator sets on them, removal.
 
 use swarm_model::{
-    Availability, Cluster, EngineDescription, Node, NodeId, NodeRole, NodeSpec, NodeState, SpecError,
-    Timestamp,
+    AbsenceCause, Availability, Cluster, EngineDescription, Node, NodeId, NodeRole, NodeSpec, NodeState,
+    SpecError, Timestamp,
 };
 
 use super::{Admission, Admitted, Claims, Command, Decision, MAX_NODE_LABEL_BYTES, MAX_NODE_LABELS, Subject};
@@ -133,6 +133,9 @@ pub struct RemoveNode {
     pub force: bool,
 }
 
+/// Of the data that a refusal names.
+const MAX_NAMED: usize = 10;
+
 impl Command for RemoveNode {
     type Answer = ();
     const NEEDS_SPACE: bool = false;
@@ -157,6 +160,18 @@ impl Command for RemoveNode {
         if !self.force && (admission.node_state)(node.id) != NodeState::Down {
             return Err(ApiError::FailedPrecondition(format!(
                 "node {name} is not down; run `swarmctl cluster leave` on it first, or remove it with --force"
+            )));
+        }
+        // One that left was told of its data then.
+        let has_left = node.absence.as_ref().is_some_and(|absence| absence.cause == AbsenceCause::Left);
+        let data =
+            admission.store.data_by_node().filter(|(owner, _)| *owner == node.id && !self.force && !has_left);
+        let data: Vec<String> = data.map(|(_, what)| what).take(MAX_NAMED).collect();
+        if !data.is_empty() {
+            return Err(ApiError::FailedPrecondition(format!(
+                "node {name} has data ({}), which is there again when it is back; a node that was removed is not let in again. If it \
+                 is lost for good: `swarmctl node rm --force {name}`",
+                data.join(", ")
             )));
         }
         Ok(Decision::Propose(Admitted {

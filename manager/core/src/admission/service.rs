@@ -157,7 +157,8 @@ impl Command for UpdateService {
             None if revision == service.revision => service.update.clone(),
             None if is_quiet => Some(UpdateStatus {
                 state: UpdateState::Completed,
-                started_at: admission.now,
+                // Services that it depends on are compared with this: since then its tasks are what they are.
+                started_at: service.update.as_ref().map_or(service.created_at, |update| update.started_at),
                 completed_at: Some(admission.now),
                 message: "update completed: no task had to be replaced".to_owned(),
                 from_revision: service.revision,
@@ -374,12 +375,7 @@ pub(super) fn is_paused(update: &UpdateStatus) -> bool {
 /// Whether a change that no task notices, as of a label, is a revision all the same: else `service rollback` would take back the
 /// update before it, too. It is part of an update that goes on, and a job would be run again for it.
 fn is_quiet_revision(service: &Service, spec: &ServiceSpec) -> bool {
-    let is_over = |update: &UpdateStatus| {
-        matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
-    };
-    let is_at_rest =
-        service.update.as_ref().is_some_and(|it| is_over(it) && it.to_revision == service.revision);
-    is_at_rest
+    orchestrator::is_at_rest(service)
         && !spec.mode.is_job()
         && ServiceSpec { mode: service.spec.mode, ..spec.clone() } != *service.spec
 }

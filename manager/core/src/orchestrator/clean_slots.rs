@@ -15,7 +15,7 @@ pub(crate) fn may_leave_out(service: &Service, removed: bool, slots: usize) -> b
 }
 
 /// Neither is an update under way, nor one to be announced.
-fn is_at_rest(service: &Service) -> bool {
+pub(crate) fn is_at_rest(service: &Service) -> bool {
     match &service.update {
         None => service.revisions.len() <= 1,
         Some(update) => {

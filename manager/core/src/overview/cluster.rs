@@ -66,7 +66,7 @@ fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let problem = |((service, port), programs): ((ServiceId, HostPort), Vec<String>)| {
         let subject = service_subject(view.store.service(service)?);
         let cause = format!(
-            "port {port} is also that of {}: there it leads to the program if that had it first, and not to the service",
+            "port {port} is also that of {}: there it leads to the program if that had it first, and not to the service. End the program, or publish another port",
             wording::list(&programs, programs.len())
         );
         Some(warning(&format!("port {port}"), subject, "shares a port", now, cause))
@@ -84,7 +84,7 @@ fn excluded(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
             Some((task.slot, view.excluded_from_data(service, task, node)?))
         })?;
         let cause = format!("{}.{slot}: {}", wording::short_name(&service.spec), reason.why);
-        let remedies = reason.ways.into_iter().map(|way| Remedy::anywhere(way.command)).collect();
+        let remedies = reason.ways.iter().map(Remedy::from).collect();
         let id = format!("constraint {}", service.id);
         Some(Problem {
             remedies,

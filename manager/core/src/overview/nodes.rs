@@ -21,7 +21,12 @@ pub(crate) fn name(node: &Node) -> String {
     if is_plain { hostname.clone() } else { node.id.to_string() }
 }
 
-pub(super) fn problem(view: &LeaderView<'_>, glance: &NodeGlance, now: Timestamp) -> Option<Problem> {
+pub(super) fn problem(
+    view: &LeaderView<'_>,
+    glance: &NodeGlance,
+    has_data: impl Fn() -> bool,
+    now: Timestamp,
+) -> Option<Problem> {
     let node = &glance.view.node;
     let name = name(node);
     let fleet = &view.leader.fleet;
@@ -44,8 +49,9 @@ pub(super) fn problem(view: &LeaderView<'_>, glance: &NodeGlance, now: Timestamp
         // They are told of together.
         NodeState::Unknown => None,
         NodeState::Down => {
-            let force = if is_manager { "--force " } else { "" };
-            let remove = Remedy::anywhere(format!("swarmctl node rm {force}{name}"));
+            let force = if is_manager || has_data() { "--force " } else { "" };
+            let caution = if has_data() { "gives up the data that is on it" } else { "" };
+            let remove = Remedy::anywhere(format!("swarmctl node rm {force}{name}")).with_caution(caution);
             let has_left = fleet.absence(node.id) == Some(Some(AbsenceCause::Left));
             let cause = match (has_left, is_manager) {
                 (true, _) => "it left the cluster".to_owned(),

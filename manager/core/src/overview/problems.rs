@@ -3,7 +3,8 @@
 //! A service that lacks tasks since a node is down belongs to that node's problem; one that waits for another to that one's; those
 //! whose nodes refuse the same image are one, and a stack that failed belongs to its services.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{NodeId, ServiceId, Timestamp};
 
@@ -41,8 +42,12 @@ impl Problems {
         now: Timestamp,
     ) -> Self {
         let mut problems = Self::default();
+        let with_data =
+            LazyCell::new(|| view.store.data_by_node().map(|(node, _)| node).collect::<BTreeSet<_>>());
         for glance in glances {
-            if let Some(problem) = nodes::problem(view, glance, now) {
+            if let Some(problem) =
+                nodes::problem(view, glance, || with_data.contains(&glance.view.node.id), now)
+            {
                 problems.of_nodes.insert(glance.view.node.id, problems.found.len());
                 problems.found.push(problem);
             }
@@ -147,11 +152,8 @@ impl Problems {
             problem.cause.push_str(&trouble.sentence(&glance.service));
         }
         // To give the node up comes last.
-        let mut last = problem.remedies.pop();
+        let last = problem.remedies.pop();
         let room = trouble.remedies(&glance.service, glance.summary.running);
-        if room.iter().any(|remedy| !remedy.caution.is_empty()) {
-            last = last.map(|remove| remove.with_caution("gives up the data that is on it"));
-        }
         add(&mut problem.remedies, room.into_iter().take(1).collect());
         problem.remedies.extend(last);
     }

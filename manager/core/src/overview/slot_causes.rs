@@ -73,10 +73,7 @@ impl Trouble {
             }
             Why::Refused(reason) => commands.extend(login(reason)),
             Why::NoPlace(reason) if reason.ways.is_empty() => commands.push(fewer(service, running)),
-            Why::NoPlace(reason) => {
-                let ways = reason.ways.iter();
-                return ways.map(|way| Remedy::anywhere(&way.command).with_caution(&way.caution)).collect();
-            }
+            Why::NoPlace(reason) => return reason.ways.iter().map(Remedy::from).collect(),
             Why::Awaits { other, .. } => commands.push(update(format!("--depends-on-rm {other}"))),
             Why::Paused(_) if service.spec.mode.is_job() => commands.push(update("--force".to_owned())),
             Why::Paused(_) => {

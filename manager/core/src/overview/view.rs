@@ -6,6 +6,7 @@ use std::sync::Arc;
 use swarm_model::{NodeId, ObjectKind, Resources, TaskId, Timestamp};
 
 use crate::api::{EventView, NodeView, TaskView};
+use crate::reason::Way;
 
 /// What [`crate::api::GetOverview`] answers. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -189,5 +190,11 @@ impl Remedy {
 
     pub(super) fn with_caution(self, caution: &str) -> Self {
         Self { caution: caution.to_owned(), ..self }
+    }
+}
+
+impl From<&Way> for Remedy {
+    fn from(way: &Way) -> Self {
+        Self::anywhere(&way.command).with_caution(&way.caution)
     }
 }

@@ -63,6 +63,22 @@ impl Store {
         }
     }
 
+    /// All data that only one node has, with a name for operators: volumes, also those that nothing mounts now, and what slots wrote elsewhere.
+    pub fn data_by_node(&self) -> impl Iterator<Item = (NodeId, String)> {
+        let volumes = self.volumes().filter(|volume| !volume.removed);
+        let volumes =
+            volumes.filter_map(|volume| Some((volume.owner.node?, format!("volume {}", volume.name))));
+        let slots = self.services().filter(|service| service.spec.keeps_data()).flat_map(move |service| {
+            service.data.keys().filter_map(move |slot| {
+                Some((
+                    self.data_node(service, service.revision, *slot)?,
+                    format!("{}.{slot}", service.spec.name),
+                ))
+            })
+        });
+        volumes.chain(slots)
+    }
+
     /// The node that has what tasks of the slot mount: they run there or nowhere. `None`: they may be anywhere.
     pub fn data_node(&self, service: &Service, revision: u64, slot: u32) -> Option<NodeId> {
         let spec = service.revisions.get(&revision).unwrap_or(&service.spec);

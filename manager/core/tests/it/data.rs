@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{RelocateService, UpdateNode};
+use swarm_manager_core::api::{RelocateService, RemoveNode, RemoveService, UpdateNode};
 use swarm_model::{
     Availability, Mount, MountKind, NodeId, OnNodeLoss, PortMode, Protocol, ServiceSpec, TaskState,
 };
@@ -132,6 +132,22 @@ fn a_service_that_may_leave_its_data_for_a_while_stays_with_what_it_wrote_last()
         world.running("db").iter().any(|view| view.task.revision == revision)
     });
     assert_eq!(world.running("db")[0].task.node, home);
+}
+
+#[test]
+fn a_node_with_a_volume_that_nothing_mounts_is_not_removed_by_a_slip() {
+    let mut world = World::with_agents(53, 1, 3);
+    let mut spec = database();
+    spec.task.placement.constraints = vec![swarm_model::Constraint::parse("node.hostname==host-2").unwrap()];
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    world.command(RemoveService("db".to_owned())).unwrap();
+    world.run_for(Duration::from_secs(5));
+    world.vanish(2);
+    world.run_for(Duration::from_secs(10));
+    let mut remove = |force| world.command(RemoveNode { node: "host-2".to_owned(), force });
+    assert!(remove(false).is_err_and(|refusal| refusal.to_string().contains("has data (volume data)")));
+    remove(true).unwrap();
 }
 
 #[test]

@@ -167,6 +167,9 @@ fn it_begins_anew_after_the_other_one_was_replaced() {
     assert_eq!(ids(&world.running("web")), before);
     let old = ids(&world.running("db"));
     update(&mut world, "db", specs::with_image(&db, "2"));
+    // A label that comes meanwhile makes no task new.
+    web.labels.insert("tier".to_owned(), "front".to_owned());
+    update(&mut world, "web", std::sync::Arc::new(web));
     world.run_until("web is new", |world| {
         let is_new = |id: &TaskId| !before.contains(id);
         let begun = ids(&world.tasks("web")).iter().any(is_new);
