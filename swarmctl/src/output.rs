@@ -5,6 +5,7 @@
 mod filter;
 mod template;
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use serde_json::{Map, Value};
@@ -26,19 +27,28 @@ pub enum Format {
 
 /// One line of a list.
 #[derive(Debug, Default)]
-pub struct Row(Vec<(String, Option<&'static str>, Value)>);
+pub struct Row {
+    fields: Vec<(String, Option<&'static str>, Value)>,
+    /// For filters: in the field, a comma may be part of a value.
+    labels: BTreeMap<String, String>,
+}
 
 impl Row {
     /// A column of the table: its header, and the field's name in JSON and templates.
     pub fn column(mut self, header: &'static str, field: &'static str, value: impl Into<Value>) -> Self {
-        self.0.push((field.to_owned(), Some(header), value.into()));
+        self.fields.push((field.to_owned(), Some(header), value.into()));
         self
     }
 
     /// A field that the table does not show.
     pub fn field(mut self, field: &'static str, value: impl Into<Value>) -> Self {
-        self.0.push((field.to_owned(), None, value.into()));
+        self.fields.push((field.to_owned(), None, value.into()));
         self
+    }
+
+    /// The field `Labels`.
+    pub fn labels(self, labels: &BTreeMap<String, String>) -> Self {
+        Self { labels: labels.clone(), ..self }.field("Labels", joined(labels))
     }
 
     pub fn text(&self, field: &str) -> Option<String> {
@@ -47,25 +57,27 @@ impl Row {
 
     /// The fields of an object, as inspect commands print it.
     pub fn from_object(object: Value) -> Self {
-        match object {
-            Value::Object(fields) => {
-                Self(fields.into_iter().map(|(field, value)| (field, None, value)).collect())
-            }
-            other => Self(vec![("Value".to_owned(), None, other)]),
-        }
+        let fields = match object {
+            Value::Object(fields) => fields.into_iter().map(|(field, value)| (field, None, value)).collect(),
+            other => vec![("Value".to_owned(), None, other)],
+        };
+        Self { fields, ..Self::default() }
     }
 
     /// The value at a path such as `Spec.Name`.
     fn get(&self, path: &str) -> Option<&Value> {
         let (field, rest) = path.split_once('.').map_or((path, None), |(field, rest)| (field, Some(rest)));
-        let value =
-            self.0.iter().find(|(name, _, _)| name.eq_ignore_ascii_case(field)).map(|(_, _, value)| value)?;
+        let value = self
+            .fields
+            .iter()
+            .find(|(name, _, _)| name.eq_ignore_ascii_case(field))
+            .map(|(_, _, value)| value)?;
         rest.map_or(Some(value), |rest| rest.split('.').try_fold(value, |value, key| value.get(key)))
     }
 
     pub fn json(&self) -> Value {
         Value::Object(
-            self.0.iter().map(|(field, _, value)| (field.clone(), value.clone())).collect::<Map<_, _>>(),
+            self.fields.iter().map(|(field, _, value)| (field.clone(), value.clone())).collect::<Map<_, _>>(),
         )
     }
 
@@ -75,7 +87,7 @@ impl Row {
             let header = header.map_or_else(|| field.to_uppercase(), str::to_owned);
             (field.clone(), Value::from(header))
         };
-        Value::Object(self.0.iter().map(header).collect())
+        Value::Object(self.fields.iter().map(header).collect())
     }
 }
 
@@ -107,11 +119,11 @@ pub fn print(rows: &[Row], format: &Format, empty: &[&str]) -> Result<()> {
     match format {
         Format::Table => {
             let headers: Vec<&str> = match rows.first() {
-                Some(row) => row.0.iter().filter_map(|(_, header, _)| *header).collect(),
+                Some(row) => row.fields.iter().filter_map(|(_, header, _)| *header).collect(),
                 None => empty.to_vec(),
             };
             let cells = |row: &Row| {
-                row.0.iter().filter(|column| column.1.is_some()).map(|column| text(&column.2)).collect()
+                row.fields.iter().filter(|column| column.1.is_some()).map(|column| text(&column.2)).collect()
             };
             let headers = headers.into_iter().map(str::to_owned).collect();
             write!(
@@ -167,8 +179,8 @@ fn aligned(rows: &[Vec<String>]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// `key=value` pairs joined by commas, for tables and label filters.
-pub fn joined(labels: &std::collections::BTreeMap<String, String>) -> String {
+/// `key=value` pairs joined by commas, for tables.
+pub fn joined(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 

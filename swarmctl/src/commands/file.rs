@@ -134,7 +134,7 @@ fn row(file: &v1::FileObject, full: bool) -> Row {
         .column("UPDATED", "UpdatedAt", ago(meta.updated_at))
         .column("USED BY", "UsedBy", file.used_by.join(", "))
         .field("FullID", file.id.clone())
-        .field("Labels", joined(&file.labels))
+        .labels(&file.labels)
 }
 
 /// In Docker's shape.

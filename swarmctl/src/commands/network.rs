@@ -15,7 +15,7 @@ use super::{each, encryption, print_objects};
 use crate::cli::{CreateNetworkArgs, ListArgs, NetworkCommand, NetworkOption, PruneArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
-use crate::output::{ANY, Row, ago, filter, joined, print, rfc3339, short};
+use crate::output::{ANY, Row, ago, filter, print, rfc3339, short};
 
 pub use connections::connections;
 
@@ -144,7 +144,7 @@ fn row(network: &v1::Network, full: bool) -> Row {
         .field("Internal", network.internal)
         .field("Encrypted", network.encrypted)
         .field("IPv6", !network.ipv6_subnet.is_empty())
-        .field("Labels", joined(&network.labels))
+        .labels(&network.labels)
         .field("Dangling", network.services.is_empty())
 }
 

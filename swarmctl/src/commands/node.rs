@@ -8,7 +8,7 @@ use swarm_proto::v1;
 use super::cluster::{role_name, wire_availability, wire_role};
 use super::doctor::hostname;
 use super::print_objects;
-use super::relocate::{Loss, check_has_no_data, tell_of_data};
+use super::relocate::{Loss, tell_of_data};
 use super::service::{counted_resources, generic_resources};
 use super::task;
 use super::volume::drain;
@@ -50,9 +50,6 @@ pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
         NodeCommand::Rm { nodes, force } => {
             for name in nodes {
                 let found = get(client, &name).await?;
-                if !force {
-                    check_has_no_data(client, &found, &name).await?;
-                }
                 client.nodes().remove(v1::RemoveNodeRequest { node_id: found.id.clone(), force }).await?;
                 tell_of_data(client, &found, &Loss::Removed).await?;
                 println!("{name}");
@@ -232,7 +229,7 @@ fn row(node: &v1::Node, own: &str, args: &ListArgs) -> Row {
         .field("Since", rfc3339(node.state_since))
         .field("Self", node.id == own)
         .field("Role", role(spec.role()))
-        .field("Labels", joined(&spec.labels))
+        .labels(&spec.labels)
 }
 
 /// For the table; `node inspect` says why.

@@ -66,18 +66,6 @@ pub async fn tell_of_constraints(client: &Client, service: &v1::Service) -> Resu
     Ok(())
 }
 
-/// A node that is removed is never let in again, so its data is not given up by a slip. One that left has been told of that.
-pub async fn check_has_no_data(client: &Client, node: &v1::Node, name: &str) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-    let named: Vec<String> = services.iter().flat_map(|service| with_data_on(service, &node.id)).collect();
-    if named.is_empty() || node.state() != v1::NodeState::Down || node.state_message.starts_with("it left") {
-        return Ok(());
-    }
-    Err(Failure::failed(format!("{name} has the data of {}", listed(&named)))
-        .why("they go on when it is back; a node that was removed is not let in again")
-        .next(format!("if it is lost for good: swarmctl node rm --force {name}")))
-}
-
 fn asks_for_label(service: &v1::Service, key: &str) -> bool {
     let placement = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.placement.as_ref());
     let asks = |constraint: &String| {

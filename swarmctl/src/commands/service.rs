@@ -16,7 +16,7 @@ use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
-use crate::output::{ANY, Row, filter, joined, print, short};
+use crate::output::{ANY, Row, filter, print, short};
 use crate::progress::{self, Goal};
 
 /// Times that an update is tried again where somebody else changed the service in between.
@@ -320,7 +320,7 @@ fn row(service: &v1::Service, full: bool) -> Row {
         .column("IMAGE", "Image", short_image(&image(&spec)))
         .column("PORTS", "Ports", ports.join(", "))
         .field("FullID", service.id.clone())
-        .field("Labels", joined(&spec.labels))
+        .labels(&spec.labels)
 }
 
 /// `2/3`; of jobs as Docker shows it: `1/2 (3/5 completed)`.

@@ -59,7 +59,7 @@ async fn kill(client: &Client, task: String) -> Result<()> {
 /// rollback that is not the newest of all.
 pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
     let rank = |task: &v1::Task| {
-        (task.desired() <= v1::DesiredState::Running, task.meta.map_or(0, |meta| meta.created_at))
+        (matches!(desired(task), "ready" | "running"), task.meta.map_or(0, |meta| meta.created_at))
     };
     tasks.sort_by(|a, b| {
         (&a.service_name, a.slot, rank(b), &b.id).cmp(&(&b.service_name, b.slot, rank(a), &a.id))

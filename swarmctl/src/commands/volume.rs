@@ -126,7 +126,6 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
 
 fn row(volume: &v1::Volume) -> Row {
     let created = volume.meta.map_or(0, |meta| meta.created_at);
-    let labels: Vec<String> = volume.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let services = if volume.removed { "(being deleted)".to_owned() } else { volume.services.join(", ") };
     Row::default()
         .column("VOLUME NAME", "Name", volume.name.clone())
@@ -137,7 +136,7 @@ fn row(volume: &v1::Volume) -> Row {
         .column("WARM COPIES", "WarmCopies", warm_copies::summary(volume))
         .column("CREATED", "CreatedSince", ago(created))
         .field("CreatedAt", rfc3339(created))
-        .field("Labels", labels.join(","))
+        .labels(&volume.labels)
         .field("Dangling", volume.services.is_empty())
 }
 

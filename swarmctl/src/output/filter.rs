@@ -29,18 +29,20 @@ pub fn filter(
     }
     let accepts = |row: &Row, key: &str, field: &str| {
         let mut wanted = filters.iter().filter(|(name, _)| name == key).map(|(_, value)| value).peekable();
-        let actual = row.text(field).unwrap_or_default();
         if key == "label" {
-            return wanted.all(|value| has_label(&actual, value));
+            return wanted.all(|value| has_label(row, value));
         }
-        let actual = actual.to_lowercase();
+        let actual = row.text(field).unwrap_or_default().to_lowercase();
         wanted.peek().is_none() || wanted.any(|value| matches(key, &actual, &value.to_lowercase()))
     };
     Ok(rows.into_iter().filter(|row| keys.iter().all(|(key, field, _)| accepts(row, key, field))).collect())
 }
 
-fn has_label(labels: &str, wanted: &str) -> bool {
-    labels.split(',').any(|label| label == wanted || label.split('=').next() == Some(wanted))
+fn has_label(row: &Row, wanted: &str) -> bool {
+    match wanted.split_once('=') {
+        Some((key, value)) => row.labels.get(key).is_some_and(|it| it == value),
+        None => row.labels.contains_key(wanted),
+    }
 }
 
 fn matches(key: &str, actual: &str, wanted: &str) -> bool {
@@ -59,7 +61,9 @@ mod tests {
     fn all_labels_must_be_there_as_they_are_written() {
         let found = |labels: &[&str]| {
             let filters: Vec<_> = labels.iter().map(|it| ("label".to_owned(), (*it).to_owned())).collect();
-            let rows = vec![Row::default().field("Labels", "old=yes,tier=front")];
+            let own = [("old", "yes,new=no"), ("tier", "front")]
+                .map(|(key, value)| (key.to_owned(), value.to_owned()));
+            let rows = vec![Row::default().labels(&own.into())];
             filter(rows, &filters, &[("label", "Labels", ANY)]).unwrap().len()
         };
         assert_eq!(
