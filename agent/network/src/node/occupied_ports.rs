@@ -25,7 +25,7 @@ pub struct Programs {
     listeners: Listeners,
     /// Published ports that are left to programs, with the backends that they would lead to.
     pub left: BTreeMap<Port, Vec<SocketAddrV4>>,
-    /// Of these, the ones on which nothing listens.
+    /// Of these, and of those that programs have on loopback addresses, the ones on which they do not listen now.
     free_since: BTreeMap<Port, Instant>,
 }
 
@@ -51,12 +51,18 @@ impl Programs {
         self.look().get(&port).copied().filter(|listener| listener.reach == Reach::Everywhere)
     }
 
-    /// Ports that were left to programs which are gone for good.
-    fn abandoned(&mut self, listening: &BTreeMap<Port, Listener>, now: Instant) -> Vec<Port> {
-        let is_free =
-            |port: &Port| listening.get(port).is_none_or(|program| program.reach == Reach::Loopback);
+    /// Of the ports that programs have, those whose programs are gone for good.
+    fn abandoned(
+        &mut self,
+        held: &BTreeSet<Port>,
+        listening: &BTreeMap<Port, Listener>,
+        now: Instant,
+    ) -> BTreeSet<Port> {
+        let is_free = |port: &Port| {
+            listening.get(port).is_none_or(|it| it.reach == Reach::Loopback && self.left.contains_key(port))
+        };
         let since = |port: Port| (port, self.free_since.get(&port).copied().unwrap_or(now));
-        self.free_since = self.left.keys().copied().filter(is_free).map(since).collect();
+        self.free_since = held.iter().copied().filter(is_free).map(since).collect();
         self.free_since.extract_if(.., |_, since| now >= *since + RESTART).map(|(port, _)| port).collect()
     }
 }
@@ -87,7 +93,7 @@ impl State {
             }
             self.programs.left.insert(port, backends.clone());
         }
-        self.keep_loopback(&listening, published.keys().copied(), changes);
+        self.keep_loopback(&listening, published.keys().copied(), &BTreeSet::new(), changes);
     }
 
     /// Lets connections of this machine to its loopback addresses reach programs that listen only there.
@@ -95,14 +101,14 @@ impl State {
         &mut self,
         listening: &BTreeMap<Port, Listener>,
         published: impl Iterator<Item = Port>,
+        abandoned: &BTreeSet<Port>,
         changes: &mut Changes,
     ) {
-        let was_first =
-            |port: &Port| !self.tables.ports.contains_key(port) || self.tables.loopback.contains(port);
+        let may_take =
+            |port: &Port, program: &Listener| program.is_of_system() || !self.tables.ports.contains_key(port);
         let inside = |port: &Port| {
-            listening
-                .get(port)
-                .is_some_and(|it| it.reach == Reach::Loopback && (it.is_of_system() || was_first(port)))
+            self.tables.loopback.contains(port) && !abandoned.contains(port)
+                || listening.get(port).is_some_and(|it| it.reach == Reach::Loopback && may_take(port, it))
         };
         let after: BTreeSet<Port> =
             published.filter(inside).chain(self.programs.left.keys().copied()).collect();
@@ -119,8 +125,9 @@ impl State {
     pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
         let listening = self.programs.listeners.look()?;
         let (mut changes, mut senders) = (Changes::default(), Senders::default());
-        for port in self.programs.abandoned(&listening, Instant::now()) {
-            let backends = self.programs.left.remove(&port).unwrap_or_default();
+        let abandoned = self.programs.abandoned(&self.tables.loopback, &listening, Instant::now());
+        for &port in &abandoned {
+            let Some(backends) = self.programs.left.remove(&port) else { continue };
             let by_client = self.tables.by_client.contains(&port);
             let backends = if by_client {
                 backend_slots::for_clients(&backends)
@@ -133,7 +140,7 @@ impl State {
             tracing::info!("port {}/{} of this node is free and serves the cluster", port.1, port.0);
         }
         let published: Vec<Port> = self.tables.ports.keys().copied().collect();
-        self.keep_loopback(&listening, published.into_iter(), &mut changes);
+        self.keep_loopback(&listening, published.into_iter(), &abandoned, &mut changes);
         self.commit(&changes)?;
         self.release(senders);
         Ok(())

@@ -87,6 +87,25 @@ fn a_user_who_comes_later_takes_no_connections_over_on_loopback() {
 }
 
 #[test]
+fn a_user_who_was_first_on_loopback_keeps_the_port_while_the_program_restarts() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
+        let program = world.at_node(1, || std::net::TcpListener::bind(inside).unwrap());
+        std::os::unix::fs::fchown(&program, Some(1_000), None).unwrap();
+        world.publish(PORT, &[&task]);
+        drop(program);
+        // The node looks every two seconds.
+        std::thread::sleep(std::time::Duration::from_millis(2_200));
+        let refused = world.at_node(1, || tcp(inside)).map(|answer| answer.name);
+        assert_eq!(refused.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionRefused));
+        eventually("it is the service's once the program stays away", || {
+            world.at_node(1, || tcp(inside)).is_ok()
+        });
+    });
+}
+
+#[test]
 fn a_task_does_not_get_a_host_port_that_a_program_has() {
     with_nodes(1, |world| {
         let _task = world.task(1, 0, "web.1");
