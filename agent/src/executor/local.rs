@@ -170,6 +170,8 @@ struct LocalTask {
     volumes: Vec<String>,
     /// Of what it writes to its own file system, in bytes; `None`: its spec has none.
     disk_limit: Option<u64>,
+    /// A daemon before this one started its container.
+    is_adopted: bool,
     /// What its secrets and configs are to be: the newest of several that came shortly after each other.
     files: Option<Vec<TaskFile>>,
     /// Held by who exchanges them.

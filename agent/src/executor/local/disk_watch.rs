@@ -33,6 +33,8 @@ const COUNT_FOR: Duration = Duration::from_millis(100);
 /// A container without a limit is ended only when the disk is nearly full, and only if it filled this part of it within
 /// [`LATELY`] and goes on: who has been large for long, or has stopped writing, is not who fills it.
 const GREEDY_PART: u64 = 8;
+/// Of what everybody wrote since it was last counted, for it to be going on.
+const GROWING_PART: u64 = 4;
 const LATELY: Duration = Duration::from_secs(3600);
 /// Such a container is counted again after everybody wrote this part of the disk, or of what is kept of a full one.
 const STEP_PART: u64 = 16;
@@ -150,6 +152,11 @@ impl Measure {
         }
     }
 
+    /// Inodes only where they alone are short: XFS has none left when it has no bytes.
+    fn judges(self, room: &Room) -> bool {
+        self == Self::Bytes || !is_short(room) && room.shortage().is_some()
+    }
+
     fn of(self, written: Written) -> u64 {
         match self {
             Self::Bytes => written.bytes,
@@ -186,10 +193,15 @@ struct Count {
 
 impl Writers {
     fn look(&mut self, node: &Local) {
-        let Ok(room) = Room::of(&node.config.directory).map(|room| self.measure.room(room)) else { return };
+        let Ok(room) = Room::of(&node.config.directory) else { return };
+        let (room, judges) = (self.measure.room(room), self.measure.judges(&room));
+        let at_last_look = self.written_bytes;
         self.note(&room);
         let mut limits = node.disk_limits();
-        limits.retain(|_, limit| self.measure == Measure::Bytes || limit.is_none());
+        if self.measure == Measure::Inodes {
+            // A limit of bytes may leave room for all inodes.
+            limits.values_mut().for_each(|limit| *limit = None);
+        }
         self.counts.retain(|task, _| limits.contains_key(task));
         let begun = Instant::now();
         for (task, limit) in self.due(&limits, &room) {
@@ -197,8 +209,11 @@ impl Writers {
             self.last = Some(task);
             match node.runtime.written(&task.to_string(), limit.unwrap_or(u64::MAX)) {
                 Ok(written) => {
+                    if node.tasks.lock().get(&task).is_some_and(|local| !local.is_adopted) {
+                        self.begin(task, at_last_look);
+                    }
                     let count = self.count(task, self.measure.of(written), at, Instant::now());
-                    if let Some(limit_bytes) = Self::exceeded(count, limit, &room) {
+                    if let Some(limit_bytes) = Self::exceeded(count, limit, &room).filter(|_| judges) {
                         return Self::end(node, task, limit_bytes);
                     }
                 }
@@ -210,6 +225,12 @@ impl Writers {
                 return;
             }
         }
+    }
+
+    /// Before its first count, a new container had written nothing. What one of an earlier daemon has, it may have had for long.
+    fn begin(&mut self, task: TaskId, at: u64) {
+        let when = Instant::now();
+        self.counts.entry(task).or_insert(Count { bytes: 0, at, when, before: (when, 0), grows: false });
     }
 
     fn note(&mut self, room: &Room) {
@@ -242,7 +263,7 @@ impl Writers {
             None => (when, bytes),
         };
         let grows = self.counts.get(&task).is_some_and(|last| {
-            bytes.saturating_sub(last.bytes).saturating_mul(GREEDY_PART) > at.saturating_sub(last.at)
+            bytes.saturating_sub(last.bytes).saturating_mul(GROWING_PART) > at.saturating_sub(last.at)
         });
         let count = Count { bytes, at, when, before, grows };
         self.counts.insert(task, count);
@@ -313,6 +334,14 @@ mod tests {
     }
 
     #[test]
+    fn a_new_container_that_fills_the_disk_before_it_is_first_counted_is_ended() {
+        let (task, mut writers) = (TaskId::from_u128(1), Writers::default());
+        writers.begin(task, 0);
+        let count = writers.count(task, 900 * MIB, 900 * MIB, Instant::now());
+        assert_eq!(Writers::exceeded(count, None, &room(MIB)), Some(200 * MIB));
+    }
+
+    #[test]
     fn a_disk_is_also_filled_with_empty_files() {
         let task = TaskId::from_u128(1);
         let limits = BTreeMap::from([(task, None)]);
@@ -339,6 +368,8 @@ mod tests {
         let before = writers.written_bytes;
         writers.note(&xfs(10 * MIB));
         assert_eq!(writers.written_bytes - before, 90 * MIB);
+        assert!(!Measure::Inodes.judges(&xfs(0)));
+        assert!(Measure::Inodes.judges(&Room { free_inodes: 1, total_inodes: 1_000, ..room(800 * MIB) }));
     }
 
     #[test]

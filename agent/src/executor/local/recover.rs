@@ -43,6 +43,7 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
                 let record = stored.tasks.iter().find(|record| record.assignment.task == task);
                 node.with_task(task, |local| {
                     local.container = Some(Arc::clone(&container));
+                    local.is_adopted = true;
                     if let Some(record) = record {
                         local.observe(&record.assignment);
                     }
