@@ -78,14 +78,17 @@ fn data_is_not_given_up_or_written_twice_by_a_slip() {
         [&create[..], &["--constraint", "node.hostname==node-2", "busybox:1", "sh", "-c", slow]].concat();
     cluster.ctl_ok(&create);
     cluster.ctl_ok(&["service", "rm", "db"]);
-    cluster.ctl_ok(&create);
-    assert_eq!(std::fs::read_to_string(data.join("log")).expect("it wrote"), "begins\nends\nbegins\n");
+    cluster.ctl_ok(&[&create[..2], &["--replicas", "2"], &create[2..]].concat());
+    assert_eq!(
+        std::fs::read_to_string(data.join("log")).expect("it wrote"),
+        "begins\nends\nbegins\nbegins\n"
+    );
 
     let on = |node: &str| cluster.ctl_ok(&["service", "ps", "-q", "--filter", &format!("node={node}"), "db"]);
     let id = cluster.ctl_ok(&["node", "ls", "-q", "--filter", "name=node-2"]);
-    assert_eq!([on(id.trim()), on("node-2"), on("self")].map(|ids| ids.lines().count()), [1, 1, 0]);
+    assert_eq!([on(id.trim()), on("node-2"), on("self")].map(|ids| ids.lines().count()), [2, 2, 0]);
     cluster.ctl_fails(
-        &["service", "update", "--rollback", "--replicas", "2", "db"],
+        &["service", "update", "--rollback", "--replicas", "3", "db"],
         64,
         "cannot be combined",
     );
@@ -93,6 +96,6 @@ fn data_is_not_given_up_or_written_twice_by_a_slip() {
 
     cluster.crash_host(2);
     cluster.wait_node(2, "Down");
-    cluster.ctl_fails(&["node", "rm", "node-2"], 1, "has data (db.1)");
+    cluster.ctl_fails(&["node", "rm", "node-2"], 1, "has data (db.1, db.2)");
     cluster.ctl_ok(&["node", "rm", "--force", "node-2"]);
 }
