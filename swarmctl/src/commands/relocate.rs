@@ -53,7 +53,9 @@ pub async fn tell_of_data(client: &Client, node: &v1::Node, loss: &Loss<'_>) -> 
 /// Data that was changed to want another node stays where it is.
 pub async fn tell_of_constraints(client: &Client, service: &v1::Service) -> Result<()> {
     let placement = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.placement.as_ref());
-    if service.data.is_empty() || placement.is_none_or(|placement| placement.constraints.is_empty()) {
+    if service.data.is_empty()
+        || placement.is_none_or(|it| it.constraints.is_empty() && it.max_replicas_per_node == 0)
+    {
         return Ok(());
     }
     let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };

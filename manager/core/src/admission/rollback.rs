@@ -42,7 +42,9 @@ impl Command for RollbackService {
             .and_then(|spec| spec.mode.slots())
             .zip(service.spec.mode.slots())
         {
-            Some((then, now)) if then != now => format!(", with {now} replicas as now (it had {then})"),
+            Some((then, now)) if then != now => {
+                format!("; the number of replicas stays {now} (it was {then})")
+            }
             Some(_) | None => String::new(),
         };
         let status = UpdateStatus {

@@ -157,8 +157,7 @@ impl Command for UpdateService {
             None if revision == service.revision => service.update.clone(),
             None if is_quiet => Some(UpdateStatus {
                 state: UpdateState::Completed,
-                // Services that it depends on are compared with this: since then its tasks are what they are.
-                started_at: service.update.as_ref().map_or(service.created_at, |update| update.started_at),
+                started_at: tasks_since(service, &spec, admission.now),
                 completed_at: Some(admission.now),
                 message: "update completed: no task had to be replaced".to_owned(),
                 from_revision: service.revision,
@@ -370,6 +369,15 @@ fn replaces_tasks(service: &Service, spec: &ServiceSpec, ports: &[PortSpec]) -> 
 
 pub(super) fn is_paused(update: &UpdateStatus) -> bool {
     matches!(update.state, UpdateState::Paused | UpdateState::RollbackPaused)
+}
+
+/// For such a revision: updates of the services that it depends on count from then on. Not earlier ones of a new dependency.
+fn tasks_since(service: &Service, spec: &ServiceSpec, now: Timestamp) -> Timestamp {
+    let follows = spec.depends_on.values().any(|dependency| dependency.restart);
+    match follows && spec.depends_on == service.spec.depends_on {
+        true => service.update.as_ref().map_or(service.created_at, |update| update.started_at),
+        false => now,
+    }
 }
 
 /// Whether a change that no task notices, as of a label, is a revision all the same: else `service rollback` would take back the

@@ -1,12 +1,13 @@
 //! Why a task that stays with its data does not run, and the ways out of it: have its node back, or leave the data behind. And how far
 //! data is that moves.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Availability, CopyProgress, Departure, MoveState, Node, NodeId, NodeState, OnNodeLoss, Refresh, Service,
-    ServiceSpec, Task, Volume,
+    Availability, ConstraintKey, CopyProgress, Departure, MoveState, Node, NodeId, NodeState, OnNodeLoss,
+    Operator, Refresh, Service, ServiceSpec, Task, Volume,
 };
 
 use super::LeaderView;
@@ -18,6 +19,7 @@ use crate::scheduler::quoted;
 
 /// A task that begins within this time from the moment on that a copy took its volume's place says so.
 const NEWS: Duration = Duration::from_secs(600);
+const TO_STAY: &str = "to stay with its data";
 const WITHOUT_DATA: &str = "starts WITHOUT its data";
 const FROM_A_COPY: &str = "loses what was written since the copy";
 
@@ -77,38 +79,57 @@ impl LeaderView<'_> {
         self.held(reason, spec, task.slot)
     }
 
-    /// A constraint rules out the node that has the task's data: it starts nowhere, and one that runs there for the last time.
+    /// The service's placement rules out the node that has the task's data: it starts nowhere, and one that runs there for the last time.
     pub fn excluded_from_data(&self, service: &Service, task: &Task, node: &Node) -> Option<Reason> {
-        let constraints = &placement(service, task.revision)?.constraints;
-        let broken = constraints.iter().find(|constraint| !constraint.matches(node))?;
         let volume = self.store.single_volumes(&service.spec).next();
         if service.spec.mode.is_global() || volume.is_some_and(|volume| volume.moving.is_some()) {
             return None;
         }
-        let end = if task.node.is_some() {
-            "it goes on, but can neither be updated nor start again"
-        } else {
-            "it waits"
+        let (rules, end) = match task.node {
+            Some(_) => {
+                (&service.spec.task.placement, "it goes on, but can neither be updated nor start again")
+            }
+            None => (placement(service, task.revision)?, "it waits"),
         };
-        let why =
-            format!("its data is on {}, which the constraint {broken} excludes: {end}", node.engine.hostname);
-        let remove = format!(
-            "swarmctl service update --constraint-rm {} {}",
-            quoted(&broken.to_string()),
-            service.spec.name
-        );
-        let reason = Reason::of(why).or("to stay with its data", remove);
-        let fits = |it: &&Arc<Node>| {
-            it.spec.availability == Availability::Active
-                && self.leader.fleet.takes_new_tasks(it.id)
-                && constraints.iter().all(|constraint| constraint.matches(it))
+        let (name, hostname) = (&service.spec.name, &node.engine.hostname);
+        let Some(broken) = rules.constraints.iter().find(|constraint| !constraint.matches(node)) else {
+            // Of one that waits, the scheduler says so.
+            let most = rules.max_replicas_per_node.filter(|_| task.node.is_some())?;
+            let there =
+                self.store.tasks_on_node(node.id).filter(|it| it.service == service.id && it.is_live());
+            let slots = there.map(|it| it.slot).collect::<BTreeSet<_>>().len();
+            let why = format!(
+                "its data is on {hostname}, which has {slots} of its replicas and may have {most}: {end}"
+            );
+            let raise = format!("swarmctl service update --replicas-max-per-node {slots} {name}");
+            return (slots > most as usize).then(|| Reason::of(why).or(TO_STAY, raise));
         };
-        Some(match volume.and_then(|volume| Some((volume, self.store.nodes().find(fits)?))) {
+        let why = format!("its data is on {hostname}, which the constraint {broken} excludes: {end}");
+        let remove =
+            format!("swarmctl service update --constraint-rm {} {name}", quoted(&broken.to_string()));
+        let mut reason = Reason::of(why).or(TO_STAY, remove);
+        if let (ConstraintKey::NodeLabel(key), Operator::Equal) = (&broken.key, broken.operator) {
+            let label = quoted(&format!("{key}={}", broken.value));
+            reason =
+                reason.or(TO_STAY, format!("swarmctl node update --label-add {label} {}", node_name(node)));
+        }
+        Some(match volume.and_then(|volume| Some((volume, self.other_home(volume)?))) {
             Some((volume, to)) => reason.or(
                 "to take its data along",
                 format!("swarmctl volume move {} {}", volume.name, node_name(to)),
             ),
             None => reason,
+        })
+    }
+
+    /// A node that the constraints of all who mount the volume allow.
+    fn other_home(&self, volume: &Volume) -> Option<&Arc<Node>> {
+        let users: Vec<_> = self.store.services_mounting(&volume.name).collect();
+        self.store.nodes().find(|node| {
+            node.spec.availability == Availability::Active
+                && Some(node.id) != volume.owner.node
+                && self.leader.fleet.takes_new_tasks(node.id)
+                && users.iter().flat_map(|it| &it.spec.task.placement.constraints).all(|it| it.matches(node))
         })
     }
 

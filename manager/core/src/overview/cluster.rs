@@ -92,7 +92,8 @@ fn excluded(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         })
     };
     let may_be = |it: &&std::sync::Arc<Service>| {
-        !it.spec.task.placement.constraints.is_empty()
+        let rules = &it.spec.task.placement;
+        (!rules.constraints.is_empty() || rules.max_replicas_per_node.is_some())
             && (it.spec.keeps_data() || view.store.single_volumes(&it.spec).next().is_some())
     };
     view.store.services().filter(may_be).filter_map(problem).collect()

@@ -49,10 +49,10 @@ pub(super) fn problem(
         // They are told of together.
         NodeState::Unknown => None,
         NodeState::Down => {
-            let force = if is_manager || has_data() { "--force " } else { "" };
+            let has_left = fleet.absence(node.id) == Some(Some(AbsenceCause::Left));
+            let force = if is_manager || !has_left && has_data() { "--force " } else { "" };
             let caution = if has_data() { "gives up the data that is on it" } else { "" };
             let remove = Remedy::anywhere(format!("swarmctl node rm {force}{name}")).with_caution(caution);
-            let has_left = fleet.absence(node.id) == Some(Some(AbsenceCause::Left));
             let cause = match (has_left, is_manager) {
                 (true, _) => "it left the cluster".to_owned(),
                 (false, true) => format!("{message}; it is a manager"),

@@ -154,7 +154,9 @@ impl Problems {
         // To give the node up comes last.
         let last = problem.remedies.pop();
         let room = trouble.remedies(&glance.service, glance.summary.running);
-        add(&mut problem.remedies, room.into_iter().take(1).collect());
+        // The best one, and the last resort.
+        let room = room.into_iter().enumerate().filter(|(at, it)| *at == 0 || !it.caution.is_empty());
+        add(&mut problem.remedies, room.map(|(_, remedy)| remedy).collect());
         problem.remedies.extend(last);
     }
 

@@ -66,8 +66,15 @@ impl Store {
     /// All data that only one node has, with a name for operators: volumes, also those that nothing mounts now, and what slots wrote elsewhere.
     pub fn data_by_node(&self) -> impl Iterator<Item = (NodeId, String)> {
         let volumes = self.volumes().filter(|volume| !volume.removed);
-        let volumes =
-            volumes.filter_map(|volume| Some((volume.owner.node?, format!("volume {}", volume.name))));
+        let volumes = volumes.flat_map(|volume| {
+            let own_ones = volume.nodes.iter().copied().filter(|_| volume.scope != VolumeScope::Single);
+            volume
+                .owner
+                .node
+                .into_iter()
+                .chain(own_ones)
+                .map(|node| (node, format!("volume {}", volume.name)))
+        });
         let slots = self.services().filter(|service| service.spec.keeps_data()).flat_map(move |service| {
             service.data.keys().filter_map(move |slot| {
                 Some((

@@ -208,3 +208,21 @@ fn what_is_not_required_is_waited_for_while_it_is_on_its_way() {
     create(&mut world, &spec);
     wait_in_order(&mut world, "cache", "shop");
 }
+
+#[test]
+fn an_update_from_before_the_dependency_restarts_nothing() {
+    let mut world = World::with_agents(24, 1, 2);
+    let (db, web) = (specs::service("db", 1), specs::service("web", 2));
+    create(&mut world, &db);
+    create(&mut world, &web);
+    world.wait_running("web", 2);
+    world.wait_running("db", 1);
+    update(&mut world, "db", specs::with_image(&db, "2"));
+    world.run_for(Duration::from_secs(60));
+    let before = ids(&world.running("web"));
+    let mut web = after(web, "db", Condition::Started);
+    web.depends_on.values_mut().for_each(|dependency| dependency.restart = true);
+    update(&mut world, "web", std::sync::Arc::new(web));
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(ids(&world.running("web")), before);
+}

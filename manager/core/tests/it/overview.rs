@@ -217,6 +217,25 @@ fn a_constraint_that_excludes_the_node_with_the_data_is_told_before_it_is_an_out
 }
 
 #[test]
+fn so_is_a_limit_of_replicas_that_a_node_with_their_data_is_beyond() {
+    let mut world = World::with_agents(4, 1, 1);
+    let mut spec = specs::service("db", 2);
+    spec.on_node_loss = Some(swarm_model::OnNodeLoss::Wait);
+    create(&mut world, &spec);
+    world.wait_running("db", 2);
+    spec.task.placement.max_replicas_per_node = Some(1);
+    update(&mut world, "db", Arc::new(spec));
+    world.run_for(Duration::from_secs(10));
+    let soon = "soon db: would not start again\ndb.1: its data is on host-0, which has 2 of its replicas and may have 1: \
+                it goes on, but can neither be updated nor start again\n$ swarmctl service update --replicas-max-per-node 2 db";
+    check(
+        &mut world,
+        "One service will soon need you. One service runs as asked. The node is ready.",
+        &[soon],
+    );
+}
+
+#[test]
 fn an_image_that_is_not_there_and_a_service_that_waits_for_it_are_one_problem() {
     let mut world = World::with_agents(5, 1, 1);
     world.agents[0].refuses =
