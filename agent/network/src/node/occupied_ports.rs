@@ -104,12 +104,15 @@ impl State {
         abandoned: &BTreeSet<Port>,
         changes: &mut Changes,
     ) {
-        let may_take =
-            |port: &Port, program: &Listener| program.is_of_system() || !self.tables.ports.contains_key(port);
-        let inside = |port: &Port| {
-            self.tables.loopback.contains(port) && !abandoned.contains(port)
-                || listening.get(port).is_some_and(|it| it.reach == Reach::Loopback && may_take(port, it))
-        };
+        let inside =
+            |port: &Port| match listening.get(port).filter(|program| program.reach == Reach::Loopback) {
+                Some(program) => {
+                    program.is_of_system()
+                        || self.tables.loopback.contains(port)
+                        || !self.tables.ports.contains_key(port)
+                }
+                None => self.tables.loopback.contains(port) && !abandoned.contains(port),
+            };
         let after: BTreeSet<Port> =
             published.filter(inside).chain(self.programs.left.keys().copied()).collect();
         for &port in after.difference(&self.tables.loopback) {

@@ -33,8 +33,6 @@ const COUNT_FOR: Duration = Duration::from_millis(100);
 /// A container without a limit is ended only when the disk is nearly full, and only if it filled this part of it within
 /// [`LATELY`] and goes on: who has been large for long, or has stopped writing, is not who fills it.
 const GREEDY_PART: u64 = 8;
-/// Of what everybody wrote since it was last counted, for it to be going on.
-const GROWING_PART: u64 = 4;
 const LATELY: Duration = Duration::from_secs(3600);
 /// Such a container is counted again after everybody wrote this part of the disk, or of what is kept of a full one.
 const STEP_PART: u64 = 16;
@@ -187,7 +185,7 @@ struct Count {
     when: Instant,
     /// An earlier one, of some time ago.
     before: (Instant, u64),
-    /// Since the last count it wrote a good part of what everybody did.
+    /// Since the last count it wrote [`GREEDY_PART`] of what everybody did: several may fill the disk together.
     grows: bool,
 }
 
@@ -263,7 +261,7 @@ impl Writers {
             None => (when, bytes),
         };
         let grows = self.counts.get(&task).is_some_and(|last| {
-            bytes.saturating_sub(last.bytes).saturating_mul(GROWING_PART) > at.saturating_sub(last.at)
+            bytes.saturating_sub(last.bytes).saturating_mul(GREEDY_PART) > at.saturating_sub(last.at)
         });
         let count = Count { bytes, at, when, before, grows };
         self.counts.insert(task, count);

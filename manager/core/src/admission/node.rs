@@ -162,7 +162,7 @@ impl Command for RemoveNode {
                 "node {name} is not down; run `swarmctl cluster leave` on it first, or remove it with --force"
             )));
         }
-        // One that left was told of its data then.
+        // One that left is not let in again either way.
         let has_left = node.absence.as_ref().is_some_and(|absence| absence.cause == AbsenceCause::Left);
         let data =
             admission.store.data_by_node().filter(|(owner, _)| *owner == node.id && !self.force && !has_left);

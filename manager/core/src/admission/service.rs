@@ -373,8 +373,11 @@ pub(super) fn is_paused(update: &UpdateStatus) -> bool {
 
 /// For such a revision: updates of the services that it depends on count from then on. Not earlier ones of a new dependency.
 fn tasks_since(service: &Service, spec: &ServiceSpec, now: Timestamp) -> Timestamp {
-    let follows = spec.depends_on.values().any(|dependency| dependency.restart);
-    match follows && spec.depends_on == service.spec.depends_on {
+    let followed = |spec: &ServiceSpec| -> BTreeSet<String> {
+        spec.depends_on.iter().filter(|(_, it)| it.restart).map(|(name, _)| name.clone()).collect()
+    };
+    let now_followed = followed(spec);
+    match !now_followed.is_empty() && now_followed.is_subset(&followed(&service.spec)) {
         true => service.update.as_ref().map_or(service.created_at, |update| update.started_at),
         false => now,
     }

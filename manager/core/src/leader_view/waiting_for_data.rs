@@ -108,7 +108,10 @@ impl LeaderView<'_> {
         let remove =
             format!("swarmctl service update --constraint-rm {} {name}", quoted(&broken.to_string()));
         let mut reason = Reason::of(why).or(TO_STAY, remove);
-        if let (ConstraintKey::NodeLabel(key), Operator::Equal) = (&broken.key, broken.operator) {
+        if let (ConstraintKey::NodeLabel(key), Operator::Equal) = (&broken.key, broken.operator)
+            // Others may ask for the value that it has.
+            && !node.spec.labels.contains_key(key)
+        {
             let label = quoted(&format!("{key}={}", broken.value));
             reason =
                 reason.or(TO_STAY, format!("swarmctl node update --label-add {label} {}", node_name(node)));
