@@ -166,7 +166,8 @@ impl AgentCore {
     fn holder(&self, task: TaskId) -> Option<TaskId> {
         let wanted = &self.tasks.get(&task)?.assignment;
         let begins = !self.tasks.iter().any(|(other, entry)| {
-            *other != task && entry.assignment.service == wanted.service && entry.phase.may_run()
+            let has_begun = entry.phase.may_run() || entry.phase == Phase::Ended;
+            *other != task && entry.assignment.service == wanted.service && has_begun
         });
         let holds = |entry: &Entry| {
             // Services may write to a volume or directory together, but none takes it over from one that still ends.
