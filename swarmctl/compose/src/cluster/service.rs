@@ -175,7 +175,7 @@ pub static LINES: &[Line<Draft>] = &[
         Ok(())
     }),
     values("deploy.update_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.member.spec.update.failure_action = action(node); Ok(()) }),
-    honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node)),
+    but("without `order`, a new task starts before the old one stops, unless it has data or host ports", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
     values("deploy.rollback_config.failure_action", &["pause", "continue"], |it, node| { it.member.spec.rollback.failure_action = action(node); Ok(()) }),
     honoured("deploy.rollback_config", |it, node| update(&mut it.member.spec.rollback, node)),
     values("deploy.restart_policy.condition", &["any", "on-failure", "none"], |it, node| {
