@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarm_agent_core as agent;
 use swarm_manager_core::api::RemoveNode;
 use swarm_manager_core::interface::Event;
-use swarm_model::{AgentMessage, Departure, NodeRole};
+use swarm_model::{AbsenceCause, AgentMessage, Departure, NodeRole};
 
 use super::mutation::Mutation;
 use super::streams::Up;
@@ -123,6 +123,10 @@ impl World {
     pub fn remove_left(&mut self, host: usize) {
         let node = self.hosts[host].node;
         let is_manager = self.truth.nodes.get(&node).is_some_and(|node| node.spec.role == NodeRole::Manager);
-        self.command(RemoveNode { node: node.to_string(), force: is_manager });
+        // Its last word did not arrive, so the managers take it for lost, and refuse to give up its data unasked.
+        let absence = self.truth.nodes.get(&node).and_then(|node| node.absence.as_ref());
+        let is_unheard = absence
+            .is_some_and(|it| matches!(it.cause, AbsenceCause::HostSilent | AbsenceCause::AgentSilent));
+        self.command(RemoveNode { node: node.to_string(), force: is_manager || is_unheard });
     }
 }
