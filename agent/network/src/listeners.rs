@@ -33,6 +33,11 @@ pub enum Reach {
 #[derive(Debug)]
 pub struct Listeners {
     socket: Socket,
+    /// From these the kernel gives ports to whoever asks for any. A UDP socket there mostly waits for an answer, and is taken for a
+    /// listener only if it lasts: WireGuard's is there.
+    ephemeral: RangeInclusive<u16>,
+    /// The kernel's numbers of such sockets, at the last look.
+    seen: BTreeSet<u32>,
 }
 
 // linux/inet_diag.h and linux/sock_diag.h
@@ -46,10 +51,13 @@ const UDP_UNCONNECTED: u32 = 1 << 7;
 
 impl Listeners {
     pub fn open() -> Result<Self, NetlinkError> {
-        Ok(Self { socket: Socket::open(Subsystem::SocketDiagnosis)? })
+        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+        let mut ends = range.split_whitespace().filter_map(|end| end.parse().ok());
+        let ephemeral = ends.next().unwrap_or(32_768)..=ends.next().unwrap_or(60_999);
+        Ok(Self { socket: Socket::open(Subsystem::SocketDiagnosis)?, ephemeral, seen: BTreeSet::new() })
     }
 
-    /// All listeners, by port.
+    /// All listeners, by port. Those of UDP on ephemeral ports are found by the second look that sees them.
     pub fn look(&mut self) -> Result<BTreeMap<(Protocol, u16), Listener>, NetlinkError> {
         let mut found = BTreeMap::new();
         for family in FAMILIES {
@@ -62,7 +70,19 @@ impl Listeners {
                 })?;
             }
         }
+        let seen = std::mem::take(&mut self.seen);
+        found.retain(|&port, listener| {
+            if !self.is_for_clients(port) {
+                return true;
+            }
+            self.seen.insert(listener.inode);
+            seen.contains(&listener.inode)
+        });
         Ok(found)
+    }
+
+    fn is_for_clients(&self, (protocol, port): (Protocol, u16)) -> bool {
+        protocol == Protocol::Udp && self.ephemeral.contains(&port)
     }
 
     /// Whether a program waits for somebody to answer its attempt to connect.
@@ -107,11 +127,6 @@ pub struct ListeningPrograms {
     listeners: Listeners,
     /// By the kernel's number of the socket.
     names: BTreeMap<u32, String>,
-    /// From these the kernel gives ports to whoever asks for any. A UDP socket there mostly waits for an answer, and is taken for a
-    /// listener only if it lasts: WireGuard's is there.
-    ephemeral: RangeInclusive<u16>,
-    /// The kernel's numbers of such sockets, at the last look.
-    seen: BTreeSet<u32>,
 }
 
 impl ListeningPrograms {
@@ -120,10 +135,7 @@ impl ListeningPrograms {
     /// # Errors
     /// The kernel cannot be asked.
     pub fn open() -> Result<Self, NetlinkError> {
-        let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-        let mut ends = range.split_whitespace().filter_map(|end| end.parse().ok());
-        let ephemeral = ends.next().unwrap_or(32_768)..=ends.next().unwrap_or(60_999);
-        Ok(Self { listeners: Listeners::open()?, names: BTreeMap::new(), ephemeral, seen: BTreeSet::new() })
+        Ok(Self { listeners: Listeners::open()?, names: BTreeMap::new() })
     }
 
     /// Names by port. Takes some 0.1 ms, and a look through all processes when a program is new.
@@ -133,16 +145,8 @@ impl ListeningPrograms {
     pub fn look(&mut self) -> Result<BTreeMap<(Protocol, u16), String>, NetlinkError> {
         let mut found = self.listeners.look()?;
         found.retain(|_, listener| listener.reach == Reach::Everywhere);
-        let (seen, mut lasting) = (std::mem::take(&mut self.seen), 0);
-        found.retain(|&(protocol, port), listener| {
-            if protocol == Protocol::Tcp || !self.ephemeral.contains(&port) {
-                return true;
-            }
-            self.seen.insert(listener.inode);
-            let lasts = seen.contains(&listener.inode);
-            lasting += usize::from(lasts);
-            lasts && lasting <= MAX_LASTING
-        });
+        let mut room = 0..MAX_LASTING;
+        found.retain(|&port, _| !self.listeners.is_for_clients(port) || room.next().is_some());
         let known = std::mem::take(&mut self.names);
         for listener in found.values() {
             let name = || known.get(&listener.inode).cloned().unwrap_or_else(|| listener.program());
@@ -200,12 +204,14 @@ mod tests {
     fn this_test_is_found_by_its_port() {
         let everywhere = TcpListener::bind("0.0.0.0:0").unwrap();
         let inside = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = UdpSocket::bind("0.0.0.0:0").unwrap();
         let found = Listeners::open().unwrap().look().unwrap();
         let listener = found[&(Protocol::Tcp, everywhere.local_addr().unwrap().port())];
         assert_eq!(listener.reach, Reach::Everywhere);
         let own = fs::read_to_string("/proc/self/comm").unwrap();
         assert_eq!(listener.program(), own.trim());
         assert_eq!(found[&(Protocol::Tcp, inside.local_addr().unwrap().port())].reach, Reach::Loopback);
+        assert!(!found.contains_key(&(Protocol::Udp, client.local_addr().unwrap().port())));
     }
 
     #[test]

@@ -34,7 +34,10 @@ impl Programs {
     pub fn open(tables: &Tables) -> Result<Self, NetlinkError> {
         let left = tables.loopback.iter().filter(|port| !tables.ports.contains_key(port));
         let left = left.map(|port| (*port, Vec::new())).collect();
-        Ok(Self { listeners: Listeners::open()?, left, free_since: BTreeMap::new() })
+        let mut programs = Self { listeners: Listeners::open()?, left, free_since: BTreeMap::new() };
+        // Some are found by a second look only, and the next one may decide.
+        programs.look();
+        Ok(programs)
     }
 
     /// No further port is left to anybody where the kernel does not tell who listens.
