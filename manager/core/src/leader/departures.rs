@@ -240,9 +240,5 @@ fn slot_name(store: &Store, task: &Task) -> String {
 
 /// Slots whose data is on the node.
 fn data_on(node: NodeId, store: &Store) -> impl Iterator<Item = String> {
-    let keeping = store.services().filter(|service| service.spec.keeps_data());
-    keeping.flat_map(move |service| {
-        let here = move |slot: &&u32| store.data_node(service, service.revision, **slot) == Some(node);
-        service.data.keys().filter(here).map(|slot| format!("{}.{slot}", service.spec.name))
-    })
+    store.slots_by_data_node().filter(move |(owner, _)| *owner == node).map(|(_, slot)| slot)
 }

@@ -51,10 +51,6 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         .collect()
 }
 
-fn service_subject(service: &Service) -> Subject {
-    Subject { kind: ObjectKind::Service, id: service.id.to_string(), name: service.spec.name.clone() }
-}
-
 /// Published ports on which programs of nodes listen.
 fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let mut by_port: BTreeMap<(ServiceId, HostPort), Vec<String>> = BTreeMap::new();
@@ -64,7 +60,7 @@ fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         }
     }
     let problem = |((service, port), programs): ((ServiceId, HostPort), Vec<String>)| {
-        let subject = service_subject(view.store.service(service)?);
+        let subject = Subject::service(service, &view.store.service(service)?.spec.name);
         let cause = format!(
             "port {port} is also that of {}: there it leads to the program if that had it first, and not to the service. End the program, or publish another port",
             wording::list(&programs, programs.len())
@@ -88,7 +84,13 @@ fn excluded(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         let id = format!("constraint {}", service.id);
         Some(Problem {
             remedies,
-            ..warning(&id, service_subject(service), "would not start again", now, cause)
+            ..warning(
+                &id,
+                Subject::service(service.id, &service.spec.name),
+                "would not start again",
+                now,
+                cause,
+            )
         })
     };
     let may_be = |it: &&std::sync::Arc<Service>| {

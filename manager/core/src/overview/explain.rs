@@ -138,8 +138,7 @@ impl Overview {
         let service = record.map(|record| &record.service);
         let name = service.map_or("", |service| &service.spec.name);
         let shown = view.task(task);
-        let of_service =
-            Subject { kind: ObjectKind::Service, id: task.service.to_string(), name: name.to_owned() };
+        let of_service = Subject::service(task.service, name);
         let mut facts = vec![("service".to_owned(), name.to_owned())];
         let mut fact = |name: &str, value: String| {
             if !value.is_empty() {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    NodeId, ObjectKind, PortMode, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp,
-    UpdateState, UpdateStatus,
+    NodeId, PortMode, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp, UpdateState,
+    UpdateStatus,
 };
 
 use super::slot::{Found, Judge, Verdict, Why};
@@ -99,7 +99,7 @@ impl Glance {
     }
 
     pub fn subject(&self) -> Subject {
-        Subject { kind: ObjectKind::Service, id: self.summary.id.clone(), name: self.summary.name.clone() }
+        Subject::service(self.service.id, &self.summary.name)
     }
 
     /// What its tasks on a node reserve there, as they are now.
@@ -253,7 +253,7 @@ fn under_way(
         return None;
     }
     let name = &service.spec.name;
-    let subject = Subject { kind: ObjectKind::Service, id: service.id.to_string(), name: name.clone() };
+    let subject = Subject::service(service.id, name);
     let update = service
         .update
         .as_ref()

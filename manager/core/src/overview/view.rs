@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{NodeId, ObjectKind, Resources, TaskId, Timestamp};
+use swarm_model::{NodeId, ObjectKind, Resources, ServiceId, TaskId, Timestamp};
 
 use crate::api::{EventView, NodeView, TaskView};
 use crate::reason::Way;
@@ -42,6 +42,12 @@ pub struct Subject {
     pub kind: ObjectKind,
     pub id: String,
     pub name: String,
+}
+
+impl Subject {
+    pub(super) fn service(id: ServiceId, name: &str) -> Self {
+        Self { kind: ObjectKind::Service, id: id.to_string(), name: name.to_owned() }
+    }
 }
 
 /// One cause, with all that suffers from it.

@@ -75,15 +75,19 @@ impl Store {
                 .chain(own_ones)
                 .map(|node| (node, format!("volume {}", volume.name)))
         });
-        let slots = self.services().filter(|service| service.spec.keeps_data()).flat_map(move |service| {
+        volumes.chain(self.slots_by_data_node())
+    }
+
+    /// The slots that keep data, by name, each with the node that has it.
+    pub fn slots_by_data_node(&self) -> impl Iterator<Item = (NodeId, String)> {
+        self.services().filter(|service| service.spec.keeps_data()).flat_map(move |service| {
             service.data.keys().filter_map(move |slot| {
                 Some((
                     self.data_node(service, service.revision, *slot)?,
                     format!("{}.{slot}", service.spec.name),
                 ))
             })
-        });
-        volumes.chain(slots)
+        })
     }
 
     /// The node that has what tasks of the slot mount: they run there or nowhere. `None`: they may be anywhere.
