@@ -402,7 +402,7 @@ impl Cluster {
                     .filter(|_| number == 1)
                     .map(|port| format!("--listen=0.0.0.0:{port}")),
             )
-            .env("PATH", self.path_with_systemctl(number, "running"))
+            .env("PATH", self.path_with_systemctl(number, "echo running"))
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a log file"))
             .stderr(log)
@@ -420,11 +420,11 @@ impl Cluster {
     }
 
     /// The daemon asks its service manager whether the host goes down: here it has one that says what the test wants.
-    fn path_with_systemctl(&self, number: u16, says: &str) -> OsString {
+    fn path_with_systemctl(&self, number: u16, script: &str) -> OsString {
         let directory = self.root.join(format!("{number}.bin"));
         std::fs::create_dir_all(&directory).expect("a directory");
         let program = directory.join("systemctl");
-        std::fs::write(&program, format!("#!/bin/sh\necho {says}\n")).expect("a program");
+        std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("a program");
         std::fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("it can be run");
         let mut path = directory.into_os_string();
         path.push(":");

@@ -45,6 +45,35 @@ fn a_program_that_restarts_keeps_its_port() {
     });
 }
 
+/// As WireGuard's 51820 is.
+#[test]
+fn so_does_one_among_the_ports_that_clients_get() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        let _tunnel = Server::start(world.hosts.netns_fd(1).unwrap(), "tunnel", 51_820);
+        world.open(1);
+        world.publish(51_820, &[&task]);
+        assert_eq!(world.at_client(|| udp(world.endpoint(1, 51_820))).unwrap().name, "tunnel");
+    });
+}
+
+#[test]
+fn a_program_that_narrows_its_bind_keeps_loopback_and_leaves_the_rest() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        let netns = world.hosts.netns_fd(1).unwrap();
+        let database = Server::start(netns, "database", PORT);
+        world.publish(PORT, &[&task]);
+        drop(database);
+        let _database = Server::start_at(netns, "database", (Ipv4Addr::LOCALHOST, PORT));
+        eventually("the world gets the service", || {
+            world.at_client(|| tcp(world.endpoint(1, PORT))).is_ok_and(|answer| answer.name == "web.1")
+        });
+        let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
+        assert_eq!(world.at_node(1, || tcp(inside)).unwrap().name, "database");
+    });
+}
+
 #[test]
 fn a_program_that_comes_later_takes_no_connections_over() {
     with_nodes(1, |world| {

@@ -151,6 +151,19 @@ fn a_node_with_a_volume_that_nothing_mounts_is_not_removed_by_a_slip() {
 }
 
 #[test]
+fn nor_is_one_with_a_volume_that_each_node_has_for_itself() {
+    let mut world = World::with_agents(53, 1, 3);
+    create(&mut world, &crate::volumes::mounting("cache", 3, &["data"]));
+    world.wait_running("cache", 3);
+    world.command(RemoveService("cache".to_owned())).unwrap();
+    world.run_for(Duration::from_secs(5));
+    world.vanish(2);
+    world.run_for(Duration::from_secs(10));
+    let removed = world.command(RemoveNode { node: "host-2".to_owned(), force: false });
+    assert!(removed.is_err_and(|refusal| refusal.to_string().contains("has data (volume data)")));
+}
+
+#[test]
 fn a_drained_node_keeps_its_databases_and_gets_them_back() {
     let (mut world, home) = with_database(53);
     let set = |world: &mut World, availability| {

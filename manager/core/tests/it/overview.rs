@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{ClusterOverview, EventView, Explain, GetOverview, Problem};
+use swarm_manager_core::api::{ClusterOverview, EventView, Explain, GetOverview, Problem, UpdateNode};
 use swarm_model::{
-    Actor, Availability, Certificate, Condition, Dependency, FailureAction, Happening, Limits, Mount,
-    MountKind, ObjectKind, OperatorRole, Resources, RestartCondition, RestartPolicy, ServiceSpec,
-    UpdateOrder,
+    Actor, AgentMessage, Availability, Certificate, Condition, Constraint, Dependency, FailureAction,
+    Happening, HostPort, Limits, Mount, MountKind, ObjectKind, OperatorRole, PortMode, Protocol, Resources,
+    RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
 };
 
 use crate::lifecycle::{create, get, update};
@@ -193,10 +193,7 @@ fn a_constraint_that_excludes_the_node_with_the_data_is_told_before_it_is_an_out
     let mut spec = crate::data::database();
     create(&mut world, &spec);
     world.wait_running("db", 1);
-    spec.task
-        .placement
-        .constraints
-        .push(swarm_model::Constraint::parse("node.hostname==host-2").expect("a constraint"));
+    spec.task.placement.constraints.push(Constraint::parse("node.hostname==host-2").expect("a constraint"));
     update(&mut world, "db", Arc::new(spec));
     world.run_for(Duration::from_secs(10));
     let why = "its data is on host-0, which the constraint node.hostname==host-2 excludes";
@@ -217,7 +214,54 @@ fn a_constraint_that_excludes_the_node_with_the_data_is_told_before_it_is_an_out
 }
 
 #[test]
-fn so_is_a_limit_of_replicas_that_a_node_with_their_data_is_beyond() {
+fn the_label_that_a_node_with_data_lacks_is_proposed_unless_it_has_another_value() {
+    let mut world = World::with_agents(4, 1, 1);
+    let mut spec = crate::data::database();
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    spec.task.placement.constraints.push(Constraint::parse("node.labels.disk==ssd").expect("a constraint"));
+    update(&mut world, "db", Arc::new(spec));
+    let proposes_label = |world: &mut World| {
+        world.run_for(Duration::from_secs(10));
+        let said: Vec<String> = overview(world).problems.iter().map(told).collect();
+        assert!(said.concat().contains("--constraint-rm node.labels.disk==ssd"), "{said:?}");
+        said.concat().contains("swarmctl node update --label-add disk=ssd host-0")
+    };
+    assert!(proposes_label(&mut world));
+    let node = world.nodes().remove(0).node;
+    let mut spec = node.spec.clone();
+    spec.labels.insert("disk".to_owned(), "hdd".to_owned());
+    world
+        .command(UpdateNode { node: node.id.to_string(), version: node.version, spec })
+        .expect("it is taken");
+    assert!(!proposes_label(&mut world));
+}
+
+#[test]
+fn a_published_port_that_a_program_has_too_is_a_warning_until_that_ends() {
+    let mut world = World::with_agents(4, 1, 2);
+    let mut spec = specs::service("web", 1);
+    spec.ports.push(specs::port(Some(22), PortMode::Ingress));
+    create(&mut world, &spec);
+    world.wait_running("web", 1);
+    let port = HostPort { protocol: Protocol::Tcp, published: 22 };
+    world.say(1, AgentMessage::Listening([(port, "sshd".to_owned())].into()));
+    world.run_for(Duration::from_secs(10));
+    check(
+        &mut world,
+        "One service will soon need you. One service runs as asked. All 2 nodes are ready.",
+        &[
+            "soon web: shares a port\nport 22/tcp is also that of sshd on host-1: there it leads to the program if that had it \
+           first, and not to the service. End the program, or publish another port",
+        ],
+    );
+    world.say(1, AgentMessage::Listening([].into()));
+    world.run_for(Duration::from_secs(10));
+    check(&mut world, "All is well. One service runs as asked. All 2 nodes are ready.", &[]);
+}
+
+#[test]
+fn a_limit_of_replicas_that_a_node_with_their_data_is_beyond_is_told_too() {
     let mut world = World::with_agents(4, 1, 1);
     let mut spec = specs::service("db", 2);
     spec.on_node_loss = Some(swarm_model::OnNodeLoss::Wait);

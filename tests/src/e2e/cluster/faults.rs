@@ -29,7 +29,8 @@ impl Cluster {
     /// The host goes down as announced: its service manager ends the daemon, then the network, then all that is left. Which
     /// containers were still there.
     pub fn shut_down_host(&mut self, number: u16) -> Vec<i32> {
-        self.path_with_systemctl(number, "stopping");
+        // One that ends all units of a busy host answers late.
+        self.path_with_systemctl(number, "sleep 3; echo stopping");
         self.terminate(number);
         self.network().link_down(number).expect("a link to pull");
         let containers = self.processes(number);
