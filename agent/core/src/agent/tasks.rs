@@ -166,7 +166,7 @@ impl AgentCore {
     fn holder(&self, task: TaskId) -> Option<TaskId> {
         let wanted = &self.tasks.get(&task)?.assignment;
         let begins = !self.tasks.iter().any(|(other, entry)| {
-            let has_begun = entry.phase.may_run() || entry.phase == Phase::Ended;
+            let has_begun = entry.phase.may_run() || entry.status.ran.is_some();
             *other != task && entry.assignment.service == wanted.service && has_begun
         });
         let holds = |entry: &Entry| {

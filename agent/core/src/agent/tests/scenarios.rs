@@ -439,6 +439,38 @@ fn a_volume_is_not_taken_over_from_a_removed_service_that_still_writes() {
 }
 
 #[test]
+fn nor_by_the_successor_of_a_task_that_waited_for_that() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running:volume-of-1
+        write a=running
+        prepare a
+        > prepared a
+        start a
+        > started a
+        send a=running
+        > delta 1.2 1.3 a=remove:volume-of-1 b=running:volume-of-2
+        write a=remove
+        write b=running
+        stop a
+        prepare b
+        > prepared b
+        > delta 1.3 1.4 b=shutdown:volume-of-2 c=running:volume-of-2
+        write b=shutdown ended=shutdown
+        write c=running
+        prepare c
+        send b=shutdown c=preparing
+        > prepared c
+        > exited a 0
+        write a=remove ended=shutdown
+        start c
+        remove a
+        send a=shutdown c=starting
+        ",
+    );
+}
+
+#[test]
 fn a_slots_data_has_one_writer() {
     connected(
         "
