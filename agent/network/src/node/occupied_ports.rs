@@ -19,6 +19,8 @@ use crate::netlink::NetlinkError;
 
 /// For so long a program keeps its port without listening: one that restarts would never get it back.
 const RESTART: Duration = Duration::from_secs(10);
+/// For so long a port of this node alone stays the cluster's without a task: longer than the pause between two of them.
+const SUCCESSION: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 pub struct Programs {
@@ -27,14 +29,17 @@ pub struct Programs {
     pub left: BTreeMap<Port, Vec<SocketAddrV4>>,
     /// Of these, and of those that programs have on loopback addresses, the ones on which they do not listen now.
     free_since: BTreeMap<Port, Instant>,
+    /// Host ports that tasks gave up within [`SUCCESSION`]: when, and what had come to listen there meanwhile.
+    given_up: BTreeMap<Port, (Instant, Option<Listener>)>,
 }
 
 impl Programs {
     /// `tables`: as the daemon before this one left them.
     pub fn open(tables: &Tables) -> Result<Self, NetlinkError> {
-        let left = tables.loopback.iter().filter(|port| !tables.ports.contains_key(port));
+        let left = tables.loopback.iter().filter(|port| !tables.serves(port));
         let left = left.map(|port| (*port, Vec::new())).collect();
-        let mut programs = Self { listeners: Listeners::open()?, left, free_since: BTreeMap::new() };
+        let (free_since, given_up) = Default::default();
+        let mut programs = Self { listeners: Listeners::open()?, left, free_since, given_up };
         // Some are found by a second look only, and the next one may decide.
         programs.look();
         Ok(programs)
@@ -49,9 +54,18 @@ impl Programs {
         })
     }
 
-    /// The program that has a port, if it can be reached from outside.
+    /// The program that keeps a task from a host port. None that came while the task before had it, nor a user's that came since.
     pub fn holder(&mut self, port: Port) -> Option<Listener> {
-        self.look().get(&port).copied().filter(|listener| listener.reach == Reach::Everywhere)
+        let program = self.look().remove(&port).filter(|it| it.reach == Reach::Everywhere)?;
+        let given_up = self.given_up.get(&port);
+        let came_later = given_up.is_some_and(|(_, then)| *then == Some(program) || !program.is_of_system());
+        (!came_later).then_some(program)
+    }
+
+    /// A task gives a host port up.
+    pub fn note_given_up(&mut self, port: Port) {
+        let program = self.look().remove(&port);
+        self.given_up.insert(port, (Instant::now(), program));
     }
 
     /// Of the ports that programs have, those whose programs are gone for good.
@@ -99,7 +113,18 @@ impl State {
         self.keep_loopback(&listening, published.keys().copied(), &BTreeSet::new(), changes);
     }
 
-    /// Lets connections of this machine to its loopback addresses reach programs that listen only there.
+    /// Decides which of the host ports that a task is about to get stay with programs on loopback addresses.
+    pub(super) fn leave_host_ports(&mut self, new: &[Port], changes: &mut Changes) {
+        if new.is_empty() {
+            return;
+        }
+        let listening = self.programs.look();
+        let published: Vec<Port> = self.tables.ports.keys().chain(new).copied().collect();
+        self.keep_loopback(&listening, published.into_iter(), &BTreeSet::new(), changes);
+    }
+
+    /// Lets connections of this machine to its loopback addresses reach programs that listen only there: on the `published` ports,
+    /// and on host ports.
     fn keep_loopback(
         &mut self,
         listening: &BTreeMap<Port, Listener>,
@@ -112,12 +137,13 @@ impl State {
                 Some(program) => {
                     program.is_of_system()
                         || self.tables.loopback.contains(port)
-                        || !self.tables.ports.contains_key(port)
+                        || !(self.tables.serves(port) || self.programs.given_up.contains_key(port))
                 }
                 None => self.tables.loopback.contains(port) && !abandoned.contains(port),
             };
+        let host_ports = self.tables.host_ports.keys().chain(self.programs.given_up.keys()).copied();
         let after: BTreeSet<Port> =
-            published.filter(inside).chain(self.programs.left.keys().copied()).collect();
+            published.chain(host_ports).filter(inside).chain(self.programs.left.keys().copied()).collect();
         for &port in after.difference(&self.tables.loopback) {
             changes.loopback(port, false, true);
         }
@@ -131,6 +157,7 @@ impl State {
     pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
         let listening = self.programs.listeners.look()?;
         let (mut changes, mut senders) = (Changes::default(), Senders::default());
+        self.programs.given_up.retain(|_, (at, _)| at.elapsed() < SUCCESSION);
         let abandoned = self.programs.abandoned(&self.tables.loopback, &listening, Instant::now());
         for &port in &abandoned {
             let Some(backends) = self.programs.left.remove(&port) else { continue };

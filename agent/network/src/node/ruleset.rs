@@ -271,6 +271,8 @@ fn input(parameters: &Parameters) -> Chain {
         rule().state(&[State::Established, State::Related]).accept(),
         // The tunnel leads to tasks alone.
         rule().iif(Equal, TUNNEL).drop(),
+        // Their programs answer there, also while the service has no task.
+        parameters.rule().destination_is_loopback().port_in(Equal, LOOPBACK_PROGRAMS).accept(),
         // `new`: the port may also be the local end of a connection that the node itself opened.
         unserved().tcp().port_in(Equal, UNSERVED).count_port(REFUSED).reject_with_reset(),
         unserved().port_in(Equal, UNSERVED).count_port(REFUSED).reject(),

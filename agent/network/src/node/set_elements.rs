@@ -33,7 +33,7 @@ pub struct Tables {
     pub host_ports: BTreeMap<Port, SocketAddrV4>,
     /// Ports of nodes that tasks may use: the operator's choice.
     pub open_to_tasks: BTreeSet<Port>,
-    /// Published ports that programs of this machine have on loopback addresses. One that is not among `ports` is theirs on
+    /// Published ports that programs of this machine have on loopback addresses. One that is not served is theirs on
     /// all addresses: so the next daemon knows it.
     pub loopback: BTreeSet<Port>,
     /// Tasks that reach nothing but their networks.
@@ -157,6 +157,11 @@ fn endpoint(address: SocketAddrV4) -> Vec<u8> {
 }
 
 impl Tables {
+    /// Whether the port is the cluster's here, through the mesh or as a task's host port.
+    pub fn serves(&self, port: &Port) -> bool {
+        self.ports.contains_key(port) || self.host_ports.contains_key(port)
+    }
+
     /// Data addresses of all nodes: this one's and those of the peers.
     pub fn node_addresses(&self, own: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
         self.peers.values().copied().chain([own]).collect()

@@ -176,6 +176,8 @@ impl State {
             }
         }
         let mut changes = Changes::default();
+        let numbers: Vec<Port> = ports.iter().map(|port| (port.protocol, port.published)).collect();
+        self.leave_host_ports(&numbers, &mut changes);
         let senders = self.change_host_ports(address, ports, &mut changes);
         self.commit(&changes).map_err(failed(name))?;
         self.release(senders);
@@ -208,6 +210,7 @@ impl State {
             .collect();
         for (port, target) in gone {
             self.tables.host_ports.remove(&port);
+            self.programs.note_given_up(port);
             changes.host_port(port, Some(target), None);
             note(&mut senders, port, Some(&[target]), &[]);
         }

@@ -98,6 +98,9 @@ fn a_program_on_loopback_stays_with_its_machine_while_the_world_gets_the_service
             let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
             assert_eq!(world.at_node(1, || ask(inside)).unwrap().name, "database");
         }
+        world.publish(PORT, &[]);
+        let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
+        assert_eq!(world.at_node(1, || tcp(inside)).expect("also without a task").name, "database");
     });
 }
 
@@ -141,5 +144,45 @@ fn a_task_does_not_get_a_host_port_that_a_program_has() {
         let _sshd = Server::start(world.hosts.netns_fd(1).unwrap(), "sshd", PORT);
         let error = world.node(1).set_host_ports("web.1", &[host_port(Protocol::Tcp, PORT)]).unwrap_err();
         assert!(matches!(error, TaskError::PortTaken { port: PORT, .. }), "{error}");
+    });
+}
+
+#[test]
+fn a_host_port_leaves_loopback_to_the_program_there() {
+    with_nodes(1, |world| {
+        let _task = world.task(1, 0, "web.1");
+        let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
+        let _database = Server::start_at(world.hosts.netns_fd(1).unwrap(), "database", inside);
+        world.node(1).set_host_ports("web.1", &[host_port(Protocol::Tcp, PORT)]).unwrap();
+        for _ in 0..2 {
+            assert_eq!(world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name, "web.1");
+            assert_eq!(world.at_node(1, || tcp(inside)).unwrap().name, "database");
+            // The node looks every two seconds.
+            std::thread::sleep(std::time::Duration::from_millis(2_200));
+        }
+    });
+}
+
+/// Any user could end a service at its next update, and answer its clients from then on.
+#[test]
+fn a_program_that_comes_later_keeps_no_task_from_the_host_port_of_the_one_before() {
+    with_nodes(1, |world| {
+        let _tasks = [1, 2, 3].map(|slot| world.task(1, slot - 1, &format!("web.{slot}")));
+        let ports = [host_port(Protocol::Tcp, PORT)];
+        let listen = || world.at_node(1, || std::net::TcpListener::bind(("0.0.0.0", PORT)).unwrap());
+        let answers = || world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name;
+        world.node(1).set_host_ports("web.1", &ports).unwrap();
+        let of_root = listen();
+        world.node(1).detach("web.1").unwrap();
+        world.node(1).set_host_ports("web.2", &ports).unwrap();
+        assert_eq!(answers(), "web.2");
+
+        drop(of_root);
+        world.node(1).detach("web.2").unwrap();
+        let between = listen();
+        assert!(world.node(1).set_host_ports("web.3", &ports).is_err(), "root may have meant it");
+        std::os::unix::fs::fchown(&between, Some(65_534), None).unwrap();
+        world.node(1).set_host_ports("web.3", &ports).unwrap();
+        assert_eq!(answers(), "web.3");
     });
 }
