@@ -20,7 +20,7 @@ mod service;
 mod slot;
 mod slot_causes;
 mod view;
-mod wording;
+pub(crate) mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;

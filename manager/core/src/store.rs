@@ -43,7 +43,7 @@ pub(crate) use stacks::stack_of;
 pub(crate) use stored_object::{DecodeError, clock_of};
 pub use stored_object::{ObjectKey, StoredObject};
 pub use tombstones::RemovedNodes;
-pub(crate) use volumes::Home;
+pub(crate) use volumes::{Home, volumes_of_slot};
 
 use indexes::Indexes;
 use stored_object::only;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     DataOwner, FileKind, HostPort, Id, PortMode, PortSpec, Service, ServiceId, ServiceMode, ServiceSpec,
-    SpecError, TaskFacts, Timestamp, UpdateState, UpdateStatus,
+    SpecError, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::guests::check_has_no_guests;
@@ -19,7 +19,7 @@ use crate::api::{ApiError, Kind, ServiceView};
 use crate::cron;
 use crate::lookup;
 use crate::orchestrator;
-use crate::store::{Action, ServiceUpdate};
+use crate::store::{Action, ServiceUpdate, volumes_of_slot};
 
 /// Slots of a new service whose data is looked for on all nodes: a million looks in a fleet of 4,000.
 const MAX_SLOTS_SOUGHT: u32 = 256;
@@ -225,18 +225,14 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Where slots find what those of an earlier service wrote to volumes that are named after them (`data-{{.Task.Slot}}`). These
-    /// are no objects of the cluster, so only their nodes know.
+    /// Where slots find what those of an earlier service wrote to volumes that are named after them.
     fn data_left_behind(&self, spec: &ServiceSpec) -> Result<BTreeMap<u32, DataOwner>, ApiError> {
-        let name_in = |slot, name| TaskFacts { slot, ..TaskFacts::example(spec) }.fill_fields(name);
-        let names = spec.task.container.volumes_per_task();
-        let names: Vec<&str> =
-            names.filter(|name| !name.contains(".Node") && name_in(1, *name) != name_in(2, *name)).collect();
         // Also slots that it gets when it is scaled up.
-        let has_slots = spec.mode.slots().is_some() && spec.keeps_data() && !names.is_empty();
+        let has_slots =
+            spec.mode.slots().is_some() && spec.keeps_data() && volumes_of_slot(spec, 1).next().is_some();
         let mut owners = BTreeMap::new();
         for slot in (1..=MAX_SLOTS_SOUGHT).filter(|_| has_slots) {
-            for name in names.iter().filter_map(|name| name_in(slot, name)) {
+            for name in volumes_of_slot(spec, slot) {
                 let holders = self.volumes.holders(&name).filter(|node| self.store.node(*node).is_some());
                 match holders.collect::<Vec<_>>()[..] {
                     [] => {}

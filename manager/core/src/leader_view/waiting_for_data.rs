@@ -1,6 +1,7 @@
 //! Why a task that stays with its data does not run, and the ways out of it: have its node back, or leave the data behind. And how far
 //! data is that moves.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +14,15 @@ use swarm_model::{
 use super::LeaderView;
 use crate::api::WarmCopyView;
 use crate::orchestrator::placement;
-use crate::overview::node_name;
+use crate::overview::{node_name, wording};
 use crate::reason::Reason;
 use crate::scheduler::quoted;
+use crate::store::volumes_of_slot;
 
 /// A task that begins within this time from the moment on that a copy took its volume's place says so.
 const NEWS: Duration = Duration::from_secs(600);
+/// For so many a command is proposed.
+const MAX_COPIES: usize = 2;
 const TO_STAY: &str = "to stay with its data";
 const WITHOUT_DATA: &str = "starts WITHOUT its data";
 const FROM_A_COPY: &str = "loses what was written since the copy";
@@ -34,19 +38,7 @@ impl LeaderView<'_> {
         // As the task began: one without a lease may still write.
         let spec = service.revisions.get(&task.revision).unwrap_or(&service.spec);
         let Some(node) = self.store.node(owner) else {
-            let mut reason = Reason::of("its data is on a removed node");
-            let copy = self.store.single_volumes(spec).find_map(|volume| {
-                let node = volume.nodes.iter().find_map(|node| self.store.node(*node))?;
-                Some((&volume.name, node_name(node)))
-            });
-            if let Some((volume, hostname)) = copy {
-                reason = reason.or_at_a_loss(
-                    format!("{hostname} has a copy, to go on with that"),
-                    format!("swarmctl volume move {volume} {hostname}"),
-                    FROM_A_COPY,
-                );
-            }
-            return self.held(reason, spec, task.slot);
+            return self.held(self.on_removed_node(spec, task.slot), spec, task.slot);
         };
         let hostname = &node.engine.hostname;
         let is_down = self.leader.fleet.state(owner) == NodeState::Down;
@@ -77,6 +69,39 @@ impl LeaderView<'_> {
             reason = Reason { closed_node: Some(owner), ..reason.or("to go on with its data", activate) };
         }
         self.held(reason, spec, task.slot)
+    }
+
+    /// Nobody knows which copy is the newest. That of the node that joined last comes first: it may be the removed one, back under another id.
+    fn on_removed_node(&self, spec: &ServiceSpec, slot: u32) -> Reason {
+        let last_joined = |holders: Vec<NodeId>| {
+            let mut nodes: Vec<_> = holders.into_iter().filter_map(|node| self.store.node(node)).collect();
+            nodes.sort_by_key(|node| Reverse(node.created_at));
+            nodes.into_iter().map(|node| node_name(node)).collect::<Vec<_>>()
+        };
+        let mut reason = Reason::of("its data is on a removed node");
+        for volume in volumes_of_slot(spec, slot) {
+            if let Some(host) = last_joined(self.leader.volumes.holders(&volume).collect()).first() {
+                reason.why += &format!(
+                    "; {host} has a volume {volume}, which it goes on with if it is relocated while all other nodes are paused"
+                );
+            }
+        }
+        let mut copies = self
+            .store
+            .single_volumes(spec)
+            .map(|volume| (&volume.name, last_joined(volume.nodes.iter().copied().collect())));
+        let Some((volume, hosts)) = copies.find(|(_, hosts)| !hosts.is_empty()) else { return reason };
+        if hosts.len() > 1 {
+            let hosts = wording::list(&hosts, hosts.len());
+            reason.why += &format!("; copies of {volume} on {hosts} may differ in age");
+        }
+        hosts.iter().take(MAX_COPIES).fold(reason, |reason, host| {
+            reason.or_at_a_loss(
+                format!("{host} has a copy, to go on with that"),
+                format!("swarmctl volume move {volume} {host}"),
+                FROM_A_COPY,
+            )
+        })
     }
 
     /// The service's placement rules out the node that has the task's data: it starts nowhere, and one that runs there for the last time.

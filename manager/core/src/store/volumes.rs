@@ -6,10 +6,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{Mount, MountKind, NodeId, Service, ServiceSpec, Task, UpdateState, Volume, VolumeScope};
+use swarm_model::{
+    Mount, MountKind, NodeId, Service, ServiceSpec, Task, TaskFacts, UpdateState, Volume, VolumeScope,
+};
 
 use super::Store;
 use super::indexes::PER_TASK;
+
+/// The volumes that are named after the slot (`data-{{.Task.Slot}}`). These are no objects of the cluster, so only their nodes know them.
+pub(crate) fn volumes_of_slot(spec: &ServiceSpec, slot: u32) -> impl Iterator<Item = String> {
+    let name_in = |slot, name| TaskFacts { slot, ..TaskFacts::example(spec) }.fill_fields(name);
+    let names = spec.task.container.volumes_per_task();
+    let names = names.filter(move |name| !name.contains(".Node") && name_in(1, *name) != name_in(2, *name));
+    names.filter_map(move |name| name_in(slot, name))
+}
 
 /// Where the single volumes of a spec let its tasks run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -360,6 +360,38 @@ fn what_a_node_brings_along_can_be_taken_up() {
     world.run_until("it goes on with that", |world| world.hosts("db") == BTreeSet::from([to]));
 }
 
+/// An older copy alone was proposed, and for the volume of a slot nothing but a start without it.
+#[test]
+fn what_a_node_brings_along_is_named_before_older_copies() {
+    let mut world = World::with_agents(92, 1, 3);
+    let mut db = mounting("db", 1, &["data"]);
+    let mut kv = mounting("kv", 1, &["kv"]);
+    kv.task.container.mounts[0].kind = MountKind::volume("kv-{{.Task.Slot}}".to_owned());
+    for spec in [&mut db, &mut kv] {
+        spec.task.placement.constraints = vec![on(&mut world, "host-2")];
+        create(&mut world, spec);
+        world.wait_running(&spec.name, 1);
+    }
+    let home = *world.hosts("db").first().expect("it runs");
+    world.vanish(2);
+    world.run_for(Duration::from_secs(60));
+    world.command(RemoveNode { node: home.to_string(), force: true }).unwrap();
+    world.join(3);
+    world.run_for(Duration::from_secs(5));
+    for (host, volumes) in [(1, &["data"][..]), (3, &["data", "kv-1"])] {
+        world.agents[host].volumes.extend(volumes.iter().map(|name| (*name).to_owned()));
+    }
+    world.run_for(Duration::from_secs(5));
+    let mut said = |service| {
+        let tasks = world.tasks(service);
+        tasks.iter().map(|view| format!("{} {}", view.status.message, view.status.error)).collect::<String>()
+    };
+    let (db, kv) = (said("db"), said("kv"));
+    let [new, old] = ["host-3", "host-1"].map(|host| db.find(&format!("swarmctl volume move data {host}")));
+    assert!(new.is_some() && new < old && db.contains("may differ in age"), "{db}");
+    assert!(kv.contains("host-3 has a volume kv-1"), "{kv}");
+}
+
 /// So it is for managers that were restored from before a move. An empty volume was sent, and the data deleted to make room for it.
 #[test]
 fn a_move_from_a_node_that_has_nothing_deleted_the_only_copy() {
