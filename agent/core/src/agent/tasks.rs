@@ -165,16 +165,20 @@ impl AgentCore {
     /// comes back is told to stop the old and to start the new at once.
     fn holder(&self, task: TaskId) -> Option<TaskId> {
         let wanted = &self.tasks.get(&task)?.assignment;
-        let begins = !self.tasks.iter().any(|(other, entry)| {
-            let has_begun = entry.phase.may_run() || entry.status.ran.is_some();
-            *other != task && entry.assignment.service == wanted.service && has_begun
-        });
+        let wrote_beside = |old: &Entry| {
+            self.tasks.iter().any(|(other, entry)| {
+                let has_begun = *other != task && (entry.phase.may_run() || entry.status.ran.is_some());
+                has_begun
+                    && entry.assignment.service == wanted.service
+                    && entry.assignment.shares_data(&old.assignment)
+            })
+        };
         let holds = |entry: &Entry| {
             // Services may write to a volume or directory together, but none takes it over from one that still ends.
-            let succeeds = begins
-                && entry.desired() == DesiredState::Remove
+            let succeeds = entry.desired() == DesiredState::Remove
                 && entry.assignment.service != wanted.service
-                && entry.assignment.shares_data(wanted);
+                && entry.assignment.shares_data(wanted)
+                && !wrote_beside(entry);
             entry.phase.may_run() && (succeeds || entry.assignment.excludes(wanted))
         };
         self.tasks.iter().find(|(other, entry)| **other != task && holds(entry)).map(|(other, _)| *other)

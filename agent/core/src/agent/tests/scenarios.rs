@@ -471,6 +471,38 @@ fn nor_by_the_successor_of_a_task_that_waited_for_that() {
 }
 
 #[test]
+fn nor_by_a_service_that_has_run_without_it() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running:volume-of-1 b=running:of-2
+        write a=running
+        write b=running
+        prepare a
+        prepare b
+        > prepared a
+        start a
+        > started a
+        send a=running b=preparing
+        > prepared b
+        start b
+        > started b
+        send b=running
+        > delta 1.2 1.3 a=remove:volume-of-1 c=running:volume-of-2
+        write a=remove
+        write c=running
+        stop a
+        prepare c
+        > prepared c
+        > exited a 0
+        write a=remove ended=shutdown
+        start c
+        remove a
+        send a=shutdown c=starting
+        ",
+    );
+}
+
+#[test]
 fn a_slots_data_has_one_writer() {
     connected(
         "

@@ -358,6 +358,7 @@ fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> ManagerMessage {
                 Arc::make_mut(&mut assignment.spec).container.mounts =
                     vec![Mount { kind, target: "/data".to_owned(), read_only: false }];
             }
+            Some("of-2") => assignment.service = ServiceId::from_u128(2),
             Some("volume") => {
                 let hook =
                     Hook { command: Command::Shell("true".to_owned()), timeout: Duration::from_secs(3) };
