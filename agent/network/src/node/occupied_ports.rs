@@ -19,7 +19,7 @@ use crate::netlink::NetlinkError;
 
 /// For so long a program keeps its port without listening: one that restarts would never get it back.
 const RESTART: Duration = Duration::from_secs(10);
-/// For so long a port of this node alone stays the cluster's without a task: longer than the pause between two of them.
+/// For so long after a port was given up, it is known who came later there: longer than the pause between two tasks.
 const SUCCESSION: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub struct Programs {
     pub left: BTreeMap<Port, Vec<SocketAddrV4>>,
     /// Of these, and of those that programs have on loopback addresses, the ones on which they do not listen now.
     free_since: BTreeMap<Port, Instant>,
-    /// Host ports that tasks gave up within [`SUCCESSION`]: when, and what had come to listen there meanwhile.
-    given_up: BTreeMap<Port, (Instant, Option<Listener>)>,
+    /// What came to listen while the cluster had the port, and when the cluster gave that up: within [`SUCCESSION`].
+    latecomers: BTreeMap<Port, (Listener, Instant)>,
 }
 
 impl Programs {
@@ -38,8 +38,8 @@ impl Programs {
     pub fn open(tables: &Tables) -> Result<Self, NetlinkError> {
         let left = tables.loopback.iter().filter(|port| !tables.serves(port));
         let left = left.map(|port| (*port, Vec::new())).collect();
-        let (free_since, given_up) = Default::default();
-        let mut programs = Self { listeners: Listeners::open()?, left, free_since, given_up };
+        let (free_since, latecomers) = Default::default();
+        let mut programs = Self { listeners: Listeners::open()?, left, free_since, latecomers };
         // Some are found by a second look only, and the next one may decide.
         programs.look();
         Ok(programs)
@@ -52,20 +52,6 @@ impl Programs {
             tracing::warn!(error, "cannot see which ports programs of this machine have");
             BTreeMap::new()
         })
-    }
-
-    /// The program that keeps a task from a host port. None that came while the task before had it, nor a user's that came since.
-    pub fn holder(&mut self, port: Port) -> Option<Listener> {
-        let program = self.look().remove(&port).filter(|it| it.reach == Reach::Everywhere)?;
-        let given_up = self.given_up.get(&port);
-        let came_later = given_up.is_some_and(|(_, then)| *then == Some(program) || !program.is_of_system());
-        (!came_later).then_some(program)
-    }
-
-    /// A task gives a host port up.
-    pub fn note_given_up(&mut self, port: Port) {
-        let program = self.look().remove(&port);
-        self.given_up.insert(port, (Instant::now(), program));
     }
 
     /// Of the ports that programs have, those whose programs are gone for good.
@@ -85,6 +71,29 @@ impl Programs {
 }
 
 impl State {
+    /// Whether the program had the port before the cluster, which is about to take it. One that came during a task does not keep the next
+    /// one from it.
+    fn was_first(&self, port: &Port, program: &Listener) -> bool {
+        !self.tables.serves(port) && self.programs.latecomers.get(port).is_none_or(|(it, _)| it != program)
+    }
+
+    /// The program that keeps a task from a host port.
+    pub(super) fn holder(&mut self, port: Port) -> Option<Listener> {
+        let program = self.programs.look().remove(&port)?;
+        (program.reach == Reach::Everywhere && self.was_first(&port, &program)).then_some(program)
+    }
+
+    /// The cluster gives these ports up.
+    pub(super) fn note_latecomers(&mut self, ports: &[Port]) {
+        if ports.is_empty() {
+            return;
+        }
+        let listening = self.programs.look();
+        for port in ports.iter().filter(|port| !self.tables.loopback.contains(port)) {
+            self.programs.latecomers.extend(listening.get(port).map(|it| (*port, (*it, Instant::now()))));
+        }
+    }
+
     /// Decides which of the ports that are new here are left to programs.
     pub(super) fn leave_ports(
         &mut self,
@@ -92,6 +101,9 @@ impl State {
         changes: &mut Changes,
     ) {
         let before = std::mem::take(&mut self.programs.left);
+        let gone: Vec<Port> =
+            self.tables.ports.keys().filter(|port| !published.contains_key(port)).copied().collect();
+        self.note_latecomers(&gone);
         let is_new = |port: &Port| !self.tables.ports.contains_key(port);
         if !published.keys().any(is_new) {
             return;
@@ -99,7 +111,9 @@ impl State {
         let listening = self.programs.look();
         for (&port, backends) in published.iter().filter(|(port, _)| is_new(port)) {
             if !before.contains_key(&port) {
-                let Some(program) = listening.get(&port).filter(|it| it.reach == Reach::Everywhere) else {
+                let program = listening.get(&port).filter(|it| it.reach == Reach::Everywhere);
+                let Some(program) = program.filter(|it| it.is_of_system() || self.was_first(&port, it))
+                else {
                     continue;
                 };
                 let (protocol, port, program) = (port.0, port.1, program.program());
@@ -132,16 +146,16 @@ impl State {
         abandoned: &BTreeSet<Port>,
         changes: &mut Changes,
     ) {
-        let inside =
-            |port: &Port| match listening.get(port).filter(|program| program.reach == Reach::Loopback) {
-                Some(program) => {
-                    program.is_of_system()
-                        || self.tables.loopback.contains(port)
-                        || !(self.tables.serves(port) || self.programs.given_up.contains_key(port))
-                }
-                None => self.tables.loopback.contains(port) && !abandoned.contains(port),
-            };
-        let host_ports = self.tables.host_ports.keys().chain(self.programs.given_up.keys()).copied();
+        let inside = |port: &Port| match listening
+            .get(port)
+            .filter(|program| program.reach == Reach::Loopback)
+        {
+            Some(program) => {
+                program.is_of_system() || self.tables.loopback.contains(port) || self.was_first(port, program)
+            }
+            None => self.tables.loopback.contains(port) && !abandoned.contains(port),
+        };
+        let host_ports = self.tables.host_ports.keys().copied();
         let after: BTreeSet<Port> =
             published.chain(host_ports).filter(inside).chain(self.programs.left.keys().copied()).collect();
         for &port in after.difference(&self.tables.loopback) {
@@ -157,7 +171,7 @@ impl State {
     pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
         let listening = self.programs.listeners.look()?;
         let (mut changes, mut senders) = (Changes::default(), Senders::default());
-        self.programs.given_up.retain(|_, (at, _)| at.elapsed() < SUCCESSION);
+        self.programs.latecomers.retain(|_, (_, at)| at.elapsed() < SUCCESSION);
         let abandoned = self.programs.abandoned(&self.tables.loopback, &listening, Instant::now());
         for &port in &abandoned {
             let Some(backends) = self.programs.left.remove(&port) else { continue };

@@ -167,10 +167,7 @@ impl State {
             if let Some(holder) = self.other_holder((port.protocol, port.published), address) {
                 return Err(TaskError::PortInUse { name: name.to_owned(), port: port.published, holder });
             }
-            let number = (port.protocol, port.published);
-            if !self.tables.host_ports.contains_key(&number)
-                && let Some(program) = self.programs.holder(number)
-            {
+            if let Some(program) = self.holder((port.protocol, port.published)) {
                 let (port, program) = (port.published, program.program());
                 return Err(TaskError::PortTaken { name: name.to_owned(), port, program });
             }
@@ -208,9 +205,9 @@ impl State {
             .filter(|(port, target)| *target.ip() == address && !after.contains_key(port))
             .map(|(&port, &target)| (port, target))
             .collect();
+        self.note_latecomers(&gone.iter().map(|(port, _)| *port).collect::<Vec<_>>());
         for (port, target) in gone {
             self.tables.host_ports.remove(&port);
-            self.programs.note_given_up(port);
             changes.host_port(port, Some(target), None);
             note(&mut senders, port, Some(&[target]), &[]);
         }

@@ -180,9 +180,24 @@ fn a_program_that_comes_later_keeps_no_task_from_the_host_port_of_the_one_before
         drop(of_root);
         world.node(1).detach("web.2").unwrap();
         let between = listen();
-        assert!(world.node(1).set_host_ports("web.3", &ports).is_err(), "root may have meant it");
-        std::os::unix::fs::fchown(&between, Some(65_534), None).unwrap();
-        world.node(1).set_host_ports("web.3", &ports).unwrap();
-        assert_eq!(answers(), "web.3");
+        std::os::unix::fs::fchown(&between, Some(1_000), None).unwrap();
+        assert!(world.node(1).set_host_ports("web.3", &ports).is_err(), "it found the port free");
+    });
+}
+
+#[test]
+fn nor_does_a_users_get_a_port_that_goes_from_the_mesh_to_a_task_and_back() {
+    with_nodes(1, |world| {
+        let tasks = [1, 2].map(|slot| world.task(1, slot - 1, &format!("web.{slot}")));
+        let answers = || world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name;
+        world.publish(PORT, &[&tasks[0]]);
+        let thief = world.at_node(1, || std::net::TcpListener::bind(("0.0.0.0", PORT)).unwrap());
+        std::os::unix::fs::fchown(&thief, Some(65_534), None).unwrap();
+        world.publish(PORT + 1, &[]);
+        world.node(1).set_host_ports("web.2", &[host_port(Protocol::Tcp, PORT)]).unwrap();
+        assert_eq!(answers(), "web.2");
+        world.node(1).detach("web.2").unwrap();
+        world.publish(PORT, &[&tasks[0]]);
+        assert_eq!(answers(), "web.1");
     });
 }
