@@ -43,7 +43,7 @@ pub use view::{
 
 /// Without a question for so long, all that was kept is forgotten.
 const FORGOTTEN: Duration = Duration::from_secs(30);
-/// What no change tells is looked at this often: copies that fall behind, backups that are overdue.
+/// What no change tells is looked at this often: copies that fall behind, backups that are overdue, services in trouble.
 const LOOK: Duration = Duration::from_secs(5);
 
 /// What is kept while somebody looks.

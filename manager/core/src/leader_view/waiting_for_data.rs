@@ -80,9 +80,11 @@ impl LeaderView<'_> {
         };
         let mut reason = Reason::of("its data is on a removed node");
         for volume in volumes_of_slot(spec, slot) {
-            if let Some(host) = last_joined(self.leader.volumes.holders(&volume).collect()).first() {
+            let hosts = last_joined(self.leader.volumes.holders(&volume).collect());
+            if !hosts.is_empty() {
                 reason.why += &format!(
-                    "; {host} has a volume {volume}, which it goes on with if it is relocated while all other nodes are paused"
+                    "; a volume {volume}, perhaps an older one, is on {}: relocated while all other nodes are paused, it goes on with that",
+                    wording::list(&hosts, hosts.len())
                 );
             }
         }

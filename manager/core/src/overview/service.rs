@@ -88,13 +88,15 @@ impl Glance {
         }
         troubles.extend(paused(service));
         troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.count));
+        // Causes and remedies change with what nodes say, too, as which volumes they have.
+        let again = (!troubles.is_empty()).then(|| now + super::LOOK);
         Self {
             summary: Arc::new(summary(view, service, &mut counts)),
             under_way: under_way(view, service, &counts, &troubles),
             service: Arc::clone(service),
             troubles,
             places,
-            due: judge.due,
+            due: judge.due.into_iter().chain(again).min(),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::lifecycle::{create, get, update};
 use crate::sim::{World, specs};
 use crate::volumes::set_availability;
 
-fn overview(world: &mut World) -> Arc<ClusterOverview> {
+pub fn overview(world: &mut World) -> Arc<ClusterOverview> {
     world.query(GetOverview::default()).expect("it is answered").expect("it is new").overview
 }
 

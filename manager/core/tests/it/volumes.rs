@@ -378,10 +378,14 @@ fn what_a_node_brings_along_is_named_before_older_copies() {
     world.command(RemoveNode { node: home.to_string(), force: true }).unwrap();
     world.join(3);
     world.run_for(Duration::from_secs(5));
+    let status = |world: &mut World| format!("{:?}", crate::overview::overview(world).problems);
+    assert!(!status(&mut world).contains("host-3"));
     for (host, volumes) in [(1, &["data"][..]), (3, &["data", "kv-1"])] {
         world.agents[host].volumes.extend(volumes.iter().map(|name| (*name).to_owned()));
     }
     world.run_for(Duration::from_secs(5));
+    let status = status(&mut world);
+    assert!(status.contains("volume move data host-3") && status.contains("is on host-3"), "{status}");
     let mut said = |service| {
         let tasks = world.tasks(service);
         tasks.iter().map(|view| format!("{} {}", view.status.message, view.status.error)).collect::<String>()
@@ -389,7 +393,7 @@ fn what_a_node_brings_along_is_named_before_older_copies() {
     let (db, kv) = (said("db"), said("kv"));
     let [new, old] = ["host-3", "host-1"].map(|host| db.find(&format!("swarmctl volume move data {host}")));
     assert!(new.is_some() && new < old && db.contains("may differ in age"), "{db}");
-    assert!(kv.contains("host-3 has a volume kv-1"), "{kv}");
+    assert!(kv.contains("kv-1, perhaps an older one, is on host-3"), "{kv}");
 }
 
 /// So it is for managers that were restored from before a move. An empty volume was sent, and the data deleted to make room for it.
