@@ -3,7 +3,8 @@
 //! Who was first keeps a port. A program that was there before the port was published goes on being reached, and the
 //! cluster's service answers on the other nodes alone; a program that comes later gets nothing from outside, so that nobody
 //! on a host can take a service's connections over. On loopback addresses, one of the system that listens there alone wins
-//! also if it comes later, as after a boot it may.
+//! also if it comes later, as after a boot it may. So does one of the system on a port that the mesh gives up and gets anew: that is how
+//! an operator hands it over. On a host port it does not, or each update would be an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -78,7 +79,7 @@ impl State {
     }
 
     /// The program that keeps a task from a host port.
-    pub(super) fn holder(&mut self, port: Port) -> Option<Listener> {
+    pub(super) fn program_on(&mut self, port: Port) -> Option<Listener> {
         let program = self.programs.look().remove(&port)?;
         (program.reach == Reach::Everywhere && self.was_first(&port, &program)).then_some(program)
     }
@@ -128,7 +129,7 @@ impl State {
     }
 
     /// Decides which of the host ports that a task is about to get stay with programs on loopback addresses.
-    pub(super) fn leave_host_ports(&mut self, new: &[Port], changes: &mut Changes) {
+    pub(super) fn keep_loopback_of(&mut self, new: &[Port], changes: &mut Changes) {
         if new.is_empty() {
             return;
         }

@@ -167,14 +167,14 @@ impl State {
             if let Some(holder) = self.other_holder((port.protocol, port.published), address) {
                 return Err(TaskError::PortInUse { name: name.to_owned(), port: port.published, holder });
             }
-            if let Some(program) = self.holder((port.protocol, port.published)) {
+            if let Some(program) = self.program_on((port.protocol, port.published)) {
                 let (port, program) = (port.published, program.program());
                 return Err(TaskError::PortTaken { name: name.to_owned(), port, program });
             }
         }
         let mut changes = Changes::default();
         let numbers: Vec<Port> = ports.iter().map(|port| (port.protocol, port.published)).collect();
-        self.leave_host_ports(&numbers, &mut changes);
+        self.keep_loopback_of(&numbers, &mut changes);
         let senders = self.change_host_ports(address, ports, &mut changes);
         self.commit(&changes).map_err(failed(name))?;
         self.release(senders);
