@@ -90,8 +90,11 @@ impl State {
             return;
         }
         let listening = self.programs.look();
-        for port in ports.iter().filter(|port| !self.tables.loopback.contains(port)) {
-            self.programs.latecomers.extend(listening.get(port).map(|it| (*port, (*it, Instant::now()))));
+        for (port, program) in ports.iter().filter_map(|port| listening.get_key_value(port)) {
+            // One that was left loopback had no more than that.
+            if program.reach == Reach::Everywhere || !self.tables.loopback.contains(port) {
+                self.programs.latecomers.insert(*port, (*program, Instant::now()));
+            }
         }
     }
 

@@ -201,3 +201,19 @@ fn nor_does_a_users_get_a_port_that_goes_from_the_mesh_to_a_task_and_back() {
         assert_eq!(answers(), "web.1");
     });
 }
+
+#[test]
+fn nor_does_one_that_widens_its_bind_from_loopback() {
+    with_nodes(1, |world| {
+        let _tasks = [1, 2].map(|slot| world.task(1, slot - 1, &format!("web.{slot}")));
+        let ports = [host_port(Protocol::Tcp, PORT)];
+        let listen = |address| world.at_node(1, || std::net::TcpListener::bind((address, PORT)).unwrap());
+        let inside = listen(Ipv4Addr::LOCALHOST);
+        world.node(1).set_host_ports("web.1", &ports).unwrap();
+        drop(inside);
+        let _everywhere = listen(Ipv4Addr::UNSPECIFIED);
+        world.node(1).detach("web.1").unwrap();
+        world.node(1).set_host_ports("web.2", &ports).unwrap();
+        assert_eq!(world.at_client(|| tcp(world.endpoint(1, PORT))).unwrap().name, "web.2");
+    });
+}
