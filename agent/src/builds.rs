@@ -1,8 +1,8 @@
 //! Building images on this node, from a Dockerfile and the files that it copies.
 //!
 //! What is to be done is `swarm_build::plan`'s to say. Steps that do not need each other are done at the same time
-//! (`stages`). Each leaves a layer, which is kept for later builds (`store`); commands run as untrusted tasks do (`run`), files are
-//! copied without any (`copy`, `tree`). At the end the layers are packed (`archive`).
+//! (`step_scheduler`). Each leaves a layer, which is kept for later builds (`step_cache`); commands run as untrusted tasks do (`run`),
+//! files are copied without any (`copy`, `copy_tree`). At the end the layers are packed (`export_image`).
 //!
 //! ```text
 //! DIR/steps/KEY.json   which layer a step has left
@@ -79,6 +79,8 @@ pub struct BuildRequest {
 /// How a build goes on. Steps count from 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BuildEvent {
+    /// As many builds run on this node as may.
+    Waiting,
     /// An image that the build begins with or copies from is on its way.
     Image {
         name: String,
@@ -173,6 +175,9 @@ impl Builds {
         let ended = CancellationToken::new();
         let _ended_when_dropped = ended.clone().drop_guard();
         let prepare = async {
+            if self.turns.available_permits() == 0 {
+                drop(events.try_send(BuildEvent::Waiting));
+            }
             let turn = Arc::clone(&self.turns).acquire_owned().await.map_err(|_| BuildError::Cancelled)?;
             let (plan, images) = self.plan(&request, &events).await?;
             Ok::<_, BuildError>((turn, plan, images))
@@ -292,6 +297,12 @@ impl<T: std::fmt::Display> From<T> for Failed {
     }
 }
 
+/// Whether it sees caches, secrets or keys: what it leaves is not for other projects, whose own would have given something else.
+fn is_private(step: &Step) -> bool {
+    let is_public = |kind: &MountKind| matches!(kind, MountKind::Bind { .. } | MountKind::Tmpfs { .. });
+    matches!(&step.operation, Operation::Run(run) if run.mounts.iter().any(|mount| !is_public(&mount.kind)))
+}
+
 impl Build {
     fn run(&self, plan: &Plan) -> Result<BuiltImage, BuildError> {
         let began = Instant::now();
@@ -318,7 +329,11 @@ impl Build {
             Source::Step(earlier) => done[*earlier].layer.name(),
         };
         let scratch = self.store.scratch()?;
-        let key = self.store.key(&swarm_build::key(step, &base, &self.content(step, done, &scratch)?));
+        let mut content = self.content(step, done, &scratch)?;
+        if is_private(step) {
+            content += self.repository();
+        }
+        let key = self.store.key(&swarm_build::key(step, &base, &content));
         let finished = |layer| Finished { layer, base: step.base.clone() };
         let left = Arc::clone(self.left.lock().entry(key.clone()).or_default());
         let mut left = left.lock();
@@ -399,12 +414,22 @@ impl Build {
         Ok(digester.finish())
     }
 
+    /// Of the image's first name.
+    fn repository(&self) -> &str {
+        self.request.names.first().map_or("", |name| name.rsplit_once(':').map_or(name, |it| it.0))
+    }
+
     /// An error if the build is not wanted any more.
     fn proceed(&self) -> io::Result<()> {
         match self.cancelled.iter().chain([&self.failed]).any(CancellationToken::is_cancelled) {
             true => Err(io::Error::other("the build was cancelled")),
             false => Ok(()),
         }
+    }
+
+    /// The same for who writes, and if the disk is nearly full.
+    fn proceed_writing(&self) -> io::Result<()> {
+        self.proceed().and_then(|()| self.store.ensure_room())
     }
 
     /// Ends when the build is not wanted any more.

@@ -151,6 +151,9 @@ pub enum Mount {
         /// It holds nothing but the places of what is mounted below it.
         #[serde(default)]
         readonly: bool,
+        /// Programs in it can be run.
+        #[serde(default)]
+        exec: bool,
     },
     /// What is at a path of directories that lie one over the other, bottom first. What is written there disappears with the
     /// container.

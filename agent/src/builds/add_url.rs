@@ -14,7 +14,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::LAST_MODIFIED;
 use reqwest::{Client, Response, Url};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use swarm_image::{Hasher, Room};
+use swarm_image::Hasher;
 use tokio::runtime::Handle;
 use tokio_rustls::rustls;
 
@@ -24,8 +24,6 @@ use crate::error_text::chain;
 
 /// Of one file.
 const LIMIT_BYTES: u64 = 8 << 30;
-/// Between two looks at what is free on the disk.
-const LOOK_BYTES: u64 = 64 << 20;
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// Between two pieces.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
@@ -74,7 +72,9 @@ impl Build {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url: Url = url.parse().map_err(io::Error::other)?;
         let name = url.path_segments().and_then(|mut parts| parts.next_back()).unwrap_or_default();
-        let name = if matches!(name, "" | "." | "..") { "download" } else { name };
+        let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
+        let is_none = matches!(&*name, "" | "." | "..") || name.contains(['/', '\0']);
+        let name = if is_none { "download" } else { &name };
         let client = Client::builder()
             .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
             .dns_resolver(std::sync::Arc::new(NodeNames(names)))
@@ -86,7 +86,7 @@ impl Build {
         let response = sent.and_then(Response::error_for_status).map_err(failed)?;
         let changed = response.headers().get(LAST_MODIFIED).and_then(|at| timestamp(at.to_str().ok()?));
         let mut file = File::create(directory.join(name))?;
-        self.receive(response, checksum, directory, &mut file).await?;
+        self.receive(response, checksum, &mut file).await?;
         file.set_permissions(Permissions::from_mode(0o600))?;
         changed.map_or(Ok(()), |at| file.set_modified(at))
     }
@@ -95,21 +95,16 @@ impl Build {
         &self,
         mut response: Response,
         checksum: Option<&str>,
-        directory: &Path,
         file: &mut File,
     ) -> io::Result<()> {
-        let (mut hasher, mut bytes, mut unchecked) = (Hasher::default(), 0, LOOK_BYTES);
+        let (mut hasher, mut bytes) = (Hasher::default(), 0);
         let failed = |error: reqwest::Error| io::Error::other(chain(&error.without_url()));
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             bytes += chunk.len() as u64;
-            unchecked += chunk.len() as u64;
             if bytes > LIMIT_BYTES {
                 return Err(io::Error::other(format!("it has more than {LIMIT_BYTES} bytes")));
             }
-            if unchecked >= LOOK_BYTES {
-                unchecked = 0;
-                Room::of(directory)?.shortage().map_or(Ok(()), |shortage| Err(io::Error::other(shortage)))?;
-            }
+            self.store.ensure_room()?;
             hasher.update(&chunk);
             file.write_all(&chunk)?;
         }

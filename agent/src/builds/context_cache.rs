@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_archive::{Kept, Mark};
-use swarm_image::{Digest, Room};
+use swarm_image::Digest;
 
 use super::step_cache::{CacheUse, Store, remove};
 
@@ -16,6 +16,7 @@ const STEP_BYTES: u64 = 4 << 20;
 /// Directories of an operator, while a build uses them.
 pub struct BuildFiles {
     kept: Kept,
+    store: Arc<Store>,
     _cache: CacheUse,
 }
 
@@ -26,7 +27,7 @@ impl BuildFiles {
         // Two builds of them at the same time have them twice.
         let (cache, _) = store.use_cache(&id, swarm_build::Sharing::Private, false)?;
         let kept = Kept::open(&cache.path, &store.boot, remove)?;
-        Ok(Self { kept, _cache: cache })
+        Ok(Self { kept, store: Arc::clone(store), _cache: cache })
     }
 
     /// Where the directories are, under their numbers.
@@ -41,7 +42,7 @@ impl BuildFiles {
     /// Takes what has changed. As many directories as `count` says are there afterwards, whatever came.
     pub fn update(&mut self, input: impl Read, count: usize) -> io::Result<()> {
         let top = self.top();
-        self.kept.update(Careful { input, top: &top, unchecked: STEP_BYTES })?;
+        self.kept.update(Careful { input, store: &self.store, unchecked: STEP_BYTES })?;
         for directory in (0..count).map(|number| top.join(number.to_string())) {
             match fs::symlink_metadata(&directory) {
                 Ok(found) if found.is_dir() => {}
@@ -57,7 +58,7 @@ impl BuildFiles {
 /// Input that ends with an error before the disk is full of it.
 struct Careful<'a, R> {
     input: R,
-    top: &'a Path,
+    store: &'a Store,
     unchecked: u64,
 }
 
@@ -65,9 +66,7 @@ impl<R: Read> Read for Careful<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.unchecked >= STEP_BYTES {
             self.unchecked = 0;
-            if let Some(shortage) = Room::of(self.top)?.shortage() {
-                return Err(io::Error::new(io::ErrorKind::StorageFull, shortage));
-            }
+            self.store.ensure_room()?;
         }
         let read = self.input.read(bytes)?;
         self.unchecked += read as u64;

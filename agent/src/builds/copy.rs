@@ -119,8 +119,8 @@ impl Build {
             target: target.as_fd(),
             dress,
             exclude: excluded(copy)?,
-            replaces: false,
-            proceed: || self.proceed(),
+            archive: None,
+            proceed: || self.proceed_writing(),
             links: BTreeMap::new(),
         };
         if !copy.sources.is_empty() {
@@ -161,7 +161,8 @@ impl Build {
     ) -> Result<PathBuf, Failed> {
         let written = scratch.directory()?;
         let merged = MergedLayers::mount(layers, &written)?;
-        let owner = if user.is_empty() { (0, 0) } else { merged.find_user(user)? };
+        let is_there = open(&merged, Path::new(path), OFlags::PATH | OFlags::DIRECTORY).is_ok();
+        let owner = if user.is_empty() || is_there { (0, 0) } else { find_owner(&merged, user)? };
         make_directories(&merged, Path::new(path), &Dress { owner: Some(owner), mode: None })?;
         Ok(written.join("upper"))
     }
@@ -175,10 +176,16 @@ fn owner(copy: &Copy, image: &MergedLayers) -> Result<Option<(u32, u32)>, Failed
             CopyFrom::Source(_) => None,
         });
     };
-    // A number alone is the group's, too.
-    let is_number = !owner.is_empty() && owner.bytes().all(|byte| byte.is_ascii_digit());
-    let owner = if is_number { format!("{owner}:{owner}") } else { owner.clone() };
-    Ok(Some(image.find_user(&owner)?))
+    Ok(Some(find_owner(image, owner)?))
+}
+
+/// `USER[:GROUP]`. Root needs no entry in the image's files, and a number alone is the group's, too.
+fn find_owner(image: &MergedLayers, owner: &str) -> Result<(u32, u32), String> {
+    let parts: Vec<&str> = owner.split(':').map(|part| if part == "root" { "0" } else { part }).collect();
+    match parts[..] {
+        [number] if number.parse::<u32>().is_ok() => image.find_user(&format!("{number}:{number}")),
+        _ => image.find_user(&parts.join(":")),
+    }
 }
 
 fn write_inline(directory: &Path, file: &InlineFile) -> io::Result<()> {
@@ -261,15 +268,15 @@ fn unpacked(
     scratch: &Scratch,
 ) -> Result<bool, Failed> {
     let staging = scratch.directory()?;
-    if !unpack_archive(&archive, &staging).map_err(|error| problem(&error))? {
+    let Some(directories) = unpack_archive(&archive, &staging).map_err(|error| problem(&error))? else {
         return Ok(false);
-    }
+    };
     let to = make_directories(copier.target, Path::new(&copy.target), &copier.dress)?;
     let owner = copy.owner.as_ref().and(copier.dress.owner);
     let dress = std::mem::replace(&mut copier.dress, Dress { owner, mode: None });
-    copier.replaces = true;
+    copier.archive = Some(directories);
     let copied = copier.copy_content(&open_host(&staging.join("root"))?, &to);
-    copier.replaces = false;
+    copier.archive = None;
     copier.dress = dress;
     Ok(copied.map(|()| true)?)
 }

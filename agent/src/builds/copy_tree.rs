@@ -3,10 +3,11 @@
 //! Nothing leaves the tree that it belongs to: a path that is asked for is resolved within its root, whatever links say, and below
 //! that, names are looked up one by one and no link is followed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;
 use std::io::{self, Read};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -18,13 +19,17 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use swarm_build::Ignore;
-use swarm_image::Digest;
+use swarm_image::{Digest, MAX_LAYER_BYTES};
 
 /// Levels of directories; each costs an open file.
 const LEVELS: u32 = 200;
+/// In one path, as the kernel has it.
+const LINKS: u32 = 40;
 /// The kernel gives up where a rename anywhere on the host comes in between, and asks to be asked again.
 const TRIES: u32 = 128;
 const BUFFER_BYTES: usize = 256 << 10;
+/// Of a file, so much is copied before it is asked again whether to go on.
+const COPY_BYTES: u64 = 4 << 20;
 /// Of all attributes' names, and of a value.
 const ATTRIBUTES_BYTES: usize = 64 << 10;
 
@@ -42,7 +47,7 @@ pub(super) fn kind(found: &Stat) -> FileType {
 }
 
 /// Where a path leads to, without links, below the root of its tree.
-pub(super) fn real_path(root: impl AsFd, file: &OwnedFd) -> io::Result<PathBuf> {
+pub(super) fn real_path(root: impl AsFd, file: impl AsFd) -> io::Result<PathBuf> {
     let name = |file: BorrowedFd<'_>| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let (root, file) = (name(root.as_fd())?, name(file.as_fd())?);
     let outside = |_| io::Error::other("it leads out of its directory");
@@ -77,15 +82,17 @@ fn is_left_out(exclude: &Ignore, relative: &str, is_directory: bool) -> bool {
     exclude.excludes(relative) && !(is_directory && exclude.may_include_below(relative))
 }
 
-/// Digests trees: names, permissions, owners and contents; when a file was changed does not matter.
+/// Digests trees: names, permissions, owners, attributes and contents; when a file was changed does not matter.
 pub(super) struct Digester<P> {
     digests: Vec<String>,
+    /// Of all files so far, with their holes.
+    bytes: u64,
     proceed: P,
 }
 
 impl<P: Fn() -> io::Result<()>> Digester<P> {
     pub fn new(proceed: P) -> Self {
-        Self { digests: Vec::new(), proceed }
+        Self { digests: Vec::new(), bytes: 0, proceed }
     }
 
     pub fn add(&mut self, root: impl AsFd, path: &Path, exclude: &Ignore) -> io::Result<()> {
@@ -136,8 +143,10 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
         }
         let content = match kind {
             FileType::RegularFile => {
-                digest_of_file(openat(parent, name, READ, Mode::empty())?.into())?.to_string()
+                let file = File::from(openat(parent, name, READ, Mode::empty())?);
+                self.digest_of_file(&file)?.to_string() + &digest_of_attributes(&file)?
             }
+            FileType::Directory => digest_of_attributes(open_directory(parent, name)?)?,
             FileType::Symlink => readlinkat(parent, name, Vec::new())?.to_string_lossy().into_owned(),
             _ => String::new(),
         };
@@ -150,6 +159,23 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
         Ok(())
     }
 
+    fn digest_of_file(&mut self, mut file: &File) -> io::Result<Digest> {
+        let size = file.metadata()?.len();
+        self.bytes = self.bytes.saturating_add(size);
+        if self.bytes > MAX_LAYER_BYTES {
+            return Err(io::Error::other(format!("its files have more than {} GiB", MAX_LAYER_BYTES >> 30)));
+        }
+        let mut hasher = swarm_image::Hasher::default();
+        let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(size).unwrap_or(BUFFER_BYTES) + 1)];
+        loop {
+            (self.proceed)()?;
+            match file.read(&mut buffer)? {
+                0 => return Ok(hasher.finish()),
+                read => hasher.update(&buffer[..read]),
+            }
+        }
+    }
+
     pub fn finish(self) -> String {
         match self.digests.is_empty() {
             true => String::new(),
@@ -160,16 +186,10 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
 
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
-fn digest_of_file(mut file: File) -> io::Result<Digest> {
-    let mut hasher = swarm_image::Hasher::default();
-    let mut buffer =
-        vec![0; BUFFER_BYTES.min(usize::try_from(file.metadata()?.len()).unwrap_or(BUFFER_BYTES) + 1)];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(hasher.finish()),
-            read => hasher.update(&buffer[..read]),
-        }
-    }
+/// Empty where there are none.
+fn digest_of_attributes(file: impl AsFd) -> io::Result<String> {
+    let digests = |(name, value): &(Vec<u8>, Vec<u8>)| format!(" {}={}", Digest::of(name), Digest::of(value));
+    Ok(attributes(file)?.iter().map(digests).collect())
 }
 
 fn check_level(level: u32) -> io::Result<()> {
@@ -250,18 +270,31 @@ fn changed_mode(change: &str, mode: u32, is_directory: bool) -> u32 {
     })
 }
 
-/// Makes a directory and those above it, as far as they are missing. Links on the way are followed within the root.
+/// Makes a directory and those above it, as far as they are missing. Links on the way are followed within the root, also to where
+/// nothing is yet.
 pub(super) fn make_directories(root: impl AsFd, path: &Path, dress: &Dress) -> io::Result<OwnedFd> {
+    make_through_links(root.as_fd(), path, dress, &mut (0..LINKS))
+}
+
+/// `links`: counts those that were followed.
+fn make_through_links(
+    root: BorrowedFd<'_>,
+    path: &Path,
+    dress: &Dress,
+    links: &mut Range<u32>,
+) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-    let mut directory = open(&root, Path::new(""), flags)?;
+    let mut directory = open(root, Path::new(""), flags)?;
     let mut made = PathBuf::new();
-    for part in path.components().filter_map(|part| match part {
-        std::path::Component::Normal(part) => Some(part),
-        _ => None,
-    }) {
+    for part in path.iter().filter(|part| *part != "/") {
         made.push(part);
         let at = |error: Errno| io::Error::other(format!("/{}: {}", made.display(), io::Error::from(error)));
-        directory = match open(&root, &made, flags) {
+        directory = match open(root, &made, flags) {
+            Err(Errno::NOENT) if let Ok(link) = readlinkat(&directory, part, Vec::new()) => {
+                links.next().ok_or_else(|| at(Errno::LOOP))?;
+                let target = real_path(root, &directory)?.join(OsStr::from_bytes(link.as_bytes()));
+                make_through_links(root, &target, dress, links)?
+            }
             Err(Errno::NOENT) => {
                 mkdirat(&directory, part, Mode::RWXU).map_err(at)?;
                 let made =
@@ -283,8 +316,9 @@ pub(super) struct Copier<'a, P> {
     pub target: BorrowedFd<'a>,
     pub dress: Dress,
     pub exclude: Ignore,
-    /// As archives are unpacked: a directory takes the place of a file, and the other way round.
-    pub replaces: bool,
+    /// Where an archive is unpacked, the inodes of the directories that it names. Those take the place of a file, and the other way
+    /// round; its other directories leave alone what is there.
+    pub archive: Option<BTreeSet<u64>>,
     pub proceed: P,
     /// Files that have several names: the first one in the target, by device and number of the original.
     pub links: BTreeMap<(u64, u64), PathBuf>,
@@ -348,8 +382,13 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
             Err(error) => return Err(error.into()),
         };
         let source = open_directory(from, name)?;
+        if !is_new && self.archive.as_ref().is_some_and(|named| !named.contains(&found.st_ino)) {
+            let path = real_path(self.target, to)?.join(OsStr::from_bytes(new_name.to_bytes()));
+            let there = make_directories(self.target, &path, &self.dress)?;
+            return self.content(&source, &there, relative, level + 1);
+        }
         let mut copied = open_directory(to, new_name);
-        if self.replaces && matches!(copied, Err(Errno::NOTDIR | Errno::LOOP)) {
+        if self.archive.is_some() && matches!(copied, Err(Errno::NOTDIR | Errno::LOOP)) {
             unlinkat(to, new_name, AtFlags::empty())?;
             mkdirat(to, new_name, Mode::RWXU)?;
             copied = open_directory(to, new_name);
@@ -376,7 +415,7 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
     ) -> io::Result<()> {
         match unlinkat(to, new_name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
-            Err(Errno::ISDIR | Errno::PERM) if self.replaces => remove_directory(to, new_name, 0)?,
+            Err(Errno::ISDIR | Errno::PERM) if self.archive.is_some() => remove_directory(to, new_name, 0)?,
             Err(Errno::ISDIR | Errno::PERM) => {
                 return Err(io::Error::other("there is a directory of that name at the target"));
             }
@@ -389,18 +428,19 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
             {
                 return Ok(());
             }
-            let directory = openat(to, c".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-            let path = real_path(self.target, &directory)?.join(OsStr::from_bytes(new_name.to_bytes()));
+            let path = real_path(self.target, to)?.join(OsStr::from_bytes(new_name.to_bytes()));
             self.links.insert(number, path);
         }
         let (user, group) = self.dress.owner(found);
         match kind(found) {
             FileType::RegularFile => {
-                let mut source = File::from(openat(from, name, READ, Mode::empty())?);
+                let source = File::from(openat(from, name, READ, Mode::empty())?);
                 let flags =
                     OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let mut copied = File::from(openat(to, new_name, flags, Mode::RUSR | Mode::WUSR)?);
-                io::copy(&mut source, &mut copied)?;
+                while io::copy(&mut (&source).take(COPY_BYTES), &mut copied)? == COPY_BYTES {
+                    (self.proceed)()?;
+                }
                 return self.dress(&copied, found, &source);
             }
             FileType::Symlink => symlinkat(readlinkat(from, name, Vec::new())?, to, new_name)?,
@@ -445,19 +485,27 @@ fn times(found: &Stat) -> Timestamps {
     }
 }
 
-/// File capabilities and users' own; labels of security modules are the host's.
-fn copy_attributes(source: impl AsFd, copied: impl AsFd) -> io::Result<()> {
+/// File capabilities and users' own, by their names; labels of security modules are the host's.
+fn attributes(file: impl AsFd) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut names = Vec::with_capacity(ATTRIBUTES_BYTES);
-    match flistxattr(&source, rustix::buffer::spare_capacity(&mut names)) {
-        Ok(_) => {}
-        Err(Errno::OPNOTSUPP) => return Ok(()),
+    match flistxattr(&file, rustix::buffer::spare_capacity(&mut names)) {
+        Ok(_) | Err(Errno::OPNOTSUPP) => {}
         Err(error) => return Err(error.into()),
     }
     let is_kept = |name: &&[u8]| *name == b"security.capability" || name.starts_with(b"user.");
+    let mut found = Vec::new();
     for name in names.split(|byte| *byte == 0).filter(is_kept) {
         let mut value = Vec::with_capacity(ATTRIBUTES_BYTES);
-        fgetxattr(&source, name, rustix::buffer::spare_capacity(&mut value))?;
-        match fsetxattr(&copied, name, &value, XattrFlags::empty()) {
+        fgetxattr(&file, name, rustix::buffer::spare_capacity(&mut value))?;
+        found.push((name.to_vec(), value));
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+fn copy_attributes(source: impl AsFd, copied: impl AsFd) -> io::Result<()> {
+    for (name, value) in attributes(source)? {
+        match fsetxattr(&copied, &name[..], &value, XattrFlags::empty()) {
             Ok(()) | Err(Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
         }
@@ -473,6 +521,40 @@ pub(super) fn open_host(path: &Path) -> io::Result<OwnedFd> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn digest(directory: &Path, proceed: impl Fn() -> io::Result<()>) -> io::Result<String> {
+        let mut digester = Digester::new(proceed);
+        digester.add(open_host(directory)?, Path::new(""), &Ignore::default())?;
+        Ok(digester.finish())
+    }
+
+    #[test]
+    fn an_attribute_that_is_copied_changes_the_digest() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = File::create(directory.path().join("program")).unwrap();
+        let before = digest(directory.path(), || Ok(())).unwrap();
+        fsetxattr(&file, "user.note", b"text", XattrFlags::empty()).unwrap();
+        assert_ne!(digest(directory.path(), || Ok(())).unwrap(), before);
+    }
+
+    #[test]
+    fn a_giant_is_refused_unread_and_a_large_file_is_given_up_midway() {
+        let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let file = File::create(from.path().join("sparse")).unwrap();
+        file.set_len(MAX_LAYER_BYTES + 1).unwrap();
+        assert!(digest(from.path(), || Ok(())).unwrap_err().to_string().contains("more than 64 GiB"));
+        file.set_len(8 * COPY_BYTES).unwrap();
+        let asked = std::cell::Cell::new(0);
+        let proceed =
+            || if asked.replace(asked.get() + 1) < 2 { Ok(()) } else { Err(io::Error::other("no")) };
+        assert!(digest(from.path(), proceed).is_err());
+        asked.set(0);
+        let target = open_host(to.path()).unwrap();
+        let (dress, exclude, links) = Default::default();
+        let mut copier = Copier { target: target.as_fd(), dress, exclude, archive: None, proceed, links };
+        assert!(copier.copy_content(&open_host(from.path()).unwrap(), &target).is_err());
+        assert_eq!(to.path().join("sparse").metadata().unwrap().len(), 2 * COPY_BYTES);
+    }
 
     #[test]
     fn modes_change_as_chmod_does_it() {

@@ -28,12 +28,12 @@ impl BuiltImage {
         self.layers.iter().map(|(blob, _)| blob)
     }
 
-    /// Writes an archive as `swarmctl image load` takes it, but for the layers that its reader has. Blocks.
+    /// Writes an archive as `swarmctl image load` takes it, but for what its reader has; the bytes of each layer in it. Blocks.
     ///
     /// # Errors
     /// It cannot be written, or a layer not be read.
-    pub fn write(&self, out: impl Write, is_there: impl Fn(&Digest) -> bool) -> io::Result<()> {
-        archive::write(out, &self.names, &self.config, &self.layers, is_there).map(drop)
+    pub fn write(&self, out: impl Write, present: &archive::Present) -> io::Result<Vec<u64>> {
+        archive::write(out, &self.names, &self.config, &self.layers, present)
     }
 }
 
@@ -77,7 +77,7 @@ impl Build {
             image.base_documents = self.node_images.documents(base).map_err(io::Error::other)?;
         }
         for layer in own.iter().rev() {
-            let packed = layer.pack(|| self.proceed())?;
+            let packed = layer.pack(|| self.proceed_writing())?;
             image.layers.push((packed.blob, layer.archive()?));
             diff_ids.push(packed.diff_id);
         }

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Gid, OFlags, Uid, chown, fstat};
 use swarm_build::{CopyFrom, MountKind, Run, Sharing};
-use swarm_image::Room;
 use swarm_model::ContainerSpec as TaskContainer;
 use swarm_network::NodeNetwork;
 use swarm_runtime::logs::{ReadOptions, Reader};
@@ -43,7 +42,6 @@ const CPU_SHARES: u64 = 512;
 const OOM_SCORE: i32 = 500;
 /// Between two looks for output: short for the eye.
 const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
-const ROOM_EVERY: Duration = Duration::from_secs(1);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 /// Of an event's line.
 const LINE_BYTES: usize = 16 << 10;
@@ -122,6 +120,7 @@ impl Build {
         done: &Done,
         scratch: &Scratch,
     ) -> Result<PathBuf, Failed> {
+        self.store.ensure_room()?;
         let place = scratch.directory()?;
         let Surroundings { mounts, confidential, caches, sockets } = self.surroundings(run, done, scratch)?;
         let mut targets: Vec<String> = ETC_FILES.map(str::to_owned).to_vec();
@@ -181,7 +180,7 @@ impl Build {
             last: VecDeque::new(),
             begun: String::new(),
         };
-        let (begun, mut looked) = (Instant::now(), Instant::now());
+        let begun = Instant::now();
         loop {
             let shim = container.shim_pidfd();
             let has_ended = poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], Some(&LOOK_EVERY))? > 0;
@@ -197,11 +196,12 @@ impl Build {
                 }
             } else if begun.elapsed() > TIME_LIMIT {
                 format!("it did not end within {} hours", TIME_LIMIT.as_secs() / 3600)
-            } else if looked.elapsed() > ROOM_EVERY {
-                looked = Instant::now();
-                match Room::of(&self.request.context)?.shortage() {
-                    Some(shortage) => shortage,
-                    None => continue,
+            } else if let Some(shortage) = self.store.shortage()? {
+                // It would go on writing while room is made.
+                container.kill().map_err(|error| chain(&error))?;
+                match self.store.ensure_room() {
+                    Ok(()) => format!("{shortage}; what earlier builds left was removed: build again"),
+                    Err(_) => shortage,
                 }
             } else {
                 continue;
@@ -274,6 +274,7 @@ impl Build {
                         target,
                         size_bytes: size_bytes.unwrap_or(0),
                         mode: 0o1777,
+                        exec: true,
                     });
                 }
                 MountKind::Cache { id, from, mode, uid, gid, sharing } => {
@@ -336,10 +337,8 @@ impl Build {
         done: &Done,
         scratch: &Scratch,
     ) -> Result<CacheUse, Failed> {
-        // Projects do not write to each other's.
-        let repository =
-            self.request.names.first().map_or("", |name| name.rsplit_once(':').map_or(name, |it| it.0));
-        let id = format!("{repository}\0{id}");
+        // Projects do not write to each other's. Who asks for another owner or mode gets them, in another cache.
+        let id = format!("{}\0{id}\0{access:?}", self.repository());
         loop {
             // Nobody sees a cache before it has what it begins with.
             let filling = self.store.filling.lock();
@@ -376,8 +375,8 @@ impl Build {
                 target: target.as_fd(),
                 dress: Dress::default(),
                 exclude: swarm_build::Ignore::default(),
-                replaces: false,
-                proceed: || self.proceed(),
+                archive: None,
+                proceed: || self.proceed_writing(),
                 links: Default::default(),
             };
             copier.copy_content(&open(&source, Path::new(path), flags)?, &target)?;

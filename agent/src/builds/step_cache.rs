@@ -1,8 +1,9 @@
 //! What steps of builds have left, for later builds: kept below a ceiling, least recently used first to go.
 //!
-//! What builds that run are made of is never removed; it may be above the ceiling for as long as they do.
+//! What builds that run are made of is never removed; it may be above the ceiling for as long as they do. Where the disk runs short,
+//! the rest goes before a build fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -21,8 +22,6 @@ use swarm_runtime::stored_bytes;
 /// Of the disk, all layers and caches of builds may take this part, and so much at the most.
 const PART: u64 = 5;
 const AT_MOST_BYTES: u64 = 50 << 30;
-/// Files of one layer that are counted. Of more, the rest is taken to be nothing.
-const ENTRIES_COUNTED: u64 = 1_000_000;
 
 pub(super) struct Store {
     directory: PathBuf,
@@ -32,6 +31,8 @@ pub(super) struct Store {
     next: AtomicU64,
     layers: Mutex<BTreeMap<String, Weak<Layer>>>,
     caches: Mutex<BTreeMap<String, usize>>,
+    /// Held by who removes something.
+    shrinking: Mutex<()>,
     /// Held while a cache of `RUN --mount` is taken, and filled if it is new.
     pub filling: Mutex<()>,
 }
@@ -44,13 +45,22 @@ pub(super) struct Layer {
     pub made_s: i64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Record {
     layer: String,
     bytes: u64,
     made_s: i64,
     /// In which its files were written; `None`: they have been synced since.
     boot: Option<String>,
+}
+
+/// The record of a step or a cache, as it was counted.
+struct Entry {
+    used: SystemTime,
+    bytes: u64,
+    path: PathBuf,
+    /// `None`: it is a cache.
+    layer: Option<String>,
 }
 
 /// A directory for what is being made; it goes with this.
@@ -102,7 +112,7 @@ impl Drop for CacheUse {
 impl Layer {
     /// No other layer of this node ever has it.
     pub fn name(&self) -> String {
-        self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
+        name(&self.directory)
     }
 
     /// The layer as overlayfs has it.
@@ -120,7 +130,8 @@ impl Layer {
             return Ok(packed);
         }
         // Two builds may do it at the same time, with the same outcome.
-        let fresh = self.directory.join(format!("archive.{:?}", std::thread::current().id()));
+        let name = format!("../../unfinished/{}.{:?}", self.name(), std::thread::current().id());
+        let fresh = self.directory.join(name);
         let packed = pack_layer(&self.files(), File::create(&fresh)?, proceed);
         let packed = packed.inspect_err(|_| drop(fs::remove_file(&fresh)))?;
         fs::rename(&fresh, self.directory.join("archive"))?;
@@ -157,6 +168,7 @@ impl Store {
             next: AtomicU64::new(next + 1),
             layers: Mutex::default(),
             caches: Mutex::default(),
+            shrinking: Mutex::default(),
             filling: Mutex::default(),
         })
     }
@@ -208,14 +220,21 @@ impl Store {
 
     /// Takes what a step has left: `files` is renamed, never copied.
     pub fn add(&self, key: &str, files: &Path) -> io::Result<Arc<Layer>> {
-        let (bytes, _) = stored_bytes(files, ENTRIES_COUNTED)?;
+        let bytes = self.size(files)?;
         let made_s = jiff::Timestamp::now().as_second();
         let record = Record { layer: self.new_name(), bytes, made_s, boot: Some(self.boot.clone()) };
         let layer = self.hold(&mut self.layers.lock(), &record);
         fs::create_dir(&layer.directory)?;
         fs::rename(files, layer.files())?;
+        let _records = self.layers.lock();
         self.write(&self.record_path(key), &record)?;
         Ok(layer)
+    }
+
+    /// A tree that is too deep to be counted is too large to be kept.
+    fn size(&self, files: &Path) -> io::Result<u64> {
+        let (bytes, is_all) = stored_bytes(files, u64::MAX)?;
+        Ok(if is_all { bytes } else { bytes.max(self.limit_bytes + 1) })
     }
 
     fn write(&self, path: &Path, record: &Record) -> io::Result<()> {
@@ -252,53 +271,90 @@ impl Store {
         Ok((CacheUse { store: Arc::clone(self), id, path }, is_new))
     }
 
-    /// Removes what is above the ceiling, and what nothing leads to.
-    pub fn shrink(&self) -> io::Result<()> {
-        // Held all the while, so that nobody begins to use what is being removed.
-        let mut layers = self.layers.lock();
-        let caches = self.caches.lock();
-        layers.retain(|_, layer| layer.strong_count() > 0);
-        let mut kept = Vec::new();
-        for path in list(&self.directory.join("steps"))? {
-            match (self.read(&path), fs::metadata(&path).and_then(|found| found.modified())) {
-                (Some(record), Ok(used)) => {
-                    let packed = self.directory.join("layers").join(&record.layer).join("archive");
-                    let packed = fs::metadata(packed).map_or(0, |archive| archive.len());
-                    kept.push((used, record.bytes + packed, path, Some(record.layer)));
-                }
-                _ => fs::remove_file(path)?,
-            }
-        }
-        for path in list(&self.directory.join("caches"))? {
-            let used = fs::metadata(&path)?.modified()?;
-            kept.push((used, stored_bytes(&path, ENTRIES_COUNTED)?.0, path, None));
-        }
-        kept.sort_unstable();
-        let mut bytes: u64 = kept.iter().map(|(_, bytes, ..)| bytes).sum();
-        kept.retain(|(_, size, path, layer)| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let in_use = match layer {
-                Some(layer) => layers.contains_key(layer),
-                None => caches.contains_key(&*name),
-            };
-            let stays = bytes <= self.limit_bytes || in_use;
-            if !stays {
-                bytes -= size;
-                if let Err(error) = remove(path) {
-                    tracing::warn!(%error, path = %path.display(), "a build's cache cannot be removed");
-                }
-            }
-            stays
-        });
-        let is_needed = |name: &str| {
-            layers.contains_key(name) || kept.iter().any(|(.., layer)| layer.as_deref() == Some(name))
-        };
-        for path in list(&self.directory.join("layers"))? {
-            if !is_needed(&path.file_name().unwrap_or_default().to_string_lossy()) {
-                remove(&path)?;
+    /// What the disk lacks, if it is nearly full.
+    pub fn shortage(&self) -> io::Result<Option<String>> {
+        Ok(Room::of(&self.directory)?.shortage())
+    }
+
+    /// An error if the disk is nearly full, even without what no build uses.
+    pub fn ensure_room(&self) -> io::Result<()> {
+        while self.shortage()?.is_some() {
+            if !self.shrink()?
+                && let Some(shortage) = self.shortage()?
+            {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, shortage));
             }
         }
         Ok(())
+    }
+
+    /// Removes what is above the ceiling, half of all if the disk is nearly full, and what nothing leads to. Whether anything went.
+    /// Builds go on meanwhile: no lock of theirs is held while files are counted or deleted.
+    pub fn shrink(&self) -> io::Result<bool> {
+        let _alone = self.shrinking.lock();
+        let mut entries = self.entries()?;
+        entries.sort_unstable_by_key(|entry| entry.used);
+        let mut bytes: u64 = entries.iter().map(|entry| entry.bytes).sum();
+        let is_short = self.shortage()?.is_some();
+        let limit = if is_short { self.limit_bytes.min(bytes / 2) } else { self.limit_bytes };
+        for entry in entries {
+            if bytes > limit && self.evict(&entry)? {
+                bytes -= entry.bytes;
+            }
+        }
+        let orphans = self.orphans()?;
+        orphans.iter().try_for_each(|path| remove(path))?;
+        Ok(!orphans.is_empty())
+    }
+
+    fn entries(&self) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for path in list(&self.directory.join("steps"))? {
+            let Some(record) = self.read(&path) else { continue };
+            let packed = self.directory.join("layers").join(&record.layer).join("archive");
+            let bytes = record.bytes + fs::metadata(packed).map_or(0, |archive| archive.len());
+            entries.push(Entry { used: last_use(&path)?, bytes, path, layer: Some(record.layer) });
+        }
+        for path in list(&self.directory.join("caches"))? {
+            // A build without earlier ones may be emptying it.
+            if let (Ok(used), Ok(bytes)) = (last_use(&path), self.size(&path)) {
+                entries.push(Entry { used, bytes, path, layer: None });
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Makes an orphan of it, unless it is in use, or was since it was counted.
+    fn evict(&self, entry: &Entry) -> io::Result<bool> {
+        let (layers, caches) = (self.layers.lock(), self.caches.lock());
+        let in_use = match &entry.layer {
+            Some(layer) => layers.get(layer).is_some_and(|held| held.strong_count() > 0),
+            None => caches.contains_key(&name(&entry.path)),
+        };
+        if in_use || last_use(&entry.path).ok() != Some(entry.used) {
+            return Ok(false);
+        }
+        match entry.layer {
+            Some(_) => fs::remove_file(&entry.path)?,
+            None => fs::rename(&entry.path, self.directory.join("layers").join(self.new_name()))?,
+        }
+        Ok(true)
+    }
+
+    /// Layers that no record names and no build holds: nobody can find them any more.
+    fn orphans(&self) -> io::Result<Vec<PathBuf>> {
+        let mut layers = self.layers.lock();
+        layers.retain(|_, layer| layer.strong_count() > 0);
+        let mut needed: BTreeSet<String> = layers.keys().cloned().collect();
+        for path in list(&self.directory.join("steps"))? {
+            match self.read(&path) {
+                Some(record) => drop(needed.insert(record.layer)),
+                None => fs::remove_file(path)?,
+            }
+        }
+        let mut orphans = list(&self.directory.join("layers"))?;
+        orphans.retain(|path| !needed.contains(&name(path)));
+        Ok(orphans)
     }
 
     /// Makes layers durable, so that they are still there after a power cut: with one sync, if there are new ones.
@@ -312,12 +368,25 @@ impl Store {
         }
         rustix::fs::syncfs(File::open(&self.directory)?)?;
         for (record, path) in unsynced {
-            let used = fs::metadata(&path)?.modified()?;
+            let _records = self.layers.lock();
+            // Its step may have been done again meanwhile.
+            if self.read(&path).as_ref() != Some(&record) {
+                continue;
+            }
+            let used = last_use(&path)?;
             self.write(&path, &Record { boot: None, ..record })?;
             File::open(&path)?.set_modified(used)?;
         }
         Ok(())
     }
+}
+
+fn name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn last_use(path: &Path) -> io::Result<SystemTime> {
+    fs::metadata(path)?.modified()
 }
 
 fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -331,5 +400,53 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const BYTES: usize = 100_000;
+
+    fn add(store: &Store, key: &str, used_s: u64) -> Arc<Layer> {
+        let scratch = store.scratch().unwrap();
+        let files = scratch.directory().unwrap();
+        fs::write(files.join("file"), vec![1; BYTES]).unwrap();
+        let layer = store.add(key, &files).unwrap();
+        date(&store.record_path(key), used_s);
+        layer
+    }
+
+    fn cache(store: &Arc<Store>, id: &str, used_s: u64) -> CacheUse {
+        let (cache, _) = store.use_cache(id, Sharing::Shared, false).unwrap();
+        fs::write(cache.path.join("file"), vec![1; BYTES]).unwrap();
+        date(&cache.path, used_s);
+        cache
+    }
+
+    fn date(path: &Path, seconds: u64) {
+        File::open(path)
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+            .unwrap();
+    }
+
+    #[test]
+    fn what_was_used_longest_ago_goes_first_and_what_is_in_use_never() {
+        let directory = tempfile::tempdir().unwrap();
+        let limit_bytes = BYTES as u64 * 7 / 2;
+        let store = Arc::new(Store { limit_bytes, ..Store::open(directory.path()).unwrap() });
+        let held = (add(&store, "held", 1), cache(&store, "held", 2));
+        let (old, old_cache) = (add(&store, "old", 3).files(), cache(&store, "old", 4).path.clone());
+        let new = add(&store, "new", 5).files();
+        assert!(store.shrink().unwrap());
+        let are_there = [&held.0.files(), &held.1.path, &old, &old_cache, &new].map(|path| path.exists());
+        assert_eq!(are_there, [true, true, false, false, true]);
+        assert!(store.find("old").is_none() && store.find("new").is_some());
+        assert_eq!(list(&directory.path().join("layers")).unwrap().len(), 2);
+        assert!(!store.shrink().unwrap());
     }
 }

@@ -51,7 +51,7 @@ impl Build {
                         let _ = ended.send(outcome);
                         if is_packed {
                             // What fails here fails again at the end, and is told then.
-                            let _ = done[step].layer.pack(|| self.proceed());
+                            let _ = done[step].layer.pack(|| self.proceed_writing());
                             self.offer_finished_layers(plan, done);
                         }
                     });

@@ -90,6 +90,7 @@ fn one(
         }
         MountKind::Anonymous { no_copy } => own(target, readonly, !no_copy),
         MountKind::Tmpfs { size_bytes, mode } => swarm_runtime::Mount::Tmpfs {
+            exec: false,
             target,
             size_bytes: size_bytes.unwrap_or(0),
             mode: mode.unwrap_or(TMPFS_MODE),

@@ -2,7 +2,7 @@
 //!
 //! What the Dockerfile says is looked at first: a mistake in it costs no upload.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use bytes::Bytes;
 use futures_util::future::join3;
 use futures_util::{StreamExt, stream};
 use swarm_build::{Answer, Context};
-use swarm_image::{Descriptor, Digest, Platform, Reference};
+use swarm_image::archive::Present;
+use swarm_image::{Digest, Platform, Reference};
 use swarm_model::{ImageRef, PullSource};
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter};
 use swarm_proto::v1 as wire;
@@ -255,21 +256,18 @@ impl Manager {
         Ok(images)
     }
 
-    /// Sends the image, but for the layers that the cluster has. The manager takes it as fast as it can: nothing else has to get past it.
+    /// Sends the image, but for what the cluster has of it. The manager takes it as fast as it can: nothing else has to get past it.
     async fn take(&mut self, image: BuiltImage, outbound: &mpsc::Sender<wire::FromTask>) -> io::Result<()> {
         let began = Instant::now();
-        let missing = self.missing_layers(&image).await;
-        let is_sent = |blob: &&Descriptor| missing.as_ref().is_none_or(|them| them.contains(&blob.digest));
-        let (layers, bytes) =
-            image.layers().filter(is_sent).fold((0, 0), |(count, bytes), it| (count + 1, bytes + it.size));
-        let (writing, mut archive) = write(Arc::new(image), missing);
+        let present = self.present(&image).await.unwrap_or_default();
+        let (writing, mut archive) = write(Arc::new(image), present);
         while let Some(piece) = archive.recv().await {
             say(outbound, Said::Stdout(piece)).await;
         }
-        writing.await??;
+        let sizes = writing.await??;
         tracing::info!(
-            layers,
-            bytes,
+            layers = sizes.len(),
+            bytes = sizes.iter().sum::<u64>(),
             ms = began.elapsed().as_millis(),
             "sent what managers lacked of an image"
         );
@@ -290,8 +288,8 @@ impl Manager {
                 Some(Arc::clone(&offers.borrow_and_update()))
             };
             let Some(Some(image)) = ended.run_until_cancelled(next).await else { return };
-            let missing = self.missing_layers(&image).await;
-            let (_, archive) = write(image, missing);
+            let present = self.present(&image).await.unwrap_or_default();
+            let (_, archive) = write(image, present);
             let first = wire::FinishedLayersPiece { stream_id: self.stream.clone(), data: Bytes::new() };
             let rest = ReceiverStream::new(archive)
                 .map(|data| wire::FinishedLayersPiece { stream_id: String::new(), data });
@@ -305,8 +303,8 @@ impl Manager {
         }
     }
 
-    /// `None`: it does not say, as managers of earlier versions.
-    async fn missing_layers(&mut self, image: &BuiltImage) -> Option<BTreeSet<Digest>> {
+    /// What it has of the image. `None`: it does not say, as managers of earlier versions.
+    async fn present(&mut self, image: &BuiltImage) -> Option<Present> {
         let request = wire::FindMissingLayersRequest {
             stream_id: self.stream.clone(),
             layers: image.layers().map(|blob| blob.digest.to_string()).collect(),
@@ -315,25 +313,23 @@ impl Manager {
         };
         let answer =
             tokio::time::timeout(ANSWER_LIMIT, self.client.find_missing_layers(request)).await.ok()?;
-        match answer {
-            Ok(answer) => answer.into_inner().missing.iter().map(|blob| blob.parse().ok()).collect(),
-            Err(status) => {
-                tracing::debug!(%status, "all layers of an image are sent");
-                None
-            }
-        }
+        let answer = answer.inspect_err(|status| tracing::debug!(%status, "all layers of an image are sent"));
+        let wire::FindMissingLayersResponse { missing, frames } = answer.ok()?.into_inner();
+        let layers =
+            image.layers().map(|blob| blob.digest).filter(|blob| !missing.contains(&blob.to_string()));
+        let frames = frames.as_chunks().0.iter().copied().map(Digest::from);
+        Some(Present { layers: layers.collect(), frames: frames.collect() })
     }
 }
 
-/// As an archive in pieces, with the `missing` layers; `None`: with all.
+/// As an archive in pieces.
 fn write(
     image: Arc<BuiltImage>,
-    missing: Option<BTreeSet<Digest>>,
-) -> (JoinHandle<io::Result<()>>, mpsc::Receiver<Bytes>) {
+    present: Present,
+) -> (JoinHandle<io::Result<Vec<u64>>>, mpsc::Receiver<Bytes>) {
     let (pieces, archive) = mpsc::channel(MAX_PIECES);
     let writing = tokio::task::spawn_blocking(move || {
-        let is_there = |blob: &Digest| missing.as_ref().is_some_and(|them| !them.contains(blob));
-        image.write(BufWriter::with_capacity(PIECE_BYTES, PieceWriter(pieces)), is_there)
+        image.write(BufWriter::with_capacity(PIECE_BYTES, PieceWriter(pieces)), &present)
     });
     (writing, archive)
 }
@@ -375,6 +371,10 @@ fn news(event: BuildEvent) -> News {
         BuildEvent::Done { step } => {
             News::Ended(wire::BuildStepEnded { number: number(step), cached: false })
         }
+        BuildEvent::Waiting => News::Work(wire::BuildWork {
+            what: "waiting for other builds".to_owned(),
+            progress: String::new(),
+        }),
         BuildEvent::Packing => {
             News::Work(wire::BuildWork { what: "packing the image".to_owned(), progress: String::new() })
         }

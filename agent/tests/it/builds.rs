@@ -61,7 +61,7 @@ impl Builder {
         let (built, events) = tokio::join!(build, listen);
         let write = |image: BuiltImage| {
             let file = tempfile::NamedTempFile::new_in(self.home.path()).unwrap();
-            image.write(&file, |_| false).unwrap();
+            image.write(&file, &archive::Present::default()).unwrap();
             file.into_temp_path().keep().unwrap()
         };
         (built.map(write), events)
@@ -276,6 +276,44 @@ fn archives_and_urls_are_added() {
             ("hello", 0o600, 784_903_526)
         );
         serve.join().unwrap();
+    });
+}
+
+#[test]
+fn what_is_in_the_image_stays_where_an_archive_does_not_name_it() {
+    with_builder(|builder| async move {
+        let mut archive = tar::Builder::new(fs::File::create(builder.context().join("files.tar")).unwrap());
+        fs::write(builder.context().join("file"), "text").unwrap();
+        for name in ["open/file", "link/file"] {
+            archive.append_path_with_name(builder.context().join("file"), name).unwrap();
+        }
+        archive.finish().unwrap();
+        let dockerfile = "FROM busybox\n\
+            RUN mkdir -m 1777 /open /real && busybox ln -s real /link && busybox ln -s ../far/away /real/nowhere\n\
+            ADD files.tar /\nUSER 1001\nWORKDIR /link/nowhere/app\nCOPY --chown=root:root file .\n";
+        let built = builder.build(builder.request(dockerfile)).await;
+        assert_eq!(built.path("open").metadata().unwrap().mode() & 0o7777, 0o1777);
+        assert!(built.path("link").is_symlink());
+        assert_eq!([built.read("real/file"), built.read("far/away/app/file")], ["text"; 2]);
+        let made = built.path("far/away/app").metadata().unwrap();
+        assert_eq!((made.uid(), made.gid()), (1001, 1001));
+    });
+}
+
+#[test]
+fn mounts_are_of_use_as_they_are_asked_for_and_each_projects_own() {
+    with_builder(|builder| async move {
+        let dockerfile = "FROM busybox\nRUN --mount=type=cache,target=/c echo > /c/of-root\n\
+            RUN --mount=type=tmpfs,target=/t busybox cp /bin/busybox /t/true && /t/true\n\
+            USER 1000\nRUN --mount=type=cache,target=/c,uid=1000 echo > /c/own\n";
+        builder.build(builder.request(dockerfile)).await;
+        let other =
+            BuildRequest { names: vec!["docker.io/other:1".to_owned()], ..builder.request(dockerfile) };
+        let (built, events) = builder.try_build(other).await;
+        assert!(built.is_ok() && !events.contains(&BuildEvent::Cached { step: 1 }), "{events:?}");
+        let (giant, _) =
+            builder.try_build(builder.request("FROM busybox\nRUN busybox truncate -s 100G /large\n")).await;
+        assert!(format!("{giant:?}").contains("64 GiB at the most"), "{giant:?}");
     });
 }
 

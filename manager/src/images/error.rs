@@ -66,7 +66,7 @@ pub enum ImageError {
     OtherDigest { name: String, digest: String },
     #[error("the store has a name without a digest")]
     Digest(#[source] DigestError),
-    #[error("no manager has all of the image: load or pull it again")]
+    #[error("no manager has all of the image: build, load or pull it again")]
     NotWhole(#[source] ManifestError),
     #[error("the image cannot be saved")]
     Save(#[source] SaveError),
@@ -122,7 +122,7 @@ impl fmt::Display for WayOut<'_> {
                 if why.contains("InvalidContentType") {
                     let tell = "if it speaks without encryption, tell the cluster so";
                     write!(f, "; {tell}: `swarmctl registry update --plain-http {registry}`")
-                } else if why.contains("UnknownIssuer") {
+                } else if why.contains("UnknownIssuer") || why.contains("CaUsedAsEndEntity") {
                     let tell = "if its certificate is of a CA of your own, tell the cluster";
                     write!(f, "; {tell}: `swarmctl registry update --ca FILE {registry}`")
                 } else {

@@ -58,13 +58,13 @@ impl Images {
     /// The layers that a node need not send of an image which it has built under these names: those of earlier versions, and those of
     /// `images`, which it may read anyway. So a digest that a node has heard of gives it nothing.
     ///
-    /// `documents`: what some of the images say about themselves, as this store may lack it.
+    /// `layers`: all of the image. `documents`: what some of the images say about themselves, as this store may lack it.
     ///
     /// # Errors
     /// This manager has no state.
     pub async fn hold_layers(
         &self,
-        names: &[String],
+        (names, layers): (&[String], Vec<Digest>),
         mut images: Vec<Digest>,
         documents: Vec<Bytes>,
         platform: Platform,
@@ -74,11 +74,18 @@ impl Images {
         let mut earlier = self.0.engine.query(ListImages).await?;
         earlier.retain(|image| repository(&image.name).is_some_and(|it| wanted.contains(&it)));
         earlier.sort_unstable_by_key(|image| Reverse(image.version));
-        images
-            .extend(earlier.iter().filter_map(|image| image.digest.parse::<Digest>().ok()).take(MAX_EARLIER));
+        let earlier = earlier.iter().filter_map(|image| image.digest.parse::<Digest>().ok());
+        let last = earlier.clone().next();
+        images.extend(earlier.take(MAX_EARLIER));
         let collecting = Arc::clone(&self.0.collecting).read_owned().await;
         let content = self.0.content.clone();
-        let look = move || KnownLayers::of(&content, &images, &documents, &platform);
+        let look = move || {
+            let mut known = KnownLayers::of(&content, &images, &documents, &platform);
+            if let Some(last) = last {
+                known.add_frames(&content, last, &layers, &platform);
+            }
+            known
+        };
         let layers = tokio::task::spawn_blocking(look).await.map_err(|_| ImageError::Interrupted)?;
         Ok(HeldLayers { layers, collecting })
     }

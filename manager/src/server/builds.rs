@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use futures_util::stream::StreamExt;
-use swarm_image::Reference;
+use swarm_image::{MAX_LAYERS, Reference};
 use swarm_manager_core::api::NoteFailedBuild;
 use swarm_model::{Actor, Id, ImageRef, NodeId, PullSource};
 use swarm_proto::task_stream::QUEUE;
@@ -147,12 +147,14 @@ pub async fn find_missing_layers(
     let mut images = images_of_tasks(operations, node).await?;
     images.extend(operations.task_streams.readable_by(node).into_iter().filter_map(|base| base.digest));
     images.extend(operations.task_streams.finished_layers(build));
-    let held = operations.images.hold_layers(&names, images, base_documents, platform).await;
+    let blobs = layers.iter().take(MAX_LAYERS).filter_map(|layer| layer.parse().ok()).collect();
+    let held = operations.images.hold_layers((&names, blobs), images, base_documents, platform).await;
     let held = held.map_err(OperationError::from)?;
     let is_held = |layer: &String| layer.parse().is_ok_and(|layer| held.layers.contains(&layer));
     let missing = layers.into_iter().filter(|layer| !is_held(layer)).collect();
+    let frames = held.layers.frames().flat_map(|frame| frame.to_bytes()).collect();
     operations.task_streams.hold_layers(build, held);
-    Ok(Response::new(v1::FindMissingLayersResponse { missing }))
+    Ok(Response::new(v1::FindMissingLayersResponse { missing, frames }))
 }
 
 /// Brings in the lower layers of an image that is still being built.

@@ -1,7 +1,7 @@
 //! Importing images from archives: what `docker save`, `podman save`, `skopeo`, `buildctl` and `ctr` write.
 //!
 //! Docker archives (`manifest.json` with layer files) and OCI layouts (`index.json` with blobs) are accepted, as a tar
-//! stream that may be compressed with gzip or zstd, or, for OCI layouts, as a directory. A stream is read once, so it
+//! stream that may be compressed with gzip, zstd, xz or bzip2, or, for OCI layouts, as a directory. A stream is read once, so it
 //! may come from a socket.
 //!
 //! Nothing enters the store before everything was verified: digests, sizes, media types, and each layer against the
@@ -23,13 +23,14 @@ mod docker;
 mod known_layers;
 mod members;
 mod oci;
+mod patch;
 mod save;
 mod verify;
 mod write;
 
 pub use known_layers::KnownLayers;
 pub use save::{SaveError, save};
-pub use write::write;
+pub use write::{Present, write};
 
 use members::Files;
 
@@ -179,15 +180,13 @@ pub fn import(source: impl Read, store: &ContentStore) -> Result<Import, ImportE
     import_rest(source, store, KnownLayers::default())
 }
 
-/// Imports an archive that may lack layers which the store has. They have to stay there meanwhile. Blocks.
+/// Imports an archive that may lack layers which the store has, or frames of them. They have to stay there meanwhile. Blocks.
 pub fn import_rest(
     source: impl Read,
     store: &ContentStore,
     known: KnownLayers,
 ) -> Result<Import, ImportError> {
-    let mut files = Files::from_tar(source, store)?;
-    files.known = known;
-    commit(files)
+    commit(Files::from_tar(source, store, known)?)
 }
 
 /// Imports an archive file, or a directory that is an OCI layout. Blocks.

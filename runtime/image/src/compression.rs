@@ -1,16 +1,20 @@
-//! Decompression with a bound on what comes out: gzip, zstd and plain streams behind one reader.
+//! Decompression with a bound on what comes out: gzip, zstd, xz, bzip2 and plain streams behind one reader.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Read};
 use std::rc::Rc;
 
+use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::GzDecoder;
+use lzma_rust2::XzReader;
 
 use crate::Compression;
 
 /// zstd's window is memory that the sender chooses; 64 MiB is what `zstd -19 --long=26` asks for, and RFC 8878
 /// recommends that decoders support 8 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 26;
+/// The same for xz: `xz -9` needs 65 MiB.
+const XZ_MEMORY_KIB: u32 = 128 << 10;
 /// gzip reaches 1,032:1 on zeros; file systems of real images stay under 20:1.
 const MAX_RATIO: u64 = 200;
 /// What may come out before the ratio counts: layers of preallocated zeros are legitimate while they are small.
@@ -53,16 +57,6 @@ pub(crate) fn sniff(start: &[u8]) -> Compression {
     }
 }
 
-/// What undoes a compression that is not read here: who is told so need not look for damage.
-fn other_program(start: &[u8]) -> Option<&'static str> {
-    match start {
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some("xz"),
-        // Its first block begins with the digits of pi.
-        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] => Some("bzip2"),
-        _ => None,
-    }
-}
-
 /// The decompressed content of a stream.
 pub(crate) struct Inflate<R: Read> {
     decoder: Decoder<BufReader<Counted<R>>>,
@@ -84,41 +78,46 @@ enum Decoder<R: BufRead> {
     /// Of one member after the other. `None`: the last one has ended.
     Gzip(Option<Box<GzDecoder<R>>>),
     Zstd(Box<zstd::stream::read::Decoder<'static, R>>),
+    /// These two are of archives alone: no media type of a layer names them.
+    Xz(Box<XzReader<R>>),
+    Bzip2(Box<MultiBzDecoder<R>>),
+}
+
+impl<R: BufRead> Decoder<R> {
+    fn new(source: R, compression: Compression) -> io::Result<Self> {
+        Ok(match compression {
+            Compression::None => Self::Plain(source),
+            Compression::Gzip => Self::Gzip(Some(Box::new(GzDecoder::new(source)))),
+            Compression::Zstd => {
+                let mut decoder = zstd::stream::read::Decoder::with_buffer(source)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+                Self::Zstd(Box::new(decoder))
+            }
+        })
+    }
 }
 
 impl<R: Read> Inflate<R> {
     pub(crate) fn new(source: R, compression: Compression, limits: InflateLimits) -> io::Result<Self> {
         let (source, consumed) = Counted::buffered(source);
-        Self::over(source, consumed, compression, limits)
+        let decoder = Decoder::new(source, compression)?;
+        Ok(Self { decoder, consumed, produced: 0, limits, members: Vec::new() })
     }
 
     /// Decides by the first bytes how the stream is compressed.
     pub(crate) fn sniffed(source: R, limits: InflateLimits) -> io::Result<Self> {
         let (mut source, consumed) = Counted::buffered(source);
-        let start = source.fill_buf()?;
-        if let Some(program) = other_program(start) {
-            let problem = format!(
-                "it is packed with {program}, which is not read here: unpack it first, with `{program} -d FILE`"
-            );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, problem));
-        }
-        let compression = sniff(start);
-        Self::over(source, consumed, compression, limits)
-    }
-
-    fn over(
-        source: BufReader<Counted<R>>,
-        consumed: Rc<Cell<u64>>,
-        compression: Compression,
-        limits: InflateLimits,
-    ) -> io::Result<Self> {
-        let decoder = match compression {
-            Compression::None => Decoder::Plain(source),
-            Compression::Gzip => Decoder::Gzip(Some(Box::new(GzDecoder::new(source)))),
-            Compression::Zstd => {
-                let mut decoder = zstd::stream::read::Decoder::with_buffer(source)?;
-                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-                Decoder::Zstd(Box::new(decoder))
+        let decoder = match source.fill_buf()? {
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+                Decoder::Xz(XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB).into())
+            }
+            // Its first block begins with the digits of pi.
+            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] => {
+                Decoder::Bzip2(MultiBzDecoder::new(source).into())
+            }
+            start => {
+                let compression = sniff(start);
+                Decoder::new(source, compression)?
             }
         };
         Ok(Self { decoder, consumed, produced: 0, limits, members: Vec::new() })
@@ -158,6 +157,8 @@ impl<R: Read> Read for Inflate<R> {
                     member.take().filter(|_| !is_last).map(|it| Box::new(GzDecoder::new(it.into_inner())));
             },
             Decoder::Zstd(decoder) => decoder.read(buffer)?,
+            Decoder::Xz(decoder) => decoder.read(buffer)?,
+            Decoder::Bzip2(decoder) => decoder.read(buffer)?,
         };
         self.produced += read as u64;
         self.check().map_err(|bomb| io::Error::new(io::ErrorKind::InvalidData, bomb))?;
@@ -219,10 +220,13 @@ mod tests {
     }
 
     #[test]
-    fn who_packs_otherwise_is_told_what_to_type() {
-        for (start, program) in [(&b"\xfd7zXZ\0\0\x04"[..], "xz -d"), (b"BZh91AY&SY", "bzip2 -d")] {
-            let error = inflate(start, SMALL).unwrap_err().to_string();
-            assert!(error.contains(program), "{error}");
+    fn xz_and_bzip2_are_read_to_their_ends() {
+        let xz = "fd377a585a000004e6d6b4460200210116000000742fe5a30100006100000000052b652e77840233\
+            00011901a52c81cc1fb6f37d010000000004595a";
+        let bzip2 = "425a683931415926535919939b6b00000001002000200021184682ee48a70a120332736d60";
+        for packed in [xz, bzip2].map(|text| hex::decode(text).unwrap()) {
+            assert_eq!(inflate(&packed, SMALL).unwrap(), b"a");
+            assert!(inflate(&packed[..packed.len() - 4], SMALL).is_err());
         }
         assert_eq!(inflate(b"BZh9.txt", SMALL).unwrap(), b"BZh9.txt");
     }

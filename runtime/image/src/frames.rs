@@ -12,9 +12,9 @@ use crate::{ContentStore, Digest, StoreError};
 /// How our packer begins a frame (RFC 1952): gzip, no name, no time, fast, no system. If packed content ever looks so, there is one more.
 const BEGINNING: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 0xff];
 /// Ours are smaller, whatever is in them. Layers with larger ones are taken for one piece.
-const MAX_FRAME_BYTES: usize = 2 << 20;
+pub(crate) const MAX_FRAME_BYTES: usize = 2 << 20;
 /// So many describe a layer of several gigabytes.
-const MAX_FRAMES: usize = 65_536;
+pub(crate) const MAX_FRAMES: usize = 65_536;
 
 /// A part of a layer that is packed by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,6 +17,7 @@ mod login;
 mod pull;
 mod push;
 mod source;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -142,13 +142,14 @@ fn given(mount: &Mount) -> MountPoint {
             let content = Content::Layers { layers: layers.clone(), path: path.clone() };
             mount_point(target, content, read_only_if(*readonly))
         }
-        Mount::Tmpfs { target, size_bytes, mode, readonly } => {
+        Mount::Tmpfs { target, size_bytes, mode, readonly, exec } => {
             let mut options = vec![("mode".to_owned(), format!("{mode:o}"))];
             // The kernel takes 0 for "without limit".
             if *size_bytes > 0 {
                 options.push(("size".to_owned(), size_bytes.to_string()));
             }
-            let point = mount_point(target, Content::New { filesystem: "tmpfs".to_owned(), options }, INERT);
+            let content = Content::New { filesystem: "tmpfs".to_owned(), options };
+            let point = mount_point(target, content, if *exec { FOREIGN } else { INERT });
             MountPoint { is_sealed: *readonly, ..point }
         }
     }

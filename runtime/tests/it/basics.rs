@@ -92,7 +92,8 @@ fn a_bad_specification_is_refused_before_anything_is_made() {
         "would change the host's network",
     );
     for target in ["/proc", "/sys/fs", "/dev", "/", "/a/../proc", "relative"] {
-        let mount = Mount::Tmpfs { target: target.into(), size_bytes: 0, mode: 0o1777, readonly: false };
+        let mount =
+            Mount::Tmpfs { target: target.into(), size_bytes: 0, mode: 0o1777, readonly: false, exec: false };
         check(&|spec| spec.mounts.push(mount.clone()), "mounts: ");
     }
     check(&|spec| spec.resources.pids = Some(0), "resources: a limit of processes is at least 4");
@@ -163,7 +164,13 @@ fn mounts_appear_where_they_were_asked_for() {
         bind(&volume, "/data", false),
         bind(&volume, "/fixed", true),
         bind(&host.home.path().join("single"), "/file", false),
-        Mount::Tmpfs { target: "/scratch".into(), size_bytes: 2 << 20, mode: 0o1777, readonly: false },
+        Mount::Tmpfs {
+            target: "/scratch".into(),
+            size_bytes: 2 << 20,
+            mode: 0o1777,
+            readonly: false,
+            exec: false,
+        },
     ];
     spec.etc_files.hosts = Some("127.0.0.1 localhost\n".into());
     spec.etc_files.resolv_conf = Some("nameserver 127.0.0.11\n".into());

@@ -148,8 +148,10 @@ fn change(options: &Options, cluster: Cluster) -> anyhow::Result<Report> {
         ["service", "create", "-q", "--name", "web", "--stop-signal", "KILL", "--replicas", &replicas];
     cluster.ctl_ok(&[&create, &["--replicas-max-per-node", "1", "web"][..]].concat());
     fs::write(source.join("line"), "changed")?;
-    cluster.ctl_ok(&build);
     (1..=cluster.network().nodes()).for_each(|number| cluster.slow_down(number, options.mbit));
+    let saved = Instant::now();
+    cluster.ctl_ok(&build);
+    let built = saved.elapsed().as_secs_f64();
     // A node has a record of an image once containers can be made of it.
     let has_both = |number| {
         let records = fs::read_dir(cluster.data(number).join("agent/images/images")).into_iter().flatten();
@@ -186,5 +188,11 @@ fn change(options: &Options, cluster: Cluster) -> anyhow::Result<Report> {
     report.figure("changed_s", last);
     report.row("  the update is complete", format!("{:.2} s", rounded(updated)), String::new());
     report.figure("updated_s", updated);
+    report.row(
+        "  before, until it was built and the manager had it",
+        format!("{:.2} s", rounded(built)),
+        String::new(),
+    );
+    report.figure("built_s", built);
     Ok(report)
 }

@@ -168,6 +168,12 @@ fn nodes_fetch_what_changed_in_a_layer() {
         let deltas = std::fs::read_dir(cluster.data(number).join("agent/images/layers/notes/deltas"));
         assert_eq!(deltas.expect("a delta").count(), 1, "node {number} has unpacked only that");
     }
+    let logs = (2..=3).map(|number| std::fs::read_to_string(cluster.log(number)).expect("a log"));
+    let logs: String = logs.collect();
+    let sent = logs.lines().filter(|line| line.contains("sent what managers lacked"));
+    let sent: Vec<u64> =
+        sent.filter_map(|it| it.split(" bytes=").nth(1)?.split(' ').next()?.parse().ok()).collect();
+    assert!(matches!(sent[..], [whole, changed] if changed < whole / 4), "the manager got no more: {sent:?}");
     // On a delta, whose blob may not be written yet.
     std::fs::remove_file(source.join("file-7")).expect("removed");
     cluster.ctl_ok(&["image", "build", "-q", "--deploy", "web", &path]);

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use crate::frames::MAX_FRAMES;
 use crate::manifest::{self, Documents, MAX_DOCUMENT_BYTES};
 use crate::{
-    ContentStore, Descriptor, Digest, ImageManifest, Lookup, ManifestError, MediaKind, Platform,
+    ContentStore, Descriptor, Digest, FramePlaces, ImageManifest, Lookup, ManifestError, MediaKind, Platform,
     media_type_of,
 };
 
-/// By the digests of their blobs, what each is when it is unpacked.
+/// What an archive may lack.
 #[derive(Debug, Default)]
-pub struct KnownLayers(BTreeMap<Digest, Digest>);
+pub struct KnownLayers {
+    /// By the digests of their blobs, what each is when it is unpacked.
+    diff_ids: BTreeMap<Digest, Digest>,
+    frames: FramePlaces,
+}
 
 impl KnownLayers {
     /// Of all layers of these images, those that the store has. `documents` are indexes, manifests and configurations that it
@@ -30,16 +35,52 @@ impl KnownLayers {
                 known.entry(layer.blob.digest).or_insert(layer.diff_id);
             }
         }
-        Self(known)
+        Self { diff_ids: known, frames: FramePlaces::new() }
+    }
+
+    /// Lets the archive lack frames, too: those of the layers of `earlier` that are not among the `layers` of its next version. Blocks.
+    pub fn add_frames(
+        &mut self,
+        store: &ContentStore,
+        earlier: Digest,
+        layers: &[Digest],
+        platform: &Platform,
+    ) {
+        if layers.iter().all(|blob| self.contains(blob)) {
+            return;
+        }
+        let earlier = Sight { store, documents: BTreeMap::new() }.outline(earlier, platform);
+        let blobs = earlier.into_iter().flat_map(|image| image.layers).map(|layer| layer.blob.digest);
+        for blob in blobs.filter(|blob| !layers.contains(blob)) {
+            let mut offset = 0;
+            for frame in store.frames(&blob).unwrap_or_default().iter().take(MAX_FRAMES - self.frames.len()) {
+                self.frames.insert(frame.digest, (blob, offset));
+                offset += u64::from(frame.bytes);
+            }
+        }
+    }
+
+    /// The digests of those that were added.
+    pub fn frames(&self) -> impl Iterator<Item = &Digest> {
+        self.frames.keys()
+    }
+
+    pub(super) fn has_frames(&self) -> bool {
+        !self.frames.is_empty()
+    }
+
+    /// In which blob a frame is, and from where on.
+    pub(super) fn place(&self, frame: &Digest) -> Option<(Digest, u64)> {
+        self.frames.get(frame).copied()
     }
 
     /// Whether an archive may lack this blob.
     pub fn contains(&self, blob: &Digest) -> bool {
-        self.0.contains_key(blob)
+        self.diff_ids.contains_key(blob)
     }
 
     pub(super) fn diff_id(&self, blob: &Digest) -> Option<Digest> {
-        self.0.get(blob).copied()
+        self.diff_ids.get(blob).copied()
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
+use std::io::{Cursor, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
-use super::{ImportError, KnownLayers, MAX_ARCHIVE_BYTES, MAX_MEMBERS, MAX_STAGED_FILES};
+use super::{ImportError, KnownLayers, MAX_ARCHIVE_BYTES, MAX_MEMBERS, MAX_STAGED_FILES, patch};
 use crate::compression::{Inflate, InflateLimits};
 use crate::manifest::{Documents, MAX_DOCUMENT_BYTES};
 use crate::store::{BlobWriter, Ingested, MAX_BLOB_BYTES, Staged};
@@ -64,8 +64,12 @@ impl Files {
     }
 
     /// Reads a tar stream to its end.
-    pub(super) fn from_tar(source: impl Read, store: &ContentStore) -> Result<Self, ImportError> {
-        let mut files = Self::new(store);
+    pub(super) fn from_tar(
+        source: impl Read,
+        store: &ContentStore,
+        known: KnownLayers,
+    ) -> Result<Self, ImportError> {
+        let mut files = Self { known, ..Self::new(store) };
         let limits = InflateLimits::up_to(MAX_ARCHIVE_BYTES);
         let broken = |source| ImportError::Tar { source: crate::TarError::Read { offset: 0, source } };
         let mut tar = TarReader::new(Inflate::sniffed(source, limits).map_err(broken)?);
@@ -75,6 +79,10 @@ impl Files {
                 return Err(ImportError::member(&name, "has a name that leads out of the archive"));
             };
             match entry.kind {
+                EntryKind::File { .. } if files.known.has_frames() && name.starts_with(patch::DIRECTORY) => {
+                    let digest = files.take_patch(&name, MemberReader(&mut tar))?;
+                    files.add(name.replacen(patch::DIRECTORY, "blobs/sha256/", 1), Member::File(digest))?;
+                }
                 EntryKind::File { size } => {
                     let digest = files.take(size, |buffer| Ok(tar.read_content(buffer)?))?;
                     files.add(name, Member::File(digest))?;
@@ -149,7 +157,25 @@ impl Files {
             bytes.truncate(filled);
             return Ok(self.add_document(bytes));
         }
-        let staged = stage(self.store.writer()?, read)?;
+        self.add_staged(stage(self.store.writer()?, read)?)
+    }
+
+    /// Takes the blob that a patch stands for.
+    fn take_patch(&mut self, name: &str, mut patch: impl Read) -> Result<Digest, ImportError> {
+        let mut frame = Cursor::new(Vec::new());
+        let mut read = |buffer: &mut [u8]| {
+            if frame.position() == frame.get_ref().len() as u64 {
+                frame =
+                    Cursor::new(patch::next_frame(&mut patch, &self.known, &self.store)?.unwrap_or_default());
+            }
+            frame.read(buffer)
+        };
+        let refused = |error| ImportError::member(name, format!("cannot be applied: {error}"));
+        let staged = stage(self.store.writer()?, |buffer| read(buffer).map_err(refused))?;
+        self.add_staged(staged)
+    }
+
+    fn add_staged(&mut self, staged: Staged) -> Result<Digest, ImportError> {
         let digest = *staged.digest();
         self.contents.entry(digest).or_insert(Content::Staged(staged));
         if self.contents.values().filter(|content| matches!(content, Content::Staged(_))).count()
@@ -290,10 +316,19 @@ fn stage(
     }
 }
 
+/// The content of the member at which an archive stands.
+struct MemberReader<'a, R>(&'a mut TarReader<R>);
+
+impl<R: Read> Read for MemberReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.0.read_content(buffer).map_err(std::io::Error::other)
+    }
+}
+
 /// Reads a file without moving its own position, which all readers share.
-struct At<'a> {
-    file: &'a File,
-    offset: u64,
+pub(super) struct At<'a> {
+    pub file: &'a File,
+    pub offset: u64,
 }
 
 impl Read for At<'_> {

@@ -1,5 +1,6 @@
 //! Writing an image as an archive that [`super::import`] reads: an OCI layout.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Write};
 
@@ -7,10 +8,20 @@ use serde_json::json;
 use tar::{Builder, Header};
 
 use super::oci::CONTAINERD_NAME;
+use super::patch::{self, Patch};
 use crate::{Descriptor, Digest, media_type};
 
-/// Writes one image under these names: its configuration, and its layers, bottom first, each with its blob. Blobs that its reader
-/// has, as `is_there` says, are left out. Blocks.
+/// What the reader of an archive has already, by digests.
+#[derive(Debug, Default)]
+pub struct Present {
+    /// Whole blobs.
+    pub layers: BTreeSet<Digest>,
+    /// Parts of other ones: see [`super::KnownLayers::frames`].
+    pub frames: BTreeSet<Digest>,
+}
+
+/// Writes one image under these names: its configuration, and its layers, bottom first, each with its blob. What is `present` is
+/// left out. Gives the bytes that were written for each layer that was not. Blocks.
 ///
 /// # Errors
 /// It cannot be written, or a blob is shorter than its descriptor says.
@@ -19,8 +30,8 @@ pub fn write(
     names: &[String],
     config: &[u8],
     layers: &[(Descriptor, File)],
-    is_there: impl Fn(&Digest) -> bool,
-) -> io::Result<Digest> {
+    present: &Present,
+) -> io::Result<Vec<u64>> {
     let describe = |media_type: &str, bytes: &[u8]| Descriptor {
         media_type: media_type.to_owned(),
         digest: Digest::of(bytes),
@@ -50,15 +61,23 @@ pub fn write(
     add(&mut archive, "index.json", index.to_string().as_bytes())?;
     add(&mut archive, &path(&target), &manifest)?;
     add(&mut archive, &path(&config_blob), config)?;
+    let mut sizes = Vec::new();
     for (number, (blob, file)) in layers.iter().enumerate() {
         // Empty layers are all the same one.
         let is_first = layers[..number].iter().all(|(earlier, _)| earlier.digest != blob.digest);
-        if is_first && !is_there(&blob.digest) {
+        if !is_first || present.layers.contains(&blob.digest) {
+            continue;
+        }
+        if let Some(patch) = Patch::of(file, &present.frames)? {
+            sizes.push(patch.size);
+            add_from(&mut archive, &format!("{}{}", patch::DIRECTORY, blob.digest.hex()), patch.size, patch)?;
+        } else {
+            sizes.push(blob.size);
             add_from(&mut archive, &path(blob), blob.size, file)?;
         }
     }
     archive.into_inner()?.flush()?;
-    Ok(target.digest)
+    Ok(sizes)
 }
 
 pub(super) fn path(blob: &Descriptor) -> String {

@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
 use super::confined::{OPAQUE_XATTR, is_accepted};
+use super::unpack::MAX_DEPTH;
 use crate::digest::Hasher;
-use crate::{Descriptor, Digest, media_type};
+use crate::{Descriptor, Digest, MAX_LAYER_BYTES, media_type};
 
 /// Fast, and half the size of what goes in. zstd would be faster still, but Docker reads it only since version 23.
 const COMPRESSION: Compression = Compression::new(1);
@@ -41,21 +42,31 @@ pub struct PackedLayer {
 /// Writes the layer in a directory as overlayfs has it, hashing on the way. The same files give the same archive. Blocks.
 ///
 /// # Errors
-/// It cannot be read, or not be written. `proceed` is asked before each file; its error ends the work.
+/// It cannot be read, or not be written. `proceed` is asked before each file and frame; its error ends the work.
 pub fn pack_layer(
     directory: &Path,
     out: impl Write,
     proceed: impl Fn() -> io::Result<()>,
 ) -> io::Result<PackedLayer> {
-    let compressed = Framed::new(Hashed::new(out));
+    let compressed = Framed::new(Hashed::new(out), &proceed);
     let plain = BufWriter::with_capacity(BUFFER_BYTES, Hashed::new(compressed));
     let mut packing = Packing { archive: Builder::new(plain), links: BTreeMap::new() };
-    let mut left = vec![PathBuf::new()];
+    let (mut left, mut bytes) = (vec![PathBuf::new()], 0u64);
     while let Some(path) = left.pop() {
         proceed()?;
         let at = |error: io::Error| io::Error::new(error.kind(), format!("/{}: {error}", path.display()));
         let there = directory.join(&path);
         let found = fs::symlink_metadata(&there).map_err(at)?;
+        bytes = bytes.saturating_add(found.len() / found.nlink().max(1));
+        if bytes > MAX_LAYER_BYTES {
+            return Err(at(io::Error::other(format!(
+                "a layer has {} GiB at the most",
+                MAX_LAYER_BYTES >> 30
+            ))));
+        }
+        if path.components().count() > MAX_DEPTH {
+            return Err(io::Error::other(format!("it has directories more than {MAX_DEPTH} levels deep")));
+        }
         if may_begin_frame(&path, &found) {
             let plain = packing.archive.get_mut();
             plain.flush()?;
@@ -89,23 +100,25 @@ fn may_begin_frame(path: &Path, found: &Metadata) -> bool {
 }
 
 /// Compresses what is written, in frames: see `frames`.
-struct Framed<W: Write> {
+struct Framed<'a, W: Write> {
     /// `None` after a failure.
     encoder: Option<GzEncoder<W>>,
     /// What the frame holds, before it is packed.
     bytes: usize,
+    proceed: &'a dyn Fn() -> io::Result<()>,
 }
 
-impl<W: Write> Framed<W> {
-    fn new(out: W) -> Self {
-        Self { encoder: Some(GzEncoder::new(out, COMPRESSION)), bytes: 0 }
+impl<'a, W: Write> Framed<'a, W> {
+    fn new(out: W, proceed: &'a dyn Fn() -> io::Result<()>) -> Self {
+        Self { encoder: Some(GzEncoder::new(out, COMPRESSION)), bytes: 0, proceed }
     }
 
     /// Ends the frame if it holds that much.
     fn end_frame(&mut self, min_bytes: usize) -> io::Result<()> {
         if self.bytes >= min_bytes {
             let out = self.encoder.take().ok_or_else(has_failed)?.finish()?;
-            *self = Self::new(out);
+            (self.proceed)()?;
+            *self = Self::new(out, self.proceed);
         }
         Ok(())
     }
@@ -119,7 +132,7 @@ fn has_failed() -> io::Error {
     io::Error::other("packing has failed before")
 }
 
-impl<W: Write> Write for Framed<W> {
+impl<W: Write> Write for Framed<'_, W> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let length = buffer.len().min(FRAME_BYTES - self.bytes);
         let written = self.encoder.as_mut().ok_or_else(has_failed)?.write(&buffer[..length])?;

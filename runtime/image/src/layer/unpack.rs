@@ -1,5 +1,6 @@
 //! One layer from its blob into a directory: decompressed, hashed and written in one pass.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::OwnedFd;
@@ -24,7 +25,7 @@ pub const MAX_LAYER_BYTES: u64 = 64 << 30;
 /// Entries of one layer: ten times the files of a full desktop distribution's image.
 pub const MAX_ENTRIES: u64 = 1_000_000;
 /// PATH_MAX would allow 2,047. Each level costs an open file when the tree is removed.
-const MAX_DEPTH: usize = 256;
+pub(super) const MAX_DEPTH: usize = 256;
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// The layer's own root within the staging directory.
@@ -78,29 +79,27 @@ pub(super) fn unpack(
     Ok(listing.and_then(|listing| listing.into_index(&frames, hashed.source.members())))
 }
 
-/// Unpacks any archive into `root` in the empty directory `staging`, as a layer is. `false`: it is none.
+/// Unpacks any archive into `root` in the empty directory `staging`, as a layer is. Gives the inodes of the directories that it
+/// names: others are there only because something is in them. `None`: it is no archive.
 ///
 /// # Errors
 /// It is one, but malformed, beyond a limit, or it cannot be written.
-pub fn unpack_archive(file: &File, staging: &Path) -> Result<bool, LayerError> {
+pub fn unpack_archive(file: &File, staging: &Path) -> Result<Option<BTreeSet<u64>>, LayerError> {
     let layer = Digest::of(&[]);
     let unreadable =
         |source| LayerError::Archive { layer, source: crate::TarError::Read { offset: 0, source } };
     let inflate = || Inflate::sniffed(file, UnpackLimits::DEFAULT.inflate);
-    let first = match inflate() {
-        // Not to be taken for a file that is no archive.
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(unreadable(error)),
-        inflated => inflated.map(|inflated| TarReader::new(inflated).next()),
-    };
+    let first = inflate().map(|inflated| TarReader::new(inflated).next());
     if !matches!(first, Ok(Ok(Some(_)))) {
-        return Ok(false);
+        return Ok(None);
     }
     (&mut &*file).rewind().map_err(unreadable)?;
     let mut unpacker = Unpacker::new(layer, inflate().map_err(unreadable)?, staging, UnpackLimits::DEFAULT)?;
+    unpacker.directories = Some(BTreeSet::new());
     while let Some(entry) = unpacker.next()? {
         unpacker.apply(&entry)?;
     }
-    unpacker.leave().map(|()| true)
+    unpacker.leave().map(|()| unpacker.directories)
 }
 
 fn create_dir(path: &Path, mode: Mode) -> Result<OwnedFd, StoreError> {
@@ -119,6 +118,8 @@ pub(super) struct Unpacker<R> {
     entries: u64,
     room: Spender,
     buffer: Vec<u8>,
+    /// The inodes of those that had an entry, where that is asked for.
+    directories: Option<BTreeSet<u64>>,
 }
 
 impl<R: Read> Unpacker<R> {
@@ -134,6 +135,7 @@ impl<R: Read> Unpacker<R> {
             entries: 0,
             room: Spender::new(staging),
             buffer: vec![0; COPY_BUFFER_BYTES],
+            directories: None,
         })
     }
 
@@ -177,7 +179,12 @@ impl<R: Read> Unpacker<R> {
                 self.copy(entry, &mut file)?;
                 self.finish(entry, &file.into())
             }
-            Place::Directory(dir) => self.finish(entry, &dir),
+            Place::Directory(dir) => {
+                if let Some(directories) = &mut self.directories {
+                    directories.extend(rustix::fs::fstat(&dir).map(|found| found.st_ino));
+                }
+                self.finish(entry, &dir)
+            }
         }
     }
 

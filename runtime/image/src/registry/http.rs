@@ -10,7 +10,7 @@ use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RANGE,
 };
 use reqwest::redirect::Policy;
-use reqwest::{Body, Certificate, Client, Method, RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Body, Client, Method, RequestBuilder, Response, StatusCode, Url};
 
 use super::Timeouts;
 
@@ -128,10 +128,11 @@ impl Http {
 
     fn client(&self, url: &Url) -> Result<&Client, HttpError> {
         match url.scheme() {
-            "http" => self.made(&self.plain, || self.builder().tls_certs_only([]).no_proxy().build()),
+            "http" => self.made(&self.plain, || Ok(self.builder().tls_certs_only([]).no_proxy())),
             "https" => self.made(&self.tls, || {
-                let certificates = Certificate::from_pem_bundle(self.certificates.as_bytes())?;
-                self.builder().https_only(true).tls_certs_merge(certificates).build()
+                let tls = super::tls::config(&self.certificates)
+                    .map_err(|error| HttpError::Unreachable(error.into()))?;
+                Ok(self.builder().https_only(true).tls_backend_preconfigured(tls))
             }),
             other => Err(HttpError::Bad(format!("it leads to a URL of the scheme {other:?}"))),
         }
@@ -140,12 +141,12 @@ impl Http {
     fn made<'a>(
         &self,
         client: &'a OnceLock<Client>,
-        make: impl FnOnce() -> reqwest::Result<Client>,
+        make: impl FnOnce() -> Result<reqwest::ClientBuilder, HttpError>,
     ) -> Result<&'a Client, HttpError> {
         match client.get() {
             Some(client) => Ok(client),
             None => {
-                let made = make().map_err(|error| HttpError::of(error, &self.timeouts))?;
+                let made = make()?.build().map_err(|error| HttpError::of(error, &self.timeouts))?;
                 Ok(client.get_or_init(|| made))
             }
         }

@@ -319,3 +319,43 @@ fn what_is_saved_is_loaded_with_its_digest_and_names() {
     let text = String::from_utf8_lossy(&archive);
     assert!(text.contains(r#""RepoTags":["shop/web:1","ghcr.io/shop/web:2"]"#), "as docker load takes it");
 }
+
+#[test]
+fn frames_that_the_store_has_of_an_earlier_version_are_left_out() {
+    let (f, files) = (fixture(), tempfile::tempdir().unwrap());
+    let block = |number: u32| Digest::of(&number.to_be_bytes()).to_bytes();
+    fs::write(files.path().join("large"), (0..100_000).flat_map(block).collect::<Vec<u8>>()).unwrap();
+    // Its archive, the bytes of the layer in it, and the layer's digest.
+    let version = |line: &str, present: &archive::Present| {
+        fs::write(files.path().join("line"), line).unwrap();
+        let blob = f.dir.path().join(line);
+        let packed =
+            swarm_image::pack_layer(files.path(), fs::File::create(&blob).unwrap(), || Ok(())).unwrap();
+        let (layer, mut out) = (packed.blob.digest, Vec::new());
+        let rootfs = json!({ "type": "layers", "diff_ids": [packed.diff_id] });
+        let Platform { os, architecture, .. } = Platform::current();
+        let config = json!({ "os": os, "architecture": architecture, "rootfs": rootfs }).to_string();
+        let layers = [(packed.blob, fs::File::open(blob).unwrap())];
+        let sizes = archive::write(&mut out, &[], config.as_bytes(), &layers, present).unwrap();
+        (out, sizes[0], layer)
+    };
+    let (first, whole, earlier_layer) = version("one", &archive::Present::default());
+    let earlier = archive::import(&first[..], &f.store).unwrap().images[0].target.digest;
+    let known = || {
+        let mut known = KnownLayers::default();
+        known.add_frames(&f.store, earlier, &[Digest::of(b"another layer")], &Platform::current());
+        known
+    };
+    let present = archive::Present { frames: known().frames().copied().collect(), ..Default::default() };
+    let (second, changed, layer) = version("two", &present);
+    assert!(changed < whole / 4, "{changed} of {whole}");
+    assert!(archive::import(&second[..], &f.store).is_err(), "nobody said that frames are there");
+    assert!(archive::import_rest(&second[..second.len() / 2], &f.store, known()).is_err());
+    archive::import_rest(&second[..], &f.store, known()).unwrap();
+    assert!(f.store.contains(&layer));
+
+    let stored = f.dir.path().join("content/blobs/sha256").join(earlier_layer.hex());
+    fs::write(stored, vec![0; whole as usize]).unwrap();
+    let refused = archive::import_rest(&second[..], &f.store, known()).unwrap_err();
+    assert!(chain(&refused).contains("is damaged"), "{refused}");
+}

@@ -31,7 +31,9 @@ impl Daemon {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name).display().to_string();
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        let mut certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        // As `openssl req -x509` makes it.
+        certificate.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let certificate = certificate.self_signed(&key).unwrap().pem();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let domain = format!("127.0.0.1:{port}");

@@ -1,0 +1,95 @@
+//! A layer in an archive without the frames that its reader has from an earlier version.
+//!
+//! It is the member `patches/HEX`, and stands for `blobs/sha256/HEX`. Each frame has its length in 4 bytes, highest first, then
+//! [`KNOWN`] and its digest, or [`SENT`] and its content.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Cursor, Read};
+
+use super::KnownLayers;
+use super::members::At;
+use crate::frames::{self, MAX_FRAME_BYTES};
+use crate::{ContentStore, Digest};
+
+pub(super) const DIRECTORY: &str = "patches/";
+const KNOWN: u8 = 0;
+const SENT: u8 = 1;
+
+/// A blob as a patch, to be read.
+pub(super) struct Patch<'a> {
+    pub size: u64,
+    /// The last one first.
+    parts: Vec<Box<dyn Read + 'a>>,
+}
+
+impl<'a> Patch<'a> {
+    /// `None`: the blob has none of these frames. Reads all of it.
+    pub fn of(file: &'a File, known: &BTreeSet<Digest>) -> io::Result<Option<Self>> {
+        let frames = if known.is_empty() { Vec::new() } else { frames::find(At { file, offset: 0 })? };
+        if !frames.iter().any(|frame| known.contains(&frame.digest)) {
+            return Ok(None);
+        }
+        let (mut patch, mut offset) = (Self { size: 0, parts: Vec::new() }, 0);
+        for frame in frames {
+            let mut head = frame.bytes.to_be_bytes().to_vec();
+            let sent = if known.contains(&frame.digest) {
+                head.push(KNOWN);
+                head.extend(frame.digest.to_bytes());
+                0
+            } else {
+                head.push(SENT);
+                frame.bytes.into()
+            };
+            patch.size += head.len() as u64 + sent;
+            patch.parts.push(Box::new(Cursor::new(head).chain(At { file, offset }.take(sent))));
+            offset += u64::from(frame.bytes);
+        }
+        patch.parts.reverse();
+        Ok(Some(patch))
+    }
+}
+
+impl Read for Patch<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(part) = self.parts.last_mut() {
+            match part.read(buffer)? {
+                0 if !buffer.is_empty() => drop(self.parts.pop()),
+                read => return Ok(read),
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// The content of a patch's next frame. `None`: it has ended.
+pub(super) fn next_frame(
+    mut patch: impl Read,
+    known: &KnownLayers,
+    store: &ContentStore,
+) -> io::Result<Option<Vec<u8>>> {
+    let mut head = [0; 5];
+    if patch.read(&mut head[..1])? == 0 {
+        return Ok(None);
+    }
+    patch.read_exact(&mut head[1..])?;
+    let [length @ .., kind] = head;
+    let length = u32::from_be_bytes(length) as usize;
+    if !(1..=MAX_FRAME_BYTES).contains(&length) {
+        return Err(io::Error::other(format!("no frame has {length} bytes")));
+    }
+    let mut bytes = vec![0; if kind == SENT { length } else { 32 }];
+    patch.read_exact(&mut bytes)?;
+    if kind == SENT {
+        return Ok(Some(bytes));
+    }
+    let frame = Digest::from(<[u8; 32]>::try_from(bytes).expect("so many were read"));
+    let (blob, offset) =
+        known.place(&frame).ok_or_else(|| io::Error::other(format!("{frame} is not here")))?;
+    let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
+    if Digest::of(&bytes) != frame {
+        let advice = "remove the image's last version with `swarmctl image rm --force`";
+        return Err(io::Error::other(format!("the earlier layer {blob} is damaged: {advice}")));
+    }
+    Ok(Some(bytes))
+}

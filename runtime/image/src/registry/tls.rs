@@ -1,0 +1,102 @@
+//! Whose certificates are believed: those of the system's CAs, of an operator's own, and one that signs itself and was given as a CA.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+
+/// `certificates`: PEM, beside the system's.
+pub(super) fn config(certificates: &str) -> Result<ClientConfig, Error> {
+    let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates.as_bytes()).collect();
+    let own = own.map_err(|error| Error::General(error.to_string()))?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let usual = rustls_platform_verifier::Verifier::new_with_extra_roots(own.clone(), Arc::clone(&provider))?;
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier { usual, own }))
+        .with_no_client_auth())
+}
+
+#[derive(Debug)]
+struct Verifier {
+    usual: rustls_platform_verifier::Verifier,
+    own: Vec<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match self.usual.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+            // `openssl req -x509`, the recipe of Docker's documentation, marks it as a CA. webpki says so after it has checked the dates.
+            Err(Error::InvalidCertificate(CertificateError::Other(why)))
+                if format!("{why:?}").contains("CaUsedAsEndEntity") && self.own.contains(certificate) =>
+            {
+                rustls::client::verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            verdict => verdict,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.usual.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.usual.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.usual.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn a_ca_is_a_servers_certificate_only_if_it_was_given_and_name_and_date_are_right() {
+        let make = |until| {
+            let mut params = CertificateParams::new(["lan".to_owned()]).unwrap();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.not_after = rcgen::date_time_ymd(until, 1, 1);
+            params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
+        };
+        let (given, expired, other) = (make(3000), make(2000), make(3000));
+        let (own, provider) =
+            (vec![given.clone(), expired.clone()], rustls::crypto::ring::default_provider());
+        let usual =
+            rustls_platform_verifier::Verifier::new_with_extra_roots(own.clone(), provider.into()).unwrap();
+        let verifier = Verifier { usual, own };
+        let is_taken = |(certificate, name): (&CertificateDer<'_>, &str)| {
+            verifier
+                .verify_server_cert(certificate, &[], &name.try_into().unwrap(), &[], UnixTime::now())
+                .is_ok()
+        };
+        let cases = [(&given, "lan"), (&given, "wan"), (&expired, "lan"), (&other, "lan")];
+        assert_eq!(cases.map(is_taken), [true, false, false, false]);
+    }
+}
