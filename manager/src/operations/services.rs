@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use swarm_manager_core::api::{ApiError, CreateService, GetService, ServiceView, UpdateService};
 use swarm_manager_core::unknown_part;
-use swarm_model::{Actor, Id, ImageRef, MountKind, ServiceSpec, UpdateOrder};
+use swarm_model::{Actor, Id, ImageRef, MountKind, PullSource, Service, ServiceSpec, UpdateOrder};
 
 use super::{OperationError, Operations};
 use crate::images::{AskRegistry, ImageError};
@@ -20,8 +20,10 @@ impl Operations {
         (spec, ask): (ServiceSpec, AskRegistry),
         request_id: Option<Id>,
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
+        let asked = spec.task.container.image.clone();
         let spec = Arc::new(self.resolved(spec, ask).await?);
         let mut warnings = about_data(&spec);
+        warnings.extend(about_image(&asked, &spec));
         let service = self.command(by, CreateService { spec, request_id }).await?;
         warnings.extend(Some(service.together.clone()).filter(|text| !text.is_empty()));
         Ok((service, warnings))
@@ -52,12 +54,15 @@ impl Operations {
             ))
             .into());
         }
-        if is_kept(&spec.task.container.image, &current.task.container.image, ask) {
+        let (asked, mut warnings) = (spec.task.container.image.clone(), Vec::new());
+        if is_kept(&asked, &current.task.container.image, ask) {
             spec.task.placement.platforms.clone_from(&current.task.placement.platforms);
         } else {
             spec = self.resolved(spec, ask).await?;
+            warnings.extend(about_image(&asked, &spec));
+            self.check_pin(&asked, &spec, &before.service).await?;
         }
-        let mut warnings = about_data(&spec);
+        warnings.extend(about_data(&spec));
         let known = about_data(&current);
         warnings.retain(|warning| !known.contains(warning));
         let service =
@@ -66,6 +71,25 @@ impl Operations {
             Some(service.together.clone()).filter(|text| !text.is_empty() && *text != before.together),
         );
         Ok((service, warnings))
+    }
+
+    /// A service that follows its tag stays with another digest only if it goes back to that.
+    async fn check_pin(
+        &self,
+        asked: &ImageRef,
+        spec: &ServiceSpec,
+        service: &Service,
+    ) -> Result<(), ApiError> {
+        let image = &spec.task.container.image;
+        let has_run = service.revisions.values().any(|it| it.task.container.image.digest == image.digest);
+        let may_be_undone = spec.follow_tag && is_pinned(asked) && !has_run;
+        if may_be_undone && matches!(self.images.newer(image, AskRegistry::Yes).await, Ok(Some(_))) {
+            return Err(ApiError::FailedPrecondition(format!(
+                "service {} follows the tag {}, which means another image, and would return to that: add --follow-tag=false",
+                spec.name, image.name
+            )));
+        }
+        Ok(())
     }
 
     /// The spec with its image as it is to run.
@@ -115,6 +139,23 @@ pub(super) fn about_data(spec: &ServiceSpec) -> Vec<String> {
             .to_owned()
     });
     folder.into_iter().chain(order).collect()
+}
+
+/// Who names a tag of a registry may not think of the copy that `image pull` or `image push` has left in the cluster.
+pub(super) fn about_image(asked: &ImageRef, spec: &ServiceSpec) -> Option<String> {
+    let image = &spec.task.container.image;
+    let is_of_registry = !["docker.io/", "localhost/"].iter().any(|own| image.name.starts_with(own));
+    (image.source == PullSource::Cluster && is_of_registry && !is_pinned(asked)).then(|| {
+            format!(
+                "this is the cluster's copy of {name}, whatever its registry has now: `swarmctl image pull {name}` renews it, \
+                 and after `swarmctl image rm --force {name}` the registry is asked",
+                name = image.name
+            )
+        })
+}
+
+fn is_pinned(asked: &ImageRef) -> bool {
+    asked.digest.is_some() || asked.name.contains('@')
 }
 
 /// An image that has no digest stays so only as long as nobody asks for one.

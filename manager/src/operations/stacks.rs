@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
 use swarm_model::{Actor, ImageRef, Service, ServiceSpec};
 
-use super::services::about_data;
+use super::services::{about_data, about_image};
 use super::{OperationError, Operations};
 use crate::images::{AskRegistry, ImageError, ResolvedImage};
 
@@ -36,6 +36,8 @@ impl Operations {
         };
         let current: BTreeMap<&str, &Arc<Service>> =
             current.iter().map(|service| (service.spec.name.as_str(), service)).collect();
+        let images: Vec<ImageRef> =
+            deploy.spec.services.iter().map(|it| it.task.container.image.clone()).collect();
         let services = std::mem::take(&mut deploy.spec.services).into_iter().zip(asks);
         let resolved = services.map(|(spec, asked)| {
             let known = current.get(spec.name.as_str()).map(|service| &*service.spec);
@@ -48,7 +50,10 @@ impl Operations {
             let name = spec.name.clone();
             about_data(spec).into_iter().map(move |warning| format!("{name}: {warning}"))
         };
-        let warnings: Vec<String> = new.flat_map(about).collect();
+        let mut warnings: Vec<String> = new.flat_map(about).collect();
+        warnings.extend(
+            images.iter().zip(&deploy.spec.services).filter_map(|(asked, spec)| about_image(asked, spec)),
+        );
         let mut view = self.deploy_as_it_is(by, deploy).await?;
         view.warnings.extend(warnings);
         Ok(view)

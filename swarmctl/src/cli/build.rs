@@ -19,7 +19,7 @@ const EXAMPLES: &str = "Examples:
 pub struct BuildArgs {
     /// Directory that the Dockerfile copies from, or a git repository as URL[#REF[:DIRECTORY]]; - for none, with the Dockerfile on standard input
     pub path: PathBuf,
-    /// Name of the image; several are possible [default: that of --deploy's service]
+    /// Name of the image; several are possible [default: localhost/SERVICE of --deploy]
     #[arg(short, long = "tag", required_unless_present_any = ["deploy", "dry_run"], value_name = "NAME[:TAG]")]
     pub tags: Vec<String>,
     /// The Dockerfile; - for standard input [default: PATH/Dockerfile]
@@ -66,11 +66,15 @@ pub struct BuildArgs {
     /// Docker's habit; the image is always in the cluster's store
     #[arg(long, hide = true)]
     pub load: bool,
+    /// Docker's habit; a registry is always asked what the tag of a base image means
+    #[arg(long, hide = true)]
+    pub pull: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ProgressForm {
     /// Live on a terminal
+    #[value(alias = "tty")]
     Auto,
     Plain,
 }

@@ -42,7 +42,13 @@ pub enum ImageCommand {
     },
     /// List the cluster's images
     #[command(visible_alias = "list")]
-    Ls(ListArgs),
+    Ls {
+        /// Only these; * stands for anything but a slash
+        #[arg(value_name = "NAME[:TAG]")]
+        name: Option<String>,
+        #[command(flatten)]
+        list: ListArgs,
+    },
     /// Remove the images that no service uses
     Prune {
         /// Docker's flag: what has no name is always removed at once, so this is about all others

@@ -8,6 +8,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
+use swarm_build::Pattern;
 use swarm_proto::v1;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_stream::StreamExt;
@@ -32,7 +33,7 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Inspect { images, format } => inspect::inspect(client, images, format.as_ref()).await,
         ImageCommand::Load { input, quiet } => load(client, input, quiet).await,
-        ImageCommand::Ls(args) => list(client, &args).await,
+        ImageCommand::Ls { name, list: args } => list(client, name, &args).await,
         // There is nothing without a name.
         ImageCommand::Prune { all: _, filter, force } => prune(client, &filter, force).await,
         ImageCommand::Pull { image, quiet } => pull(client, image, quiet).await,
@@ -140,6 +141,11 @@ async fn pull(client: &Client, image: String, quiet: bool) -> Result<()> {
     drop(drawing);
     let image = pulled.ok_or_else(|| Failure::failed("the pull ended without an image"))?;
     println!("{}@{}", short_image(&image.name), image.digest);
+    if !quiet {
+        eprintln!(
+            "services and builds take this copy, not the registry's tag, until it is pulled again or removed"
+        );
+    }
     Ok(())
 }
 
@@ -257,12 +263,22 @@ fn newest(filter: &[(String, String)]) -> Result<u64> {
     Ok(u64::try_from(newest.as_microsecond()).unwrap_or(0))
 }
 
-async fn list(client: &Client, args: &ListArgs) -> Result<()> {
+async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<()> {
     let images = client.images().list(v1::ListImagesRequest {}).await?.into_inner().images;
-    let rows = images.iter().map(|image| row(image, args.no_trunc)).collect();
+    let (references, others): (Vec<_>, Vec<_>) =
+        args.filter.iter().cloned().partition(|(key, _)| key == "reference");
+    let patterns = references.into_iter().map(|(_, pattern)| pattern).chain(name);
+    let patterns =
+        patterns.map(|it| Pattern::of_source(&it).map_err(|error| Failure::usage(error.to_string())));
+    let patterns = patterns.collect::<Result<Vec<_>>>()?;
+    let is_meant = |image: &&v1::Image| {
+        let name = short_image(&image.name);
+        patterns.is_empty() || patterns.iter().any(|it| it.matches(&name) || it.matches(split_tag(&name).0))
+    };
+    let rows = images.iter().filter(is_meant).map(|image| row(image, args.no_trunc)).collect();
     let rows = filter(
         rows,
-        &args.filter,
+        &others,
         &[("name", "Repository", ANY), ("reference", "Name", ANY), ("tag", "Tag", ANY)],
     )?;
     if args.quiet {

@@ -85,6 +85,7 @@ fn a_directory_becomes_an_image_and_runs() {
     let events = cluster.ctl_ok(&["events", "--type", "image"]);
     assert!(events.contains("build failed") && events.contains("line 2: "), "{events}");
     let images = cluster.ctl_ok(&["image", "ls", "--format", "json"]);
+    assert!(images.contains("localhost/web:latest"), "a service's name hides no registry's image: {images}");
     assert!(images.contains("shop/web:2") && !images.contains("shop/web:4"), "{images}");
     cluster.finish();
 }

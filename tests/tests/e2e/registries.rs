@@ -115,12 +115,20 @@ fn services_follow_their_tags() {
     let revision = cluster.ctl_ok(&["service", "inspect", "--format", "{{.Revision}}", "own"]);
     assert_eq!(revision.trim(), "4", "created, followed, rolled back, followed");
 
+    let never_run = demo_image("never:1", "4").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &never_run]);
+    let pinned = format!("web:1@{}", cluster.ctl_ok(&["image", "ls", "-q", "nev*"]).trim());
+    cluster.ctl_fails(&["service", "update", "--image", &pinned, "own"], 1, "add --follow-tag=false");
+
     // Registries are asked every minute, and by a new leader at once.
     answers(&cluster, 8081, "1");
     push("2");
     cluster.kill(1);
     cluster.restart(1);
     answers(&cluster, 8081, "2");
+    cluster.ctl_ok(&["image", "pull", &remote]);
+    let created = cluster.ctl(&["service", "create", "-d", "--replicas", "0", &remote]);
+    assert!(created.stderr.contains("this is the cluster's copy of"), "{created:?}");
     cluster.finish();
 }
 

@@ -104,6 +104,10 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
     change_under_load(&cluster, &shop);
 
     shop.write("web/Dockerfile", "FROM busybox:1\nCMD [\"false\"]\n");
+    let images = || cluster.ctl_ok(&["image", "ls", "--format", "{{.Name}} {{.Digest}}"]);
+    let before = images();
+    assert_eq!(shop.run(&["stack", "plan"]).code, 2);
+    assert_eq!(images(), before, "a plan moves no tag");
     let failed = shop.run(&["up"]);
     assert_eq!(failed.code, 4, "{failed:?}");
     assert!(failed.stderr.contains("went back to what it was"), "{failed:?}");

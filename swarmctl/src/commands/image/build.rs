@@ -51,19 +51,21 @@ const REDRAW: Duration = Duration::from_millis(100);
 const IMAGE_CONTEXT: &str = "docker-image://";
 
 /// Ctrl-C ends this process, and with it the build.
-pub async fn run(client: &Client, mut args: BuildArgs) -> Result<()> {
+pub async fn run(client: &Client, args: BuildArgs) -> Result<()> {
     if let Some(service) = &args.deploy {
         // Nothing is built for a service that is not there.
-        let found = client.services().get(v1::GetServiceRequest { service: service.clone() }).await?;
-        if args.tags.is_empty() {
-            args.tags.extend(found.into_inner().spec.map(|spec| spec.name));
-        }
+        client.services().get(v1::GetServiceRequest { service: service.clone() }).await?;
     }
     if !args.watch {
         return build_and_deploy(client, &args).await;
     }
     let mut changes = Changes::of(source(&args)?)?;
     loop {
+        if changes.rules_have_changed()
+            && let Ok(anew) = source(&args).and_then(Changes::of)
+        {
+            changes = anew;
+        }
         let done = tokio::select! {
             biased;
             // Whatever is being watched meanwhile: it ends all.
@@ -105,7 +107,7 @@ async fn build_and_deploy(client: &Client, args: &BuildArgs) -> Result<()> {
     }
 }
 
-/// Builds several images, some at the same time. Each has a name for whoever watches. Answers what they are called, with their digests.
+/// Builds several images, some at the same time. Each has a name for whoever watches. Answers their digests.
 pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Result<Vec<String>> {
     let (screen, is_only) = (Rc::default(), builds.len() == 1);
     let images = builds.into_iter().map(|(name, args)| {
@@ -116,7 +118,7 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
             let built = built.map_err(|failure| failure.about(&format!("the image of {name}")))?;
             let image = built.images.into_iter().next();
             let image = image.ok_or_else(|| Failure::failed(format!("{name}: nothing was built")))?;
-            Ok(format!("{}@{}", short_image(&image.name), image.digest))
+            Ok(image.digest)
         }
     });
     futures_util::stream::iter(images).buffered(MAX_BUILDS).try_collect().await
@@ -126,7 +128,12 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     let (finished, layers) = watch::channel(v1::ImageRef::default());
     let mut ahead = pin!(prefetch::fetch(client, args.deploy.clone(), layers));
     let agents = ssh::Agents::open(&args.ssh).await?;
-    let (wanted, source) = read(args)?;
+    let service = args.deploy.clone().filter(|_| args.tags.is_empty());
+    let (mut wanted, source) = read(args)?;
+    if let Some(service) = service {
+        let spec = client.services().get(v1::GetServiceRequest { service }).await?.into_inner().spec;
+        wanted.names.push(default_name(&spec.unwrap_or_default(), &dry_run::bases(&wanted)));
+    }
     let text = source.dockerfile.clone();
     for name in swarm_build::unused(&text, wanted.arguments.keys()) {
         drawing.say(&format!("warning: --build-arg {name} does nothing: the Dockerfile has no ARG {name}"));
@@ -179,6 +186,21 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     };
     drawing.finish();
     Ok(built)
+}
+
+/// For the image of a service. The cluster's store goes before registries, so a service `nginx` must not give its image that name, unless
+/// it has it already; nor may an image take the place of one of its `bases`.
+fn default_name(service: &v1::ServiceSpec, bases: &[String]) -> String {
+    let is_it = |image: &str| {
+        split_tag(&short_image(image)) == (&service.name, Some("latest")) || image == service.name
+    };
+    let image = service.task.as_ref().and_then(|task| task.container.as_ref()?.image.clone());
+    let image = swarm_model::ImageRef::from(image.unwrap_or_default());
+    let has_it = image.source == swarm_model::PullSource::Cluster && is_it(&image.name);
+    match has_it && !bases.iter().any(|base| is_it(base)) {
+        true => service.name.clone(),
+        false => format!("localhost/{}", service.name.to_lowercase()),
+    }
 }
 
 fn explain(failure: v1::BuildFailure) -> Failure {

@@ -6,6 +6,7 @@ use std::time::Instant;
 use swarm_compose::cluster;
 use swarm_proto::v1;
 
+use super::images::Purpose;
 use super::seed_volumes::{self, Beginning};
 use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
 use crate::cli::{DeployArgs, Pull, WishArgs};
@@ -32,7 +33,7 @@ pub async fn plan(
     services: &[String],
     format: &Format,
 ) -> Result<ExitCode> {
-    let prepared = prepare(client, wish, services, false).await?;
+    let prepared = prepare(client, wish, services, Purpose::Plan, false).await?;
     let Prepared { request, current, changes, beginnings, notes } = &prepared;
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let is_same = changes.is_empty() && beginnings.is_empty();
@@ -56,7 +57,7 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
     let DeployArgs { wish, keep_failed, wait, _wait } = args;
     let began = Instant::now();
     let Prepared { mut request, current, changes, beginnings, notes } =
-        prepare(client, wish, services, wait.quiet).await?;
+        prepare(client, wish, services, Purpose::Deployment, wait.quiet).await?;
     let spec = request.spec.clone().unwrap_or_default();
     let is_same = changes.is_empty() && beginnings.is_empty();
     if !wait.quiet && !is_same {
@@ -78,7 +79,13 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
 }
 
 /// Builds, reads, and asks the managers what they would do.
-async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: bool) -> Result<Prepared> {
+async fn prepare(
+    client: &Client,
+    wish: &WishArgs,
+    services: &[String],
+    purpose: Purpose,
+    quiet: bool,
+) -> Result<Prepared> {
     let mut project = project::open(&wish.project)?;
     project.select(services).map_err(project::failure)?;
     let volumes = seed_volumes::volumes(client).await?;
@@ -89,9 +96,11 @@ async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: b
     seed_volumes::check_written(&stack, &volumes)?;
     seed_volumes::check_content_stays(client, &stack, &volumes).await?;
     deploy_request::scale(&mut stack, &wish.scale)?;
-    if !wish.images.no_build {
-        images::build(client, &mut stack, quiet).await?;
-    }
+    let drafts = if wish.images.no_build {
+        Vec::new()
+    } else {
+        images::build(client, &mut stack, purpose, quiet).await?
+    };
     if wish.force_recreate {
         force(client, &mut stack, services).await?;
     }
@@ -107,7 +116,12 @@ async fn prepare(client: &Client, wish: &WishArgs, services: &[String], quiet: b
         version: 0,
         ask_registries: wish.images.pull == Pull::Always,
     };
-    let answer = client.stacks().deploy(request.clone()).await?.into_inner();
+    let answer = client.stacks().deploy(request.clone()).await;
+    for name in drafts {
+        // What stays is shown by `image ls`, and is replaced by the next plan.
+        let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
+    }
+    let answer = answer?.into_inner();
     let warn = |warnings: &[String]| warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     warn(&answer.warnings);
     // What is done is what was shown.

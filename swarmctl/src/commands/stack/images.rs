@@ -7,12 +7,21 @@ use swarm_compose::cluster::{Build, Content, Stack};
 use tempfile::NamedTempFile;
 
 use super::super::image::build::build_all;
+use super::super::task::split_tag;
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 use crate::client::Client;
 use crate::failure::Result;
 
-/// Builds them, and has the services run just these. Services that ask for the same get one.
-pub async fn build(client: &Client, stack: &mut Stack, quiet: bool) -> Result<()> {
+/// What images are built for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    Deployment,
+    /// Their tags stay what they are, as services may follow them.
+    Plan,
+}
+
+/// Builds them, and has the services run just these. Services that ask for the same get one. Gives the names that only a plan needs.
+pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose, quiet: bool) -> Result<Vec<String>> {
     let mut builds: Vec<(String, BuildArgs)> = Vec::new();
     let (mut seen, mut image_of): (Vec<(String, Build)>, BTreeMap<String, usize>) = Default::default();
     // Dockerfiles that stand in the Compose file, until they are built.
@@ -27,16 +36,20 @@ pub async fn build(client: &Client, stack: &mut Stack, quiet: bool) -> Result<()
             seen.push(wanted);
         }
     }
-    if builds.is_empty() {
-        return Ok(());
+    let mut drafts = Vec::new();
+    for (name, args) in builds.iter_mut().filter(|_| purpose == Purpose::Plan) {
+        // In the same repository, so that the deployment finds its steps.
+        args.tags = vec![format!("{}:plan-{name}", split_tag(&args.tags[0]).0)];
+        drafts.extend(args.tags.clone());
     }
     let built = build_all(client, builds).await?;
     for (name, number) in image_of {
         if let Some(member) = stack.services.get_mut(&name) {
-            member.spec.task.container.image.name.clone_from(&built[number]);
+            let image = &mut member.spec.task.container.image;
+            image.name = format!("{}@{}", image.name, built[number]);
         }
     }
-    Ok(())
+    Ok(drafts)
 }
 
 fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempFile>) -> Result<BuildArgs> {
@@ -81,5 +94,6 @@ fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempF
         progress: ProgressForm::Auto,
         quiet,
         load: false,
+        pull: false,
     })
 }

@@ -46,7 +46,8 @@ impl Source {
         let file = in_repository.as_deref().or(file);
         let directory = repository.as_deref().unwrap_or(directory);
         let has_directory = directory != Path::new(STDIN);
-        let in_directory = directory.join("Dockerfile");
+        let [usual, lower] = ["Dockerfile", "dockerfile"].map(|name| directory.join(name));
+        let in_directory = if !usual.exists() && lower.exists() { lower } else { usual };
         let file = match file {
             Some(file) => file,
             None if has_directory => &in_directory,
@@ -133,12 +134,13 @@ fn rules_in(path: &Path) -> Result<Option<Ignore>> {
 }
 
 fn text(from: impl Read, path: &Path) -> Result<String> {
-    let mut text = String::new();
-    from.take(MAX_TEXT_BYTES + 1).read_to_string(&mut text).map_err(|error| unreadable(path, &error))?;
+    let mut text = Vec::new();
+    from.take(MAX_TEXT_BYTES + 1).read_to_end(&mut text).map_err(|error| unreadable(path, &error))?;
     if text.len() as u64 > MAX_TEXT_BYTES {
         return Err(Failure::failed(format!("{} has more than 1 MiB", path.display())));
     }
-    Ok(text)
+    // Comments are written in all encodings.
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

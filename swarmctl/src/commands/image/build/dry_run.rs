@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use swarm_build::{Answer, Context, Plan, Request, Source};
 use swarm_model::Platform;
+use swarm_proto::v1;
 
 use super::progress::{clean, excerpt};
 use super::read;
@@ -16,23 +17,35 @@ const UNKNOWN_IMAGE: &str = r#"{"os": "linux", "config": {}}"#;
 
 pub fn run(args: BuildArgs) -> Result<()> {
     let (wanted, _) = read(BuildArgs { secret: Vec::new(), ..args })?;
-    let directories = wanted.directory_contexts.into_iter().map(|name| (name, Context::Directory));
-    let images = wanted.image_contexts.into_iter().map(|(name, image)| (name, Context::Image(image)));
-    let here = || format!("linux/{}", Platform::canonical_arch(std::env::consts::ARCH));
-    let request = Request {
-        dockerfile: wanted.dockerfile,
-        target: Some(wanted.target_stage).filter(|target| !target.is_empty()),
-        arguments: wanted.arguments,
-        platform: if wanted.platform.is_empty() { here() } else { wanted.platform },
-        labels: wanted.labels,
-        contexts: directories.chain(images).collect(),
-    };
+    let request = request(wanted);
     let plan = plan(&request).map_err(|error| {
         eprint!("{}", excerpt(&request.dockerfile, error.line));
         Failure::failed(format!("Dockerfile: {error}"))
     })?;
     print!("{}", list(&plan));
     Ok(())
+}
+
+/// The images that the Dockerfile names; none where it has a mistake.
+pub fn bases(wanted: &v1::BuildImage) -> Vec<String> {
+    match swarm_build::plan(&request(wanted.clone()), &BTreeMap::new()) {
+        Ok(Answer::Needs(names)) => names.into_iter().collect(),
+        Ok(Answer::Ready(_)) | Err(_) => Vec::new(),
+    }
+}
+
+fn request(wanted: v1::BuildImage) -> Request {
+    let directories = wanted.directory_contexts.into_iter().map(|name| (name, Context::Directory));
+    let images = wanted.image_contexts.into_iter().map(|(name, image)| (name, Context::Image(image)));
+    let here = || format!("linux/{}", Platform::canonical_arch(std::env::consts::ARCH));
+    Request {
+        dockerfile: wanted.dockerfile,
+        target: Some(wanted.target_stage).filter(|target| !target.is_empty()),
+        arguments: wanted.arguments,
+        platform: if wanted.platform.is_empty() { here() } else { wanted.platform },
+        labels: wanted.labels,
+        contexts: directories.chain(images).collect(),
+    }
 }
 
 fn plan(request: &Request) -> std::result::Result<Plan, swarm_build::Error> {

@@ -1,6 +1,8 @@
 //! `image build --watch`: tells when a file has changed that the image is made of.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use notify::{EventKind, RecommendedWatcher, RecursiveMode, Watcher};
@@ -14,6 +16,7 @@ const SETTLE: Duration = Duration::from_millis(30);
 
 pub struct Changes {
     told: mpsc::Receiver<()>,
+    new_rules: Arc<AtomicBool>,
     /// It tells for as long as it is there.
     _watcher: RecommendedWatcher,
 }
@@ -29,9 +32,14 @@ impl Changes {
         let (dockerfile, directories) = (real(dockerfile), directories.iter().map(|it| real(it)));
         let directories: Vec<PathBuf> = directories.collect();
         let (top, watched) = (dockerfile.parent().map(Path::to_owned), directories.clone());
+        let new_rules = Arc::new(AtomicBool::new(false));
+        let noted = Arc::clone(&new_rules);
         let matters = move |path: &Path| {
+            let is_rules = path.to_string_lossy().ends_with(".dockerignore");
+            noted.fetch_or(is_rules, Ordering::Relaxed);
             let below = |(number, directory)| Some((number, path.strip_prefix(directory).ok()?));
-            path == dockerfile
+            is_rules
+                || path == dockerfile
                 || directories
                     .iter()
                     .enumerate()
@@ -57,7 +65,12 @@ impl Changes {
         for (directory, mode) in watched.iter().map(|it| (it, RecursiveMode::Recursive)).chain(apart) {
             watcher.watch(directory, mode).map_err(|error| failed(&error))?;
         }
-        Ok(Self { told, _watcher: watcher })
+        Ok(Self { told, new_rules, _watcher: watcher })
+    }
+
+    /// Whether other files may matter by now than those that are watched.
+    pub fn rules_have_changed(&self) -> bool {
+        self.new_rules.load(Ordering::Relaxed)
     }
 
     pub async fn next(&mut self) {
