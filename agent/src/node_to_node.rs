@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_model::{MoveKey, NodeId};
-use swarm_pki::{Caller, Connection, HANDSHAKE_TIMEOUT, Peers};
+use swarm_pki::{Caller, Connection, HANDSHAKE_TIMEOUT, PeerStream, Peers};
 use swarm_volume::{Destination, receive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -154,9 +154,9 @@ impl Moves {
         node: NodeId,
         address: SocketAddr,
         given_up: CancellationToken,
-    ) -> io::Result<BlockingStream<tokio_rustls::client::TlsStream<TcpStream>>> {
+    ) -> io::Result<BlockingStream<PeerStream>> {
         let mut stream = self.0.peers.connect(node, address).await?;
-        stream::notice_dead_hosts(stream.get_ref().0)?;
+        stream::notice_dead_hosts(stream.get_ref().0.get_ref())?;
         stream.write_u64(key.id).await?;
         let length = u8::try_from(key.volume.len()).map_err(io::Error::other)?;
         stream.write_u8(length).await?;

@@ -37,6 +37,6 @@ pub use operator::{
     EnrolError, Enrolled, OperatorCredentials, OperatorDialler, OperatorIdentity, OperatorToken,
     ParseOperatorTokenError, Unreachable, current_roots, enrol, operator_config, renew_operator,
 };
-pub use peers::Peers;
+pub use peers::{PeerStream, Peers};
 pub use tls::{TlsError, client_config, server_config};
 pub use token::{JoinSecret, JoinToken, ParseTokenError, RootDigest};

@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 use swarm_model::{ClusterId, NodeId};
+use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -22,6 +23,12 @@ use crate::tls::{TlsError, client_config, server_config};
 
 /// What a connection is for, named in the handshake: managers understand nothing of it, and nodes nothing else.
 const PROTOCOL: &[u8] = b"swarm-node/1";
+
+/// rustls reads 4 KiB at a time, and each read may send an acknowledgement.
+const READ_BYTES: usize = 128 << 10;
+
+/// A connection to another node.
+pub type PeerStream = TlsStream<BufReader<TcpStream>>;
 
 /// The node's credentials as they are used between nodes. Clones are the same.
 #[derive(Clone)]
@@ -67,7 +74,7 @@ impl Peers {
     ///
     /// # Errors
     /// Nothing answers there in time, or it is another node.
-    pub async fn connect(&self, node: NodeId, address: SocketAddr) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn connect(&self, node: NodeId, address: SocketAddr) -> io::Result<PeerStream> {
         let mut refused = io::Error::other("no name");
         // A certificate names its node's role, which may have changed just now.
         for name in names_of(node) {
@@ -75,6 +82,7 @@ impl Peers {
             let handshake = async {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
+                let stream = BufReader::with_capacity(READ_BYTES, stream);
                 TlsConnector::from(self.client.load_full()).connect(name, stream).await
             };
             match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {

@@ -14,10 +14,8 @@ use std::time::Duration;
 
 use swarm_image::{Digest, MAX_DOCUMENT_BYTES};
 use swarm_model::NodeId;
-use swarm_pki::Peers;
+use swarm_pki::{PeerStream, Peers};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_rustls::client::TlsStream;
 
 use super::pieces::Pieces;
 
@@ -61,7 +59,7 @@ pub async fn within<T>(doing: impl Future<Output = io::Result<T>>) -> io::Result
 }
 
 /// A node that has pieces of an image.
-pub struct Holder(TlsStream<TcpStream>);
+pub struct Holder(PeerStream);
 
 impl Holder {
     /// # Errors
