@@ -423,8 +423,11 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
         }
         if found.st_nlink > 1 {
             let number = (found.st_dev, found.st_ino);
+            // A directory on the way to the first name may have become a link since.
             if let Some(first) = self.links.get(&number)
-                && linkat(self.target, first, to, new_name, AtFlags::empty()).is_ok()
+                && let (Some(parent), Some(name)) = (first.parent(), first.file_name())
+                && let Ok(parent) = open(self.target, parent, OFlags::PATH | OFlags::DIRECTORY)
+                && linkat(parent, name, to, new_name, AtFlags::empty()).is_ok()
             {
                 return Ok(());
             }
@@ -554,6 +557,27 @@ mod tests {
         let mut copier = Copier { target: target.as_fd(), dress, exclude, archive: None, proceed, links };
         assert!(copier.copy_content(&open_host(from.path()).unwrap(), &target).is_err());
         assert_eq!(to.path().join("sparse").metadata().unwrap().len(), 2 * COPY_BYTES);
+    }
+
+    #[test]
+    fn a_second_name_is_never_given_to_a_file_outside() {
+        let [from, to, outside] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let write = |path: PathBuf, text| {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        };
+        write(outside.path().join("key"), "the node's");
+        write(to.path().join("real/other"), "");
+        std::os::unix::fs::symlink("real", to.path().join("a")).unwrap();
+        write(from.path().join("a/key"), "own");
+        std::os::unix::fs::symlink(outside.path(), from.path().join("real")).unwrap();
+        std::fs::hard_link(from.path().join("a/key"), from.path().join("z")).unwrap();
+        let (target, archive) = (open_host(to.path()).unwrap(), Some(BTreeSet::new()));
+        let (dress, exclude, links) = Default::default();
+        let mut copier =
+            Copier { target: target.as_fd(), dress, exclude, archive, proceed: || Ok(()), links };
+        copier.copy_content(&open_host(from.path()).unwrap(), &target).unwrap();
+        assert_eq!(std::fs::read_to_string(to.path().join("z")).unwrap(), "own");
     }
 
     #[test]

@@ -130,7 +130,7 @@ impl Build {
         let running = self.running();
         let id = running.id.clone();
         let netns = match run.without_network {
-            true => self.network.isolated().map_err(|error| chain(&error))?,
+            true => swarm_network::loopback_alone().map_err(|error| chain(&error))?,
             false => self.network.attach_outbound(&id).map_err(|error| chain(&error))?,
         };
         let spec = ContainerSpec {

@@ -22,6 +22,8 @@ use swarm_runtime::stored_bytes;
 /// Of the disk, all layers and caches of builds may take this part, and so much at the most.
 const PART: u64 = 5;
 const AT_MOST_BYTES: u64 = 50 << 30;
+/// Counts up whenever the same step comes to leave other files than in an earlier version.
+const RULES: u32 = 2;
 
 pub(super) struct Store {
     directory: PathBuf,
@@ -184,7 +186,7 @@ impl Store {
     }
 
     pub fn key(&self, text: &str) -> String {
-        Digest::of(text.as_bytes()).hex()
+        Digest::of(format!("{RULES} {text}").as_bytes()).hex()
     }
 
     fn record_path(&self, key: &str) -> PathBuf {
@@ -326,7 +328,8 @@ impl Store {
 
     /// Makes an orphan of it, unless it is in use, or was since it was counted.
     fn evict(&self, entry: &Entry) -> io::Result<bool> {
-        let (layers, caches) = (self.layers.lock(), self.caches.lock());
+        // In this order: a cache that is being emptied holds up no step.
+        let (caches, layers) = (self.caches.lock(), self.layers.lock());
         let in_use = match &entry.layer {
             Some(layer) => layers.get(layer).is_some_and(|held| held.strong_count() > 0),
             None => caches.contains_key(&name(&entry.path)),

@@ -33,7 +33,13 @@ pub async fn plan(
     services: &[String],
     format: &Format,
 ) -> Result<ExitCode> {
-    let prepared = prepare(client, wish, services, Purpose::Plan, false).await?;
+    let mut drafts = Vec::new();
+    let prepared = prepare(client, wish, services, Purpose::Plan(&mut drafts), false).await;
+    for name in drafts {
+        // It may not have been built. What stays is for `image prune`.
+        let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
+    }
+    let prepared = prepared?;
     let Prepared { request, current, changes, beginnings, notes } = &prepared;
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let is_same = changes.is_empty() && beginnings.is_empty();
@@ -83,7 +89,7 @@ async fn prepare(
     client: &Client,
     wish: &WishArgs,
     services: &[String],
-    purpose: Purpose,
+    purpose: Purpose<'_>,
     quiet: bool,
 ) -> Result<Prepared> {
     let mut project = project::open(&wish.project)?;
@@ -96,11 +102,9 @@ async fn prepare(
     seed_volumes::check_written(&stack, &volumes)?;
     seed_volumes::check_content_stays(client, &stack, &volumes).await?;
     deploy_request::scale(&mut stack, &wish.scale)?;
-    let drafts = if wish.images.no_build {
-        Vec::new()
-    } else {
-        images::build(client, &mut stack, purpose, quiet).await?
-    };
+    if !wish.images.no_build {
+        images::build(client, &mut stack, purpose, quiet).await?;
+    }
     if wish.force_recreate {
         force(client, &mut stack, services).await?;
     }
@@ -116,12 +120,7 @@ async fn prepare(
         version: 0,
         ask_registries: wish.images.pull == Pull::Always,
     };
-    let answer = client.stacks().deploy(request.clone()).await;
-    for name in drafts {
-        // What stays is shown by `image ls`, and is replaced by the next plan.
-        let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
-    }
-    let answer = answer?.into_inner();
+    let answer = client.stacks().deploy(request.clone()).await?.into_inner();
     let warn = |warnings: &[String]| warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     warn(&answer.warnings);
     // What is done is what was shown.

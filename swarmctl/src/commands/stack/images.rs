@@ -7,21 +7,20 @@ use swarm_compose::cluster::{Build, Content, Stack};
 use tempfile::NamedTempFile;
 
 use super::super::image::build::build_all;
-use super::super::task::split_tag;
+use super::super::task::{short_image, split_tag};
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 use crate::client::Client;
 use crate::failure::Result;
 
 /// What images are built for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum Purpose<'a> {
     Deployment,
-    /// Their tags stay what they are, as services may follow them.
-    Plan,
+    /// Their tags stay what they are, as services may follow them. The names that they get instead are added to this.
+    Plan(&'a mut Vec<String>),
 }
 
-/// Builds them, and has the services run just these. Services that ask for the same get one. Gives the names that only a plan needs.
-pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose, quiet: bool) -> Result<Vec<String>> {
+/// Builds them, and has the services run just these. Services that ask for the same get one.
+pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, quiet: bool) -> Result<()> {
     let mut builds: Vec<(String, BuildArgs)> = Vec::new();
     let (mut seen, mut image_of): (Vec<(String, Build)>, BTreeMap<String, usize>) = Default::default();
     // Dockerfiles that stand in the Compose file, until they are built.
@@ -36,11 +35,26 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose, quiet: 
             seen.push(wanted);
         }
     }
-    let mut drafts = Vec::new();
-    for (name, args) in builds.iter_mut().filter(|_| purpose == Purpose::Plan) {
-        // In the same repository, so that the deployment finds its steps.
-        args.tags = vec![format!("{}:plan-{name}", split_tag(&args.tags[0]).0)];
-        drafts.extend(args.tags.clone());
+    // Other services may run one of these images without building it.
+    let with_tag = |name: &str| {
+        let name = short_image(name);
+        if split_tag(&name).1.is_some() { name } else { name + ":latest" }
+    };
+    for (name, member) in stack.services.iter().filter(|(_, member)| member.build.is_none()) {
+        let image = &member.spec.task.container.image;
+        let makes_it = |(_, args): &(String, BuildArgs)| {
+            args.tags.iter().any(|tag| with_tag(tag) == with_tag(&image.name))
+        };
+        let number =
+            builds.iter().position(makes_it).filter(|_| image.digest.is_none() && !image.name.contains('@'));
+        image_of.extend(number.map(|number| (name.clone(), number)));
+    }
+    if let Purpose::Plan(drafts) = purpose {
+        for (_, args) in &mut builds {
+            // In the same repository, so that the deployment finds its steps.
+            args.tags = vec![format!("{}:plan-{:08x}", split_tag(&args.tags[0]).0, rand::random::<u32>())];
+            drafts.extend(args.tags.clone());
+        }
     }
     let built = build_all(client, builds).await?;
     for (name, number) in image_of {
@@ -49,7 +63,7 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose, quiet: 
             image.name = format!("{}@{}", image.name, built[number]);
         }
     }
-    Ok(drafts)
+    Ok(())
 }
 
 fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempFile>) -> Result<BuildArgs> {
