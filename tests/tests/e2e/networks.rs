@@ -119,3 +119,32 @@ fn a_task_has_the_address_that_was_chosen_and_another_has_no_network() {
     );
     cluster.finish();
 }
+
+#[test]
+fn a_running_service_changes_its_networks_and_the_unused_one_is_pruned() {
+    let cluster = Cluster::start(1);
+    let path = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    let ctl = |line: &str| cluster.ctl_ok(&line.split(' ').collect::<Vec<_>>());
+    ctl("network create --subnet 10.8.0.0/24 old");
+    ctl("network create --subnet 10.9.0.0/24 --opt com.docker.network.driver.mtu=1300 new");
+    let quick = "--stop-signal KILL --update-monitor 300ms";
+    for (name, network) in [("web", "old"), ("db", "new")] {
+        ctl(&format!("service create --name {name} --network {network} {quick} busybox:1"));
+    }
+    let reaches_db =
+        || cluster.ctl(&["exec", "web.1", "busybox", "nslookup", "-type=a", "db"]).stdout.contains("10.9.0.");
+    assert!(!reaches_db());
+    ctl("service update --network-add new --network-rm old web");
+    assert!(reaches_db());
+    assert_eq!(ctl("exec web.1 cat /sys/class/net/eth0/mtu"), "1300\n");
+    ctl("network prune --force");
+    assert_eq!(
+        ctl("network ls --format {{.Name}}")
+            .lines()
+            .filter(|it| ["old", "new"].contains(it))
+            .collect::<Vec<_>>(),
+        ["new"]
+    );
+    cluster.finish();
+}

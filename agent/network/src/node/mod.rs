@@ -261,14 +261,14 @@ impl NodeNetwork {
     pub fn apply_overlay(&self, number: u16, overlay: Option<&Overlay>) -> Result<(), OverlayError> {
         let mut overlays = self.overlays.lock();
         let was_idle = overlays.release_due().is_none();
-        match overlay {
-            Some(overlay) => overlays.apply(number, overlay)?,
-            None => overlays.remove(number)?,
-        }
+        let applied = match overlay {
+            Some(overlay) => overlays.apply(number, overlay),
+            None => overlays.remove(number),
+        };
         if was_idle && overlays.release_due().is_some() {
             self.watcher.wake();
         }
-        Ok(())
+        applied
     }
 
     /// Joins an attached task to a network with this address; it may have been joined already. Gives what keeps the network
@@ -340,11 +340,6 @@ impl NodeNetwork {
         let free = addresses.find(|address| state.tasks.values().all(|task| task.address != *address));
         let address = free.ok_or_else(|| TaskError::Full { name: name.to_owned() })?;
         state.attach(name, address, prepared)
-    }
-
-    /// Makes a network namespace that reaches nothing but itself.
-    pub fn isolated(&self) -> Result<OwnedFd, PrepareError> {
-        netns_pool::isolated()
     }
 
     /// Where another node serves: see [`Self::attach_service`].

@@ -228,19 +228,6 @@ impl Maker {
     }
 }
 
-/// A namespace with a loopback device alone.
-pub fn isolated() -> Result<OwnedFd, PrepareError> {
-    let make = || {
-        netns::enter_new()?;
-        let mut batch = Batch::new();
-        link::set_up(&mut batch, LOOPBACK_INDEX, true);
-        let set_up = Socket::open(Subsystem::Route).and_then(|mut socket| socket.execute(batch));
-        set_up.map_err(io::Error::other)?;
-        netns::current()
-    };
-    netns::apart(make).map_err(PrepareError::Namespace)
-}
-
 /// The node's end of a pair as it has to be.
 pub const fn node_end(index: u32) -> Device {
     // A task can send from no address but its own.
@@ -253,7 +240,6 @@ pub fn ends(socket: &mut Socket) -> Result<Option<(u32, u32)>, NetlinkError> {
     Ok(task_end.and_then(|link| Some((link.index, link.peer?))))
 }
 
-/// Sets up everything inside a namespace but the address.
 /// Moves the calling thread into a namespace of its own, as containers expect it.
 fn enter_new() -> Result<OwnedFd, PrepareError> {
     netns::enter_new().map_err(PrepareError::Namespace)?;
@@ -278,6 +264,7 @@ pub fn loopback_alone() -> Result<OwnedFd, PrepareError> {
     netns::apart(|| Ok(make())).map_err(PrepareError::Namespace)?
 }
 
+/// Sets up everything inside a namespace but the address.
 fn set_up_inside(socket: &mut Socket, device: u32) -> Result<(), NetlinkError> {
     let mut batch = Batch::new();
     link::set_up(&mut batch, LOOPBACK_INDEX, true);

@@ -194,13 +194,13 @@ fn raw_prerouting(parameters: &Parameters) -> Chain {
         // The kernel's own frames go out to other nodes. What comes by loopback is a local user's, who would speak as this
         // node to its own tunnel.
         rule().iif(Equal, "lo").udp_to(vxlan_port).drop(),
-        // Only nodes may speak on the tunnel.
-        rule().ipv4().udp_to(vxlan_port).local_destination().source_in(Different, NODES).drop(),
+        // Only nodes may speak on the tunnel. The set is asked first: a look at the routes costs each frame far more.
+        rule().ipv4().udp_to(vxlan_port).source_in(Different, NODES).local_destination().drop(),
         // Their encrypted tunnels bring such frames and nothing else.
         rule().iif(Equal, SEALED).udp_to(vxlan_port).accept(),
         rule().iif(Equal, SEALED).drop(),
         // And only to the address that each has for it: those of other networks are reached by containers, too.
-        rule().ipv4().udp_to(vxlan_port).local_destination().destination_in(Different, NODES).drop(),
+        rule().ipv4().udp_to(vxlan_port).destination_in(Different, NODES).local_destination().drop(),
         // Task devices accept packets for loopback addresses as answers to the node's own connections; nobody else
         // may reach the node's loopback services that way. For IPv6 the kernel sees to it.
         rule().iif_group(Equal, TASK_GROUP).destination(LOOPBACK).drop(),
@@ -292,18 +292,21 @@ fn forward(parameters: &Parameters) -> Chain {
         // container engines too.
         rule().ipv4().udp_to(vxlan_port).destination_in(Equal, NODES).drop(),
         rule().oif(Equal, SEALED).drop(),
-        new().destination_in(Equal, NODES).set_service_class(FROM_TASK),
-        // Hosts have IPv6 addresses from anywhere.
-        rule().ipv6().iif_group(Equal, TASK_GROUP).state(&[State::New]).set_service_class(FROM_TASK),
     ];
-    rules.extend(PRIVATE.map(|net| new().destination(net).set_service_class(FROM_TASK)));
     if parameters.encryption != ClusterEncryption::Off {
         // What began before that is sent in two pieces: clients do not always hear that they should send less.
         rules.push(rule().oif(Equal, TUNNEL).tcp_syn().limit_segments(parameters.sealed_segment));
     }
     rules.extend([
         rule().oif(Equal, TUNNEL).tcp_syn().clamp_segments(),
+        // Most packets end here.
         rule().state(&[State::Established, State::Related]).accept(),
+        new().destination_in(Equal, NODES).set_service_class(FROM_TASK),
+        // Hosts have IPv6 addresses from anywhere.
+        rule().ipv6().iif_group(Equal, TASK_GROUP).state(&[State::New]).set_service_class(FROM_TASK),
+    ]);
+    rules.extend(PRIVATE.map(|net| new().destination(net).set_service_class(FROM_TASK)));
+    rules.extend([
         rule().iif(Equal, TUNNEL).oif_group(Equal, TASK_GROUP).endpoint_in(TARGETS).accept(),
         rule().iif(Equal, TUNNEL).drop(),
         rule().oif(Equal, TUNNEL).translated().accept(),

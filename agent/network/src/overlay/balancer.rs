@@ -41,9 +41,10 @@ impl Balancer {
         let table = balancer_rules::table();
         let services = read_services(&mut netfilter, &table)?;
         let subnets = read::elements(&mut netfilter, table.family, &table.name, IPV6_SUBNETS)?;
+        let datagrams = read::elements(&mut netfilter, table.family, &table.name, DATAGRAMS)?;
         let (chains, subnets) = (BTreeSet::new(), subnets.into_iter().collect());
         let mut balancer = Self { netfilter, table, chains, services, subnets, stale: true };
-        balancer.commit(&Changes::default())?;
+        balancer.load(datagrams.iter().filter_map(|element| address(&element.key)).collect())?;
         Ok(balancer)
     }
 
@@ -167,14 +168,21 @@ impl Balancer {
         Ok(())
     }
 
-    /// Replaces the kernel's table by ours, in one step.
+    /// For a table that somebody has changed: where datagrams went is not known any more.
     fn reload(&mut self) -> Result<(), NetlinkError> {
+        self.load(self.services.keys().copied().collect())
+    }
+
+    /// Replaces the kernel's table by ours, in one step. `datagrams`: the service addresses that some were sent to. Only a sender's
+    /// first one is noted.
+    fn load(&mut self, datagrams: Vec<Ipv4Addr>) -> Result<(), NetlinkError> {
         self.stale = true;
         let mut changes = Changes::default();
         for (&address, backends) in &self.services {
             change(&mut changes, address, None, Some(backends));
         }
         changes.add.insert(IPV6_SUBNETS, self.subnets.iter().cloned().collect());
+        changes.add.insert(DATAGRAMS, datagrams.into_iter().map(member).collect());
         let mut transaction = Transaction::new();
         transaction.replace_table(&self.table);
         for &count in &changes.counts {
@@ -195,8 +203,7 @@ pub fn warn_of_captives(error: &(dyn std::error::Error + 'static)) {
 
 /// Backends of a service address before and after; `None`: there is no such address.
 fn change(changes: &mut Changes, address: Ipv4Addr, before: Option<&[Ipv4Addr]>, after: Option<&[Ipv4Addr]>) {
-    let service = || Element { key: address.octets().to_vec(), value: ElementValue::None };
-    changes.replace(SERVICES, before.map(|_| service()), after.map(|_| service()));
+    changes.replace(SERVICES, before.map(|_| member(address)), after.map(|_| member(address)));
     let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
     let backend = |list: &[Ipv4Addr], slot: usize| {
         let number = u32::try_from(slot).expect("a service has fewer than 2^32 backends");
@@ -212,6 +219,10 @@ fn change(changes: &mut Changes, address: Ipv4Addr, before: Option<&[Ipv4Addr]>,
     };
     changes.replace(SERVED, served(before), served(after));
     changes.counts.extend(Some(after.len()).filter(|&count| count > 0));
+}
+
+fn member(address: Ipv4Addr) -> Element {
+    Element { key: address.octets().to_vec(), value: ElementValue::None }
 }
 
 fn read_services(

@@ -233,24 +233,25 @@ impl Overlays {
         Ok(Some(number))
     }
 
+    /// Where the way to other nodes fails, services are changed all the same: nobody is to be sent to a task that has left.
     pub fn apply(&mut self, number: u16, overlay: &Overlay) -> Result<(), OverlayError> {
-        let (underlay, vxlan, mtu) = self.underlays.way(self.numbers, number, overlay)?;
         let mac = tunnel_mac(self.numbers.index);
         let segment = match self.segments.entry(number) {
-            Entry::Occupied(known) => {
-                let segment = known.into_mut();
-                segment.connect_tunnel(&mut underlay.route, vxlan, mac, mtu)?;
-                segment
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => {
+                let (underlay, vxlan, mtu) = self.underlays.way(self.numbers, number, overlay)?;
+                place.insert(Segment::create(&mut underlay.route, vxlan, mac, mtu)?)
             }
-            Entry::Vacant(place) => place.insert(Segment::create(&mut underlay.route, vxlan, mac, mtu)?),
         };
         segment.ipv6_subnet = overlay.ipv6_subnet;
         // Tasks can be reached before they are sent to, and until nobody is sent to them any more.
         let is_moved = segment.overlay.as_ref().is_none_or(|before| before.endpoints != overlay.endpoints);
-        let remote = is_moved.then(|| self.underlays.remote(overlay));
-        if let Some(remote) = &remote {
-            segment.add(remote)?;
-        }
+        let remote = (is_moved || segment.is_behind).then(|| self.underlays.remote(overlay));
+        let reached = self.underlays.way(self.numbers, number, overlay).and_then(|(underlay, vxlan, mtu)| {
+            segment.connect_tunnel(&mut underlay.route, vxlan, mac, mtu)?;
+            Ok(remote.iter().try_for_each(|remote| segment.add(remote).map(drop))?)
+        });
+        segment.is_behind = reached.is_err();
         let services = changed(segment.overlay.as_ref(), overlay);
         segment.overlay = Some(match segment.overlay.take() {
             Some(before) => before.brought_to(overlay, is_moved, &services),
@@ -271,15 +272,13 @@ impl Overlays {
                 Err(_) => {}
             }
         }
-        if let Some(remote) = &remote {
-            segment.remove_others(remote)?;
-        }
         if !gone.is_empty() {
             let (_, later) =
                 self.gone.get_or_insert_with(|| (Instant::now() + ANSWER_LIMIT, BTreeMap::new()));
             later.entry(number).or_default().extend(gone);
         }
-        Ok(())
+        reached?;
+        Ok(remote.iter().try_for_each(|remote| segment.remove_others(remote))?)
     }
 
     pub fn remove(&mut self, number: u16) -> Result<(), OverlayError> {

@@ -49,6 +49,8 @@ pub struct Segment {
     pub ipv6_subnet: Option<Ipv6Net>,
     /// What it is to be, as it was told last; `None`: an earlier process knew it.
     pub overlay: Option<Overlay>,
+    /// The way to some of its tasks could not be made.
+    pub is_behind: bool,
     /// Tasks on other nodes that the kernel knows, and the data address of the node of each.
     remote: BTreeMap<Ipv4Addr, Ipv4Addr>,
 }
@@ -135,8 +137,17 @@ impl Segment {
         let mtu = u16::try_from(tunnel.unwrap_or(bridge).mtu).unwrap_or(u16::MAX);
         let (bridge, tunnel) = (bridge.index, tunnel.map(|tunnel| tunnel.index));
         let (ipv6_subnet, overlay, remote) = (None, None, BTreeMap::new());
-        let mut segment =
-            Self { netns: Arc::new(netns), route, bridge, tunnel, mtu, ipv6_subnet, overlay, remote };
+        let mut segment = Self {
+            netns: Arc::new(netns),
+            route,
+            bridge,
+            tunnel,
+            mtu,
+            ipv6_subnet,
+            overlay,
+            is_behind: false,
+            remote,
+        };
         segment.look()?;
         Ok(Some(segment))
     }

@@ -337,6 +337,8 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
         let tasks = [(1, 0), (2, 1), (2, 2)].map(|(node, number)| net.task(world, node, number));
         net.serve(world, &[1]);
         let mut open = tasks[0].within(|| Connection::open(to(SERVICE), PATIENCE)).unwrap();
+        let sender = tasks[0].within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
+        assert_eq!(ask(&sender, to(SERVICE), PATIENCE).unwrap().name, "1.1");
         world.nodes.clear();
         open.echo("while the daemons are dead").unwrap();
         assert_eq!(tasks[0].within(|| tcp(to(SERVICE))).unwrap().name, "1.1");
@@ -358,6 +360,7 @@ fn a_restart_of_the_daemon_disturbs_no_network() {
         net.serve(world, &[2]);
         assert_eq!(tasks[0].within(|| tcp(to(SERVICE))).unwrap().name, "1.2");
         open.echo("after a change").unwrap();
+        assert_eq!(ask(&sender, to(SERVICE), PATIENCE).unwrap().name, "1.2", "who sent before moves on");
     });
 }
 
