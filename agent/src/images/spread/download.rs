@@ -39,7 +39,7 @@ const SHUNNED_FOR_LIES: Duration = Duration::from_hours(1);
 /// After managers did not answer.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Until more pieces are known.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(30);
 
 struct Download<'a> {
     spread: &'a Spread,

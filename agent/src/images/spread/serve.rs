@@ -14,9 +14,9 @@ use super::{Parts, SharedImage, Spread};
 use crate::node_to_node::Arrived;
 
 /// Pieces given at the same time. More of them would all come later, and go on to others later.
-pub const MAX_GIVING: usize = 4;
-/// For something that the caller lacks to come here.
-const WAIT: Duration = Duration::from_millis(100);
+pub const MAX_GIVING: usize = 8;
+/// For something that the caller lacks to come here. Each empty answer costs both sides another round.
+const WAIT: Duration = Duration::from_millis(400);
 /// For documents, which are the first that comes.
 const DOCUMENTS_WAIT: Duration = Duration::from_millis(20);
 /// A caller that has not asked for so long is done.

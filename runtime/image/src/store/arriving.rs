@@ -101,7 +101,15 @@ impl ContentStore {
         let file = Arc::new(file);
         let shown = self.arrivals.show(digest, Arc::clone(&file));
         let room = Mutex::new(Spender::new(&self.blobs));
-        Ok(Patchwork { store: self.clone(), digest, size, file, room, _shown: shown })
+        Ok(Patchwork {
+            store: self.clone(),
+            digest,
+            size,
+            file,
+            room,
+            prefix: Mutex::default(),
+            _shown: shown,
+        })
     }
 }
 
@@ -113,7 +121,49 @@ pub struct Patchwork {
     size: u64,
     file: Arc<File>,
     room: Mutex<Spender>,
+    prefix: Mutex<Prefix>,
     _shown: Shown,
+}
+
+/// What is here from the beginning on is hashed while the rest comes.
+#[derive(Default)]
+struct Prefix {
+    hasher: Hasher,
+    bytes: u64,
+    /// Parts behind it: where each begins, and where it ends.
+    ahead: BTreeMap<u64, u64>,
+}
+
+impl std::fmt::Debug for Prefix {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} bytes", self.bytes)
+    }
+}
+
+impl Prefix {
+    fn extend(&mut self, file: &File, end: u64) -> io::Result<()> {
+        while self.bytes < end {
+            let mut bytes =
+                vec![0; usize::try_from(end - self.bytes).map_or(READ_BYTES, |rest| rest.min(READ_BYTES))];
+            file.read_exact_at(&mut bytes, self.bytes)?;
+            self.hasher.update(&bytes);
+            self.bytes += bytes.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Of a part that was written.
+    fn add(&mut self, file: &File, offset: u64, end: u64) -> io::Result<()> {
+        if offset < self.bytes {
+            // What was hashed is not what is there any more.
+            *self = Self::default();
+        }
+        self.ahead.insert(offset, end);
+        while let Some(end) = self.ahead.remove(&self.bytes) {
+            self.extend(file, end)?;
+        }
+        Ok(())
+    }
 }
 
 impl Patchwork {
@@ -126,6 +176,7 @@ impl Patchwork {
         }
         let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).spend(length);
         let written = room.and_then(|()| self.file.write_all_at(bytes, offset));
+        let written = written.and_then(|()| self.prefix().add(&self.file, offset, offset + length));
         written.map_err(|source| IngestError::Store {
             digest,
             source: StoreError::io("write a blob in", &self.store.blobs)(source),
@@ -146,13 +197,12 @@ impl Patchwork {
     }
 
     fn hash(&self) -> io::Result<Digest> {
-        let (mut hasher, mut bytes, mut offset) = (Hasher::default(), vec![0; READ_BYTES], 0);
-        while offset < self.size {
-            let length = usize::try_from(self.size - offset).map_or(READ_BYTES, |rest| rest.min(READ_BYTES));
-            self.file.read_exact_at(&mut bytes[..length], offset)?;
-            hasher.update(&bytes[..length]);
-            offset += length as u64;
-        }
-        Ok(hasher.finish())
+        let mut prefix = std::mem::take(&mut *self.prefix());
+        prefix.extend(&self.file, self.size)?;
+        Ok(prefix.hasher.finish())
+    }
+
+    fn prefix(&self) -> MutexGuard<'_, Prefix> {
+        self.prefix.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
