@@ -79,19 +79,17 @@ pub async fn history(client: &Client, name: String, shown: &Shown) -> Result<()>
     print(&rows, &shown.format, &["IMAGE", "CREATED", "CREATED BY", "SIZE", "COMMENT"])
 }
 
-/// Newest first. A layer that no step tells of is taken for one of the base, and has one of its own.
+/// Newest first. A layer that no step tells of has one of its own.
 fn steps(Documents { images, manifest, config }: &Documents, full: bool) -> Vec<Row> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut layers = list(&manifest["layers"]).into_iter().map(|layer| layer["size"].as_u64().unwrap_or(0));
-    let history = list(&config["history"]);
-    let untold =
-        layers.len().saturating_sub(history.iter().filter(|step| step["empty_layer"] != true).count());
-    let mut told: Vec<_> = layers.by_ref().take(untold).map(|size| (Value::Null, size)).collect();
-    for step in history {
+    let mut told = Vec::new();
+    for step in list(&config["history"]) {
         let is_empty = step["empty_layer"].as_bool().unwrap_or(false);
         let size = if is_empty { 0 } else { layers.next().unwrap_or(0) };
         told.push((step, size));
     }
+    told.extend(layers.map(|size| (Value::Null, size)));
     let id = images.first().map(|image| image.digest.trim_start_matches("sha256:")).unwrap_or_default();
     let ids = std::iter::once(short(id, full)).chain(std::iter::repeat("<missing>".to_owned()));
     told.iter().rev().zip(ids).map(|((step, size), id)| row(step, *size, id, full)).collect()
