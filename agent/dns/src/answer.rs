@@ -104,11 +104,12 @@ fn records(zones: &[Arc<Zone>], query: &Query) -> Option<Vec<Record>> {
     }
     let text = name.to_ascii().to_lowercase();
     let text = text.trim_end_matches('.');
-    if query.query_type() == RecordType::SRV {
-        return places(zones, text)
-            .map(|places| places.into_iter().map(|it| record(RData::SRV(it))).collect());
+    if query.query_type() == RecordType::SRV
+        && let Some(places) = places(zones, text)
+    {
+        return Some(places.into_iter().map(|it| record(RData::SRV(it))).collect());
     }
-    let known = zones.iter().find_map(|zone| Some((zone, zone.find(text)?)));
+    let known = zone_of(zones, text).and_then(|zone| Some((zone, zone.find(text)?)));
     // Last, so that a host name takes nothing from a service, on whichever network that is.
     let (zone, found) =
         known.or_else(|| zones.iter().find_map(|zone| Some((zone, zone.find_host(text)?))))?;
@@ -122,12 +123,23 @@ fn records(zones: &[Arc<Zone>], query: &Query) -> Option<Vec<Record>> {
     })
 }
 
+/// The first network that knows a name, unless more tasks of the same service are on another one: it may be coming to the first, or
+/// leaving it. Another service of that name never stands in.
+fn zone_of<'a>(zones: &'a [Arc<Zone>], name: &str) -> Option<&'a Arc<Zone>> {
+    let first = zones.iter().find(|zone| zone.find(name).is_some())?;
+    let Some((service, _)) = first.service(name) else { return Some(first) };
+    let tasks =
+        |zone: &&Arc<Zone>| zone.service(name).filter(|(id, _)| *id == service).map(|(_, tasks)| tasks);
+    zones.iter().rev().max_by_key(tasks)
+}
+
 /// Where the tasks of a service have a port: `_8080._tcp.web`.
 fn places(zones: &[Arc<Zone>], name: &str) -> Option<Vec<SRV>> {
     let (port, rest) = name.strip_prefix('_')?.split_once('.')?;
     let port = port.parse().ok()?;
     let service = rest.strip_prefix("_tcp.").or_else(|| rest.strip_prefix("_udp."))?;
-    let (zone, tasks) = zones.iter().find_map(|zone| Some((zone, zone.find_tasks(service)?)))?;
+    let zone = zone_of(zones, service)?;
+    let tasks = zone.find_tasks(service)?;
     let place = |&address: &Ipv4Addr| {
         let target = Name::from_ascii(zone.owner(address.into())?).ok()?;
         Some(SRV::new(0, 0, port, target))

@@ -20,6 +20,8 @@ use crate::{Names, Upstream};
 const QUESTION_BYTES: usize = 1024;
 /// Questions of one task that wait for other name servers. The next ones are told to come back.
 const FORWARDED_AT_ONCE: usize = 128;
+/// So many of them it may have whatever other tasks of the node do.
+const FORWARDED_ALWAYS: usize = 8;
 /// Connections of one task. The next ones wait.
 const CONNECTIONS: usize = 16;
 /// How long a connection may be silent.
@@ -164,10 +166,12 @@ impl Desk {
 
     async fn forward(&self, message: &Message, question: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let permits = (self.forwarded.try_acquire(), self.names.forwarded.try_acquire());
-        let answer = match permits {
-            (Ok(_), Ok(_)) => self.names.forward(&self.asker.upstream, question, transport).await,
-            (Err(_), _) | (_, Err(_)) => None,
+        let has_few = FORWARDED_AT_ONCE - self.forwarded.available_permits() <= FORWARDED_ALWAYS;
+        let answer = match permits.0.is_ok() && (has_few || permits.1.is_ok()) {
+            true => self.names.forward(&self.asker.upstream, question, transport).await,
+            false => None,
         };
+        drop(permits);
         answer.or_else(|| encode(&refusal(message, ResponseCode::ServFail), message, transport))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use swarm_model::{NetworkTable, from_ipv6, in_ipv6};
+use swarm_model::{NetworkTable, ServiceId, from_ipv6, in_ipv6};
 
 /// Before a service's name: the addresses of its tasks instead of its own.
 const TASKS: &str = "tasks";
@@ -15,6 +15,8 @@ pub struct Zone {
     table: Arc<NetworkTable>,
     network: String,
     addresses: HashMap<String, Vec<Ipv4Addr>>,
+    /// By their names and aliases; of several that share one, the last.
+    services: HashMap<String, ServiceId>,
     /// By what containers call themselves: members of a cluster tell each other that.
     hosts: HashMap<String, Vec<Ipv4Addr>>,
     owners: HashMap<Ipv4Addr, String>,
@@ -22,9 +24,15 @@ pub struct Zone {
 
 impl Zone {
     pub fn new(table: &Arc<NetworkTable>) -> Self {
-        let (addresses, hosts, owners) = (HashMap::new(), HashMap::new(), HashMap::new());
-        let mut zone =
-            Self { table: Arc::clone(table), network: table.name.to_lowercase(), addresses, hosts, owners };
+        let (addresses, services, hosts, owners) = Default::default();
+        let mut zone = Self {
+            table: Arc::clone(table),
+            network: table.name.to_lowercase(),
+            addresses,
+            services,
+            hosts,
+            owners,
+        };
         for (&address, endpoint) in &table.endpoints {
             zone.add(&endpoint.name, [address]);
             zone.owners.insert(address, endpoint.name.to_lowercase());
@@ -32,7 +40,7 @@ impl Zone {
                 zone.hosts.entry(endpoint.hostname.to_lowercase()).or_default().push(address);
             }
         }
-        for service in table.services.values() {
+        for (id, service) in &table.services {
             let tasks = || service.backends.iter().copied();
             for name in service.aliases.iter().chain([&service.name]) {
                 match service.address {
@@ -40,6 +48,7 @@ impl Zone {
                     None => zone.add(name, tasks()),
                 }
                 zone.add(&format!("{TASKS}.{name}"), tasks());
+                zone.services.insert(name.to_lowercase(), *id);
             }
             if let Some(address) = service.address {
                 zone.owners.insert(address, service.name.to_lowercase());
@@ -66,7 +75,14 @@ impl Zone {
         self.find_in(&self.addresses, name)
     }
 
-    /// The same of a container's host name.
+    /// The service that a name is of, and how many of its tasks serve here.
+    pub fn service(&self, name: &str) -> Option<(ServiceId, usize)> {
+        let name = name.strip_prefix(TASKS).and_then(|rest| rest.strip_prefix('.')).unwrap_or(name);
+        let id = *self.services.get(name)?;
+        Some((id, self.table.services[&id].backends.len()))
+    }
+
+    /// Addresses of a container's host name.
     pub fn find_host(&self, name: &str) -> Option<&[Ipv4Addr]> {
         self.find_in(&self.hosts, name)
     }

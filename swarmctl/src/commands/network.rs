@@ -223,7 +223,10 @@ async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
     let rows = filter(rows, &args.filter, &[("label", "Labels", ANY)])?;
     let names: Vec<String> = rows.iter().filter_map(|row| row.text("Name")).collect();
     if names.is_empty() {
-        println!("There is a service on every network.");
+        println!(
+            "There is a service on every network{}.",
+            if args.filter.is_empty() { "" } else { " with such labels" }
+        );
         return Ok(());
     }
     println!("No service is on these networks. They will be removed:");

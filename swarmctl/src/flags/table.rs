@@ -323,7 +323,7 @@ fn take<T>(list: &mut Vec<T>, is_meant: impl Fn(&T) -> bool) -> bool {
 }
 
 /// In the place of what it had of that network; `host` is the node's own, `service:NAME` that of another service's tasks.
-fn put_network(container: &mut v1::ContainerSpec, network: v1::NetworkUse, address: v1::ChosenAddress) {
+fn put_network(container: &mut v1::ContainerSpec, mut network: v1::NetworkUse, address: v1::ChosenAddress) {
     if let Some(service) = network.name.strip_prefix("service:") {
         return service.clone_into(&mut container.network_of);
     }
@@ -331,9 +331,12 @@ fn put_network(container: &mut v1::ContainerSpec, network: v1::NetworkUse, addre
         "host" => container.host_network = true,
         "none" => container.no_network = true,
         name => {
-            container.chosen_addresses.retain(|address| address.network != name);
+            // What it has on that network stays: `--network-rm` beside this takes it away.
             if !(address.ipv4.is_empty() && address.ipv6.is_empty()) {
-                container.chosen_addresses.push(address);
+                put(&mut container.chosen_addresses, address, |a, b| a.network == b.network);
+            }
+            for alias in container.networks.iter().filter(|it| it.name == name).flat_map(|it| &it.aliases) {
+                put(&mut network.aliases, alias.clone(), |a, b| a == b);
             }
             put(&mut container.networks, network, |a, b| a.name == b.name);
         }

@@ -138,6 +138,19 @@ fn a_running_service_changes_its_networks_and_the_unused_one_is_pruned() {
     ctl("service update --network-add new --network-rm old web");
     assert!(reaches_db());
     assert_eq!(ctl("exec web.1 cat /sys/class/net/eth0/mtu"), "1300\n");
+    ctl("service update --network-add name=new,alias=pg,ip=10.9.0.50 db");
+    ctl("service update --network-add new db");
+    assert!(
+        ctl("exec web.1 busybox nslookup -type=a tasks.pg").contains("10.9.0.50"),
+        "alias and address stay"
+    );
+    ctl("service scale db=0");
+    ctl("network create --subnet 10.7.0.0/29 small");
+    ctl(
+        "service create -d --name waits --replicas 2 --constraint node.labels.no==where --network small busybox:1",
+    );
+    let second = ["service", "create", "--replicas", "2", "--network", "small", "busybox:1"];
+    cluster.ctl_fails(&second, 1, "has 2 free addresses");
     ctl("network prune --force");
     assert_eq!(
         ctl("network ls --format {{.Name}}")

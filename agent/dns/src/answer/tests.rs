@@ -144,3 +144,18 @@ fn noise_is_not_answered() {
         assert!(!matches!(reply(&[], noise), Reply::Unknown(_)), "{noise:?}");
     }
 }
+
+#[test]
+fn a_service_that_comes_to_a_network_is_found_where_its_tasks_are() {
+    let (web, vip) = (ServiceId::from_u128(1), Ipv4Addr::new(10, 9, 0, 2));
+    let found = |id| {
+        let mut empty = table();
+        let service = empty.services.remove(&web).unwrap();
+        empty.services.insert(id, NetworkService { address: Some(vip), backends: [].into(), ..service });
+        let zones = [empty, table()].map(|table| Arc::new(Zone::new(&Arc::new(table))));
+        zone_of(&zones, "web").unwrap().find("web").unwrap()[0]
+    };
+    assert_eq!(found(web), Ipv4Addr::new(10, 128, 0, 2));
+    assert_eq!(found(ServiceId::from_u128(9)), vip, "another service of that name is not taken for it");
+    check("web", RecordType::SRV, &[]);
+}

@@ -33,6 +33,7 @@ const IN6_ADDR_GEN_MODE_NONE: u8 = 1;
 pub enum Setting {
     Forwarding = 1,
     RpFilter = 8,
+    ArpIgnore = 19,
     RouteLocalnet = 26,
 }
 

@@ -53,10 +53,13 @@ pub enum Meta {
     Mark = 3,
     IifName = 6,
     OifName = 7,
+    SocketUser = 10,
     Family = 15,
     L4Proto = 16,
     IifGroup = 21,
     OifGroup = 22,
+    IifKind = 26,
+    OifKind = 27,
 }
 
 pub fn meta(key: Meta, to: Register) -> Expression {

@@ -33,6 +33,7 @@ const ICMPV6: u8 = 58;
 const TCP_FLAG_SYN: u8 = 0x02;
 const DIRECTION_REPLY: u8 = 1;
 const DESTINATION_TRANSLATED: u32 = 1 << 5;
+const ADDRESS_TYPE_UNICAST: u32 = 1;
 const ADDRESS_TYPE_LOCAL: u32 = 2;
 /// Its bits in the second byte of the IPv4 header; the others tell of congestion.
 const SERVICE_CLASS: u8 = 0xfc;
@@ -158,6 +159,15 @@ impl RuleBuilder {
         self.device("oifname", Meta::OifName, comparison, name)
     }
 
+    /// The kind of device, as `ip link add` has it. Hardware has none.
+    pub fn iif_kind(self, kind: &str) -> Self {
+        self.device("meta iifkind", Meta::IifKind, Compare::Equal, kind)
+    }
+
+    pub fn oif_kind(self, kind: &str) -> Self {
+        self.device("meta oifkind", Meta::OifKind, Compare::Equal, kind)
+    }
+
     fn device(self, word: &str, key: Meta, comparison: Compare, name: &str) -> Self {
         let mut bytes = name.as_bytes().to_vec();
         bytes.resize(NAME_LENGTH, 0);
@@ -277,6 +287,18 @@ impl RuleBuilder {
     pub fn local_destination(self) -> Self {
         let is = make::compare(Compare::Equal, A, &ADDRESS_TYPE_LOCAL.to_ne_bytes());
         self.add("fib daddr type local", [make::destination_type(A), is])
+    }
+
+    /// This machine takes it: it is for one of its addresses, for all machines, or for a group.
+    pub fn taken_here(self) -> Self {
+        let is = make::compare(Compare::Different, A, &ADDRESS_TYPE_UNICAST.to_ne_bytes());
+        self.add("fib daddr type != unicast", [make::destination_type(A), is])
+    }
+
+    /// It comes from a socket of this namespace that is not root's.
+    pub fn sent_by_user(self) -> Self {
+        let is = make::compare(Compare::Different, A, &0u32.to_ne_bytes());
+        self.add("meta skuid != 0", [make::meta(Meta::SocketUser, A), is])
     }
 
     /// The class of service in the header is this one (six bits).
@@ -623,8 +645,12 @@ impl RuleBuilder {
     }
 
     pub fn unmark(self) -> Self {
-        let zero = make::immediate(A, &0u32.to_ne_bytes());
-        self.add("meta mark set 0", [zero, make::set_meta(Meta::Mark, A)])
+        self.mark(0)
+    }
+
+    pub fn mark(self, mark: u32) -> Self {
+        let set = [make::immediate(A, &mark.to_ne_bytes()), make::set_meta(Meta::Mark, A)];
+        self.add(format!("meta mark set {mark:#x}"), set)
     }
 
     /// Sends the frame to the hardware address that the map has for the masked mark.

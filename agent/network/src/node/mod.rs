@@ -45,8 +45,8 @@ use kernel_state::State;
 use netns_pool::Pool;
 pub use netns_pool::{PrepareError, loopback_alone};
 use repair_loop::Watcher;
-use ruleset::Parameters;
 pub(crate) use ruleset::{LOOPBACK, TABLE, TUNNEL};
+use ruleset::{NO_ROUTER, Parameters};
 use tunnel::{TUNNEL_OVERHEAD, Tunnel, Wanted};
 
 /// Every host has to take packets of this size (RFC 791), so no link is smaller.
@@ -105,10 +105,15 @@ impl NodeNetwork {
             return Err(OpenError::DataAddressInPool { address: config.data_address, pool: plan.pool() });
         }
         let mut route = Socket::open(Subsystem::Route)?;
-        forwarding::enable_forwarding()?;
+        let chains = crate::nft::read::base_chains(firewall.socket())?;
+        let mut was_no_router =
+            NO_ROUTER.map(|name| chains.iter().any(|it| it.table == TABLE && it.name == name));
+        was_no_router[0] |= forwarding::enable_forwarding()?;
         let mtu = tunnel_mtu(&config, &mut route)?;
         let ipv6 = config.ipv6.filter(|_| {
-            mtu >= LEAST_IPV6_MTU && forwarding::has_ipv6() && forwarding::enable_ipv6_forwarding().is_ok()
+            mtu >= LEAST_IPV6_MTU
+                && forwarding::has_ipv6()
+                && forwarding::enable_ipv6_forwarding().inspect(|was_off| was_no_router[1] |= was_off).is_ok()
         });
         let sealed_mtu = mtu.saturating_sub(TUNNEL_OVERHEAD + tunnels::OVERHEAD);
         let parameters = Parameters {
@@ -120,6 +125,7 @@ impl NodeNetwork {
             encryption: ClusterEncryption::Off,
             sealed_segment: sealed_mtu.saturating_sub(TCP_OVERHEAD),
             open_metadata: config.open_metadata,
+            was_no_router,
         };
         let wanted = Wanted { parameters, data_address: config.data_address, mtu };
         let tunnel = Tunnel::open(&mut route, &wanted)?;

@@ -208,24 +208,29 @@ impl Maker {
             }
             Ok(()) | Err(_) => {}
         }
-        let mut batch = Batch::new();
-        let here = VethEnd { name: NODE_END, mac: Some(NODE_END_MAC), mtu: Some(self.mtu) };
-        let there = VethEnd { name: TASK_END, mac: Some(TASK_END_MAC), mtu: Some(self.mtu) };
-        link::add_veth(&mut batch, here, there, netns.as_fd(), READY_GROUP, None);
-        self.socket.execute(batch)?;
-        let mut socket = Socket::open(Subsystem::Route)?;
-        let (task_device, device) = ends(&mut socket)?.ok_or(PrepareError::Vanished)?;
-        self.set_up_node_end(device)?;
-        set_up_inside(&mut socket, task_device)?;
-        Ok(Prepared { netns, socket, task_device, device })
+        connect(&mut self.socket, netns, Socket::open(Subsystem::Route)?, self.mtu)
     }
+}
 
-    fn set_up_node_end(&mut self, device: u32) -> Result<(), NetlinkError> {
-        let mut batch = Batch::new();
-        link::without_ipv6(&mut batch, device);
-        Entry::Device(node_end(device)).set(&mut batch);
-        self.socket.execute(batch)
-    }
+/// Gives a namespace its pair. `node`, `socket`: of the node's namespace, and of this one.
+pub fn connect(
+    node: &mut Socket,
+    netns: OwnedFd,
+    mut socket: Socket,
+    mtu: u16,
+) -> Result<Prepared, PrepareError> {
+    let mut batch = Batch::new();
+    let here = VethEnd { name: NODE_END, mac: Some(NODE_END_MAC), mtu: Some(mtu) };
+    let there = VethEnd { name: TASK_END, mac: Some(TASK_END_MAC), mtu: Some(mtu) };
+    link::add_veth(&mut batch, here, there, netns.as_fd(), READY_GROUP, None);
+    node.execute(batch)?;
+    let (task_device, device) = ends(&mut socket)?.ok_or(PrepareError::Vanished)?;
+    let mut batch = Batch::new();
+    link::without_ipv6(&mut batch, device);
+    Entry::Device(node_end(device)).set(&mut batch);
+    node.execute(batch)?;
+    set_up_inside(&mut socket, task_device)?;
+    Ok(Prepared { netns, socket, task_device, device })
 }
 
 /// The node's end of a pair as it has to be.

@@ -42,6 +42,9 @@ impl State {
             .iter()
             .for_each(|entry| entry.set(&mut batch));
         let mut differences = batch.actions();
+        differences.extend(
+            self.without_device(&links).iter().map(|task| format!("make the device of task {task} anew")),
+        );
         if !self.has_tables()? {
             differences.push("load the firewall's tables".to_owned());
         }
@@ -62,6 +65,15 @@ impl State {
             restored.push("make the tunnel device anew".to_owned());
             links = link::list(&mut self.route)?;
         }
+        for task in self.without_device(&links) {
+            match self.reconnect(&task) {
+                Ok(()) => restored.push(format!("make the device of task {task} anew")),
+                Err(error) => {
+                    tracing::error!(error = &error as &dyn std::error::Error, "a task has lost its device")
+                }
+            }
+            links = link::list(&mut self.route)?;
+        }
         self.sealing.look(&links);
         let entries = self.entries(|device| links.iter().any(|link| link.index == device));
         let mut batch = Batch::new();
@@ -73,13 +85,21 @@ impl State {
         Ok(restored)
     }
 
+    fn without_device(&self, links: &[link::Link]) -> Vec<String> {
+        let there: BTreeSet<u32> = links.iter().map(|link| link.index).collect();
+        self.tasks
+            .iter()
+            .filter(|(_, task)| !there.contains(&task.device))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
     fn tunnel_device(&self) -> Wanted {
         let Tunnel { parameters, mtu, .. } = self.tunnel;
         Wanted { parameters, data_address: self.data_address, mtu }
     }
 
-    /// Everything that was programmed, in an order in which it can be. A task whose device is gone has lost its network for
-    /// good; the others go on.
+    /// Everything that was programmed, in an order in which it can be. A task without a device holds up no other one.
     fn entries(&self, is_there: impl Fn(u32) -> bool) -> Vec<Entry> {
         let mut tunnel = self.tunnel;
         tunnel.parameters.ipv6 = tunnel.parameters.ipv6.filter(|_| self.serves_ipv6());

@@ -67,6 +67,14 @@ pub const LOOPBACK_PROGRAMS: &str = "loopback_programs";
 /// the same. One of the codes for local use (RFC 2474, section 6). A network that resets it lets the packet through.
 const FROM_TASK: u8 = 0x2b;
 
+/// Mark of what a user of the node sends into the tunnel. The frame around it keeps the mark, which no user can set, and the user's socket.
+const TUNNELLED: u32 = 0x4000_0000;
+
+/// Chains that are there where this node switched the machine's forwarding on, for IPv4 and for IPv6. They tell the next process so.
+pub const NO_ROUTER: [&str; 2] = ["no_ipv4_router", "no_ipv6_router"];
+/// Kinds of devices of other container engines, virtual machines and VPNs, which may be started later.
+const FORWARDED_KINDS: [&str; 3] = ["bridge", "tun", "wireguard"];
+
 /// Where hosts have IPv4 addresses beside the one that the cluster knows (RFC 1918, RFC 6598).
 const PRIVATE: [Ipv4Net; 4] = [
     Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8),
@@ -109,6 +117,8 @@ pub struct Parameters {
     pub sealed_segment: u16,
     /// Tasks reach the metadata service of the machine's cloud.
     pub open_metadata: bool,
+    /// The machine forwarded nothing before this node switched that on: of IPv4, and of IPv6.
+    pub was_no_router: [bool; 2],
 }
 
 impl Parameters {
@@ -132,6 +142,7 @@ impl Parameters {
 /// The table that sends packets back to the node through which their connection came in.
 pub fn netdev_table(parameters: &Parameters) -> Table {
     let rules = [
+        rule().sent_by_user().mark(TUNNELLED).accept(),
         rule().unmarked(MARK_FLAG).accept(),
         rule().receiver_by_mark(MARK_MASK, PEER_MAC),
         // The outer packet would inherit the mark and be routed into the tunnel again.
@@ -150,21 +161,29 @@ pub fn netdev_table(parameters: &Parameters) -> Table {
 
 /// The table for everything else.
 pub fn inet_table(parameters: &Parameters) -> Table {
+    let families = [rule().ipv4(), rule().ipv6()];
+    let closed = NO_ROUTER.into_iter().zip(families).zip(parameters.was_no_router);
+    let closed =
+        closed.filter(|(_, is_closed)| *is_closed).map(|((name, family), _)| no_router(name, family));
     Table {
         family: Family::Inet,
         name: TABLE.to_owned(),
         comment: parameters.comment(),
         ownership: Ownership::Shared,
         sets: inet_sets(),
-        chains: vec![
+        chains: [
             raw_prerouting(parameters),
             mangle_prerouting(),
             nat_prerouting(parameters),
             nat_output(parameters),
             input(parameters),
+            output(parameters),
             forward(parameters),
             nat_postrouting(parameters),
-        ],
+        ]
+        .into_iter()
+        .chain(closed)
+        .collect(),
     }
 }
 
@@ -195,12 +214,12 @@ fn raw_prerouting(parameters: &Parameters) -> Chain {
         // node to its own tunnel.
         rule().iif(Equal, "lo").udp_to(vxlan_port).drop(),
         // Only nodes may speak on the tunnel. The set is asked first: a look at the routes costs each frame far more.
-        rule().ipv4().udp_to(vxlan_port).source_in(Different, NODES).local_destination().drop(),
+        rule().ipv4().udp_to(vxlan_port).source_in(Different, NODES).taken_here().drop(),
         // Their encrypted tunnels bring such frames and nothing else.
         rule().iif(Equal, SEALED).udp_to(vxlan_port).accept(),
         rule().iif(Equal, SEALED).drop(),
-        // And only to the address that each has for it: those of other networks are reached by containers, too.
-        rule().ipv4().udp_to(vxlan_port).destination_in(Different, NODES).local_destination().drop(),
+        // And only to the address that each has for it: those of other networks are reached by containers, too, and broadcasts by anybody.
+        rule().ipv4().udp_to(vxlan_port).destination_in(Different, NODES).taken_here().drop(),
         // Task devices accept packets for loopback addresses as answers to the node's own connections; nobody else
         // may reach the node's loopback services that way. For IPv6 the kernel sees to it.
         rule().iif_group(Equal, TASK_GROUP).destination(LOOPBACK).drop(),
@@ -282,6 +301,29 @@ fn input(parameters: &Parameters) -> Chain {
         rule().service_class(FROM_TASK).port_in(Different, OPEN_TO_TASKS).reject(),
     ];
     Chain::base("input", "filter", HookPoint::Input, 0, rules)
+}
+
+/// The routing rule that keeps users off the tunnel does not hold for a socket that is bound to a device.
+fn output(parameters: &Parameters) -> Chain {
+    let rules = [rule().udp_to(parameters.vxlan_port).sent_by_user().unmarked(TUNNELLED).drop()];
+    Chain::base("output", "filter", HookPoint::Output, 0, rules)
+}
+
+/// A machine in two networks does not become a way from one into the other because it is a node.
+fn no_router(name: &str, family: RuleBuilder) -> Chain {
+    let mut rules = vec![
+        rule().iif_group(Equal, TASK_GROUP).accept(),
+        rule().oif_group(Equal, TASK_GROUP).accept(),
+        rule().iif(Equal, TUNNEL).accept(),
+        rule().translated().accept(),
+    ];
+    rules.extend(
+        FORWARDED_KINDS
+            .iter()
+            .flat_map(|kind| [rule().iif_kind(kind).accept(), rule().oif_kind(kind).accept()]),
+    );
+    rules.push(family.drop());
+    Chain::base(name, "filter", HookPoint::Forward, 1, rules)
 }
 
 fn forward(parameters: &Parameters) -> Chain {

@@ -76,6 +76,18 @@ impl State {
         Ok(copy)
     }
 
+    /// Gives a task whose device somebody has deleted another one.
+    pub fn reconnect(&mut self, name: &str) -> Result<(), TaskError> {
+        let (address, netns) = (self.address_of(name)?, self.netns(name)?);
+        let inside = netns::within(netns.as_fd(), || Socket::open(Subsystem::Route));
+        let inside = inside.map_err(|source| TaskError::Namespace { name: name.to_owned(), source })?;
+        let prepared =
+            netns_pool::connect(&mut self.route, netns, inside.map_err(failed(name))?, self.tunnel.mtu);
+        let prepared = prepared.map_err(|source| TaskError::Prepare { name: name.to_owned(), source })?;
+        let (netns, device) = prepared.assign(address, self.tunnel.parameters.ipv6).map_err(failed(name))?;
+        self.add_task(name, Task { address, device, netns })
+    }
+
     pub fn adopt(&mut self, name: &str, address: Ipv4Addr, netns: OwnedFd) -> Result<(), TaskError> {
         self.check_free(name, address)?;
         let unusable = |source| TaskError::Namespace { name: name.to_owned(), source };

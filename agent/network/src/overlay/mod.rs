@@ -333,6 +333,7 @@ impl Overlays {
             let Some(overlay) = &segment.overlay else { continue };
             let remote = self.underlays.remote(overlay);
             let way = self.underlays.way(self.numbers, number, overlay);
+            segment.raise()?;
             segment.look()?;
             if let Ok((underlay, vxlan, mtu)) = way {
                 segment.connect_tunnel(&mut underlay.route, vxlan, tunnel_mac(self.numbers.index), mtu)?;

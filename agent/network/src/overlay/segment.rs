@@ -179,6 +179,17 @@ impl Segment {
         Ok(())
     }
 
+    /// Sets bridge and tunnel up where somebody has set them down.
+    pub fn raise(&mut self) -> Result<(), NetlinkError> {
+        let mut batch = Batch::new();
+        for name in [BRIDGE, TUNNEL] {
+            if let Some(down) = link::find(&mut self.route, name)?.filter(|link| !link.up) {
+                link::set_up(&mut batch, down.index, true);
+            }
+        }
+        self.route.execute(batch)
+    }
+
     /// What the kernel has otherwise than it should, in words.
     pub fn differences(
         &mut self,
@@ -273,8 +284,9 @@ impl Segment {
         self.route.execute(batch)?;
         let mut batch = Batch::new();
         link::without_ipv6(&mut batch, end.index);
-        // A task on two networks is no way from one to the other, unless its operator makes it one.
-        link::configure(&mut batch, end.index, &[(Setting::Forwarding, 0)]);
+        // A task on two networks is no way from one to the other, unless its operator makes it one. Nor is it found here at its
+        // addresses elsewhere.
+        link::configure(&mut batch, end.index, &[(Setting::Forwarding, 0), (Setting::ArpIgnore, 1)]);
         Address { device: end.index, address: address.into() }.add(&mut batch);
         link::set_up(&mut batch, end.index, true);
         if let Some(subnet) = self.ipv6_subnet {

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::process::Command;
 
 use nix::sys::socket::{setsockopt, sockopt};
@@ -137,6 +138,14 @@ fn a_nodes_own_users_do_not_speak_on_the_tunnel() {
         };
         assert_eq!(send(2, 0, 1), Some(0), "root may: the test sends what would get through");
         assert_ne!(send(2, 65534, 1), Some(0));
+        let bound = as_user(world, 2, || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+            setsockopt(&socket, sockopt::BindToDevice, &"eth0".into()).unwrap();
+            socket.send_to(b"frame", world.endpoint(1, port))
+        });
+        assert_eq!(bound.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        world.publish(8080, &[&victim]);
+        assert_eq!(as_user(world, 2, || tcp(world.endpoint(2, 8080))).unwrap().name, "victim");
         let frame = tunnel_frame(victim.address);
         drop_server(world, victim.netns.try_clone().unwrap(), |heard| {
             let tunnel = world.endpoint(1, port);
@@ -160,9 +169,52 @@ fn only_nodes_may_speak_on_the_tunnel() {
             assert!(!heard(), "an outsider's frame reached the task");
             let _ = attacker.within(send);
             assert!(!heard(), "a task's frame reached the task");
+            world.at_node(2, || {
+                let socket = UdpSocket::bind((*world.endpoint(2, 0).ip(), 0)).unwrap();
+                socket.set_broadcast(true).unwrap();
+                for all in [Ipv4Addr::BROADCAST, Ipv4Addr::new(224, 0, 0, 1)] {
+                    socket.send_to(&frame, (all, tunnel.port())).unwrap();
+                }
+            });
+            assert!(!heard(), "a frame for all machines reached the task");
             world.at_node(2, send).unwrap();
             assert!(heard(), "a node's frame reaches the task: the test sends what would get through");
         });
+    });
+}
+
+/// With sockets that belong to an ordinary user of a node.
+fn as_user<T: Send>(world: &World, node: u16, act: impl FnOnce() -> T + Send) -> T {
+    world.at_node(node, || {
+        nix::unistd::setfsuid(65534.into());
+        let done = act();
+        nix::unistd::setfsuid(0.into());
+        done
+    })
+}
+
+#[test]
+fn a_node_is_no_router_for_its_neighbours_also_after_a_restart() {
+    with_nodes(2, |world| {
+        let (far, port) = (Ipv4Addr::new(198, 51, 100, 2), 7000);
+        let behind = world.task(1, 0, "behind");
+        let _server = Server::start(&behind.netns, "behind", port);
+        let netns = format!("/proc/{}/fd/{}", std::process::id(), behind.netns.as_raw_fd());
+        let cable = format!(
+            "ip link add second type veth peer name first netns {netns} && ip address add 198.51.100.1/24 dev second && \
+             ip link set second up && nsenter --net={netns} sh -ec 'ip address add {far}/24 dev first; ip link set first up; \
+             ip route add {} via 198.51.100.1'",
+            world.hosts.address(2)
+        );
+        assert_eq!(world.shell(1, &cable), Some(0));
+        assert_eq!(world.shell(2, &format!("ip route add {far} via {}", world.hosts.address(1))), Some(0));
+        let to = SocketAddrV4::new(far, port);
+        assert!(world.at_node(2, || blocked(to)));
+        world.nodes.clear();
+        world.open(1);
+        assert!(world.at_node(2, || blocked(to)));
+        assert!(world.at_node(1, || tcp(to)).is_ok(), "it is there");
+        assert_eq!(world.shell(1, "nft list table inet swarm | grep -q no_ipv4_router"), Some(0));
     });
 }
 

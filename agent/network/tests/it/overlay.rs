@@ -180,6 +180,11 @@ fn a_task_on_two_networks_leads_nobody_from_one_to_the_other() {
         let _hidden = world.task(1, 50, "hidden");
         world.node(1).join("hidden", 2, hidden).unwrap();
         assert_eq!(both.within(|| tcp(to(hidden))).unwrap().name, "hidden");
+        assert!(client.within(|| shell(&format!("ip route add {own} dev eth0"))));
+        assert!(
+            client.within(|| Connection::open(to(own), SILENCE)).is_err(),
+            "its other address is not found here"
+        );
         let through = format!("ip route add 10.129.0.0/22 via {}", address(1));
         assert!(client.within(|| shell(&through)));
         assert!(client.within(|| Connection::open(to(hidden), SILENCE)).is_err());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv6Net};
 use swarm_model::{
-    ChosenAddress, DesiredState, Network, NetworkId, NetworkSpec, Service, ServiceSpec, SpecError, in_ipv6,
-    service_name,
+    ChosenAddress, DesiredState, Network, NetworkId, NetworkSpec, Service, ServiceMode, ServiceSpec,
+    SpecError, in_ipv6, service_name,
 };
 
 use super::ports::check_backends;
@@ -224,7 +224,7 @@ impl Admission<'_> {
         let Some(ChosenAddress { ipv4, ipv6 }) = spec.task.container.chosen_addresses.get(name) else {
             return Ok(());
         };
-        if spec.mode.slots() != Some(1) {
+        if !matches!(spec.mode.slots(), Some(0 | 1)) {
             return Err(invalid(
                 "network",
                 format!(
@@ -277,7 +277,8 @@ impl Admission<'_> {
             tasks + usize::from(service.addresses.contains_key(&network.id))
         });
         check_backends("the number of tasks of a service on a network", replicas)?;
-        let free = self.store.free_addresses(network) + held;
+        let free =
+            (self.store.free_addresses(network) + held).saturating_sub(self.promised(network, current));
         // One for the service itself, and one for an update to begin with.
         let needed = usize::try_from(replicas).unwrap_or(usize::MAX).saturating_add(2);
         if needed <= free {
@@ -288,6 +289,20 @@ impl Admission<'_> {
              updates; start fewer tasks, or make a network with a larger --subnet",
             network.subnet, spec.name
         )))
+    }
+
+    /// Addresses for replicas of other services that have none yet: tasks get theirs when they are placed.
+    fn promised(&self, network: &Network, current: Option<&Service>) -> usize {
+        let others =
+            self.store.services_on(&network.spec.name).filter(|it| current.is_none_or(|own| own.id != it.id));
+        let lacking = |service: &Arc<Service>| {
+            let ServiceMode::Replicated { replicas } = service.spec.mode else { return 0 };
+            let tasks = self.store.tasks_of_service(service.id);
+            let placed =
+                tasks.filter(|task| task.outcome.is_none() && task.networks.contains_key(&network.id));
+            (replicas as usize).saturating_sub(placed.count())
+        };
+        others.map(lacking).sum()
     }
 }
 
