@@ -336,6 +336,8 @@ impl Cable<'_> {
     fn lay(&self, outside: &mut Socket) -> Result<Node, DevError> {
         let failed = |source| DevError::Netlink { name: self.name.to_string(), source };
         let netns = named_netns::create(&self.name.netns(self.i))?;
+        // This thread is in it, and it has begun with the machine's setting.
+        forwarding::disable_forwarding().map_err(DevError::Forwarding)?;
         let port_name = self.name.port(self.i);
         let here = VethEnd { name: &port_name, mac: None, mtu: None };
         let there = VethEnd { name: NODE_DEVICE, mac: None, mtu: None };

@@ -14,6 +14,11 @@ pub fn enable_forwarding() -> Result<bool, OpenError> {
     switch_on(FORWARDING, || Ok(()))
 }
 
+/// Makes the calling thread's namespace like a server that was just installed.
+pub fn disable_forwarding() -> Result<(), OpenError> {
+    fs::write(FORWARDING, "0").map_err(|source| OpenError::Forwarding { path: FORWARDING, source })
+}
+
 /// Whether devices of this machine can have IPv6 addresses: its kernel may lack them, or its operator have switched them off.
 pub fn has_ipv6() -> bool {
     let switch = fs::read_to_string(format!("{IPV6_SETTINGS}/default/disable_ipv6"));

@@ -57,7 +57,7 @@ fn the_tunnel_and_the_cables_of_tasks_are_kept_in_order() {
         // Nobody tells of these: they are found with the next look at everything.
         "ip neigh flush dev sw-mesh nud permanent; ip rule del pref 1000",
         "ip link set group 77 down; ip rule del pref 1000",
-        "ip link del group 77 2>/dev/null; ip rule del pref 1000",
+        "ip link del $(ip -o link show group 77 | grep -o swt[0-9]*) 2>/dev/null || true; ip rule del pref 1000",
     ];
     with_nodes(2, |world| check(world, &damages));
 }

@@ -206,14 +206,19 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
 fn a_task_went_on_waiting_for_an_address_that_a_service_had_given_back() {
     let mut world = World::with_agents(203, 1, 3);
     network(&mut world, "small", Some("10.9.0.0/29"));
-    let mut late = on("late", 2, &["small"]);
+    // How many tasks a global service will have is not known beforehand.
+    let mut late = ServiceSpec { mode: swarm_model::ServiceMode::Global, ..on("late", 2, &["small"]) };
     let constraint = swarm_model::Constraint::parse("node.labels.open==yes").expect("it is one");
     late.task.placement.constraints = vec![constraint];
     create(&mut world, late);
     create(&mut world, on("idle", 0, &["small"]));
     create(&mut world, on("web", 1, &["small"]));
     world.wait_running("web", 1);
-    crate::global::change_node(&mut world, 1, |node| _ = node.labels.insert("open".into(), "yes".into()));
+    for number in [1, 2] {
+        crate::global::change_node(&mut world, number, |node| {
+            _ = node.labels.insert("open".into(), "yes".into())
+        });
+    }
     world.wait_running("late", 1);
     world.run_for(Duration::from_secs(5));
     assert_eq!(world.running("late").len(), 1);
