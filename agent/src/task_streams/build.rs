@@ -109,7 +109,9 @@ async fn run(
     // For as long as the build lasts they are nobody else's.
     let _files = match receive(inbound, outbound, update).await? {
         Some(Ok(files)) => files,
-        Some(Err(error)) => return Ok(Some(Err(failure(0, format!("the files for the build: {error}"))))),
+        Some(Err(error)) => {
+            return Ok(Some(Err(failure(0, format!("the files for the build: {}", chain(&error))))));
+        }
         None => return Ok(None),
     };
     let (events, happened) = mpsc::channel(MAX_EVENTS);

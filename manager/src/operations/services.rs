@@ -24,6 +24,7 @@ impl Operations {
         let spec = Arc::new(self.resolved(spec, ask).await?);
         let mut warnings = about_data(&spec);
         warnings.extend(about_image(&asked, &spec));
+        self.check_pin(&asked, &spec, None).await?;
         let service = self.command(by, CreateService { spec, request_id }).await?;
         warnings.extend(Some(service.together.clone()).filter(|text| !text.is_empty()));
         Ok((service, warnings))
@@ -60,7 +61,7 @@ impl Operations {
         } else {
             spec = self.resolved(spec, ask).await?;
             warnings.extend(about_image(&asked, &spec));
-            self.check_pin(&asked, &spec, &before.service).await?;
+            self.check_pin(&asked, &spec, Some(&before.service)).await?;
         }
         warnings.extend(about_data(&spec));
         let known = about_data(&current);
@@ -78,10 +79,13 @@ impl Operations {
         &self,
         asked: &ImageRef,
         spec: &ServiceSpec,
-        service: &Service,
+        service: Option<&Service>,
     ) -> Result<(), ApiError> {
         let image = &spec.task.container.image;
-        let has_run = service.revisions.values().any(|it| it.task.container.image.digest == image.digest);
+        let has_run = service
+            .iter()
+            .flat_map(|it| it.revisions.values())
+            .any(|it| it.task.container.image.digest == image.digest);
         let may_be_undone = spec.follow_tag && is_pinned(asked) && !has_run;
         if may_be_undone && matches!(self.images.newer(image, AskRegistry::Yes).await, Ok(Some(_))) {
             return Err(ApiError::FailedPrecondition(format!(
@@ -154,7 +158,7 @@ pub(super) fn about_image(asked: &ImageRef, spec: &ServiceSpec) -> Option<String
         })
 }
 
-fn is_pinned(asked: &ImageRef) -> bool {
+pub(super) fn is_pinned(asked: &ImageRef) -> bool {
     asked.digest.is_some() || asked.name.contains('@')
 }
 

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
 use swarm_model::{Actor, ImageRef, Service, ServiceSpec};
 
-use super::services::{about_data, about_image};
+use super::services::{about_data, about_image, is_pinned};
 use super::{OperationError, Operations};
 use crate::images::{AskRegistry, ImageError, ResolvedImage};
 
@@ -85,7 +85,10 @@ impl Operations {
         let Some(current) = current.filter(|current| is_same(image, &current.task.container.image)) else {
             return self.resolved(spec, asked).await;
         };
-        let newer = self.images.newer(&current.task.container.image, ask).await?;
+        let newer = match is_pinned(image) {
+            true => None,
+            false => self.images.newer(&current.task.container.image, ask).await?,
+        };
         let ResolvedImage { image, platforms } = newer.unwrap_or_else(|| ResolvedImage {
             image: current.task.container.image.clone(),
             platforms: current.task.placement.platforms.clone(),
@@ -98,6 +101,7 @@ impl Operations {
 
 /// Whether the same name is asked for, and no other content.
 fn is_same(asked: &ImageRef, current: &ImageRef) -> bool {
-    let digest = asked.digest.is_none() || asked.digest == current.digest;
+    let digest = asked.digest.as_deref().or_else(|| Some(asked.name.split_once('@')?.1));
+    let digest = digest.is_none() || digest == current.digest.as_deref();
     digest && ResolvedImage::name_of(&asked.name).is_some_and(|name| name == current.name)
 }

@@ -121,6 +121,41 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
 }
 
 #[test]
+fn an_image_is_built_on_that_of_another_service_and_a_pin_is_what_runs() {
+    let cluster = Cluster::start(1);
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &image]);
+    let shop = Application(&cluster);
+    let quick = "stop_signal: KILL, deploy: {update_config: {monitor: 300ms}}";
+    let compose = |worker: &str| {
+        format!(
+            "services:\n  app: {{build: app, image: 'shop/app:1', {quick}}}\n  base: {{build: base, image: shop/base, {quick}}}\n  \
+             worker: {{image: '{worker}', {quick}}}\n"
+        )
+    };
+    shop.write("compose.yaml", &compose("shop/app:1"));
+    shop.write("base/Dockerfile", "FROM busybox:1\nCOPY version /\n");
+    shop.write("base/version", "one");
+    shop.write("app/Dockerfile", "FROM shop/base\nRUN cat /version > /derived\n");
+    assert_eq!(shop.run(&["stack", "plan"]).code, 2);
+    shop.run_ok(&["up"]);
+    cluster.ctl_ok(&["image", "tag", "shop/app:1", "kept:1"]);
+    shop.write("base/version", "two");
+    let planned = shop.run(&["stack", "plan"]);
+    assert!(
+        planned.stdout.contains("service app") && planned.stdout.contains("service worker"),
+        "{planned:?}"
+    );
+    shop.run_ok(&["up"]);
+    assert_eq!(shop.shown("shop_worker.1", "/derived"), "two");
+    let first = cluster.ctl_ok(&["image", "ls", "-q", "kept"]);
+    shop.write("compose.yaml", &compose(&format!("shop/app:1@{}", first.trim())));
+    shop.run_ok(&["up"]);
+    assert_eq!(shop.shown("shop_worker.1", "/derived"), "one");
+    cluster.finish();
+}
+
+#[test]
 fn a_directory_that_git_tracks_is_content() {
     let cluster = Cluster::start(1);
     let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();

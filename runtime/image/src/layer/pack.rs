@@ -70,7 +70,7 @@ pub fn pack_layer(
         if may_begin_frame(&path, &found) {
             let plain = packing.archive.get_mut();
             plain.flush()?;
-            plain.get_mut().out.end_frame(MIN_FRAME_BYTES)?;
+            plain.get_mut().out.end_frame(if is_large(&found) { 1 } else { MIN_FRAME_BYTES })?;
         }
         packing.add(&there, &path, &found).map_err(at)?;
         if found.is_dir() {
@@ -96,7 +96,12 @@ pub fn pack_layer(
 fn may_begin_frame(path: &Path, found: &Metadata) -> bool {
     let mix = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(16_777_619);
     let hash = path.as_os_str().as_bytes().iter().fold(2_166_136_261, mix);
-    found.len() >= FRAME_BYTES as u64 || (hash >> 16) % 4 == 0
+    is_large(found) || (hash >> 16) % 4 == 0
+}
+
+/// It always begins a frame: whatever came before it in its first one would shift all its others.
+fn is_large(found: &Metadata) -> bool {
+    found.len() >= FRAME_BYTES as u64
 }
 
 /// Compresses what is written, in frames: see `frames`.

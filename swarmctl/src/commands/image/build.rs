@@ -107,6 +107,20 @@ async fn build_and_deploy(client: &Client, args: &BuildArgs) -> Result<()> {
     }
 }
 
+/// The images that a build begins with or copies from; none where it cannot be read, which the build will say.
+pub fn bases(args: &BuildArgs) -> Vec<String> {
+    read(BuildArgs { secret: Vec::new(), ..args.clone() })
+        .map(|(wanted, _)| dry_run::bases(&wanted))
+        .unwrap_or_default()
+}
+
+/// Has a build take exactly this version of one of its [`bases`].
+pub fn pin_base(args: &mut BuildArgs, base: &str, digest: &str) {
+    let (place, pinned) = (format!("{IMAGE_CONTEXT}{base}"), format!("{IMAGE_CONTEXT}{base}@{digest}"));
+    args.build_context.iter_mut().filter(|(_, it)| *it == place).for_each(|(_, it)| it.clone_from(&pinned));
+    args.build_context.push((base.to_owned(), pinned));
+}
+
 /// Builds several images, some at the same time. Each has a name for whoever watches. Answers their digests.
 pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Result<Vec<String>> {
     let (screen, is_only) = (Rc::default(), builds.len() == 1);
@@ -199,7 +213,7 @@ fn default_name(service: &v1::ServiceSpec, bases: &[String]) -> String {
     let has_it = image.source == swarm_model::PullSource::Cluster && is_it(&image.name);
     match has_it && !bases.iter().any(|base| is_it(base)) {
         true => service.name.clone(),
-        false => format!("localhost/{}", service.name.to_lowercase()),
+        false => format!("localhost/{}", service.name.to_lowercase().replace(['_', '.'], "-")),
     }
 }
 

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use swarm_compose::cluster::{Build, Content, Stack};
 use tempfile::NamedTempFile;
 
-use super::super::image::build::build_all;
+use super::super::image::build::{bases, build_all, pin_base};
 use super::super::task::{short_image, split_tag};
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 use crate::client::Client;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 
 /// What images are built for.
 pub enum Purpose<'a> {
@@ -36,19 +36,12 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, qui
         }
     }
     // Other services may run one of these images without building it.
-    let with_tag = |name: &str| {
-        let name = short_image(name);
-        if split_tag(&name).1.is_some() { name } else { name + ":latest" }
-    };
     for (name, member) in stack.services.iter().filter(|(_, member)| member.build.is_none()) {
-        let image = &member.spec.task.container.image;
-        let makes_it = |(_, args): &(String, BuildArgs)| {
-            args.tags.iter().any(|tag| with_tag(tag) == with_tag(&image.name))
-        };
-        let number =
-            builds.iter().position(makes_it).filter(|_| image.digest.is_none() && !image.name.contains('@'));
-        image_of.extend(number.map(|number| (name.clone(), number)));
+        image_of.extend(
+            maker(&builds, &member.spec.task.container.image.name).map(|number| (name.clone(), number)),
+        );
     }
+    let needs = needs(&builds);
     if let Purpose::Plan(drafts) = purpose {
         for (_, args) in &mut builds {
             // In the same repository, so that the deployment finds its steps.
@@ -56,14 +49,65 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, qui
             drafts.extend(args.tags.clone());
         }
     }
-    let built = build_all(client, builds).await?;
+    let built = build_in_order(client, builds, &needs).await?;
     for (name, number) in image_of {
         if let Some(member) = stack.services.get_mut(&name) {
             let image = &mut member.spec.task.container.image;
-            image.name = format!("{}@{}", image.name, built[number]);
+            image.name = format!("{}@{}", image.name, built[&number]);
         }
     }
     Ok(())
+}
+
+/// Which of the builds makes the image of that name.
+fn maker(builds: &[(String, BuildArgs)], image: &str) -> Option<usize> {
+    let with_tag = |name: &str| {
+        let name = short_image(name);
+        if split_tag(&name).1.is_some() { name } else { name + ":latest" }
+    };
+    let makes_it =
+        |(_, args): &(String, BuildArgs)| args.tags.iter().any(|tag| with_tag(tag) == with_tag(image));
+    builds.iter().position(makes_it).filter(|_| !image.contains('@'))
+}
+
+/// For each build, those of its bases that another one makes, and which.
+fn needs(builds: &[(String, BuildArgs)]) -> Vec<Vec<(String, usize)>> {
+    let of = |(own, (_, args)): (usize, &(String, BuildArgs))| {
+        // A repository is not fetched twice for it.
+        let bases = if builds.len() > 1 && args.path.is_dir() { bases(args) } else { Vec::new() };
+        let made = bases.into_iter().filter_map(|base| maker(builds, &base).map(|number| (base, number)));
+        made.filter(|(_, number)| *number != own).collect()
+    };
+    builds.iter().enumerate().map(of).collect()
+}
+
+/// Each after those that it needs, and on just what they made. Gives their digests.
+async fn build_in_order(
+    client: &Client,
+    builds: Vec<(String, BuildArgs)>,
+    needs: &[Vec<(String, usize)>],
+) -> Result<BTreeMap<usize, String>> {
+    let (mut waiting, mut built): (Vec<_>, BTreeMap<usize, String>) =
+        (builds.into_iter().enumerate().collect(), BTreeMap::new());
+    while !waiting.is_empty() {
+        let is_ready = |number: usize| needs[number].iter().all(|(_, maker)| built.contains_key(maker));
+        let (mut ready, later): (Vec<_>, Vec<_>) =
+            waiting.into_iter().partition(|(number, _)| is_ready(*number));
+        if ready.is_empty() {
+            let names: Vec<&str> = later.iter().map(|(_, (name, _))| name.as_str()).collect();
+            return Err(Failure::failed(format!(
+                "the images of {} are built from each other",
+                names.join(", ")
+            )));
+        }
+        for (number, (_, args)) in &mut ready {
+            needs[*number].iter().for_each(|(base, maker)| pin_base(args, base, &built[maker]));
+        }
+        let (numbers, builds): (Vec<_>, Vec<_>) = ready.into_iter().unzip();
+        built.extend(numbers.into_iter().zip(build_all(client, builds).await?));
+        waiting = later;
+    }
+    Ok(built)
 }
 
 fn arguments(image: &str, build: &Build, quiet: bool, texts: &mut Vec<NamedTempFile>) -> Result<BuildArgs> {

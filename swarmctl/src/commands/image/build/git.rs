@@ -16,12 +16,15 @@ fn check_out(address: &str, reference: &str, below: &str) -> Result<(TempDir, Pa
     let home = tempfile::tempdir()?;
     let top = home.path();
     git(top, &["init", "--quiet"])?;
-    git(top, &["fetch", "--quiet", "--depth=1", "--", address, reference])?;
+    // Submodules may be named relative to it.
+    git(top, &["remote", "add", "--", "origin", address])?;
+    git(top, &["fetch", "--quiet", "--depth=1", "--", "origin", reference])?;
     git(top, &["checkout", "--quiet", "FETCH_HEAD"])?;
     git(top, &["submodule", "--quiet", "update", "--init", "--recursive", "--depth=1"])?;
     // As for Docker, its history is no part of the files.
     std::fs::remove_dir_all(top.join(".git"))?;
-    let directory = top.join(below).canonicalize().ok().filter(|directory| directory.is_dir());
+    let directory =
+        top.join(below.trim_start_matches('/')).canonicalize().ok().filter(|directory| directory.is_dir());
     match directory.filter(|directory| top.canonicalize().is_ok_and(|top| directory.starts_with(top))) {
         Some(directory) => Ok((home, directory)),
         None => Err(Failure::failed(format!("{address} has no directory {below}"))),
@@ -38,7 +41,12 @@ fn parse(place: &str) -> Option<(&str, &str, &str)> {
 }
 
 fn git(directory: &Path, arguments: &[&str]) -> Result<()> {
-    let done = Command::new("git").arg("-C").arg(directory).args(arguments).output();
+    let mut git = Command::new("git");
+    // In a hook they name the operator's own repository.
+    for name in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_OBJECT_DIRECTORY", "GIT_COMMON_DIR"] {
+        git.env_remove(name);
+    }
+    let done = git.arg("-C").arg(directory).args(arguments).output();
     let done = done.map_err(|error| Failure::failed("git cannot be run").why(error.to_string()))?;
     if done.status.success() {
         return Ok(());
