@@ -141,6 +141,8 @@ fn change(options: &Options, cluster: Cluster) -> anyhow::Result<Report> {
         fs::write(source.join(number.to_string()), &content)?;
     }
     fs::write(source.join("Dockerfile"), "FROM base:1\nCOPY . /srv\n")?;
+    // What was written a moment ago is sent twice.
+    std::thread::sleep(Duration::from_secs(3));
     let build = ["image", "build", "-q", "-t", "web", source.to_str().context("a path in UTF-8")?];
     cluster.ctl_ok(&build);
     let replicas = options.nodes.to_string();

@@ -296,7 +296,13 @@ impl Admission<'_> {
         let others =
             self.store.services_on(&network.spec.name).filter(|it| current.is_none_or(|own| own.id != it.id));
         let lacking = |service: &Arc<Service>| {
-            let ServiceMode::Replicated { replicas } = service.spec.mode else { return 0 };
+            let replicas = match service.spec.mode {
+                ServiceMode::Replicated { replicas } => replicas,
+                ServiceMode::Global if service.spec.task.placement.constraints.is_empty() => {
+                    self.tasks_at_once(&service.spec)
+                }
+                ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => 0,
+            };
             let tasks = self.store.tasks_of_service(service.id);
             let placed =
                 tasks.filter(|task| task.outcome.is_none() && task.networks.contains_key(&network.id));

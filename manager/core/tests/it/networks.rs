@@ -206,7 +206,7 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
 fn a_task_went_on_waiting_for_an_address_that_a_service_had_given_back() {
     let mut world = World::with_agents(203, 1, 3);
     network(&mut world, "small", Some("10.9.0.0/29"));
-    // How many tasks a global service will have is not known beforehand.
+    // How many tasks a global service with constraints will have is not known beforehand.
     let mut late = ServiceSpec { mode: swarm_model::ServiceMode::Global, ..on("late", 2, &["small"]) };
     let constraint = swarm_model::Constraint::parse("node.labels.open==yes").expect("it is one");
     late.task.placement.constraints = vec![constraint];
@@ -227,6 +227,17 @@ fn a_task_went_on_waiting_for_an_address_that_a_service_had_given_back() {
         update(&mut world, (*specs::with_image(&on("idle", 0, &[]), &version.to_string())).clone());
     }
     world.wait_running("late", 2);
+}
+
+#[test]
+fn the_tasks_that_a_global_service_lacks_take_room() {
+    let mut world = World::with_agents(203, 1, 3);
+    network(&mut world, "small", Some("10.9.0.0/29"));
+    let mut waits = ServiceSpec { mode: swarm_model::ServiceMode::Global, ..on("waits", 1, &["small"]) };
+    waits.task.placement.platforms = vec![swarm_model::Platform { os: "linux".into(), arch: "s390x".into() }];
+    create(&mut world, waits);
+    let refused = world.command(CreateService { spec: Arc::new(on("web", 1, &["small"])), request_id: None });
+    assert!(format!("{refused:?}").contains("has 1 free addresses"), "{refused:?}");
 }
 
 #[test]
