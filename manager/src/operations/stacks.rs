@@ -82,7 +82,10 @@ impl Operations {
         ask: AskRegistry,
     ) -> Result<ServiceSpec, ImageError> {
         let image = &spec.task.container.image;
-        let Some(current) = current.filter(|current| is_same(image, &current.task.container.image)) else {
+        // One that has no digest stays so until registries are asked.
+        let stays =
+            |known: &ImageRef| is_same(image, known) && (known.digest.is_some() || ask == AskRegistry::No);
+        let Some(current) = current.filter(|current| stays(&current.task.container.image)) else {
             return self.resolved(spec, asked).await;
         };
         let newer = match is_pinned(image) {

@@ -222,3 +222,26 @@ fn a_step_has_the_operators_ssh_agent_sign_and_cannot_change_it() {
     assert_eq!(built.code, 0, "{built:?}\n{}", cluster.logs());
     cluster.finish();
 }
+
+#[test]
+fn the_files_of_a_repository_are_built() {
+    let cluster = Cluster::start(1);
+    let base = busybox_image("base:1").write(cluster.directory()).display().to_string();
+    cluster.ctl_ok(&["image", "load", "-i", &base]);
+    let source = cluster.directory().join("shop.git");
+    fs::create_dir(&source).expect("made");
+    fs::write(source.join("Dockerfile"), "FROM base:1\nCOPY . /src\nRUN test -s /src/Dockerfile\n")
+        .expect("written");
+    let script =
+        "git init -q && git add . && git -c user.name=x -c user.email=x@example.com commit -qm first";
+    assert!(Command::new("sh").args(["-c", script]).current_dir(&source).status().expect("sh").success());
+    let mut build = cluster.ctl_command(1, &["image", "build", "-t", "web", "git://nowhere/shop.git"]);
+    let instead = format!("url.file://{}/.insteadOf", cluster.directory().display());
+    build
+        .env("GIT_CONFIG_COUNT", "1")
+        .env("GIT_CONFIG_KEY_0", instead)
+        .env("GIT_CONFIG_VALUE_0", "git://nowhere/");
+    let built = build.output().expect("it runs");
+    assert!(built.status.success(), "{built:?}");
+    cluster.finish();
+}

@@ -148,10 +148,35 @@ fn an_image_is_built_on_that_of_another_service_and_a_pin_is_what_runs() {
     );
     shop.run_ok(&["up"]);
     assert_eq!(shop.shown("shop_worker.1", "/derived"), "two");
+    assert_eq!(shop.run(&["stack", "plan"]).code, 0);
+    assert_eq!(shop.run(&["stack", "plan", "--no-build"]).code, 0);
     let first = cluster.ctl_ok(&["image", "ls", "-q", "kept"]);
     shop.write("compose.yaml", &compose(&format!("shop/app:1@{}", first.trim())));
     shop.run_ok(&["up"]);
     assert_eq!(shop.shown("shop_worker.1", "/derived"), "one");
+    cluster.finish();
+}
+
+#[test]
+fn a_registrys_tag_is_looked_up_once_and_again_on_request() {
+    let options = swarm_tests::e2e::Options { nodes: 1, registry: true, ..Default::default() };
+    let cluster = Cluster::with(options);
+    let shop = Application(&cluster);
+    let push = |version| cluster.registry().push("web", "1", &demo_image("unused:1", version));
+    let compose = |image| {
+        format!(
+            "services: {{web: {{image: '{}/{image}', deploy: {{replicas: 0}}}}}}",
+            cluster.registry().host()
+        )
+    };
+    push("1");
+    shop.write("compose.yaml", &compose("wep:1"));
+    assert_eq!(shop.run(&["up"]).code, 1, "there is no such image");
+    shop.write("compose.yaml", &compose("web:1"));
+    shop.run_ok(&["up"]);
+    push("2");
+    assert_eq!(shop.run(&["stack", "plan"]).code, 0);
+    assert_eq!(shop.run(&["stack", "plan", "--pull", "always"]).code, 2);
     cluster.finish();
 }
 

@@ -295,8 +295,10 @@ async fn send(
     says: Says,
     window: Window,
 ) -> Result<Infallible> {
-    let listed = tokio::task::spawn_blocking(move || source.list()).await;
-    let listed = listed.map_err(|error| Failure::failed(error.to_string()))??;
+    let listed = tokio::task::spawn_blocking(move || (source.list(), source)).await;
+    // A repository's files go with it.
+    let (listed, _source) = listed.map_err(|error| Failure::failed(error.to_string()))?;
+    let listed = listed?;
     // The build has ended before it needed files.
     let Ok(there) = there.await else { return std::future::pending().await };
     let (pieces, mut archive) = mpsc::channel(MAX_PIECES);

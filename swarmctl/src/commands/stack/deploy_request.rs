@@ -40,9 +40,17 @@ pub fn spec(name: &str, stack: &cluster::Stack) -> Result<v1::StackSpec> {
             .why(format!("at most {} MiB are sent along with a deployment", MAX_TOTAL_BYTES >> 20))
             .next("have large ones copied into an image (build:), or mount a directory of them that a service may write to"));
     }
+    let service = |member: &cluster::Member| {
+        let mut spec = v1::ServiceSpec::from(&member.spec);
+        // No digest does not mean here that none is wanted.
+        if let Some(image) = spec.task.as_mut().and_then(|task| task.container.as_mut()?.image.as_mut()) {
+            image.no_resolve = false;
+        }
+        spec
+    };
     Ok(v1::StackSpec {
         name: name.to_owned(),
-        services: stack.services.values().map(|member| (&member.spec).into()).collect(),
+        services: stack.services.values().map(service).collect(),
         networks: stack.networks.iter().map(network).collect(),
         volumes: stack.volumes.iter().map(volume).collect(),
         files,

@@ -42,6 +42,7 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, qui
         );
     }
     let needs = needs(&builds);
+    let is_plan = matches!(purpose, Purpose::Plan(_));
     if let Purpose::Plan(drafts) = purpose {
         for (_, args) in &mut builds {
             // In the same repository, so that the deployment finds its steps.
@@ -49,22 +50,23 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, qui
             drafts.extend(args.tags.clone());
         }
     }
-    let built = build_in_order(client, builds, &needs).await?;
+    let built = build_in_order(client, builds, &needs, is_plan).await?;
     for (name, number) in image_of {
         if let Some(member) = stack.services.get_mut(&name) {
             let image = &mut member.spec.task.container.image;
-            image.name = format!("{}@{}", image.name, built[&number]);
+            image.name = format!("{}@{}", with_tag(&image.name), built[&number]);
         }
     }
     Ok(())
 }
 
+fn with_tag(name: &str) -> String {
+    let name = short_image(name);
+    if split_tag(&name).1.is_some() { name } else { name + ":latest" }
+}
+
 /// Which of the builds makes the image of that name.
 fn maker(builds: &[(String, BuildArgs)], image: &str) -> Option<usize> {
-    let with_tag = |name: &str| {
-        let name = short_image(name);
-        if split_tag(&name).1.is_some() { name } else { name + ":latest" }
-    };
     let makes_it =
         |(_, args): &(String, BuildArgs)| args.tags.iter().any(|tag| with_tag(tag) == with_tag(image));
     builds.iter().position(makes_it).filter(|_| !image.contains('@'))
@@ -86,6 +88,7 @@ async fn build_in_order(
     client: &Client,
     builds: Vec<(String, BuildArgs)>,
     needs: &[Vec<(String, usize)>],
+    is_plan: bool,
 ) -> Result<BTreeMap<usize, String>> {
     let (mut waiting, mut built): (Vec<_>, BTreeMap<usize, String>) =
         (builds.into_iter().enumerate().collect(), BTreeMap::new());
@@ -100,7 +103,8 @@ async fn build_in_order(
                 names.join(", ")
             )));
         }
-        for (number, (_, args)) in &mut ready {
+        // In a plan the bases' tags have not moved.
+        for (number, (_, args)) in ready.iter_mut().filter(|_| is_plan) {
             needs[*number].iter().for_each(|(base, maker)| pin_base(args, base, &built[maker]));
         }
         let (numbers, builds): (Vec<_>, Vec<_>) = ready.into_iter().unzip();
