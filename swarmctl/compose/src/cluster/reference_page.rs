@@ -11,7 +11,7 @@ const HEAD: &str = "\
 # Compose files
 
 `swarmctl up` runs the application of the Compose file here, or above, on the cluster. It reads what `docker compose config` reads, in the same way:
-`.env`, several files, `extends`, `include`, profiles. `swarmctl stack plan` shows what would change, `swarmctl stack config` what the files come to.
+`.env`, several files, `extends`, `include`, profiles. `swarmctl stack plan` shows what would change (it builds, and moves no tag), `swarmctl stack config` what the files come to.
 
 What is different from one machine:
 
