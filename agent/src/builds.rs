@@ -396,7 +396,7 @@ impl Build {
                 }
                 if !copy.sources.is_empty() {
                     let source = self.open(&copy.from, done, scratch)?;
-                    for found in copy::select(&source, copy)? {
+                    for found in copy::select(&source, copy, &|| self.proceed())? {
                         digester.add(&source, &found.path, &copy::excluded(copy)?)?;
                     }
                 }
@@ -439,12 +439,18 @@ impl Build {
     }
 
     /// Waits for who is told: his reading limits how much there is to be held.
-    fn tell(&self, mut event: BuildEvent) -> Result<(), BuildError> {
+    fn tell(&self, event: BuildEvent) -> Result<(), BuildError> {
+        self.tell_unless(event, || false)
+    }
+
+    /// The same, but he misses it if he has no room for it by the time that it `is_late`.
+    fn tell_unless(&self, mut event: BuildEvent, is_late: impl Fn() -> bool) -> Result<(), BuildError> {
         loop {
             self.proceed().map_err(|_| BuildError::Cancelled)?;
             match self.events.try_send(event) {
                 Ok(()) => return Ok(()),
                 Err(mpsc::error::TrySendError::Closed(_)) => return Err(BuildError::Cancelled),
+                Err(mpsc::error::TrySendError::Full(_)) if is_late() => return Ok(()),
                 Err(mpsc::error::TrySendError::Full(back)) => event = back,
             }
             std::thread::sleep(EVENT_PAUSE);

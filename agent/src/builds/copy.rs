@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, OFlags, fstat};
+use rustix::fs::{AtFlags, FileType, OFlags, fstat, statat};
 use rustix::io::Errno;
 use swarm_build::{Copy, CopyFrom, Ignore, InlineFile, Pattern};
 use swarm_image::{LayerError, unpack_archive};
@@ -31,8 +31,12 @@ pub(super) struct Selected {
     kept: Option<PathBuf>,
 }
 
-/// What the instruction takes, in the order in which it is written.
-pub(super) fn select(root: &MergedLayers, copy: &Copy) -> Result<Vec<Selected>, Failed> {
+/// What the instruction takes, in the order in which it is written. An error of `proceed` ends the search.
+pub(super) fn select(
+    root: &MergedLayers,
+    copy: &Copy,
+    proceed: &dyn Fn() -> io::Result<()>,
+) -> Result<Vec<Selected>, Failed> {
     let mut all = Vec::new();
     for source in &copy.sources {
         let (above, pattern) = match source.split_once("/./") {
@@ -40,12 +44,12 @@ pub(super) fn select(root: &MergedLayers, copy: &Copy) -> Result<Vec<Selected>, 
             _ => (PathBuf::new(), source.as_str()),
         };
         let parts: Vec<&str> = pattern.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-        let mut found = BTreeSet::new();
-        search(root, above.clone(), &parts, copy.parents, &mut found)?;
-        if found.is_empty() && !source.contains(['*', '?', '[']) {
+        let mut search = Search { root, has_any_depth: copy.parents, proceed, found: BTreeSet::new() };
+        search.below(above.clone(), &parts)?;
+        if search.found.is_empty() && !source.contains(['*', '?', '[']) {
             return Err(format!("{source:?}: not found; is it excluded by .dockerignore?").into());
         }
-        all.extend(found.into_iter().map(|path| {
+        all.extend(search.found.into_iter().map(|path| {
             let kept = copy.parents.then(|| path.strip_prefix(&above).unwrap_or(&path).to_owned());
             Selected { path, kept }
         }));
@@ -53,44 +57,53 @@ pub(super) fn select(root: &MergedLayers, copy: &Copy) -> Result<Vec<Selected>, 
     Ok(all)
 }
 
-fn search(
-    root: &MergedLayers,
-    path: PathBuf,
-    parts: &[&str],
-    doubled: bool,
-    found: &mut BTreeSet<PathBuf>,
-) -> Result<(), Failed> {
-    let Some((part, rest)) = parts.split_first() else {
-        if found.len() >= MATCHES_LIMIT {
-            return Err(format!("its patterns match more than {MATCHES_LIMIT} paths").into());
+/// For the paths that one pattern names.
+struct Search<'a> {
+    root: &'a MergedLayers,
+    /// `**` stands for any number of directories.
+    has_any_depth: bool,
+    proceed: &'a dyn Fn() -> io::Result<()>,
+    found: BTreeSet<PathBuf>,
+}
+
+impl Search<'_> {
+    fn below(&mut self, path: PathBuf, parts: &[&str]) -> Result<(), Failed> {
+        (self.proceed)()?;
+        let Some((part, rest)) = parts.split_first() else {
+            if self.found.len() >= MATCHES_LIMIT {
+                return Err(format!("its patterns match more than {MATCHES_LIMIT} paths").into());
+            }
+            if open(self.root, &path, OFlags::PATH).is_ok() {
+                self.found.insert(path);
+            }
+            return Ok(());
+        };
+        let any_depth = self.has_any_depth && *part == "**";
+        let pattern = Pattern::of_source(part)?;
+        if let Some(name) = pattern.literal() {
+            return self.below(path.join(name), rest);
         }
-        if open(root, &path, OFlags::PATH).is_ok() {
-            found.insert(path);
+        if any_depth && !rest.is_empty() {
+            self.below(path.clone(), rest)?;
         }
-        return Ok(());
-    };
-    let any_depth = doubled && *part == "**";
-    let pattern = Pattern::of_source(part)?;
-    if let Some(name) = pattern.literal() {
-        return search(root, path.join(name), rest, doubled, found);
-    }
-    if any_depth && !rest.is_empty() {
-        search(root, path.clone(), rest, doubled, found)?;
-    }
-    let directory = match open(root, &path, OFlags::RDONLY | OFlags::DIRECTORY) {
-        Ok(directory) => directory,
-        Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
-        Err(error) => return Err(io::Error::from(error).into()),
-    };
-    for name in entries(&directory)? {
-        let name = name.to_string_lossy();
-        if any_depth {
-            search(root, path.join(&*name), if rest.is_empty() { rest } else { parts }, doubled, found)?;
-        } else if pattern.matches(&name) {
-            search(root, path.join(&*name), rest, doubled, found)?;
+        let directory = match open(self.root, &path, OFlags::RDONLY | OFlags::DIRECTORY) {
+            Ok(directory) => directory,
+            Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
+            Err(error) => return Err(io::Error::from(error).into()),
+        };
+        for name in entries(&directory)? {
+            let text = name.to_string_lossy();
+            if any_depth && !rest.is_empty() {
+                // Not through links: packages of a workspace lead to each other.
+                if kind(&statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW)?) == FileType::Directory {
+                    self.below(path.join(&*text), parts)?;
+                }
+            } else if any_depth || pattern.matches(&text) {
+                self.below(path.join(&*text), rest)?;
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
 pub(super) fn excluded(copy: &Copy) -> Result<Ignore, Failed> {
@@ -125,7 +138,7 @@ impl Build {
         };
         if !copy.sources.is_empty() {
             let source = self.open(&copy.from, done, scratch)?;
-            for selected in select(&source, copy)? {
+            for selected in select(&source, copy, &|| self.proceed())? {
                 put(&mut copier, &source, &selected, copy, scratch)?;
             }
         }

@@ -21,6 +21,7 @@ use swarm_runtime::{
     Confidential, Container, ContainerSpec, EtcFiles, Exit, GivenFile, MergedLayers, Mount, Network, Outcome,
     Resources, Runtime,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::copy_tree::{Copier, Dress, open};
 use super::ssh::{MAX_SOCKETS, Socket};
@@ -40,7 +41,7 @@ const MEMORY_KEPT_PART: u64 = 4;
 const CPU_SHARES: u64 = 512;
 /// When memory runs out, builds end before tasks do.
 const OOM_SCORE: i32 = 500;
-/// Between two looks for output: short for the eye.
+/// Between two looks for output and room: short for the eye.
 const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 /// Of an event's line.
@@ -180,41 +181,68 @@ impl Build {
             last: VecDeque::new(),
             begun: String::new(),
         };
-        let begun = Instant::now();
-        loop {
-            let shim = container.shim_pidfd();
-            let has_ended = poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], Some(&LOOK_EVERY))? > 0;
-            self.pass_on(step, &mut output)?;
-            let reason = if has_ended {
-                match container.exit_status().map_err(|error| chain(&error))? {
-                    Some(Outcome::Exited(Exit { code: 0, .. })) => return Ok(()),
-                    Some(Outcome::Exited(Exit { oom: true, .. })) => {
-                        "killed by the kernel: it needs more memory than this node gives to builds".to_owned()
-                    }
-                    Some(Outcome::Exited(Exit { code, .. })) => format!("ended with exit code {code}"),
-                    Some(Outcome::Lost) | None => "it was killed from outside".to_owned(),
-                }
-            } else if begun.elapsed() > TIME_LIMIT {
-                format!("it did not end within {} hours", TIME_LIMIT.as_secs() / 3600)
-            } else if let Some(shortage) = self.store.shortage()? {
-                // It would go on writing while room is made.
-                container.kill().map_err(|error| chain(&error))?;
-                match self.store.ensure_room() {
-                    Ok(()) => format!("{shortage}; what earlier builds left was removed: build again"),
-                    Err(_) => shortage,
-                }
-            } else {
-                continue;
-            };
-            return Err(Failed { reason, output: output.last });
+        // Output waits for whoever reads it, and may have no end. The limits hold meanwhile.
+        let stopped = CancellationToken::new();
+        let (passed, guarded) = std::thread::scope(|scope| {
+            let guard = std::thread::Builder::new().name("build-guard".to_owned());
+            let guard = guard.spawn_scoped(scope, || self.guard(container, &stopped))?;
+            let passed = self.pass_all(step, container, &mut output, &stopped);
+            stopped.cancel();
+            io::Result::Ok((passed, guard.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
+        })?;
+        if let Err(failed) = guarded {
+            return Err(Failed { output: output.last, ..failed });
         }
+        passed?;
+        let reason = match container.exit_status().map_err(|error| chain(&error))? {
+            Some(Outcome::Exited(Exit { code: 0, .. })) => return Ok(()),
+            Some(Outcome::Exited(Exit { oom: true, .. })) => {
+                "killed by the kernel: it needs more memory than this node gives to builds".to_owned()
+            }
+            Some(Outcome::Exited(Exit { code, .. })) => format!("ended with exit code {code}"),
+            Some(Outcome::Lost) | None => "it was killed from outside".to_owned(),
+        };
+        Err(Failed { reason, output: output.last })
     }
 
-    fn pass_on(&self, step: usize, output: &mut Output) -> Result<(), Failed> {
-        loop {
+    /// Ends a command that takes too long, or the last room on the disk.
+    fn guard(&self, container: &Container, stopped: &CancellationToken) -> Result<(), Failed> {
+        let stop = stopped.clone().drop_guard();
+        let begun = Instant::now();
+        while !has_ended(container)? && !stopped.is_cancelled() {
+            if begun.elapsed() > TIME_LIMIT {
+                return Err(format!("it did not end within {} hours", TIME_LIMIT.as_secs() / 3600).into());
+            }
+            if let Some(shortage) = self.store.shortage()? {
+                // It would go on writing while room is made.
+                container.kill().map_err(|error| chain(&error))?;
+                return Err(Failed::from(match self.store.ensure_room() {
+                    Ok(()) => format!("{shortage}; what earlier builds left was removed: build again"),
+                    Err(_) => shortage,
+                }));
+            }
+        }
+        stop.disarm();
+        Ok(())
+    }
+
+    /// Until the command has ended and all is told, or it is `stopped`.
+    fn pass_all(
+        &self,
+        step: usize,
+        container: &Container,
+        output: &mut Output,
+        stopped: &CancellationToken,
+    ) -> Result<(), Failed> {
+        let mut is_last = false;
+        while !stopped.is_cancelled() {
+            self.proceed()?;
             let entries = output.reader.read_batch().map_err(|error| chain(&error))?;
             if entries.is_empty() {
-                return Ok(self.proceed()?);
+                if is_last {
+                    break;
+                }
+                is_last = has_ended(container)?;
             }
             for entry in entries {
                 if output.begun.len() < LINE_BYTES {
@@ -228,9 +256,11 @@ impl Build {
                     output.last.pop_front();
                 }
                 output.last.push_back(line.clone());
-                self.tell(BuildEvent::Output { step, line }).map_err(|error| error.to_string())?;
+                self.tell_unless(BuildEvent::Output { step, line }, || stopped.is_cancelled())
+                    .map_err(|error| error.to_string())?;
             }
         }
+        Ok(())
     }
 
     /// Without secrets, each line of them.
@@ -385,6 +415,12 @@ impl Build {
         fs::set_permissions(cache, fs::Permissions::from_mode(mode))?;
         Ok(())
     }
+}
+
+/// Waits for that until it is time for the next look.
+fn has_ended(container: &Container) -> io::Result<bool> {
+    let shim = container.shim_pidfd();
+    Ok(poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], Some(&LOOK_EVERY))? > 0)
 }
 
 struct Output {

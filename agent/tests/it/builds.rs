@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_agent::{BuildError, BuildEvent, BuildRequest, BuiltImage, Executor};
 use swarm_image::{ContentStore, ImageManifest, LayerStore, Platform, archive};
@@ -111,7 +113,34 @@ impl Built {
 }
 
 pub fn with_builder<F: Future<Output = ()>>(test: impl FnOnce(Arc<Builder>) -> F + Send) {
+    with_builder_on(|_| (), test);
+}
+
+/// The agent's directory in memory, so small that a command can fill it.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn of(host: &Host) -> Self {
+        fs::create_dir(host.directory()).unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=512m", "tmpfs"]).arg(host.directory());
+        assert!(mount.status().unwrap().success());
+        Self(host.directory())
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+fn with_builder_on<D, F: Future<Output = ()>>(
+    disk: impl FnOnce(&Host) -> D + Send,
+    test: impl FnOnce(Arc<Builder>) -> F + Send,
+) {
     on_host(|host| async move {
+        let _disk = disk(&host);
         let image = busybox_image(&host.content());
         let mut manager = Manager::start(Some(host.content())).await;
         let open_port = HostPort { protocol: Protocol::Tcp, published: PORT };
@@ -364,7 +393,43 @@ fn a_cancelled_build_ends_its_command_and_leaves_nothing() {
         let build = tokio::spawn(builder.host.executor().build(request, events, cancel.clone()));
         while told.recv().await.unwrap() != (BuildEvent::Output { step: 1, line: "up".to_owned() }) {}
         cancel.cancel();
-        let ended = tokio::time::timeout(std::time::Duration::from_secs(10), build).await.unwrap().unwrap();
+        let ended = tokio::time::timeout(Duration::from_secs(10), build).await.unwrap().unwrap();
         assert!(matches!(ended, Err(BuildError::Cancelled)), "{ended:?}");
+    });
+}
+
+#[test]
+fn a_command_whose_output_nobody_read_filled_the_disk() {
+    with_builder_on(SmallDisk::of, |builder| async move {
+        let (events, mut told) = mpsc::channel(4);
+        let fill = "busybox dd if=/dev/zero of=/filler bs=1M count=500";
+        let request = builder.request(&format!("FROM busybox\nRUN busybox seq 1000; {fill}; sleep 1000\n"));
+        let before = builder.host.cgroups();
+        let build = tokio::spawn(builder.host.executor().build(request, events, CancellationToken::new()));
+        while !matches!(told.recv().await.unwrap(), BuildEvent::Output { .. }) {}
+        let has_gone = async {
+            while builder.host.cgroups() != before {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), has_gone).await.expect("the command is ended");
+        while told.recv().await.is_some() {}
+        let failure = build.await.unwrap().map(drop).unwrap_err().to_string();
+        assert!(failure.contains("the disk is nearly full"), "{failure}");
+    });
+}
+
+#[test]
+fn a_search_at_any_depth_went_round_packages_that_lead_to_each_other() {
+    with_builder(|builder| async move {
+        for (package, other) in [("a", "b"), ("b", "a")] {
+            let directory = builder.context().join(package);
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join("lock"), package).unwrap();
+            symlink(format!("../{other}"), directory.join("uses")).unwrap();
+        }
+        let built = builder.build(builder.request("FROM busybox\nCOPY --parents **/lock /app/\n")).await;
+        assert_eq!([built.read("app/a/lock"), built.read("app/b/lock")], ["a", "b"]);
+        assert_eq!(fs::read_dir(built.path("app/a")).unwrap().count(), 1);
     });
 }
