@@ -10,7 +10,7 @@ const WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Failures of one service revision within [`WINDOW`] that make a node the last choice for it.
 const LIMIT: u32 = 5;
 /// So do failures of so many revisions of the service, of which each may have tried only once before its update was given up:
-/// then it is rather the node.
+/// then it is rather the node, unless that happened on other nodes as well.
 const REVISION_LIMIT: usize = 2;
 /// Failures remembered, the oldest ones forgotten first: 333 per second over the window, some 12 MB.
 const MAX_REMEMBERED: usize = 100_000;
@@ -58,12 +58,14 @@ impl Failures {
         let failed = self.counts.range((service, node(0), 0)..=(service, node(u128::MAX), u64::MAX));
         let failed: Vec<(NodeId, u64, u32)> =
             failed.map(|((_, node, revision), count)| (*node, *revision, *count)).collect();
-        let by_node = failed.chunk_by(|(one, ..), (other, ..)| one == other);
+        let by_node = || failed.chunk_by(|(one, ..), (other, ..)| one == other);
+        let has_many = |of_node: &[(NodeId, u64, u32)]| of_node.len() >= REVISION_LIMIT;
+        let is_one_node = by_node().filter(|of_node| has_many(of_node)).count() == 1;
         let is_failing = |of_node: &&[(NodeId, u64, u32)]| {
-            of_node.len() >= REVISION_LIMIT
+            is_one_node && has_many(of_node)
                 || of_node.iter().any(|(_, failed, count)| *failed == revision && *count >= LIMIT)
         };
-        by_node.filter(is_failing).map(|of_node| of_node[0].0).collect()
+        by_node().filter(is_failing).map(|of_node| of_node[0].0).collect()
     }
 }
 
@@ -101,6 +103,16 @@ mod tests {
         failures.record(service, 8, bad, seconds(2));
         assert_eq!(failures.failing(service, 9), [bad]);
         assert_eq!(failures.failing(ServiceId::from_u128(2), 9), []);
+    }
+
+    #[test]
+    fn two_broken_revisions_sent_all_tasks_to_the_node_that_had_not_tried_them() {
+        let service = ServiceId::from_u128(1);
+        let mut failures = Failures::default();
+        for (revision, node) in [(7, 2), (7, 3), (8, 2), (8, 3)] {
+            failures.record(service, revision, NodeId::from_u128(node), seconds(1));
+        }
+        assert_eq!(failures.failing(service, 9), []);
     }
 
     #[test]

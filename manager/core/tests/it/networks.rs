@@ -222,6 +222,8 @@ fn a_task_went_on_waiting_for_an_address_that_a_service_had_given_back() {
     world.wait_running("late", 1);
     world.run_for(Duration::from_secs(5));
     assert_eq!(world.running("late").len(), 1);
+    let said: Vec<String> = world.tasks("late").into_iter().map(|view| view.status.message).collect();
+    assert!(said.iter().any(|it| it.contains("network small has no free address")), "{said:?}");
     // It keeps its address for as long as it could be rolled back to the network.
     for version in 0..20 {
         update(&mut world, (*specs::with_image(&on("idle", 0, &[]), &version.to_string())).clone());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use swarm_model::{NetworkId, NodeId, NodeState, ServiceSpec, TaskId};
+use swarm_model::{Network, NetworkId, NodeId, NodeState, ServiceSpec, TaskId};
 
 use super::Draft;
 use crate::leader::Leader;
@@ -27,6 +27,10 @@ pub(super) enum Lack {
     Chosen(NetworkId, Ipv4Addr),
 }
 
+pub(super) fn no_address_in(network: &Network) -> String {
+    format!("network {} has no free address; a new one with a larger --subnet has more", network.spec.name)
+}
+
 impl Leader {
     /// A task for which its node or a network has no address is not placed; why is what comes back.
     pub(super) fn allocate(
@@ -40,11 +44,7 @@ impl Leader {
         for (task, node) in placed {
             if let Some(network) = draft.addresses.full_network(spec, draft.store, draft.claims) {
                 self.plan.scheduler.remove_task(task);
-                let reason = format!(
-                    "network {} has no free address; a new one with a larger --subnet has more",
-                    network.spec.name
-                );
-                refusal = Some(Full::Network(reason, Lack::AnyIn(network.id)));
+                refusal = Some(Full::Network(no_address_in(network), Lack::AnyIn(network.id)));
                 continue;
             }
             if let Some(full) = self.awaited_address(spec, draft.store) {

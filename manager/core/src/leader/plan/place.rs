@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_model::{HostPort, NodeId, Service, ServiceId, ServiceSpec, Task, TaskId, Volume};
 
 use super::Draft;
-use super::allocate::{Full, Places};
+use super::allocate::{Full, Places, no_address_in};
 use super::plan_state::host_ports;
 use crate::leader::Leader;
 use crate::orchestrator;
@@ -70,7 +70,11 @@ impl Leader {
         let only = store.bound_node(service, task.revision, task.slot)?;
         let refusal = self.plan.scheduler.explain(&request(service, task.revision, &ports, Some(only), &[])?);
         let refusal = Refusal { is_global: true, ..refusal };
-        (!refusal.excluded.is_empty()).then(|| Refused::ByNodes(refusal).reason(&service.spec.name))
+        if !refusal.excluded.is_empty() {
+            return Some(Refused::ByNodes(refusal).reason(&service.spec.name));
+        }
+        let mut networks = store.networks_of(service.revisions.get(&task.revision)?);
+        networks.find(|network| store.free_addresses(network) == 0).map(|it| Reason::of(no_address_in(it)))
     }
 
     /// What keeps such tasks from each node, now.
