@@ -7,6 +7,8 @@ pub fn of_docker(command: &str) -> Option<&'static str> {
         "logs" => "swarmctl stack logs, or swarmctl service logs SERVICE",
         "build" => "swarmctl image build -t NAME .",
         "images" | "load" | "pull" | "rmi" => "swarmctl image ls, load, pull or rm",
+        "push" | "save" | "tag" | "history" => "swarmctl image push, save, tag or history",
+        "login" | "logout" => "swarmctl registry login REGISTRY, or logout",
         "inspect" => "swarmctl service, node or task inspect NAME",
         "info" | "swarm" => "swarmctl cluster --help",
         "create" | "start" | "stop" | "restart" | "rm" | "kill" | "scale" | "update" => {
@@ -40,6 +42,14 @@ pub fn argument_of_docker(argument: &str) -> Option<(&'static str, &'static str)
         "--no-deps" => {
             ("is not there: services that did not change are left alone", "the same command without it")
         }
+        "--push" => (
+            "is not there: what is built is in the cluster's store, and needs no registry to run",
+            "the same command without it; then swarmctl image push NAME",
+        ),
+        "--cache-from" | "--cache-to" => {
+            ("is not there: the node that builds keeps the steps", "the same command without it")
+        }
+        "--iidfile" => ("is not there", "swarmctl image build -q … > FILE"),
         "--rmi" => ("is not there: images are the cluster's", "swarmctl image prune"),
         _ => return None,
     })

@@ -66,7 +66,7 @@ pub struct BuildArgs {
     /// Docker's habit; the image is always in the cluster's store
     #[arg(long, hide = true)]
     pub load: bool,
-    /// Docker's habit; a registry is always asked what the tag of a base image means
+    /// Docker's habit; a registry is always asked what the tag of a base image means, unless the cluster has a copy: that is then said
     #[arg(long, hide = true)]
     pub pull: bool,
 }

@@ -227,6 +227,13 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
     let service = change_as(client, name, edit, true).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
     let now = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.image.as_ref());
+    if service.spec.as_ref().is_some_and(|spec| spec.follow_tag)
+        && let Some((before, now)) = before.as_ref().zip(now)
+        && let [before, now] = [before, now].map(|image| super::task::short_image(&image.name))
+        && before != now
+    {
+        eprintln!("warning: {name} follows {now} from now on, and no longer {before}");
+    }
     if goal == Goal::Running && now == before.as_ref() && !wait.quiet {
         eprintln!("{name}: unchanged, it runs this image already");
     }

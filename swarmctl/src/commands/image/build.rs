@@ -143,7 +143,11 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     let mut ahead = pin!(prefetch::fetch(client, args.deploy.clone(), layers));
     let agents = ssh::Agents::open(&args.ssh).await?;
     let service = args.deploy.clone().filter(|_| args.tags.is_empty());
+    let wants_newest = args.pull;
     let (mut wanted, source) = read(args)?;
+    if wants_newest {
+        warn_of_copies(client, dry_run::bases(&wanted), drawing).await;
+    }
     if let Some(service) = service {
         let spec = client.services().get(v1::GetServiceRequest { service }).await?.into_inner().spec;
         wanted.names.push(default_name(&spec.unwrap_or_default(), &dry_run::bases(&wanted)));
@@ -200,6 +204,17 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     };
     drawing.finish();
     Ok(built)
+}
+
+/// The cluster's store goes before registries. Its copies are not renewed on the side: services may follow their tags.
+async fn warn_of_copies(client: &Client, bases: Vec<String>, drawing: &mut Drawing) {
+    for name in bases.into_iter().filter(|name| !name.contains('@')) {
+        if client.images().inspect(v1::InspectImageRequest { name: name.clone() }).await.is_ok() {
+            drawing.say(&format!(
+                "warning: --pull does not renew {name}, which is in the cluster's store: `swarmctl image pull {name}` does"
+            ));
+        }
+    }
 }
 
 /// For the image of a service. The cluster's store goes before registries, so a service `nginx` must not give its image that name, unless
