@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use swarm_model::Protocol;
 
 use crate::netlink::{Attribute, Attributes, Batch, IpFamily, NetlinkError, Socket};
+use crate::sysctl::Sysctl;
 
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;
@@ -49,10 +50,11 @@ const TRANSLATED: u32 = 1 << 5;
 /// client's port meanwhile to the same backend. After one second, that attempt's first or second repetition is balanced anew.
 /// For the calling thread's namespace, once the kernel tracks connections anywhere. What somebody else has set stays.
 pub fn forget_resets_soon() {
-    const SETTING: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close";
+    const SETTING: &str = "net/netfilter/nf_conntrack_tcp_timeout_close";
     const KERNELS_OWN: &str = "10";
-    let is_chosen = std::fs::read_to_string(SETTING).is_ok_and(|seconds| seconds.trim() != KERNELS_OWN);
-    if !is_chosen && let Err(error) = std::fs::write(SETTING, "1") {
+    let set =
+        |sysctl: Sysctl| if sysctl.get(SETTING)? == KERNELS_OWN { sysctl.set(SETTING, "1") } else { Ok(()) };
+    if let Err(error) = Sysctl::open().and_then(set) {
         tracing::debug!(%error, "cannot set {SETTING}");
     }
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::error::OpenError;
+use crate::neighbour_tables;
 use crate::netlink::{NetlinkError, Socket, Subsystem, address, link, rule};
 use crate::nft::{Family, read};
 use crate::node::{TABLE, TUNNEL, foreign_firewalls, kernel_features};
@@ -46,6 +47,10 @@ fn missing(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<String>, Ne
         (!tunnel.up, "the device sw-mesh is down"),
         (rules.is_empty(), "the routing rules of protocol 83 are gone"),
         (tables.is_empty(), "the firewall's table inet swarm is gone"),
+        (
+            neighbour_tables::are_small(),
+            "the kernel's tables of neighbours are too small for many tasks (gc_thresh2 and gc_thresh3 of net.ipv4.neigh.default, or of IPv6)",
+        ),
     ];
     Ok(parts.into_iter().filter(|(lacks, _)| *lacks).map(|(_, text)| text.to_owned()).collect())
 }

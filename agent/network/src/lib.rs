@@ -21,12 +21,14 @@ mod host_checks;
 mod ip_protocol;
 mod listeners;
 mod mesh;
+mod neighbour_tables;
 mod netlink;
 mod netns;
 mod nft;
 mod node;
 mod overlay;
 mod sys;
+mod sysctl;
 pub mod tunnels;
 
 pub use address_plan::{AddressPlan, PlanError};

@@ -33,7 +33,7 @@ const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 /// Where they have IPv6 addresses besides.
 const IPV6: &str = "fd00:9::/64";
 /// One for each way. Two ways to one port share the client's ports: after some 30,000 connections the kernel searches for free ones.
-const PORTS: Range<u16> = 80..88;
+const PORTS: Range<u16> = 80..90;
 const CHANGES: u8 = 200;
 
 #[derive(Debug, clap::Args)]
@@ -103,29 +103,29 @@ fn measure(hosts: &DevNetwork, options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// From outside through the first node to the task on the second one. HAProxy goes to the second one's port, and needs no tunnel.
+/// From outside through the first node to the task on the second one. HAProxy goes to the second one's port, and needs no tunnel;
+/// then to the task itself, through the same tunnel as the mesh.
 fn mesh_to_haproxy(
     hosts: &DevNetwork,
     nodes: [&NodeNetwork; 2],
     options: &Options,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let [proxied, published] = [8081, 8080].map(|port| SocketAddr::from((hosts.address(1), port)));
+    let [published, proxied, published_too, tunnelled] =
+        [8080, 8081, 8083, 8084].map(|port| SocketAddr::from((hosts.address(1), port)));
     let second = SocketAddr::from((hosts.address(2), 8082));
-    let lead = |from: SocketAddr, to| {
-        ((Protocol::Tcp, from.port()), vec![SocketAddrV4::new(gateway_address(2, 0), to)])
-    };
-    let ports = [lead(published, PORTS.end - 1), lead(second, PORTS.end - 2)].into();
+    let task = |from_last| SocketAddrV4::new(gateway_address(2, 0), PORTS.end - from_last);
+    let lead = |from: SocketAddr, to| ((Protocol::Tcp, from.port()), vec![task(to)]);
+    let ports = [lead(published, 1), lead(second, 2), lead(published_too, 3)].into();
     let mesh = Mesh { ports, ..mesh(hosts) };
     for node in nodes {
         node.apply_mesh(&mesh)?;
     }
     let mut config = tempfile::NamedTempFile::new()?;
-    let timeouts = "timeout connect 3s\ntimeout client 1m\ntimeout server 1m";
-    writeln!(
-        config,
-        "global\nmaxconn 4096\nlisten all\nmode tcp\n{timeouts}\nbind {proxied}\nserver task {second}"
-    )?;
+    writeln!(config, "global\nmaxconn 4096\ndefaults\nmode tcp")?;
+    writeln!(config, "timeout connect 3s\ntimeout client 1m\ntimeout server 1m")?;
+    writeln!(config, "listen beside\nbind {proxied}\nserver task {second}")?;
+    writeln!(config, "listen through\nbind {tunnelled}\nserver task {}", task(4))?;
     let mut haproxy = Command::new("haproxy");
     let Ok(mut haproxy) = hosts.spawn(1, haproxy.arg("-f").arg(config.path())) else {
         report.row("published port to HAProxy", "left out".to_owned(), "apt-get install haproxy".to_owned());
@@ -134,7 +134,15 @@ fn mesh_to_haproxy(
     eventually("HAProxy listens", || TcpStream::connect(proxied).map_err(|error| error.to_string()));
     let outside = File::open("/proc/thread-self/ns/net")?.into();
     let mut ways = Ways { client: &outside, options, report };
-    let compared = ways.compare("published port to HAProxy", "mesh_vs_haproxy_{}", [proxied, published]);
+    let compared = ways
+        .compare("published port to HAProxy", "mesh_vs_haproxy_{}", [proxied, published])
+        .and_then(|()| {
+            ways.compare(
+                "to HAProxy through the tunnel",
+                "mesh_vs_tunnelled_haproxy_{}",
+                [tunnelled, published_too],
+            )
+        });
     haproxy.kill()?;
     haproxy.wait()?;
     compared

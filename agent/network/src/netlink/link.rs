@@ -298,15 +298,23 @@ pub fn list(socket: &mut Socket) -> Result<Vec<Link>, NetlinkError> {
 
 /// The device of that name in the socket's namespace.
 pub fn find(socket: &mut Socket, name: &str) -> Result<Option<Link>, NetlinkError> {
-    Ok(list(socket)?.into_iter().find(|link| link.name == name))
+    one(socket, &format!("look at device {name}"), 0, |a| a.text(libc::IFLA_IFNAME, name))
 }
 
 /// The device of that number in the socket's namespace.
 pub fn by_index(socket: &mut Socket, index: u32) -> Result<Option<Link>, NetlinkError> {
+    one(socket, &format!("look at device {index}"), index, |_| {})
+}
+
+fn one(
+    socket: &mut Socket,
+    action: &str,
+    index: u32,
+    name: impl Fn(&mut Attributes<'_>),
+) -> Result<Option<Link>, NetlinkError> {
     let mut found = None;
-    let action = format!("look at device {index}");
     let outcome =
-        socket.get(&action, libc::RTM_GETLINK, &header(index, 0, 0), |_| {}, |body| found = parse(body));
+        socket.get(action, libc::RTM_GETLINK, &header(index, 0, 0), name, |body| found = parse(body));
     match outcome {
         Err(error) if error.refusal() == Some(libc::ENODEV) => Ok(None),
         Err(error) => Err(error),

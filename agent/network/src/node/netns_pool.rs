@@ -1,11 +1,11 @@
 //! Task networks made ahead: a namespace with its veth pair takes milliseconds, its address microseconds.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::{fs, io};
 
 use ipnet::{IpNet, Ipv6Net};
 use parking_lot::{Condvar, Mutex};
@@ -20,6 +20,7 @@ use crate::netlink::neighbour::Neighbour;
 use crate::netlink::route::{MAIN_TABLE, Route, RouteTarget, STATIC, anywhere};
 use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem};
 use crate::netns;
+use crate::sysctl::Sysctl;
 
 /// A pair is a link of its own, so every pair has the same two addresses.
 const NODE_END_MAC: Mac = [0x02, 0xfe, 0, 0, 0, 1];
@@ -34,12 +35,10 @@ pub const TASK_END: &str = "gw";
 const NEXT_HOP: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 const IPV6_NEXT_HOP: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// What containers expect of their namespace: ports below 1024 and ping without privileges, as Docker has it.
-const NAMESPACE_SETTINGS: [(&str, &str); 2] = [
-    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
-    ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
-];
+const NAMESPACE_SETTINGS: [(&str, &str); 2] =
+    [("net/ipv4/ip_unprivileged_port_start", "0"), ("net/ipv4/ping_group_range", "0 2147483647")];
 /// Whoever is on a task's network could make himself its router. Not there in kernels without IPv6.
-const ROUTER_ANNOUNCEMENTS: &str = "/proc/sys/net/ipv6/conf/default/accept_ra";
+const ROUTER_ANNOUNCEMENTS: &str = "net/ipv6/conf/default/accept_ra";
 
 /// A namespace that lacks only its address.
 #[derive(Debug)]
@@ -202,12 +201,6 @@ impl Maker {
 
     fn make_away(&mut self) -> Result<Prepared, PrepareError> {
         let netns = enter_new()?;
-        match fs::write(ROUTER_ANNOUNCEMENTS, "0") {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                return Err(PrepareError::Setting { path: ROUTER_ANNOUNCEMENTS, source });
-            }
-            Ok(()) | Err(_) => {}
-        }
         connect(&mut self.socket, netns, Socket::open(Subsystem::Route)?, self.mtu)
     }
 }
@@ -248,8 +241,15 @@ pub fn ends(socket: &mut Socket) -> Result<Option<(u32, u32)>, NetlinkError> {
 /// Moves the calling thread into a namespace of its own, as containers expect it.
 fn enter_new() -> Result<OwnedFd, PrepareError> {
     netns::enter_new().map_err(PrepareError::Namespace)?;
+    let sysctl = Sysctl::open().map_err(PrepareError::Namespace)?;
     for (path, value) in NAMESPACE_SETTINGS {
-        fs::write(path, value).map_err(|source| PrepareError::Setting { path, source })?;
+        sysctl.set(path, value).map_err(|source| PrepareError::Setting { path, source })?;
+    }
+    match sysctl.set(ROUTER_ANNOUNCEMENTS, "0") {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            return Err(PrepareError::Setting { path: ROUTER_ANNOUNCEMENTS, source });
+        }
+        Ok(()) | Err(_) => {}
     }
     netns::current().map_err(PrepareError::Namespace)
 }

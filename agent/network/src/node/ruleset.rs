@@ -303,9 +303,14 @@ fn input(parameters: &Parameters) -> Chain {
     Chain::base("input", "filter", HookPoint::Input, 0, rules)
 }
 
-/// The routing rule that keeps users off the tunnel does not hold for a socket that is bound to a device.
 fn output(parameters: &Parameters) -> Chain {
-    let rules = [rule().udp_to(parameters.vxlan_port).sent_by_user().unmarked(TUNNELLED).drop()];
+    let rules = [
+        // The routing rule that keeps users off the tunnel does not hold for a socket that is bound to a device.
+        rule().udp_to(parameters.vxlan_port).sent_by_user().unmarked(TUNNELLED).drop(),
+        // Users of the node reach its tasks as everybody does: by published ports.
+        rule().translated().accept(),
+        rule().oif_group(Equal, TASK_GROUP).state(&[State::New]).sent_by_user().reject(),
+    ];
     Chain::base("output", "filter", HookPoint::Output, 0, rules)
 }
 

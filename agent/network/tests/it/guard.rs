@@ -42,6 +42,18 @@ fn tasks_reach_each_others_gateway_addresses_neither_here_nor_there() {
 }
 
 #[test]
+fn a_nodes_users_reach_its_tasks_by_published_ports_alone() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "task");
+        let direct = SocketAddrV4::new(task.address, 80);
+        world.publish(8080, &[&task]);
+        assert_eq!(as_user(world, 1, || tcp(world.endpoint(1, 8080))).unwrap().name, "task");
+        assert_eq!(as_user(world, 1, || tcp(direct)).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(world.at_node(1, || tcp(direct)).unwrap().name, "task");
+    });
+}
+
+#[test]
 fn nodes_serve_each_other_and_nobody_else() {
     with_nodes(2, |world| {
         let (netns, service) = world.node(2).attach_service(7946).unwrap();

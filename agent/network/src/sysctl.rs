@@ -1,0 +1,36 @@
+//! The kernel's settings of the calling thread's network namespace.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+/// A `/proc` of its own. The machine's keeps each namespace's files under the same names, and compares them all to find one: with a
+/// thousand tasks that is a fifth of what their networks cost.
+#[derive(Debug)]
+pub struct Sysctl {
+    proc: OwnedFd,
+}
+
+impl Sysctl {
+    pub fn open() -> io::Result<Self> {
+        let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        fsconfig_create(&context)?;
+        Ok(Self { proc: fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())? })
+    }
+
+    fn file(&self, name: &str, access: OFlags) -> io::Result<File> {
+        Ok(openat(&self.proc, format!("sys/{name}"), access | OFlags::CLOEXEC, Mode::empty())?.into())
+    }
+
+    /// `name`: as `net/ipv4/ip_forward`.
+    pub fn get(&self, name: &str) -> io::Result<String> {
+        Ok(io::read_to_string(self.file(name, OFlags::RDONLY)?)?.trim().to_owned())
+    }
+
+    pub fn set(&self, name: &str, value: &str) -> io::Result<()> {
+        self.file(name, OFlags::WRONLY)?.write_all(value.as_bytes())
+    }
+}
