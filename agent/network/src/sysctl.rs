@@ -15,10 +15,14 @@ pub struct Sysctl {
 }
 
 impl Sysctl {
+    /// The machine's, where this process may not mount one.
     pub fn open() -> io::Result<Self> {
-        let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&context)?;
-        Ok(Self { proc: fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())? })
+        let mount = || {
+            let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+            fsconfig_create(&context)?;
+            fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())
+        };
+        Ok(Self { proc: mount().or_else(|_| File::open("/proc").map(OwnedFd::from))? })
     }
 
     fn file(&self, name: &str, access: OFlags) -> io::Result<File> {

@@ -186,8 +186,9 @@ impl Build {
         let (passed, guarded) = std::thread::scope(|scope| {
             let guard = std::thread::Builder::new().name("build-guard".to_owned());
             let guard = guard.spawn_scoped(scope, || self.guard(container, &stopped))?;
+            let stop = stopped.clone().drop_guard();
             let passed = self.pass_all(step, container, &mut output, &stopped);
-            stopped.cancel();
+            drop(stop);
             io::Result::Ok((passed, guard.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
         })?;
         if let Err(failed) = guarded {

@@ -22,7 +22,8 @@ pub enum ImageError {
     Unknown { name: String, registry: String, candidates: Vec<String> },
     #[error(
         "{name} is not in the cluster's image store{}, and registry {registry} did not tell what it is, within \
-         bounds: load it with `swarmctl image load -i FILE`, try again, or for a service pass --no-resolve-image{}",
+         bounds: load it with `swarmctl image load -i FILE`, try again, or leave it to the nodes (--no-resolve-image for a \
+         service, --pull never for a stack){}",
         DidYouMean(.candidates), .source.as_deref().map(|source| WayOut(source).to_string()).unwrap_or_default()
     )]
     Unreachable {

@@ -35,52 +35,65 @@ impl Token {
 /// How far a text matches.
 pub(crate) struct Matching<'a> {
     tokens: &'a [Token],
-    /// Whether the text so far matches the tokens before this place.
-    reached: Vec<bool>,
+    /// Places before which the tokens match the text so far: few, also in a long pattern.
+    places: Vec<usize>,
+    /// Whether a place is among them.
+    is_reached: Vec<bool>,
 }
 
 impl<'a> Matching<'a> {
     pub fn new(tokens: &'a [Token]) -> Self {
-        let mut reached = vec![false; tokens.len() + 1];
-        reached[0] = true;
-        let mut new = Self { tokens, reached };
+        let mut new = Self { tokens, places: Vec::new(), is_reached: vec![false; tokens.len() + 1] };
+        new.reach(0);
         new.skip();
         new
     }
 
     /// The text goes on with `c`.
     pub fn next(&mut self, c: char) {
-        for place in (0..self.reached.len()).rev() {
-            let stays = matches!(self.tokens.get(place), Some(many @ Token::Many { .. }) if many.takes(c));
-            let moves = |before: usize| {
-                let token = &self.tokens[before];
-                self.reached[before] && !matches!(token, Token::Many { .. }) && token.takes(c)
-            };
-            self.reached[place] = self.reached[place] && stays || place.checked_sub(1).is_some_and(moves);
+        self.places.iter().for_each(|&place| self.is_reached[place] = false);
+        let before = self.places.len();
+        for number in 0..before {
+            let place = self.places[number];
+            match self.tokens.get(place).filter(|token| token.takes(c)) {
+                Some(Token::Many { .. }) => self.reach(place),
+                Some(_) => self.reach(place + 1),
+                None => {}
+            }
         }
+        self.places.drain(..before);
         self.skip();
+    }
+
+    fn reach(&mut self, place: usize) {
+        if !std::mem::replace(&mut self.is_reached[place], true) {
+            self.places.push(place);
+        }
     }
 
     /// Passes over what matches nothing, too.
     fn skip(&mut self) {
-        for (place, token) in self.tokens.iter().enumerate() {
-            if self.reached[place] {
-                match token {
-                    Token::Many { .. } => self.reached[place + 1] = true,
-                    Token::Optional => (self.reached[place + 1], self.reached[place + 3]) = (true, true),
-                    Token::Character(_) | Token::One { .. } | Token::Class { .. } => {}
+        let mut number = 0;
+        while let Some(&place) = self.places.get(number) {
+            match self.tokens.get(place) {
+                Some(Token::Many { .. }) => self.reach(place + 1),
+                Some(Token::Optional) => {
+                    self.reach(place + 1);
+                    self.reach(place + 3);
                 }
+                Some(Token::Character(_) | Token::One { .. } | Token::Class { .. }) | None => {}
             }
+            number += 1;
         }
     }
 
     /// The text matches as it is now.
     pub fn complete(&self) -> bool {
-        self.reached[self.tokens.len()]
+        self.is_reached[self.tokens.len()]
     }
 
     /// It may match when it goes on.
     pub fn possible(&self) -> bool {
-        self.reached.contains(&true)
+        !self.places.is_empty()
     }
 }

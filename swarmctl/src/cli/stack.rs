@@ -179,7 +179,7 @@ pub struct ImageArgs {
     /// Compose's habit; images are always built, and steps that did not change cost nothing
     #[arg(long, hide = true, conflicts_with = "no_build")]
     pub build: bool,
-    /// always: ask registries again what the tags mean; missing: only for what is new
+    /// always: ask registries again what the tags mean; missing: only for what is new; never: each node asks when it lacks the image
     #[arg(long, visible_alias = "resolve-image", value_enum, default_value_t)]
     pub pull: Pull,
 }
@@ -188,8 +188,9 @@ pub struct ImageArgs {
 pub enum Pull {
     Always,
     #[default]
-    #[value(aliases = ["changed", "never", "policy"])]
+    #[value(aliases = ["changed", "policy"])]
     Missing,
+    Never,
 }
 
 const EXAMPLE: &str = "Example:

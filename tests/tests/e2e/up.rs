@@ -172,6 +172,7 @@ fn a_registrys_tag_is_looked_up_once_and_again_on_request() {
     push("1");
     shop.write("compose.yaml", &compose("wep:1"));
     assert_eq!(shop.run(&["up"]).code, 1, "there is no such image");
+    assert_eq!(shop.run(&["stack", "plan", "--pull", "never"]).code, 2, "the registry is not asked");
     shop.write("compose.yaml", &compose("web:1"));
     shop.run_ok(&["up"]);
     push("2");

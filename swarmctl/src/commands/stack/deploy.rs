@@ -109,7 +109,7 @@ async fn prepare(
         force(client, &mut stack, services).await?;
     }
     seed_volumes::await_deletions(client, &stack, &volumes).await?;
-    let spec = deploy_request::spec(&project.name, &stack)?;
+    let spec = deploy_request::spec(&project.name, &stack, wish.images.pull)?;
     let mut request = v1::DeployStackRequest {
         spec: Some(spec),
         dry_run: true,

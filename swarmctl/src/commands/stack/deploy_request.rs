@@ -8,6 +8,7 @@ use swarm_compose::cluster::{self, Content};
 use swarm_model::{FileKind, NetworkSpec, ServiceMode};
 use swarm_proto::v1;
 
+use crate::cli::Pull;
 use crate::failure::{Failure, Result};
 
 /// More than may be in any of them: the managers say how much that is.
@@ -15,7 +16,7 @@ const MAX_BYTES: u64 = 2 << 20;
 /// Of all together: they go in one message, beside the services.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
 
-pub fn spec(name: &str, stack: &cluster::Stack) -> Result<v1::StackSpec> {
+pub fn spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::StackSpec> {
     let volume = |(name, volume): (&String, &cluster::Volume)| v1::CreateVolumeRequest {
         name: name.clone(),
         labels: volume.labels.clone(),
@@ -42,9 +43,8 @@ pub fn spec(name: &str, stack: &cluster::Stack) -> Result<v1::StackSpec> {
     }
     let service = |member: &cluster::Member| {
         let mut spec = v1::ServiceSpec::from(&member.spec);
-        // No digest does not mean here that none is wanted.
         if let Some(image) = spec.task.as_mut().and_then(|task| task.container.as_mut()?.image.as_mut()) {
-            image.no_resolve = false;
+            image.no_resolve = pull == Pull::Never || image.name.contains('@');
         }
         spec
     };

@@ -83,7 +83,7 @@ fn needs(builds: &[(String, BuildArgs)]) -> Vec<Vec<(String, usize)>> {
     builds.iter().enumerate().map(of).collect()
 }
 
-/// Each after those that it needs, and on just what they made. Gives their digests.
+/// Each after those that it needs. Gives their digests.
 async fn build_in_order(
     client: &Client,
     builds: Vec<(String, BuildArgs)>,
