@@ -54,6 +54,8 @@ const ROUNDS_LIMIT: usize = 16;
 const LAST_LINES: usize = 20;
 /// While nobody takes an event there is nothing to do but to wait.
 const EVENT_PAUSE: Duration = Duration::from_millis(10);
+/// A build whose operator takes none for so long gives its turn to others.
+const EVENT_LIMIT: Duration = Duration::from_secs(5 * 60);
 
 /// What is to be built, with all that the node needs for it.
 #[derive(Debug, Clone, Default)]
@@ -445,7 +447,11 @@ impl Build {
 
     /// The same, but he misses it if he has no room for it by the time that it `is_late`.
     fn tell_unless(&self, mut event: BuildEvent, is_late: impl Fn() -> bool) -> Result<(), BuildError> {
+        let begun = Instant::now();
         loop {
+            if begun.elapsed() > EVENT_LIMIT {
+                self.failed.cancel();
+            }
             self.proceed().map_err(|_| BuildError::Cancelled)?;
             match self.events.try_send(event) {
                 Ok(()) => return Ok(()),

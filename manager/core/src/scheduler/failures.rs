@@ -9,13 +9,21 @@ use swarm_model::{NodeId, ServiceId, Timestamp};
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Failures of one service revision within [`WINDOW`] that make a node the last choice for it.
 const LIMIT: u32 = 5;
-/// So do failures of so many revisions of the service, of which each may have tried only once before its update was given up:
-/// then it is rather the node, unless that happened on other nodes as well.
+/// So does its refusal of so many revisions of the service, of which each may have tried only once before its update was given up.
+/// Programs that fail say nothing here: two broken versions in a row are common.
 const REVISION_LIMIT: usize = 2;
 /// Failures remembered, the oldest ones forgotten first: 333 per second over the window, some 12 MB.
 const MAX_REMEMBERED: usize = 100_000;
 
-type Subject = (ServiceId, NodeId, u64);
+/// Where a task came to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// The node did not take it, or could not get its image.
+    Node,
+    Program,
+}
+
+type Subject = (ServiceId, NodeId, u64, Fault);
 
 #[derive(Debug, Default)]
 pub(super) struct Failures {
@@ -26,8 +34,15 @@ pub(super) struct Failures {
 
 impl Failures {
     /// `at` is the leader's clock, so it does not run backwards from one call to the next.
-    pub(super) fn record(&mut self, service: ServiceId, revision: u64, node: NodeId, at: Timestamp) {
-        let subject = (service, node, revision);
+    pub(super) fn record(
+        &mut self,
+        service: ServiceId,
+        revision: u64,
+        node: NodeId,
+        fault: Fault,
+        at: Timestamp,
+    ) {
+        let subject = (service, node, revision, fault);
         if self.recent.len() == MAX_REMEMBERED {
             self.forget_first();
         }
@@ -55,17 +70,16 @@ impl Failures {
     /// The nodes that are the last choice for that revision.
     pub(super) fn failing(&self, service: ServiceId, revision: u64) -> Vec<NodeId> {
         let node = NodeId::from_u128;
-        let failed = self.counts.range((service, node(0), 0)..=(service, node(u128::MAX), u64::MAX));
-        let failed: Vec<(NodeId, u64, u32)> =
-            failed.map(|((_, node, revision), count)| (*node, *revision, *count)).collect();
-        let by_node = || failed.chunk_by(|(one, ..), (other, ..)| one == other);
-        let has_many = |of_node: &[(NodeId, u64, u32)]| of_node.len() >= REVISION_LIMIT;
-        let is_one_node = by_node().filter(|of_node| has_many(of_node)).count() == 1;
-        let is_failing = |of_node: &&[(NodeId, u64, u32)]| {
-            is_one_node && has_many(of_node)
-                || of_node.iter().any(|(_, failed, count)| *failed == revision && *count >= LIMIT)
-        };
-        by_node().filter(is_failing).map(|of_node| of_node[0].0).collect()
+        let all = (service, node(0), 0, Fault::Node)..=(service, node(u128::MAX), u64::MAX, Fault::Program);
+        // Failures of this revision, and revisions that it refused.
+        let mut by_node: BTreeMap<NodeId, (u32, usize)> = BTreeMap::new();
+        for (&(_, node, failed, fault), count) in self.counts.range(all) {
+            let (failures, refused) = by_node.entry(node).or_default();
+            *failures += if failed == revision { *count } else { 0 };
+            *refused += usize::from(fault == Fault::Node);
+        }
+        by_node.retain(|_, (failures, refused)| *failures >= LIMIT || *refused >= REVISION_LIMIT);
+        by_node.into_keys().collect()
     }
 }
 
@@ -83,7 +97,7 @@ mod tests {
         let mut failures = Failures::default();
         for at in 1..=5 {
             assert_eq!(failures.failing(service, 7), []);
-            failures.record(service, 7, node, seconds(at));
+            failures.record(service, 7, node, Fault::Program, seconds(at));
         }
         failures.expire(seconds(300));
         assert_eq!(failures.failing(service, 7), [node]);
@@ -95,22 +109,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_on_which_two_revisions_failed_is_the_last_choice_for_the_next() {
+    fn a_node_that_refused_two_revisions_is_the_last_choice_for_the_next() {
         let (service, [bad, good]) = (ServiceId::from_u128(1), [2, 3].map(NodeId::from_u128));
         let mut failures = Failures::default();
-        failures.record(service, 7, bad, seconds(1));
-        failures.record(service, 7, good, seconds(1));
-        failures.record(service, 8, bad, seconds(2));
+        failures.record(service, 7, bad, Fault::Node, seconds(1));
+        failures.record(service, 7, good, Fault::Node, seconds(1));
+        failures.record(service, 8, bad, Fault::Node, seconds(2));
         assert_eq!(failures.failing(service, 9), [bad]);
         assert_eq!(failures.failing(ServiceId::from_u128(2), 9), []);
     }
 
     #[test]
     fn two_broken_revisions_sent_all_tasks_to_the_node_that_had_not_tried_them() {
-        let service = ServiceId::from_u128(1);
+        let (service, node) = (ServiceId::from_u128(1), NodeId::from_u128(2));
         let mut failures = Failures::default();
-        for (revision, node) in [(7, 2), (7, 3), (8, 2), (8, 3)] {
-            failures.record(service, revision, NodeId::from_u128(node), seconds(1));
+        for revision in [7, 8] {
+            failures.record(service, revision, node, Fault::Program, seconds(1));
         }
         assert_eq!(failures.failing(service, 9), []);
     }
@@ -119,7 +133,7 @@ mod tests {
     fn memory_is_bounded() {
         let mut failures = Failures::default();
         for n in 0..MAX_REMEMBERED as u128 + 10 {
-            failures.record(ServiceId::from_u128(n), 1, NodeId::from_u128(n), seconds(0));
+            failures.record(ServiceId::from_u128(n), 1, NodeId::from_u128(n), Fault::Program, seconds(0));
         }
         assert_eq!((failures.recent.len(), failures.counts.len()), (MAX_REMEMBERED, MAX_REMEMBERED));
     }

@@ -40,6 +40,7 @@ use swarm_model::{
 use choose_nodes::{Choice, Terms};
 use constraint_classes::Classes;
 use failures::Failures;
+pub use failures::Fault;
 use hash_map::Lookup;
 use nodes::{Footprint, Host, NodeSlot, Nodes};
 use task_locations::{Here, Places};
@@ -222,8 +223,15 @@ impl Scheduler {
     }
 
     /// A task of that revision failed on `node` at `at`, by the leader's clock. Bounded: the oldest are forgotten.
-    pub fn record_failure(&mut self, service: ServiceId, revision: u64, node: NodeId, at: Timestamp) {
-        self.failures.record(service, revision, node, at);
+    pub fn record_failure(
+        &mut self,
+        service: ServiceId,
+        revision: u64,
+        node: NodeId,
+        fault: Fault,
+        at: Timestamp,
+    ) {
+        self.failures.record(service, revision, node, fault, at);
     }
 
     /// Services with a refused request of which a task fits now, because of what changed since the last call.

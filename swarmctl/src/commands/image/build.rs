@@ -146,7 +146,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     let wants_newest = args.pull;
     let (mut wanted, source) = read(args)?;
     if wants_newest {
-        warn_of_copies(client, dry_run::bases(&wanted), drawing).await;
+        warn_of_copies(client, dry_run::bases(&wanted)).await;
     }
     if let Some(service) = service {
         let spec = client.services().get(v1::GetServiceRequest { service }).await?.into_inner().spec;
@@ -207,12 +207,12 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
 }
 
 /// The cluster's store goes before registries. Its copies are not renewed on the side: services may follow their tags.
-async fn warn_of_copies(client: &Client, bases: Vec<String>, drawing: &mut Drawing) {
+async fn warn_of_copies(client: &Client, bases: Vec<String>) {
     for name in bases.into_iter().filter(|name| !name.contains('@')) {
         if client.images().inspect(v1::InspectImageRequest { name: name.clone() }).await.is_ok() {
-            drawing.say(&format!(
+            eprintln!(
                 "warning: --pull does not renew {name}, which is in the cluster's store: `swarmctl image pull {name}` does"
-            ));
+            );
         }
     }
 }

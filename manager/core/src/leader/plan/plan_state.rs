@@ -13,7 +13,7 @@ use super::allocate::Lack;
 use crate::fleet::Fleet;
 use crate::orchestrator::{Remark, TaskAction};
 use crate::reason::{Reason, Refused};
-use crate::scheduler::{NodeStatus, PlacedTask, Scheduler};
+use crate::scheduler::{Fault, NodeStatus, PlacedTask, Scheduler};
 use crate::store::Store;
 use crate::watch::Watch;
 
@@ -173,7 +173,8 @@ impl PlanState {
             && task.desired <= DesiredState::Running
             && matches!(outcome.state, TaskState::Failed | TaskState::Rejected)
         {
-            self.scheduler.record_failure(task.service, task.revision, node, outcome.at);
+            let fault = if outcome.state == TaskState::Rejected { Fault::Node } else { Fault::Program };
+            self.scheduler.record_failure(task.service, task.revision, node, fault, outcome.at);
         }
     }
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, LazyLock};
 
 use proptest::prelude::*;
-use swarm_manager_core::scheduler::{NodeStatus, PlacedTask, PlacementRequest, Scheduler};
+use swarm_manager_core::scheduler::{Fault, NodeStatus, PlacedTask, PlacementRequest, Scheduler};
 use swarm_model::{
     Availability, Constraint, Demand, EngineDescription, GenericSupply, HostPort, Node, NodeId, NodeRole,
     NodeSpec, NodeState, Placement, Platform, Protocol, Resources, ServiceId, SpreadBy, TaskId, Timestamp,
@@ -177,8 +177,9 @@ impl Twins {
             }
             Step::Fail { service, revision, node, times } => {
                 for _ in 0..times {
-                    let subject = (service_id(service), u64::from(revision), node_id(node), self.now);
-                    self.scheduler.record_failure(subject.0, subject.1, subject.2, subject.3);
+                    let fault = if times % 2 == 0 { Fault::Program } else { Fault::Node };
+                    let subject = (service_id(service), u64::from(revision), node_id(node), fault, self.now);
+                    self.scheduler.record_failure(subject.0, subject.1, subject.2, subject.3, subject.4);
                     self.reference.failures.push(subject);
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::scheduler::PlacementRequest;
+use swarm_manager_core::scheduler::{Fault, PlacementRequest};
 use swarm_model::{
     Availability, Demand, GenericSupply, HostPort, Node, NodeId, NodeState, Placement, Platform, Resources,
     ServiceId, SpreadBy, TaskId, Timestamp,
@@ -15,7 +15,7 @@ use swarm_model::{
 pub struct Reference {
     pub nodes: BTreeMap<NodeId, Member>,
     pub tasks: BTreeMap<TaskId, Held>,
-    pub failures: Vec<(ServiceId, u64, NodeId, Timestamp)>,
+    pub failures: Vec<(ServiceId, u64, NodeId, Fault, Timestamp)>,
 }
 
 pub struct Member {
@@ -168,11 +168,12 @@ impl Reference {
     }
 
     fn is_last_choice(&self, now: Timestamp, request: &PlacementRequest<'_>, node: NodeId) -> bool {
-        let recent = self.failures.iter().filter(|(service, _, on, at)| {
+        let recent = self.failures.iter().filter(|(service, _, on, _, at)| {
             (*service, *on) == (request.service, node) && now.since(*at) < Duration::from_secs(300)
         });
-        let revisions: Vec<u64> = recent.map(|(_, revision, ..)| *revision).collect();
-        let of_this = revisions.iter().filter(|revision| **revision == request.revision).count();
+        let of_this = recent.clone().filter(|(_, revision, ..)| *revision == request.revision).count();
+        let refused = recent.filter(|(.., fault, _)| *fault == Fault::Node);
+        let revisions: Vec<u64> = refused.map(|(_, revision, ..)| *revision).collect();
         let returned = self.nodes[&node].returned_at;
         of_this >= 5
             || revisions.iter().any(|revision| *revision != revisions[0])

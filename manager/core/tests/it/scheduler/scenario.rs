@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_manager_core::scheduler::{NodeStatus, PlacedTask, PlacementRequest, Refusal, Scheduler};
+use swarm_manager_core::scheduler::{Fault, NodeStatus, PlacedTask, PlacementRequest, Refusal, Scheduler};
 use swarm_model::{
     Availability, Constraint, Demand, EngineDescription, GenericSupply, HostPort, Node, NodeId, NodeRole,
     NodeSpec, NodeState, Placement, Platform, Protocol, Resources, ServiceId, SpreadBy, TaskId, Timestamp,
@@ -98,7 +98,13 @@ impl Scenario {
             ["fail", service, "on", node, rest @ ..] => {
                 let (service, words) = (self.service(service), Words::read(rest));
                 for _ in 0..words.times {
-                    self.scheduler.record_failure(service, words.revision, self.nodes[*node], self.now);
+                    self.scheduler.record_failure(
+                        service,
+                        words.revision,
+                        self.nodes[*node],
+                        Fault::Program,
+                        self.now,
+                    );
                 }
             }
             ["place", service, rest @ ..] => return self.place(service, &Words::read(rest)),
