@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::error::OpenError;
-use crate::neighbour_tables;
 use crate::netlink::{NetlinkError, Socket, Subsystem, address, link, rule};
 use crate::nft::{Family, read};
 use crate::node::{TABLE, TUNNEL, foreign_firewalls, kernel_features};
+use crate::shared_tables;
 
 /// What was seen in the calling thread's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct Examined {
     pub firewalls: Vec<String>,
     /// What a node's network lacks although it is set up, a text each. Other software takes it away faster than it is restored.
     pub missing: Vec<String>,
+    /// The kernel's tables that are too small for a node, each with what to type.
+    pub small_tables: Vec<(String, String)>,
 }
 
 /// # Errors
@@ -28,6 +30,11 @@ pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
         mtu: kernel_features::underlay_mtu(&mut route, data_address)?,
         firewalls: foreign_firewalls::firewalls(&mut netfilter)?,
         missing: missing(&mut route, &mut netfilter)?,
+        // Until the machine is a node, nobody has enlarged them.
+        small_tables: match link::find(&mut route, TUNNEL)? {
+            Some(_) => shared_tables::too_small().unwrap_or_default(),
+            None => Vec::new(),
+        },
     })
 }
 
@@ -47,10 +54,6 @@ fn missing(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<String>, Ne
         (!tunnel.up, "the device sw-mesh is down"),
         (rules.is_empty(), "the routing rules of protocol 83 are gone"),
         (tables.is_empty(), "the firewall's table inet swarm is gone"),
-        (
-            neighbour_tables::are_small(),
-            "the kernel's tables of neighbours are too small for many tasks (gc_thresh2 and gc_thresh3 of net.ipv4.neigh.default, or of IPv6)",
-        ),
     ];
     Ok(parts.into_iter().filter(|(lacks, _)| *lacks).map(|(_, text)| text.to_owned()).collect())
 }

@@ -76,7 +76,7 @@ impl DevNetwork {
         let netfilter = Socket::open(Subsystem::Netfilter).map_err(DevError::Open)?;
         forwarding::enable_forwarding().map_err(DevError::Forwarding)?;
         // The nodes cannot, in their namespaces.
-        crate::neighbour_tables::enlarge();
+        crate::shared_tables::enlarge();
         // Other processes look for a free subnet, too: one after the other.
         let alone = std::fs::File::open("/run").and_then(|run| run.lock().map(|()| run));
         let _alone = alone.map_err(|source| DevError::Namespace { name: name.to_string(), source })?;

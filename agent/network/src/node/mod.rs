@@ -139,7 +139,7 @@ impl NodeNetwork {
         }
         let state = State::load(route, firewall, tunnel, &config)?;
         crate::conntrack::forget_resets_soon();
-        crate::neighbour_tables::enlarge();
+        crate::shared_tables::enlarge();
         let tunnel_ends = Mutex::new(state.ends());
         let underlay = Underlay {
             route: Socket::open(Subsystem::Route)?,

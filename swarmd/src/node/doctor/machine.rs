@@ -172,6 +172,9 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
             "restart swarmd; its log names what could not be restored: journalctl -u swarmd",
         )
     }));
+    findings.extend(
+        examined.small_tables.into_iter().map(|(found, advice)| Finding::warning(SUBJECT, found, advice)),
+    );
     match &examined.firewalls[..] {
         [] => findings.push(Finding::fine("firewall", "none drops forwarded packets")),
         dropping => {
