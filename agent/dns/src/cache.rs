@@ -57,3 +57,39 @@ impl Cache {
         answers.insert(key.to_vec(), Kept { answer: answer.clone(), since, until: since + time });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{Name, RData, Record};
+
+    use super::*;
+
+    fn answer(ttl: u32) -> Message {
+        let mut answer = Message::query();
+        answer.answers.push(Record::from_rdata(Name::root(), ttl, RData::A(A::new(192, 0, 2, 1))));
+        answer
+    }
+
+    #[test]
+    fn a_whole_answer_is_found_under_any_number_and_no_other_is_kept() {
+        let cache = Cache::default();
+        let mut cut = answer(30);
+        cut.metadata.truncation = true;
+        for unfit in [answer(0), cut, Message::query()] {
+            cache.keep(b"01name", &unfit);
+            assert!(cache.find(b"01name").is_none());
+        }
+        cache.keep(b"01name", &answer(30));
+        assert!(cache.find(b"02name").is_some() && cache.find(b"01other").is_none());
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let cache = Cache::default();
+        for number in 0..2 * MOST_ANSWERS + 1 {
+            cache.keep(format!("01{number}").as_bytes(), &answer(30));
+            assert!(cache.answers.lock().len() <= MOST_ANSWERS);
+        }
+    }
+}
