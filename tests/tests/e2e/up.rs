@@ -103,7 +103,7 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
 
     change_under_load(&cluster, &shop);
 
-    shop.write("web/Dockerfile", "FROM busybox:1\nCMD [\"false\"]\n");
+    shop.write("web/Dockerfile", "FROM busybox:1\nCMD echo my reason && false\n");
     let images = || cluster.ctl_ok(&["image", "ls", "--format", "{{.Name}} {{.Digest}}"]);
     let before = images();
     assert_eq!(shop.run(&["stack", "plan"]).code, 2);
@@ -111,6 +111,7 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
     let failed = shop.run(&["up"]);
     assert_eq!(failed.code, 4, "{failed:?}");
     assert!(failed.stderr.contains("went back to what it was"), "{failed:?}");
+    assert!(failed.stderr.contains("| my reason"), "{failed:?}");
     assert!(get(address).contains("version=1"), "the whole stack goes back");
 
     let down = shop.run_ok(&["down"]);

@@ -1,4 +1,4 @@
-//! What the service that fails a deployment said last: mostly the reason, before anybody asks for its logs.
+//! What the task that fails a deployment said last: mostly the reason, before anybody asks for its logs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,19 +12,33 @@ const LINES: usize = 10;
 /// A node that does not answer keeps nobody from the rest of the message.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Lines to follow a stack's message, which begins with the service's name; none where nothing is known.
-pub async fn of(client: &Client, message: &str) -> String {
+/// Lines to follow a stack's message, which begins with the service's name; none where nothing is known. `begun`: when the deployment did,
+/// by the managers' clock.
+pub async fn of(client: &Client, message: &str, begun: u64) -> String {
     let Some((service, _)) = message.split_once(": ") else { return String::new() };
     let mut lines = VecDeque::new();
     // What has come until then is worth to be shown.
-    let _ = tokio::time::timeout(PATIENCE, collect(client, service, &mut lines)).await;
+    let _ = tokio::time::timeout(PATIENCE, collect(client, service, begun, &mut lines)).await;
     lines.iter().map(|line| format!("\n       | {line}")).collect()
 }
 
-async fn collect(client: &Client, service: &str, lines: &mut VecDeque<String>) -> Result<(), tonic::Status> {
+async fn collect(
+    client: &Client,
+    service: &str,
+    begun: u64,
+    lines: &mut VecDeque<String>,
+) -> Result<(), tonic::Status> {
     let request = v1::GetServiceRequest { service: service.to_owned() };
     let service_id = client.services().get(request).await?.into_inner().id;
-    let request = v1::SubscribeLogsRequest { service_id, tail: Some(LINES as u64), ..Default::default() };
+    let request = v1::ListTasksRequest { service_id, ..Default::default() };
+    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    // What earlier versions said would mislead.
+    let made = |task: &v1::Task| task.meta.unwrap_or_default().created_at;
+    let state = |task: &v1::Task| task.status.as_ref().map(v1::TaskStatus::state);
+    let rank =
+        |task: &&v1::Task| (made(task) >= begun, state(task) == Some(v1::TaskState::Failed), made(task));
+    let Some(task_id) = tasks.iter().max_by_key(rank).map(|task| task.id.clone()) else { return Ok(()) };
+    let request = v1::SubscribeLogsRequest { task_id, tail: Some(LINES as u64), ..Default::default() };
     let mut entries = client.logs().subscribe(request).await?.into_inner();
     while let Some(entry) = entries.next().await {
         let entry = entry?;

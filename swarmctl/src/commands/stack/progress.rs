@@ -80,11 +80,13 @@ async fn settle(
     let subject = Subject { name: name.clone(), hint: format!("swarmctl stack ps {name}") };
     let mut watching = Watching::begin(client, services, Goal::Updated, subject, wait).await?;
     let mut asked = Instant::now();
-    let mut last_words = None;
+    let (begun, mut last_words) = (stack.meta.unwrap_or_default().updated_at, None);
     loop {
         // On the way back the service may go, and what it said with it.
-        if last_words.is_none() && matches!(stack.state(), State::RollingBack | State::Failed) {
-            last_words = Some(failure_logs::of(client, &stack.message).await);
+        if last_words.is_none()
+            && matches!(stack.state(), State::RollingBack | State::RolledBack | State::Failed)
+        {
+            last_words = Some(failure_logs::of(client, &stack.message, begun).await);
         }
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {
