@@ -114,7 +114,8 @@ pub fn service(dice: &mut Dice, number: u32) -> ServiceSpec {
         let target = FileTarget::Path { path, uid: 0, gid: 0, mode: 0o444 };
         spec.task.container.files = vec![FileUse { file, target }];
     }
-    if dice.per_mille(250) {
+    // Many: only now and then is one's task replaced while its host is away, which agents then have to get right.
+    if dice.per_mille(400) {
         // Some share one.
         let name = if dice.per_mille(300) { "shared".to_owned() } else { format!("data-{number}") };
         spec.task.container.mounts =
