@@ -1,0 +1,41 @@
+//! Applies the import check to every crate of the workspace.
+
+use std::fs;
+use std::path::Path;
+
+/// Crates whose top-level modules still form a cycle. Remove a crate when its last cycle is gone.
+const CYCLIC: &[&str] = &[
+    "agent",
+    "agent/network",
+    "manager",
+    "manager/core",
+    "proto/model",
+    "proto/pki",
+    "runtime",
+    "runtime/build",
+    "runtime/volume",
+    "swarmctl",
+    "swarmctl/compose",
+    "swarmctl/ui",
+    "tests",
+    "tests/sim",
+];
+
+#[test]
+fn modules_have_no_cycles_and_no_upward_imports() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let manifest: toml::Table = fs::read_to_string(workspace.join("Cargo.toml")).unwrap().parse().unwrap();
+    let mut failures = Vec::new();
+    for member in manifest["workspace"]["members"].as_array().unwrap() {
+        let member = member.as_str().unwrap();
+        let violations = swarm_layers::check(&workspace.join(member)).expect(member);
+        let mut messages = violations.layers;
+        if !CYCLIC.contains(&member) {
+            messages.extend(violations.cycles);
+        } else if violations.cycles.is_empty() {
+            messages.push(format!("no cycle is left; remove the crate from CYCLIC in {}", file!()));
+        }
+        failures.extend(messages.iter().map(|message| format!("{member}: {message}")));
+    }
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+}
