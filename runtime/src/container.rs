@@ -6,19 +6,18 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::param::clock_ticks_per_second;
 use rustix::process::{Pid, PidfdGetfdFlags, pidfd_getfd};
 
 use crate::atomic_files::read_bounded;
-use crate::cgroup::Cgroup;
+use crate::cgroup::{Cgroup, Usage};
 use crate::confidential::GivenFile;
 use crate::container_directory::{self, Directory};
 use crate::error::ContainerError;
 use crate::exit::{Exit, Outcome};
 use crate::launch::given_files;
-use crate::process::ProcessId;
+use crate::process::{ProcessId, ended};
 use crate::shim::FIRST_KEPT;
 use crate::signal::Signal;
 use crate::sys;
@@ -34,25 +33,6 @@ pub struct Container {
     pub(crate) cgroup: Cgroup,
     pub(crate) init: ProcessId,
     pub(crate) shim: OwnedFd,
-}
-
-/// What a container uses now, with all of its processes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Without page cache that the kernel would drop first.
-    pub memory_bytes: u64,
-    /// CPU time since the start.
-    pub cpu_nanos: u64,
-    /// Processes and threads.
-    pub pids: u64,
-    /// Most memory that it may use; `None`: all that there is.
-    pub memory_limit_bytes: Option<u64>,
-    /// From disks and to them, since the start; 0 where the kernel does not count it.
-    pub read_bytes: u64,
-    pub written_bytes: u64,
-    /// Over its network, since the start. With the host's network, the host's.
-    pub received_bytes: u64,
-    pub sent_bytes: u64,
 }
 
 /// A process of a container.
@@ -256,11 +236,4 @@ fn network_bytes(pid: i32) -> io::Result<(u64, u64)> {
         sent += counts.get(SENT).copied().unwrap_or(0);
     }
     Ok((received, sent))
-}
-
-/// Whether the process behind a pidfd has ended.
-pub fn ended(pidfd: BorrowedFd<'_>) -> io::Result<bool> {
-    let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    Ok(poll(&mut fds, Some(&now))? > 0)
 }

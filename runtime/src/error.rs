@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::cgroup::CgroupError;
-use crate::launch::Failure;
+use crate::failure::Failure;
 use crate::signal::Signal;
 use crate::spec::InvalidSpec;
 

@@ -11,73 +11,21 @@ use std::time::Duration;
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use serde::{Deserialize, Serialize};
 
-use crate::container::{Container, ended};
+use crate::container::Container;
 use crate::container_directory::Launch;
 use crate::error::SessionError;
 use crate::fd_passing::{Document, receive_document, send_document};
+use crate::process::ended;
 use crate::shim::control_protocol::{self, Answer, AttachRequest, Request, StandardFile};
 use crate::signal::Signal;
-use crate::spec::{InvalidSpec, check_arguments, check_environment};
+use crate::spec::{CopySpec, ExecSpec, InvalidSpec, WindowSize};
 
 /// For a command to begin. It takes milliseconds; what takes longer waits for a file system of the container, or for memory.
 const OPEN_WAIT: Duration = Duration::from_secs(20);
 
 /// Most processes stop in less.
 const STOPS_WITHIN: Duration = Duration::from_micros(500);
-
-/// A command to run in a container, as it is written on the control socket.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ExecSpec {
-    /// The command and its arguments. One without a slash is looked up in `PATH`.
-    pub args: Vec<String>,
-    /// `NAME=value`, on top of the container's own environment.
-    #[serde(default)]
-    pub env: Vec<String>,
-    /// `uid[:gid]` or `name[:group]`, resolved in the container; `None`: the container's own.
-    #[serde(default)]
-    pub user: Option<String>,
-    /// Absolute and there already; `None`: the container's own.
-    #[serde(default)]
-    pub cwd: Option<String>,
-    /// Whether there is anything to read. A terminal always is.
-    #[serde(default)]
-    pub stdin: bool,
-    /// A terminal of this size instead of pipes.
-    #[serde(default)]
-    pub terminal: Option<WindowSize>,
-    /// It looks after the container, as health checks do, and has places that others leave free.
-    #[serde(default)]
-    pub cares: bool,
-}
-
-/// Files to copy, as they are written on the control socket.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum CopySpec {
-    /// What is at `path` comes on `stdout` as an archive, in which it is called `name`. With `follow`, a link at the path is
-    /// followed.
-    Out { path: String, name: String, follow: bool },
-    /// Into the directory at `path`, or under this new name. First a line comes on `stdout`, with the name that is to be the
-    /// archive's top; an empty one leaves it as it is. Then the archive is read from `stdin`. With `owners`, files
-    /// belong to whom they belonged, else to root.
-    In { path: String, owners: bool },
-}
-
-/// Size of a terminal in characters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WindowSize {
-    pub columns: u16,
-    pub rows: u16,
-}
-
-impl Default for WindowSize {
-    /// What programs take where nobody tells them.
-    fn default() -> Self {
-        Self { columns: 80, rows: 24 }
-    }
-}
 
 /// The files by which a client talks with a command. Those of a terminal are one, and there is no `stderr`. None of them
 /// waits: see [`Session::open`].
@@ -108,23 +56,6 @@ pub enum SessionEvent {
     },
     /// The shim is gone, and the container with it.
     Lost,
-}
-
-impl ExecSpec {
-    /// Checks everything that does not depend on the container.
-    ///
-    /// # Errors
-    /// The first field that is wrong.
-    pub fn validate(&self) -> Result<(), InvalidSpec> {
-        check_arguments(&self.args)?;
-        check_environment(&self.env)?;
-        match &self.cwd {
-            Some(cwd) if !cwd.starts_with('/') => {
-                Err(InvalidSpec { field: "cwd", reason: format!("{cwd:?} is not an absolute path") })
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
 }
 
 impl Container {

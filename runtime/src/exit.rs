@@ -1,6 +1,7 @@
 //! How a container ended.
 
 use jiff::Timestamp;
+use rustix::process::WaitStatus;
 
 /// How a container ended, as its shim wrote it down.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,4 +23,14 @@ pub enum Outcome {
     Exited(Exit),
     /// Its shim was killed (or the host went down) before it could write how the container ended.
     Lost,
+}
+
+/// As a shell shows it.
+pub fn exit_code(status: WaitStatus) -> i32 {
+    const SIGNAL_BASE: i32 = 128;
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => code,
+        (None, Some(signal)) => SIGNAL_BASE + signal,
+        (None, None) => SIGNAL_BASE,
+    }
 }

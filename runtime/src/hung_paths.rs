@@ -7,9 +7,8 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::container::ended;
-use crate::launch::Failure;
-use crate::process::ProcessId;
+use crate::failure::Failure;
+use crate::process::{ProcessId, ended};
 use crate::shim::mount_sources::Bind;
 use crate::spec::ContainerSpec;
 

@@ -25,7 +25,6 @@ pub mod shim;
 pub mod logs;
 
 mod atomic_files;
-mod capabilities;
 mod cgroup;
 mod confidential;
 mod container_directory;
@@ -33,6 +32,7 @@ mod devices;
 mod disk_usage;
 mod error;
 mod exit;
+mod failure;
 mod fd_passing;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -42,19 +42,22 @@ mod shared_directories;
 mod signal;
 mod sys;
 
-pub use cgroup::CgroupError;
+pub use cgroup::{CgroupError, Usage};
 pub use confidential::{Confidential, GivenFile};
-pub use container::{Container, Process, Usage};
+pub use container::{Container, Process};
 pub use disk_usage::{Written, stored_bytes};
 pub use error::{AdoptError, ContainerError, OpenError, RemoveError, SessionError, StartError};
-pub use exec_session::{CopySpec, ExecSpec, Opening, Session, SessionEvent, Streams, WindowSize};
+pub use exec_session::{Opening, Session, SessionEvent, Streams};
 pub use exit::{Exit, Outcome};
+pub use failure::Failure;
 pub use jiff::Timestamp;
-pub use launch::{Failure, Hook, Hooks, MergedLayers};
-pub use runtime::{Found, FoundState, LogLimits, Runtime, RuntimeConfig};
+pub use launch::MergedLayers;
+pub use logs::LogLimits;
+pub use runtime::{Found, FoundState, Runtime, RuntimeConfig};
 pub use shim::lease::since_boot;
 pub use shim::{Held, Holder};
 pub use signal::{InvalidSignal, Signal};
 pub use spec::{
-    ContainerSpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, InvalidSpec, Mount, Network, Resources, Ulimit,
+    ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks, InvalidSpec, Mount,
+    Network, Resources, Ulimit, WindowSize,
 };

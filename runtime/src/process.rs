@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,13 @@ fn parse_started_ticks(stat: &str) -> Option<u64> {
     const FIELDS_BETWEEN_COMMAND_AND_START: usize = 19;
     let (_, fields) = stat.rsplit_once(')')?;
     fields.split_ascii_whitespace().nth(FIELDS_BETWEEN_COMMAND_AND_START)?.parse().ok()
+}
+
+/// Whether the process behind a pidfd has ended.
+pub fn ended(pidfd: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
+    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    Ok(poll(&mut fds, Some(&now))? > 0)
 }
 
 #[cfg(test)]

@@ -9,18 +9,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use swarm_remove::remove_tree;
 
 use crate::cgroup::{Cgroup, Cpusets, DeviceProgram, DeviceRule, Layout};
-use crate::container::{Container, ended};
+use crate::container::Container;
 use crate::container_directory::{Directory, Launch, OWN, State, WRITTEN};
 use crate::devices;
 use crate::disk_usage::{Written, written};
 use crate::error::{AdoptError, OpenError, RemoveError, StartError};
 use crate::exit::Exit;
 use crate::hung_paths::UnansweredPaths;
-use crate::logs::Reader;
+use crate::logs::{LogLimits, Reader};
+use crate::process::ended;
 use crate::shared_directories::SharedDirectories;
 use crate::shim::{self, Held, Holder, Program, Spawner};
 use crate::spec::{ContainerSpec, Mount, Network};
@@ -36,22 +36,6 @@ pub struct RuntimeConfig {
     /// The program that answers to `shim` by calling [`shim::main`].
     pub shim_executable: PathBuf,
     pub log_limits: LogLimits,
-}
-
-/// How much output of a container is kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogLimits {
-    /// A file is rotated when it would grow beyond this.
-    pub file_bytes: u64,
-    /// Files kept, the current one counted; at least 1.
-    pub files: u32,
-}
-
-impl Default for LogLimits {
-    /// 3 files of 10 MiB.
-    fn default() -> Self {
-        Self { file_bytes: 10 << 20, files: 3 }
-    }
 }
 
 impl RuntimeConfig {

@@ -2,6 +2,11 @@
 //! nothing but the words themselves. What depends on the image (users, directories, the command)
 //! is checked when the container starts.
 
+pub(crate) mod capabilities;
+mod exec;
+mod hooks;
+mod ulimit;
+
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
@@ -9,10 +14,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::capabilities;
 use crate::confidential::Confidential;
-use crate::launch::rootfs::LAYERS_LIMIT;
-use crate::launch::{Hooks, limited_resource};
+pub use exec::{CopySpec, ExecSpec, WindowSize};
+pub use hooks::{Hook, Hooks};
+pub use ulimit::{Ulimit, limited_resource};
+
+/// The newest version of the OCI runtime specification that this crate follows.
+pub const OCI_VERSION: &str = "1.2.0";
+
+/// Most layers that the kernel stacks.
+pub const LAYERS_LIMIT: usize = 500;
 
 /// Processes and threads of a container that names no limit of its own. Enough for every server we
 /// know, and too few for a fork bomb to fill the default `pid_max` of 32,768.
@@ -229,14 +240,6 @@ pub struct Resources {
     pub blkio_weight: Option<u32>,
 }
 
-/// One resource limit, named as in `ulimit`: `nofile`, `nproc`, `core`, …
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ulimit {
-    pub name: String,
-    pub soft: u64,
-    pub hard: u64,
-}
-
 /// Contents of the files of `/etc` that depend on the network; `None` leaves the image's own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EtcFiles {
@@ -437,7 +440,7 @@ impl ContainerSpec {
 }
 
 /// Checks a command and its arguments.
-pub fn check_arguments(args: &[String]) -> Result<(), InvalidSpec> {
+fn check_arguments(args: &[String]) -> Result<(), InvalidSpec> {
     if args.first().is_none_or(String::is_empty) {
         return invalid("args", "no command given, and the image names none".to_owned());
     }
@@ -445,7 +448,7 @@ pub fn check_arguments(args: &[String]) -> Result<(), InvalidSpec> {
 }
 
 /// Checks entries of an environment.
-pub fn check_environment(env: &[String]) -> Result<(), InvalidSpec> {
+fn check_environment(env: &[String]) -> Result<(), InvalidSpec> {
     check_strings("env", env)?;
     match env.iter().find(|entry| entry.find('=').is_none_or(|at| at == 0)) {
         Some(entry) => invalid("env", format!("{entry:?} is not NAME=value")),

@@ -11,6 +11,7 @@ mod kill;
 mod layout;
 mod limits;
 mod shims;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -24,9 +25,9 @@ pub use devices::{DeviceProgram, DeviceRule};
 pub use layout::Layout;
 pub use limits::{Setting, weight};
 pub use shims::{ShimCgroup, join};
+pub use usage::Usage;
 
 use crate::atomic_files::read_bounded;
-use crate::container::Usage;
 use crate::spec::Resources;
 
 /// Most that is read of a file of a cgroup.

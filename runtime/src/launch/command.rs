@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
-use super::Failure;
+use crate::failure::Failure;
 
 /// Where commands are looked for if the environment does not say. Docker's value.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -111,7 +111,7 @@ fn errno(error: nix::errno::Errno) -> Errno {
 fn explain(error: Errno) -> String {
     match error {
         Errno::NOEXEC => "it is not a program for this machine (or a script without a #! line)".to_owned(),
-        other => super::reason(std::io::Error::from(other)),
+        other => crate::failure::reason(std::io::Error::from(other)),
     }
 }
 

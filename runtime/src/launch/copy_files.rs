@@ -13,9 +13,10 @@ use swarm_archive::{Place, pack, unpack};
 use super::exec::{self, Parts};
 use super::rootfs::RootFs;
 use super::standard_files::{StandardFiles, begin_session};
-use super::{Failure, privileges, refuse, seccomp};
+use super::{privileges, refuse, seccomp};
 use crate::container_directory::Launch;
-use crate::exec_session::CopySpec;
+use crate::failure::Failure;
+use crate::spec::CopySpec;
 use crate::sys::{self, exit_now};
 
 /// Pieces of the archive: half of a pipe.

@@ -18,11 +18,11 @@ use super::command::Command;
 use super::rootfs::RootFs;
 use super::standard_files::{StandardFiles, Wanted, begin_session};
 use super::user_namespace::UserNamespace;
-use super::{Failure, Report, privileges, profile, refuse, set_oom_score, user};
+use super::{Report, privileges, profile, refuse, set_oom_score, user};
 use crate::cgroup::Cgroup;
-use crate::exec_session::ExecSpec;
+use crate::failure::Failure;
 use crate::fd_passing;
-use crate::spec::ContainerSpec;
+use crate::spec::{ContainerSpec, ExecSpec};
 use crate::sys::{self, Fork, exit_now};
 
 /// What the helper is given.

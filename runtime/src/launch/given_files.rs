@@ -17,11 +17,11 @@ use rustix::thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_sp
 use super::detached_mounts::DetachedMount;
 use super::rootfs::{RootFs, leave_host_mounts};
 use super::user_namespace::{UserNamespace, owner_outside};
-use super::{Failure, reason};
 use crate::atomic_files::open_inside;
 use crate::confidential::GivenFile;
-use crate::container::ended;
 use crate::container_directory::Directory;
+use crate::failure::{Failure, reason};
+use crate::process::ended;
 
 const ATTRIBUTES: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID.union(MountAttrFlags::MOUNT_ATTR_NODEV);
 /// Bits of a file's mode by which it is a program.

@@ -28,7 +28,6 @@ pub(crate) mod wait_for_start;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
 
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -36,80 +35,20 @@ use rustix::thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_sp
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
-use crate::container::ended;
 use crate::container_directory::Directory;
+use crate::failure::Failure;
 use crate::fd_passing::send_document;
-use crate::process::ProcessId;
+use crate::process::ended;
 use crate::sys::{self, exit_now};
 use blueprint::{Blueprint, Process};
 use command::Command;
 use hooks::Errands;
-pub use hooks::{Hook, Hooks};
 pub use merged_layers::MergedLayers;
 pub(crate) use mounts::Source;
 use mounts::{Material, Mounts};
-pub(crate) use privileges::limited_resource;
 use standard_files::{StandardFiles, Wanted, begin_session};
 use user_namespace::UserNamespace;
 use wait_for_start::Held;
-
-/// Why an image or a host refuses a container. Each text names the thing and, where there is
-/// one, the way out.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Failure {
-    #[error("command not found: {command:?} {reason}")]
-    CommandNotFound { command: String, reason: String },
-    #[error("cannot execute {command:?}: {reason}")]
-    NotExecutable { command: String, reason: String },
-    #[error("user {user:?}: {reason}")]
-    User { user: String, reason: String },
-    #[error("working directory {path:?}: {reason}")]
-    Workdir { path: String, reason: String },
-    #[error("the image is refused: {reason}")]
-    Image { reason: String },
-    #[error("mount on {target:?}: {reason}")]
-    Mount { target: String, reason: String },
-    #[error("mount on {target:?}: its source {path} {reason}", path = path.display())]
-    Source { path: PathBuf, target: String, reason: String },
-    /// Whoever touches this path hangs, as `waiting` does.
-    #[error(
-        "mount on {target:?}: its source {path} does not answer; {why}",
-        path = path.display(),
-        why = why_unanswered(path)
-    )]
-    Unanswered { path: PathBuf, target: String, waiting: ProcessId },
-    #[error("cannot {step}: {reason}")]
-    Setup { step: String, reason: String },
-}
-
-fn why_unanswered(path: &Path) -> &'static str {
-    if path.is_absolute() {
-        "its file system hangs (a server that is gone?): bring it back, or unmount it with `umount --force --lazy`"
-    } else {
-        "its server is gone, or the way to it"
-    }
-}
-
-impl Failure {
-    /// What a shell exits with for this.
-    pub(crate) fn shell_code(&self) -> i32 {
-        match self {
-            Self::CommandNotFound { .. } => 127,
-            Self::NotExecutable { .. } => 126,
-            Self::User { .. }
-            | Self::Workdir { .. }
-            | Self::Image { .. }
-            | Self::Mount { .. }
-            | Self::Source { .. }
-            | Self::Unanswered { .. }
-            | Self::Setup { .. } => 125,
-        }
-    }
-
-    pub(crate) fn setup(step: &str, error: &dyn std::error::Error) -> Self {
-        Self::Setup { step: step.to_owned(), reason: chain(error) }
-    }
-}
 
 /// What the launching process is given.
 #[derive(Debug)]
@@ -304,27 +243,4 @@ fn set_names(host: Option<&str>, domain: Option<&str>) -> Result<(), Failure> {
         domain.map_or(Ok(()), |name| rustix::system::setdomainname(name.as_bytes()))
     };
     set().map_err(|error| Failure::setup("set the host name", &io::Error::from(error)))
-}
-
-/// An error with all of its causes, on one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let own = error.to_string();
-        // Errors of libraries often repeat their cause.
-        if !text.contains(&own) {
-            text.push_str(": ");
-            text.push_str(&own);
-        }
-        cause = error.source();
-    }
-    text
-}
-
-/// The words of the kernel for an error number, without the number.
-pub(crate) fn reason(error: impl Into<io::Error>) -> String {
-    let text = error.into().to_string();
-    let end = text.find(" (os error").unwrap_or(text.len());
-    text[..end].to_lowercase()
 }

@@ -18,10 +18,10 @@ use super::detached_mounts::DetachedMount;
 use super::fill_volume::fill;
 use super::rootfs::{Overlay, RootFs};
 use super::user_namespace::UserNamespace;
-use super::{Failure, reason};
 use crate::atomic_files::open_inside;
 use crate::cgroup::{Cgroup, View};
 use crate::container_directory::Directory;
+use crate::failure::{Failure, reason};
 use crate::sys;
 
 /// No device opens here, nothing is executed.

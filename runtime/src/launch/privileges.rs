@@ -12,39 +12,16 @@ use rustix::thread::{
     set_thread_res_uid,
 };
 
-use super::Failure;
 use super::blueprint::{Capabilities, Process, Rights};
 use super::standard_files::StandardFiles;
 use super::user::User;
 use super::user_namespace::{UserNamespace, owner_outside};
-use crate::spec::Ulimit;
+use crate::failure::Failure;
+use crate::spec::{Ulimit, limited_resource};
 
 /// Open files of a process, soft and hard, where the specification says nothing and the daemon
 /// itself may have so many. Docker's value.
 const OPEN_FILES: u64 = 1_048_576;
-
-/// Resource limits by the names that `ulimit` users know.
-pub fn limited_resource(name: &str) -> Option<Resource> {
-    Some(match name {
-        "as" => Resource::As,
-        "core" => Resource::Core,
-        "cpu" => Resource::Cpu,
-        "data" => Resource::Data,
-        "fsize" => Resource::Fsize,
-        "locks" => Resource::Locks,
-        "memlock" => Resource::Memlock,
-        "msgqueue" => Resource::Msgqueue,
-        "nice" => Resource::Nice,
-        "nofile" => Resource::Nofile,
-        "nproc" => Resource::Nproc,
-        "rss" => Resource::Rss,
-        "rtprio" => Resource::Rtprio,
-        "rttime" => Resource::Rttime,
-        "sigpending" => Resource::Sigpending,
-        "stack" => Resource::Stack,
-        _ => return None,
-    })
-}
 
 /// Becomes the process's user, with its capabilities and its filter of system calls, and no way to more rights unless it is to
 /// have one. With `users`, it moves into that user namespace.

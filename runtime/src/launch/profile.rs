@@ -8,12 +8,12 @@ use rustix::mount::{MountAttrFlags, MountPropagationFlags};
 
 use super::blueprint::{Blueprint, Content, Identity, MountPoint, Node, Process, Rights, Root};
 use super::mounts::INERT;
-use super::{Failure, seccomp};
-use crate::capabilities;
+use super::seccomp;
 use crate::confidential::Confidential;
 use crate::container_directory::Launch;
 use crate::devices::DeviceNode;
-use crate::spec::{ContainerSpec, Mount};
+use crate::failure::Failure;
+use crate::spec::{ContainerSpec, Mount, capabilities};
 use crate::sys::MountChange;
 
 /// Files and directories of `/proc` and `/sys` that leak or steer the host. Those of Docker's profile.

@@ -21,16 +21,14 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use super::blueprint::Root;
 use super::detached_mounts::DetachedMount;
 use super::user_namespace::UserNamespace;
-use super::{Failure, reason};
 use crate::atomic_files::open_inside;
 use crate::container_directory::Directory;
+use crate::failure::{Failure, reason};
 use crate::sys;
 
 /// Longest value that the kernel takes in one piece when it configures a filesystem, less the
 /// closing zero.
 const FSCONFIG_VALUE_LIMIT: usize = 255;
-/// Most layers that the kernel stacks.
-pub const LAYERS_LIMIT: usize = 500;
 /// First kernel that overlayfs takes layers one by one from.
 const LAYER_BY_LAYER: (u32, u32) = (6, 8);
 /// First kernel with an overlayfs that shows layers to other users than the host's.

@@ -20,9 +20,8 @@ use std::io;
 use libc::sock_filter;
 use rustix::thread::CapabilitySet;
 
-use super::Failure;
-use crate::capabilities;
-use crate::spec::ContainerSpec;
+use crate::failure::Failure;
+use crate::spec::{ContainerSpec, capabilities};
 pub use oci_filter::Filter;
 
 /// A finished program; an empty one filters nothing.

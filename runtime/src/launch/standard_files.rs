@@ -10,10 +10,11 @@ use rustix::mount::MountAttrFlags;
 use rustix::process::{ioctl_tiocsctty, setsid};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use super::Report;
 use super::detached_mounts::DetachedMount;
 use super::rootfs::RootFs;
-use super::{Failure, Report, reason};
-use crate::exec_session::WindowSize;
+use crate::failure::{Failure, reason};
+use crate::spec::WindowSize;
 use crate::sys;
 
 /// `DEVPTS_SUPER_MAGIC`.

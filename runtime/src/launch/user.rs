@@ -9,7 +9,7 @@ use rustix::fs::{FileType, OFlags};
 use super::blueprint::Identity;
 use super::command::DEFAULT_PATH;
 use super::rootfs::RootFs;
-use super::{Failure, reason};
+use crate::failure::{Failure, reason};
 
 /// Most that is read of `/etc/passwd` or `/etc/group`. Large directories have a name service.
 const FILE_LIMIT_BYTES: u64 = 1 << 20;

@@ -9,8 +9,9 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, accept_with};
 
-use super::{Failure, Report};
+use super::Report;
 use crate::container_directory::Directory;
+use crate::failure::Failure;
 use crate::fd_passing;
 
 /// Its name in the container's directory; gone once the container was started.

@@ -12,6 +12,7 @@ mod writer;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 pub use reader::{ReadError, ReadOptions, Reader};
 pub(crate) use writer::Writer;
@@ -19,6 +20,22 @@ pub(crate) use writer::Writer;
 /// Longest piece of a container's line that one entry holds; a longer line becomes several.
 /// Docker's and Kubernetes' value.
 pub const ENTRY_LIMIT_BYTES: usize = 16 << 10;
+
+/// How much output of a container is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogLimits {
+    /// A file is rotated when it would grow beyond this.
+    pub file_bytes: u64,
+    /// Files kept, the current one counted; at least 1.
+    pub files: u32,
+}
+
+impl Default for LogLimits {
+    /// 3 files of 10 MiB.
+    fn default() -> Self {
+        Self { file_bytes: 10 << 20, files: 3 }
+    }
+}
 
 /// Which of its outputs a container wrote to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

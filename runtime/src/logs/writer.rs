@@ -12,7 +12,7 @@ use jiff::Timestamp;
 
 use super::format::Prefix;
 use super::{ENTRY_LIMIT_BYTES, Stream, file_path};
-use crate::runtime::LogLimits;
+use crate::logs::LogLimits;
 
 /// Lines that are collected before they are written. A chunk of nothing but newlines grows
 /// forty-fold.

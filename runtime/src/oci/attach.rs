@@ -10,10 +10,10 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, waitpid};
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 
-use crate::exec_session::WindowSize;
+use crate::exit::exit_code;
 use crate::launch::standard_files::resize;
-use crate::shim::main_loop::exit_code;
 use crate::signal::Signal;
+use crate::spec::WindowSize;
 use crate::sys;
 
 /// Bytes that are passed on at once.

@@ -9,12 +9,10 @@ use serde_json::Value;
 
 use super::Error;
 use crate::atomic_files::read_bounded;
-use crate::launch::hooks::Hooks;
 use crate::launch::seccomp::Filter;
 use crate::launch::user_namespace::IdRange;
+use crate::spec::Hooks;
 
-/// The newest version of the specification that this follows.
-pub const VERSION: &str = "1.2.0";
 /// Most that is read of the file.
 const LIMIT_BYTES: u64 = 8 << 20;
 

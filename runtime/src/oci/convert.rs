@@ -7,11 +7,10 @@ use rustix::thread::CapabilitySet;
 
 use super::config::{Config, Device, Mount, Process, Rlimit};
 use super::mount_options::{self, Options};
-use crate::capabilities::known_to_this_host;
 use crate::launch::blueprint::{self, Blueprint, Content, Identity, MountPoint, Node, Rights, Root};
-use crate::launch::limited_resource;
 use crate::launch::seccomp::{Filter, Program};
-use crate::spec::Ulimit;
+use crate::spec::capabilities::known_to_this_host;
+use crate::spec::{Ulimit, limited_resource};
 
 /// A source of the host, as the container is to have it.
 #[derive(Debug)]

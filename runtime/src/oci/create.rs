@@ -16,15 +16,15 @@ use super::namespaces::Namespaces;
 use super::{Containers, Error, Record, Status, convert, json, resources};
 use crate::atomic_files::{self, Durability};
 use crate::cgroup::{Cgroup, Cpusets, DeviceProgram};
-use crate::exec_session::WindowSize;
+use crate::failure::Failure;
 use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::hooks::Errands;
 use crate::launch::standard_files::Wanted;
 use crate::launch::wait_for_start::{self, Held};
-use crate::launch::{self, Failure, Parts, Report, hooks};
+use crate::launch::{self, Parts, Report, hooks};
 use crate::process::ProcessId;
 use crate::shim::mount_sources::{self, Bind};
-use crate::spec::ContainerSpec;
+use crate::spec::{ContainerSpec, WindowSize};
 use crate::sys::{self, Fork};
 
 #[derive(Debug, Default)]

@@ -12,9 +12,10 @@ use rustix::process::Pid;
 use super::config::{Config, Process};
 use super::create::{hand_over, standard_files, write_pid};
 use super::{Containers, Error, Status, convert};
+use crate::failure::Failure;
 use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::user_namespace::UserNamespace;
-use crate::launch::{Failure, Report, exec};
+use crate::launch::{Report, exec};
 use crate::sys::{self, Fork};
 
 #[derive(Debug, Default)]

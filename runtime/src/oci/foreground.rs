@@ -16,14 +16,13 @@ use crate::cgroup::{Cpusets, DeviceProgram, DeviceRule};
 use crate::confidential::Confidential;
 use crate::container_directory::Launch;
 use crate::devices;
-use crate::exec_session::WindowSize;
-use crate::launch::hooks::{Errands, Hooks};
+use crate::launch::hooks::Errands;
 use crate::launch::standard_files::Wanted;
 use crate::launch::user_namespace::UserNamespace;
 use crate::launch::{self, Parts, profile};
 use crate::process::ProcessId;
 use crate::shim::mount_sources::{self, Bind};
-use crate::spec::ContainerSpec;
+use crate::spec::{ContainerSpec, Hooks, WindowSize};
 use crate::sys::{self, Fork};
 
 /// Whose network a container in the foreground has.

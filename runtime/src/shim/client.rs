@@ -14,8 +14,8 @@ use super::Spawner;
 use super::start_protocol::{self, Answer};
 use crate::container_directory::Directory;
 use crate::error::StartError;
+use crate::logs::LogLimits;
 use crate::process::ProcessId;
-use crate::runtime::LogLimits;
 
 /// How long a container may take to start. It takes milliseconds; a disk or a kernel that needs
 /// this long is not going to answer.

@@ -45,8 +45,8 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::{Deserialize, Serialize};
 
 use crate::container_directory::Directory;
-use crate::exec_session::{CopySpec, ExecSpec, WindowSize};
 use crate::fd_passing::{open_socket, with_address};
+use crate::spec::{CopySpec, ExecSpec, WindowSize};
 
 /// Raised with each addition to the protocol.
 pub const VERSION: u32 = 4;

@@ -15,9 +15,8 @@ use super::relays::Relays;
 use super::sessions::{Copies, Sessions, Subject};
 use super::startup::{ContainerStreams, Started};
 use crate::container_directory::{Directory, Launch};
-use crate::exit::Exit;
-use crate::logs::{Stream, Writer};
-use crate::runtime::LogLimits;
+use crate::exit::{Exit, exit_code};
+use crate::logs::{LogLimits, Stream, Writer};
 use crate::sys;
 
 /// Bytes of output taken at once: half of a pipe.
@@ -80,16 +79,6 @@ fn clean_up(directory: &Directory) -> bool {
         note!("cannot remove the cgroup: {error}");
     }
     oom
-}
-
-/// As a shell shows it.
-pub fn exit_code(status: WaitStatus) -> i32 {
-    const SIGNAL_BASE: i32 = 128;
-    match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => code,
-        (None, Some(signal)) => SIGNAL_BASE + signal,
-        (None, None) => SIGNAL_BASE,
-    }
 }
 
 /// What is served in one loop. None of it waits but the loop itself.

@@ -23,7 +23,7 @@ pub(crate) mod control_protocol;
 mod cut_off_storage;
 mod fd_holder;
 pub(crate) mod lease;
-pub(crate) mod main_loop;
+mod main_loop;
 pub(crate) mod mount_sources;
 mod nfs;
 mod program_copy;

@@ -16,8 +16,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::nfs;
 use crate::atomic_files::open_inside;
+use crate::failure::Failure;
 use crate::fd_passing::{self, Packet};
-use crate::launch::{Failure, Source};
+use crate::launch::Source;
 use crate::process::ProcessId;
 use crate::spec::Mount;
 use crate::sys::{self, Fork, exit_now};
@@ -92,7 +93,7 @@ fn answer(socket: &OwnedFd, bind: &Bind<'_>, shared: &[PathBuf]) -> io::Result<(
                 io::ErrorKind::CrossesDevices => {
                     "leads out of a directory that other containers write to, by a link in there".to_owned()
                 }
-                _ => format!("cannot be used: {}", crate::launch::reason(error)),
+                _ => format!("cannot be used: {}", crate::failure::reason(error)),
             };
             fd_passing::send(socket, reason.as_bytes(), &[])
         }

@@ -132,7 +132,7 @@ impl Refusal {
                 "the server does not speak this version of NFS; say which: nfs-opts=vers=3,nfs-opts=nolock"
                     .to_owned()
             }
-            other => crate::launch::reason(other),
+            other => crate::failure::reason(other),
         };
         let words = if self.words.is_empty() { String::new() } else { format!(" ({})", self.words) };
         io::Error::other(reason + &words)

@@ -10,10 +10,10 @@ use rustix::io::fcntl_dupfd_cloexec;
 use serde::{Deserialize, Serialize};
 
 use crate::container_directory::Directory;
+use crate::failure::Failure;
 use crate::fd_passing::{self, Packet};
-use crate::launch::Failure;
+use crate::logs::LogLimits;
 use crate::process::ProcessId;
-use crate::runtime::LogLimits;
 
 /// Longest answer: a failure's text.
 const ANSWER_LIMIT_BYTES: u64 = 64 << 10;

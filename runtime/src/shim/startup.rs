@@ -20,15 +20,14 @@ use super::mount_sources::{self, Bind};
 use super::start_protocol::{self, Answer};
 use crate::confidential::{Confidential, without_files};
 use crate::container_directory::{Directory, Launch, State};
-use crate::exec_session::WindowSize;
+use crate::failure::Failure;
 use crate::fd_passing::{self, Document, receive_document};
-use crate::launch::hooks::{self, Errands, Hooks};
+use crate::launch::hooks::{self, Errands};
 use crate::launch::standard_files::Wanted;
 use crate::launch::user_namespace::UserNamespace;
-use crate::launch::{self, Failure, Parts, Report, profile};
-use crate::oci::VERSION;
+use crate::launch::{self, Parts, Report, profile};
 use crate::process::ProcessId;
-use crate::spec::ContainerSpec;
+use crate::spec::{ContainerSpec, Hooks, OCI_VERSION, WindowSize};
 use crate::sys::{self, Fork, exit_now};
 
 /// Least likely of all to be chosen by the kernel when memory runs out, short of never.
@@ -195,14 +194,14 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
 fn state(directory: &Directory, launch: &Launch, pid: i32) -> serde_json::Value {
     let (id, bundle, annotations) = (&launch.spec.id, directory.path(), &launch.spec.labels);
     json!({
-        "ociVersion": VERSION, "id": id, "status": "creating", "pid": pid, "bundle": bundle,
+        "ociVersion": OCI_VERSION, "id": id, "status": "creating", "pid": pid, "bundle": bundle,
         "annotations": annotations,
     })
 }
 
 /// Hooks look there for the container's root.
 fn write_bundle(directory: &Directory) -> Result<(), Failure> {
-    let config = json!({ "ociVersion": VERSION, "root": { "path": directory.join("rootfs") } });
+    let config = json!({ "ociVersion": OCI_VERSION, "root": { "path": directory.join("rootfs") } });
     fs::write(directory.join("config.json"), config.to_string())
         .map_err(|error| Failure::setup("write down what hooks ask for", &error))
 }

@@ -11,7 +11,6 @@ const CYCLIC: &[&str] = &[
     "manager/core",
     "proto/model",
     "proto/pki",
-    "runtime",
     "runtime/build",
     "runtime/volume",
     "swarmctl",

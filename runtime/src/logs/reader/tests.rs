@@ -1,6 +1,5 @@
 use super::*;
-use crate::logs::{Stream, Writer};
-use crate::runtime::LogLimits;
+use crate::logs::{LogLimits, Stream, Writer};
 
 fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_790_000_000 + second).unwrap()

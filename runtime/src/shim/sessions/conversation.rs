@@ -23,7 +23,7 @@ static ENDED: LazyLock<Pid> = LazyLock::new(|| {
     let ended = Command::new("true").spawn().expect("every host has the program");
     let pid = Pid::from_raw(ended.id().cast_signed()).expect("a process number");
     let file = pidfd_open(pid, PidfdFlags::empty()).expect("it is there until it is reaped");
-    while !crate::container::ended(file.as_fd()).expect("it can be asked") {
+    while !crate::process::ended(file.as_fd()).expect("it can be asked") {
         std::thread::yield_now();
     }
     pid

@@ -12,14 +12,15 @@ use rustix::process::{Pid, PidfdFlags, Signal as KnownSignal, WaitStatus, kill_p
 use super::{Client, Subject, Wish};
 use crate::confidential;
 use crate::container_directory::Launch;
-use crate::exec_session::{CopySpec, ExecSpec};
+use crate::exit::exit_code;
+use crate::failure::Failure;
 use crate::fd_passing::{self, Document, receive_document};
 use crate::launch::standard_files::{Wanted, resize};
 use crate::launch::user_namespace::UserNamespace;
-use crate::launch::{Failure, Report, copy_files, exec, refuse};
+use crate::launch::{Report, copy_files, exec, refuse};
 use crate::shim::control_protocol::{Answer, Request, StandardFile};
-use crate::shim::main_loop::exit_code;
 use crate::signal::Signal;
+use crate::spec::{CopySpec, ExecSpec};
 use crate::sys::{self, Fork};
 
 /// Output that nobody looks at is read in such pieces.

@@ -2,7 +2,7 @@
 
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
-use crate::spec::{ContainerSpec, InvalidSpec};
+use super::{ContainerSpec, InvalidSpec};
 
 /// What Docker gives but for `AUDIT_WRITE`, `MKNOD` and `NET_RAW`: hardly a program needs them, and each was
 /// part of some way out of a container or into its neighbours' traffic.

@@ -1,0 +1,89 @@
+//! Why a container or a command in it cannot start. The launching process and the shim send this to the daemon.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::process::ProcessId;
+
+/// Why an image or a host refuses a container. Each text names the thing and, where there is
+/// one, the way out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Failure {
+    #[error("command not found: {command:?} {reason}")]
+    CommandNotFound { command: String, reason: String },
+    #[error("cannot execute {command:?}: {reason}")]
+    NotExecutable { command: String, reason: String },
+    #[error("user {user:?}: {reason}")]
+    User { user: String, reason: String },
+    #[error("working directory {path:?}: {reason}")]
+    Workdir { path: String, reason: String },
+    #[error("the image is refused: {reason}")]
+    Image { reason: String },
+    #[error("mount on {target:?}: {reason}")]
+    Mount { target: String, reason: String },
+    #[error("mount on {target:?}: its source {path} {reason}", path = path.display())]
+    Source { path: PathBuf, target: String, reason: String },
+    /// Whoever touches this path hangs, as `waiting` does.
+    #[error(
+        "mount on {target:?}: its source {path} does not answer; {why}",
+        path = path.display(),
+        why = why_unanswered(path)
+    )]
+    Unanswered { path: PathBuf, target: String, waiting: ProcessId },
+    #[error("cannot {step}: {reason}")]
+    Setup { step: String, reason: String },
+}
+
+fn why_unanswered(path: &Path) -> &'static str {
+    if path.is_absolute() {
+        "its file system hangs (a server that is gone?): bring it back, or unmount it with `umount --force --lazy`"
+    } else {
+        "its server is gone, or the way to it"
+    }
+}
+
+impl Failure {
+    /// What a shell exits with for this.
+    pub(crate) fn shell_code(&self) -> i32 {
+        match self {
+            Self::CommandNotFound { .. } => 127,
+            Self::NotExecutable { .. } => 126,
+            Self::User { .. }
+            | Self::Workdir { .. }
+            | Self::Image { .. }
+            | Self::Mount { .. }
+            | Self::Source { .. }
+            | Self::Unanswered { .. }
+            | Self::Setup { .. } => 125,
+        }
+    }
+
+    pub(crate) fn setup(step: &str, error: &dyn std::error::Error) -> Self {
+        Self::Setup { step: step.to_owned(), reason: chain(error) }
+    }
+}
+
+/// An error with all of its causes, on one line.
+fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let own = error.to_string();
+        // Errors of libraries often repeat their cause.
+        if !text.contains(&own) {
+            text.push_str(": ");
+            text.push_str(&own);
+        }
+        cause = error.source();
+    }
+    text
+}
+
+/// The words of the kernel for an error number, without the number.
+pub(crate) fn reason(error: impl Into<io::Error>) -> String {
+    let text = error.into().to_string();
+    let end = text.find(" (os error").unwrap_or(text.len());
+    text[..end].to_lowercase()
+}
