@@ -7,7 +7,6 @@ use thiserror::Error;
 
 use crate::address_plan::PlanError;
 use crate::netlink::NetlinkError;
-use crate::node::PrepareError;
 
 /// Opening, reading or removing a node's network.
 #[derive(Debug, Error)]
@@ -45,19 +44,17 @@ pub enum OpenError {
     Prepare(#[from] PrepareError),
 }
 
-impl From<NetlinkError> for OpenError {
-    fn from(error: NetlinkError) -> Self {
-        if crate::node::kernel_features::is_kept(&error) {
-            return Self::Kept(error);
-        }
-        if crate::node::kernel_features::is_permission(&error) {
-            return Self::Permission(error);
-        }
-        match crate::node::kernel_features::missing_feature(&error) {
-            Some(feature) => Self::KernelFeature { feature, source: error },
-            None => Self::Netlink(error),
-        }
-    }
+/// Making the network namespace of a task.
+#[derive(Debug, Error)]
+pub enum PrepareError {
+    #[error("cannot make a network namespace")]
+    Namespace(#[source] io::Error),
+    #[error("cannot set {path}")]
+    Setting { path: &'static str, source: io::Error },
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+    #[error("the veth pair of a new namespace has vanished")]
+    Vanished,
 }
 
 /// Programming the routing mesh.

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::error::OpenError;
 use crate::netlink::{NetlinkError, Socket, Subsystem, address, link, rule};
-use crate::nft::{Family, read};
-use crate::node::{TABLE, TUNNEL, foreign_firewalls, kernel_features};
+use crate::nft::{Family, TABLE, read};
+use crate::node::{TUNNEL, foreign_firewalls, kernel_features};
 use crate::shared_tables;
 
 /// What was seen in the calling thread's network namespace.

@@ -12,11 +12,11 @@
 #![deny(unsafe_code)]
 
 mod address_plan;
+mod backend_slots;
 mod config;
 mod conntrack;
 mod dev;
 mod error;
-mod firewall_socket;
 mod host_checks;
 mod ip_protocol;
 mod listeners;
@@ -34,13 +34,12 @@ pub mod tunnels;
 pub use address_plan::{AddressPlan, PlanError};
 pub use config::NodeNetworkConfig;
 pub use dev::DevNetwork;
-pub use error::{DevError, MeshError, OpenError, TaskError};
-pub use firewall_socket::FirewallSocket;
+pub use error::{DevError, MeshError, OpenError, PrepareError, TaskError};
 pub use host_checks::{Examined, addresses, examine, firewalls};
 pub use listeners::ListeningPrograms;
 pub use mesh::{Counted, HostPort, Mesh, PortFigures, Target};
 pub use netlink::NetlinkError;
 pub use netns::{datagrams_within, socket_within};
-pub use node::{NodeNetwork, PrepareError, loopback_alone};
+pub use node::{FirewallSocket, NodeNetwork, loopback_alone};
 pub use overlay::{NameSockets, Overlay, OverlayError, OverlayReport};
 pub use swarm_model::Protocol;

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::route::REPLACE;
+use super::message::REPLACE;
 use super::{Attribute, Batch, IpFamily, NetlinkError, Socket};
 
 /// Of an IPv6 address: it is used at once, nobody is asked whether he has it.

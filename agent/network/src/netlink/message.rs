@@ -10,6 +10,9 @@ const NESTED: u16 = 1 << 15;
 /// The type bits of an attribute, without the flags for nesting and byte order.
 const TYPE_MASK: u16 = 0x3fff;
 
+/// Flags of a request that creates an object, or replaces the existing one.
+pub(super) const REPLACE: i32 = libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
+
 /// Which addresses something is about, by the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]

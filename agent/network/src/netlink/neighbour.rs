@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::link::Mac;
+use super::message::REPLACE;
 use super::route::GONE;
 use super::{Attribute, Batch, IpFamily, NetlinkError, Socket};
 
@@ -17,7 +18,6 @@ const NUD_NOARP: u16 = 0x40;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 const AF_BRIDGE: u8 = 7;
-const REPLACE: i32 = libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
 
 /// A neighbour whose hardware address is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

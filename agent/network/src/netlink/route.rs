@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
+use super::message::REPLACE;
 use super::{Attribute, Batch, IpFamily, NetlinkError, Socket, address};
 
 /// Our origin number of routes and rules (`RTA_PROTOCOL`; not in use by any routing daemon).
@@ -16,7 +17,6 @@ pub const STATIC: u8 = 4;
 
 const RTNH_F_ONLINK: u32 = 4;
 
-pub(super) const REPLACE: i32 = libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
 /// What the kernel says of something to be deleted that is not there.
 pub const GONE: &[i32] = &[libc::ENOENT, libc::ESRCH, libc::ENODEV, libc::EADDRNOTAVAIL];
 

@@ -1,10 +1,13 @@
 //! The kernel's WireGuard, by its own family of generic netlink (linux/wireguard.h).
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use serde::{Deserialize, Serialize};
+
 use super::{Attribute, Attributes, Batch, IpFamily, NetlinkError, Socket};
-use crate::tunnels::{Change, Found, FoundPeer, Key, Peer};
 
 // linux/genetlink.h
 const CONTROLLER: u16 = 0x10;
@@ -35,6 +38,56 @@ const PEERS_PER_MESSAGE: usize = 128;
 
 /// A key of which nobody has the private half: a device without one.
 const NO_KEY: Key = [0; 32];
+
+/// Of X25519, public or private.
+pub type Key = [u8; 32];
+
+/// Another node, by one of its keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    pub key: Key,
+    pub endpoint: SocketAddrV4,
+    /// Seconds between signs of life, the first of them at once; 0: none are sent.
+    pub keepalive: u16,
+    /// Where it is reached, and from where it speaks. It keeps an address until another peer of the device gets that.
+    pub allowed: BTreeSet<Ipv4Addr>,
+}
+
+/// A peer as the device has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundPeer {
+    pub peer: Peer,
+    /// So long ago both sides agreed on a session; `None`: never.
+    pub last_handshake: Option<Duration>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Found {
+    /// The public one; `None`: the device has none.
+    pub key: Option<Key>,
+    pub peers: Vec<FoundPeer>,
+}
+
+/// By what a device is known.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Own {
+    pub private_key: Key,
+    pub port: u16,
+}
+
+/// Keys do not appear in logs.
+impl fmt::Debug for Own {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Own").field("port", &self.port).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Change {
+    pub own: Option<Own>,
+    pub set: Vec<Peer>,
+    pub remove: Vec<Key>,
+}
 
 /// The kernel's number for it.
 #[derive(Debug, Clone, Copy)]

@@ -6,11 +6,14 @@
 mod changes;
 pub mod expression;
 pub mod read;
+mod rule;
 pub mod rule_builder;
 pub mod table;
 mod transaction;
 
 pub use changes::Changes;
-pub use expression::Expression;
 pub use table::{Chain, Element, Family, Field, Ownership, Set, SetValue, Table};
 pub use transaction::{Transaction, can_last};
+
+/// The name of the tables of a node and of its overlay networks, in every family.
+pub const TABLE: &str = "swarm";

@@ -7,10 +7,9 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::in_ipv6;
 
 use super::expression::{
-    self as make, Compare, Conntrack, Expression, Lookup, Meta, Nat, Payload, Protocol, Register, Spread,
-    Verdict,
+    self as make, Compare, Conntrack, Expression, Lookup, Meta, Nat, Payload, Register, Spread, Verdict,
 };
-use super::table::Rule;
+use super::rule::{Rule, is_ipv4, is_ipv6};
 
 /// First register; single values are compared here.
 const A: Register = Register(0);
@@ -678,19 +677,6 @@ const fn ipv6_class(class: u8) -> [u8; 2] {
 /// Protocol in [`A`], destination port in [`B`].
 fn port() -> [Expression; 2] {
     [make::meta(Meta::L4Proto, A), make::payload(Payload::DESTINATION_PORT, B)]
-}
-
-/// Addresses are where IPv4 has them only in IPv4 packets.
-pub(super) fn is_ipv4() -> [Expression; 2] {
-    is_of(Protocol::Ipv4)
-}
-
-pub(super) fn is_ipv6() -> [Expression; 2] {
-    is_of(Protocol::Ipv6)
-}
-
-fn is_of(family: Protocol) -> [Expression; 2] {
-    [make::meta(Meta::Family, A), make::compare(Compare::Equal, A, &[family as u8])]
 }
 
 fn is_protocol(number: u8) -> [Expression; 2] {

@@ -1,8 +1,7 @@
 //! Tables as values: what a table of ours consists of, apart from the kernel.
 
-use super::Expression;
-use super::expression::{reject, reject_ipv4};
-use super::rule_builder::{RuleBuilder, is_ipv4, is_ipv6};
+use super::rule::Rule;
+use super::rule_builder::RuleBuilder;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -232,33 +231,5 @@ impl HookPoint {
             Self::Postrouting => "postrouting",
             Self::Egress(_) => "egress",
         }
-    }
-}
-
-/// A rule with its text in the language of `nft`, for errors and dumps.
-#[derive(Debug, Clone)]
-pub struct Rule {
-    pub text: String,
-    pub expressions: Vec<Expression>,
-}
-
-impl Rule {
-    fn is_for_ipv6(&self) -> bool {
-        self.expressions.windows(2).any(|pair| *pair == is_ipv6())
-    }
-
-    /// The same for a table that sees IPv4 alone. There, `nft` 1.0.6 aborts over a question for the family.
-    fn plain_ipv4(&self) -> Self {
-        let mut expressions = Vec::with_capacity(self.expressions.len());
-        let mut left = &self.expressions[..];
-        while let Some((next, after)) = left.split_first() {
-            if let Some(after) = left.strip_prefix(&is_ipv4()) {
-                left = after;
-                continue;
-            }
-            expressions.push(if *next == reject() { reject_ipv4() } else { next.clone() });
-            left = after;
-        }
-        Self { text: self.text.clone(), expressions }
     }
 }

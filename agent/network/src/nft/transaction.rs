@@ -1,9 +1,8 @@
 //! Changes that the kernel takes whole or not at all.
 
 use super::expression::{DATA_VALUE, DATA_VERDICT, VERDICT_CHAIN, VERDICT_CODE};
-use super::table::{
-    Chain, Element, ElementValue, Family, Field, HookPoint, Ownership, Rule, Set, SetValue, Table,
-};
+use super::rule::Rule;
+use super::table::{Chain, Element, ElementValue, Family, Field, HookPoint, Ownership, Set, SetValue, Table};
 use crate::netlink::{Attributes, Batch, NetlinkError, Socket};
 
 /// Elements per message: an element is below 100 bytes and a list has to stay below 64 KiB.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::kernel_state::State;
-use super::ruleset::{CONNECTIONS, REFUSED, TABLE};
+use super::ruleset::{CONNECTIONS, REFUSED};
 use super::set_elements::{Port, decode_port};
 use crate::mesh::{Counted, PortFigures};
 use crate::netlink::NetlinkError;
-use crate::nft::read;
+use crate::nft::{TABLE, read};
 
 impl State {
     /// Of every port of the mesh that this node serves.

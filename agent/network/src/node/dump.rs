@@ -3,12 +3,12 @@
 use std::fmt::Write;
 
 use super::kernel_state::State;
-use super::ruleset::{self, TABLE, TASK_GROUP, TUNNEL};
+use super::ruleset::{self, TASK_GROUP, TUNNEL};
 use super::set_elements::{Tables, family_of};
 use crate::OpenError;
 use crate::address_plan::{mark, tunnel_mac};
 use crate::netlink::link;
-use crate::nft::{Chain, Family, Table, read};
+use crate::nft::{Chain, Family, TABLE, Table, read};
 
 impl State {
     pub fn dump(&mut self) -> Result<String, OpenError> {

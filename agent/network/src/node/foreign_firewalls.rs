@@ -3,11 +3,11 @@
 use ipnet::{IpNet, Ipv4Net};
 
 use super::netns_pool::TASK_DEVICES;
-use super::ruleset::{TABLE, TUNNEL};
+use super::ruleset::TUNNEL;
 use crate::address_plan::AddressPlan;
 use crate::netlink::route::{self, LOCAL_TABLE, ORIGIN};
 use crate::netlink::{NetlinkError, Socket};
-use crate::nft::read;
+use crate::nft::{TABLE, read};
 
 /// The table of that program.
 const FIREWALLD: &str = "firewalld";

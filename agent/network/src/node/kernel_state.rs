@@ -2,20 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use swarm_model::ClusterEncryption;
 
-use super::occupied_ports::Programs;
-use super::ruleset::{self, Parameters, READY_GROUP, TABLE, TASK_GROUP};
-use super::sealing::Sealing;
+use super::firewall_socket::FirewallSocket;
+use super::host_programs::Programs;
+use super::routing_entries::Entry;
+use super::ruleset::{self, Parameters, READY_GROUP, TASK_GROUP};
+use super::sealed_device::Sealing;
 use super::set_elements::{Changes, Tables, family_of};
-use super::task_networks::Task;
 use super::tunnel::Tunnel;
 use crate::netlink::{Batch, NetlinkError, Socket, link};
 use crate::nft::read::{self, Structure};
-use crate::nft::{Family, Ownership, Table, Transaction};
-use crate::{FirewallSocket, NodeNetworkConfig, OpenError};
+use crate::nft::{Family, Ownership, TABLE, Table, Transaction};
+use crate::{NodeNetworkConfig, OpenError};
 
 /// Of the table before it became one for IPv4 and IPv6. A daemon that hands over leaves the rules in a table of this family
 /// that nobody owns: every version can take it over, an earlier one that somebody goes back to as well.
@@ -47,6 +49,23 @@ pub struct State {
     pub(super) gone: Option<(Instant, BTreeSet<SocketAddrV4>)>,
     /// How often something had to be restored.
     pub repairs: u64,
+}
+
+/// A task that has its network.
+#[derive(Debug)]
+pub struct Task {
+    pub address: Ipv4Addr,
+    /// The node's end of the veth pair.
+    pub device: u32,
+    /// Keeps the namespace while no process of the task runs.
+    pub(super) netns: OwnedFd,
+}
+
+impl Task {
+    /// What routes the task's address to its device.
+    pub fn entries(&self, tunnel: &Tunnel) -> Vec<Entry> {
+        tunnel.task_entries(self.address, self.device)
+    }
 }
 
 impl State {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::kernel_state::State;
-use super::ruleset::{SEALED, TABLE, TASK_GROUP, TUNNEL};
+use super::ruleset::{SEALED, TASK_GROUP, TUNNEL};
 use super::set_elements::Changes;
 use crate::conntrack::Senders;
 use crate::netlink::route::{self, ORIGIN};
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem, link, rule};
-use crate::nft::{Family, read};
+use crate::nft::{Family, TABLE, read};
 use crate::{OpenError, TaskError};
 
 /// Group into which stray devices are put so that they go together: one removal costs as much as a thousand.

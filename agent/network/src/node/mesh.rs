@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use swarm_model::{MAX_BACKENDS, Protocol};
 
-use super::backend_slots;
 use super::kernel_state::State;
 use super::ruleset::{self, BACKENDS, BY_CLIENT, NODES};
 use super::set_elements::{Changes, Port};
+use crate::backend_slots;
 use crate::conntrack::{self, Senders};
 use crate::netlink::{Batch, IpFamily, NetlinkError};
 use crate::nft::{Ownership, Table, Transaction};

@@ -4,21 +4,24 @@
 //! transaction. If the kernel refuses a change because somebody else has been at our tables, the tables are loaded anew
 //! from memory, whole, in one transaction that established connections do not notice.
 
-pub(crate) mod backend_slots;
 mod counters;
 mod dump;
+mod firewall_socket;
 pub(crate) mod foreign_firewalls;
 pub(crate) mod forwarding;
+mod host_programs;
 pub(crate) mod kernel_features;
 mod kernel_state;
 mod leftovers;
 mod mesh;
 mod netns_pool;
 mod occupied_ports;
+mod refusals;
 mod repair;
 mod repair_loop;
 mod routing_entries;
 mod ruleset;
+mod sealed_device;
 mod sealing;
 mod set_elements;
 mod task_networks;
@@ -35,17 +38,19 @@ use swarm_model::{ClusterEncryption, TunnelKey};
 use crate::address_plan::AddressPlan;
 use crate::netlink::{NetlinkError, Socket, Subsystem};
 use crate::netns;
+use crate::nft::TABLE;
 use crate::overlay::{Member, NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay};
 use crate::tunnels::{self, Told, TunnelError, Tunnels};
 use crate::{
-    FirewallSocket, HostPort, Mesh, MeshError, NodeNetworkConfig, OpenError, OverlayReport, PortFigures,
-    Protocol, Target, TaskError,
+    HostPort, Mesh, MeshError, NodeNetworkConfig, OpenError, OverlayReport, PortFigures, Protocol, Target,
+    TaskError,
 };
+pub use firewall_socket::FirewallSocket;
 use kernel_state::State;
 use netns_pool::Pool;
-pub use netns_pool::{PrepareError, loopback_alone};
+pub use netns_pool::loopback_alone;
 use repair_loop::Watcher;
-pub(crate) use ruleset::{LOOPBACK, TABLE, TUNNEL};
+pub(crate) use ruleset::{LOOPBACK, TUNNEL};
 use ruleset::{NO_ROUTER, Parameters};
 use tunnel::{TUNNEL_OVERHEAD, Tunnel, Wanted};
 

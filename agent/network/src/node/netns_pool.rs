@@ -10,10 +10,10 @@ use std::thread::JoinHandle;
 use ipnet::{IpNet, Ipv6Net};
 use parking_lot::{Condvar, Mutex};
 use swarm_model::in_ipv6;
-use thiserror::Error;
 
 use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::READY_GROUP;
+use crate::error::PrepareError;
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX, Mac, VethEnd};
 use crate::netlink::neighbour::Neighbour;
@@ -50,18 +50,6 @@ pub struct Prepared {
     task_device: u32,
     /// The node's end of the pair.
     pub device: u32,
-}
-
-#[derive(Debug, Error)]
-pub enum PrepareError {
-    #[error("cannot make a network namespace")]
-    Namespace(#[source] io::Error),
-    #[error("cannot set {path}")]
-    Setting { path: &'static str, source: io::Error },
-    #[error(transparent)]
-    Netlink(#[from] NetlinkError),
-    #[error("the veth pair of a new namespace has vanished")]
-    Vanished,
 }
 
 impl Prepared {

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use super::forwarding;
 use super::kernel_state::State;
 use super::routing_entries::{self, Entry};
-use super::ruleset::TABLE;
 use super::set_elements::{Changes, family_of};
 use super::tunnel::{Tunnel, Wanted};
 use crate::OpenError;
 use crate::netlink::{Batch, NetlinkError, link};
-use crate::nft::{SetValue, read};
+use crate::nft::{SetValue, TABLE, read};
 
 impl State {
     /// Restores what is not as it was left, and says what that was. One part that cannot be restored keeps no other from it.

@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 
 use super::kernel_state::State;
 use super::mesh::warn_of_captives;
-use super::ruleset::{SEALED, TABLE, TUNNEL};
+use super::ruleset::{SEALED, TUNNEL};
 use crate::netlink::route::ORIGIN;
 use crate::netlink::{Attribute, Monitor, Notice, Socket, Subsystem, rule};
+use crate::nft::TABLE;
 use crate::overlay::Overlays;
 use crate::{OpenError, conntrack};
 

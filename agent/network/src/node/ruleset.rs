@@ -15,11 +15,12 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::ClusterEncryption;
 
 use crate::address_plan::{AddressPlan, MARK_FLAG, MARK_MASK};
+use crate::backend_slots::CLIENT_SLOTS;
 use crate::nft::expression::Compare::{Different, Equal};
 use crate::nft::expression::Spread;
 use crate::nft::rule_builder::{RuleBuilder, State, rule};
 use crate::nft::table::HookPoint;
-use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, Table};
+use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
 
 /// Name of the tunnel device.
 pub const TUNNEL: &str = "sw-mesh";
@@ -29,8 +30,6 @@ pub const SEALED: &str = "sw-sealed";
 pub const TASK_GROUP: u32 = 77;
 /// Device group of the host ends of pairs that no task has yet.
 pub const READY_GROUP: u32 = 79;
-/// Name of both tables.
-pub const TABLE: &str = "swarm";
 
 /// Mark to hardware address of the node that it stands for.
 pub const PEER_MAC: &str = "peer_mac";
@@ -391,8 +390,6 @@ fn nat_postrouting(parameters: &Parameters) -> Chain {
 
 /// In place of a number of slots: there are [`CLIENT_SLOTS`], and the client's address says which one is picked.
 pub const BY_CLIENT: usize = 0;
-/// How evenly clients spread: with ten backends each gets its share within a fifth, for 20 KiB a port.
-pub const CLIENT_SLOTS: u32 = 256;
 
 /// Name of the chain that picks one of `count` slots.
 pub fn pick_chain_name(count: usize) -> String {

@@ -6,7 +6,7 @@
 //! whoever has agreed on a session with this node may use it. Each node is changed over by itself, in one step for packets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::os::fd::BorrowedFd;
 
 use ipnet::Ipv4Net;
@@ -15,52 +15,14 @@ use swarm_model::ClusterEncryption;
 use super::kernel_state::State;
 use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::{self, Parameters, SEALED};
-use crate::address_plan::{index_of_mac, tunnel_mac};
+use super::sealed_device::Sealing;
+use crate::address_plan::tunnel_mac;
 use crate::netlink::address::Address;
-use crate::netlink::link::{self, Link, Vxlan};
-use crate::netlink::neighbour::{self, Neighbour, TunnelEnd};
+use crate::netlink::link::{self, Vxlan};
+use crate::netlink::neighbour::{Neighbour, TunnelEnd};
 use crate::netlink::route::{MAIN_TABLE, ORIGIN, Route, RouteTarget};
 use crate::netlink::{Batch, NetlinkError, Socket};
 use crate::nft::Table;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sealing {
-    /// `None`: there are no encrypted tunnels.
-    pub device: Option<u32>,
-    /// Nodes with which there is a session. Of an earlier process: whom it sent to so.
-    pub met: BTreeSet<u16>,
-}
-
-impl Sealing {
-    /// What an earlier process has left. `peers`: where the tunnels to other nodes end; becomes their data addresses.
-    pub fn find(
-        socket: &mut Socket,
-        parameters: &Parameters,
-        peers: &mut BTreeMap<u16, Ipv4Addr>,
-    ) -> Result<Self, NetlinkError> {
-        let device = link::find(socket, SEALED)?.map(|link| link.index);
-        let plan = parameters.plan;
-        let is_sealed =
-            |(index, end): (&u16, &Ipv4Addr)| (*end == plan.sealed_address(*index)).then_some(*index);
-        let met: BTreeSet<u16> = peers.iter().filter_map(is_sealed).collect();
-        if !met.is_empty() {
-            for known in neighbour::neighbours(socket)?.iter().filter(|it| Some(it.device) == device) {
-                if let (IpAddr::V4(address), Some(index)) = (known.address, index_of_mac(known.mac))
-                    && address != plan.sealed_address(index)
-                {
-                    peers.insert(index, address);
-                }
-            }
-            peers.retain(|index, address| *address != plan.sealed_address(*index));
-        }
-        Ok(Self { device, met })
-    }
-
-    /// A device that somebody has removed is made anew with the next look at the encrypted tunnels.
-    pub fn look(&mut self, links: &[Link]) {
-        self.device = self.device.filter(|device| links.iter().any(|link| link.index == *device));
-    }
-}
 
 /// What the device needs, whatever nodes there are.
 fn device_entries(device: u32, parameters: &Parameters) -> [Entry; 2] {

@@ -7,14 +7,14 @@ use swarm_model::Protocol;
 
 use super::ruleset::{
     BACKENDS, BY_CLIENT, CONFINED, HOST_PORTS, LOOPBACK_PROGRAMS, NODES, OPEN_TO_TASKS, PEER_MAC, PEER_MARK,
-    PEER_ZONE, PUBLISHED, TABLE, TARGETS, UNSERVED, pick_chain_name,
+    PEER_ZONE, PUBLISHED, TARGETS, UNSERVED, pick_chain_name,
 };
 use crate::address_plan::{mark, tunnel_mac};
 use crate::ip_protocol::{number, protocol};
 use crate::netlink::{NetlinkError, Socket};
 pub use crate::nft::Changes;
 use crate::nft::table::{ElementValue, concatenate};
-use crate::nft::{Element, Family, read};
+use crate::nft::{Element, Family, TABLE, read};
 
 /// A published port.
 pub type Port = (Protocol, u16);

@@ -4,36 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::kernel_state::State;
+use super::kernel_state::{State, Task};
 use super::mesh::note;
 use super::netns_pool::{self, Prepared};
-use super::routing_entries::Entry;
 use super::ruleset::{CONFINED, TASK_GROUP};
 use super::set_elements::{Changes, Port};
-use super::tunnel::Tunnel;
 use crate::conntrack::Senders;
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem, link};
 use crate::{HostPort, Target, TaskError, netns};
 
 /// The kernel's limit of a device's alias, without its terminating zero.
 const MAX_ALIAS_BYTES: usize = 255;
-
-/// A task that has its network.
-#[derive(Debug)]
-pub struct Task {
-    pub address: Ipv4Addr,
-    /// The node's end of the veth pair.
-    pub device: u32,
-    /// Keeps the namespace while no process of the task runs.
-    netns: OwnedFd,
-}
-
-impl Task {
-    /// What routes the task's address to its device.
-    pub fn entries(&self, tunnel: &Tunnel) -> Vec<Entry> {
-        tunnel.task_entries(self.address, self.device)
-    }
-}
 
 /// An operation on the kernel for a task.
 fn failed(name: &str) -> impl FnOnce(NetlinkError) -> TaskError {

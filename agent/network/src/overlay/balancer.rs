@@ -10,12 +10,12 @@ use super::Services;
 use super::balancer_rules::{
     self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVICES,
 };
+use crate::backend_slots;
 use crate::conntrack;
 use crate::mesh::Counted;
 use crate::netlink::{IpFamily, NetlinkError, Socket};
 use crate::nft::table::{ElementValue, concatenate};
 use crate::nft::{Changes, Element, Table, Transaction, read};
-use crate::node::backend_slots;
 
 /// Service addresses that have changed, with the tasks behind them; `None`: there is no such service any more.
 pub type ServiceChanges<'a> = BTreeMap<Ipv4Addr, Option<&'a BTreeSet<Ipv4Addr>>>;

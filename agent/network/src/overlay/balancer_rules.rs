@@ -13,8 +13,7 @@ use crate::nft::expression::Compare::Equal;
 use crate::nft::expression::Spread;
 use crate::nft::rule_builder::rule;
 use crate::nft::table::HookPoint;
-use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, Table};
-use crate::node::TABLE;
+use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
 
 /// Service address to the chain for its number of backends.
 pub const SERVED: &str = "served";

@@ -23,9 +23,9 @@ use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::address_plan::tunnel_mac;
+use crate::backend_slots;
 use crate::netlink::link::Vxlan;
 use crate::netlink::{NetlinkError, Socket};
-use crate::node::backend_slots;
 use crate::{TaskError, netns};
 use balancer::ServiceChanges;
 pub use member::Member;

@@ -1,76 +1,22 @@
 //! The devices that encrypt: the kernel's own WireGuard, or a process that does the same where the kernel has none.
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddrV4};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::TunnelError;
-use crate::netlink::wireguard::Family;
+use crate::netlink::wireguard::{Change, Family, Found};
 use crate::netlink::{Socket, Subsystem};
 use crate::netns;
-
-/// Of X25519, public or private.
-pub type Key = [u8; 32];
 
 /// Names of the devices, one for each place of a key. A process that serves them listens at abstract sockets of the same names.
 pub const DEVICES: [&str; 2] = ["wg0", "wg1"];
 
 /// For the process to answer: it does what it is asked in its memory.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-
-/// Another node, by one of its keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
-    pub key: Key,
-    pub endpoint: SocketAddrV4,
-    /// Seconds between signs of life, the first of them at once; 0: none are sent.
-    pub keepalive: u16,
-    /// Where it is reached, and from where it speaks. It keeps an address until another peer of the device gets that.
-    pub allowed: BTreeSet<Ipv4Addr>,
-}
-
-/// A peer as the device has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundPeer {
-    pub peer: Peer,
-    /// So long ago both sides agreed on a session; `None`: never.
-    pub last_handshake: Option<Duration>,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Found {
-    /// The public one; `None`: the device has none.
-    pub key: Option<Key>,
-    pub peers: Vec<FoundPeer>,
-}
-
-/// By what a device is known.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Own {
-    pub private_key: Key,
-    pub port: u16,
-}
-
-/// Keys do not appear in logs.
-impl fmt::Debug for Own {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Own").field("port", &self.port).finish_non_exhaustive()
-    }
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Change {
-    pub own: Option<Own>,
-    pub set: Vec<Peer>,
-    pub remove: Vec<Key>,
-}
 
 /// What a process answers to a change: the device after it, or why not.
 pub type Answer = Result<Found, String>;

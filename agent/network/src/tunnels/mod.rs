@@ -28,10 +28,11 @@ use crate::address_plan::AddressPlan;
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX};
 use crate::netlink::route::{self, MAIN_TABLE, ORIGIN, Route, RouteTarget};
+pub use crate::netlink::wireguard::{Change, Found, FoundPeer, Key, Own, Peer};
 use crate::netlink::{Batch, NetlinkError, Socket, Subsystem};
 use crate::netns;
 use device::Devices;
-pub use device::{Answer, Change, DEVICES, Found, FoundPeer, Key, Own, Peer};
+pub use device::{Answer, DEVICES};
 use key_choice::{Pair, choose};
 
 /// WireGuard over IPv4 adds a header of IP, one of UDP and its own with a checksum: 20 + 8 + 32 bytes.

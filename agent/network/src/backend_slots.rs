@@ -8,7 +8,8 @@ use std::net::SocketAddrV4;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::ruleset::CLIENT_SLOTS;
+/// How evenly clients spread: with ten backends each gets its share within a fifth, for 20 KiB a port.
+pub const CLIENT_SLOTS: u32 = 256;
 
 /// The new slot table for `wanted`, starting from `current`. New backends come in the order of `wanted`; those named
 /// twice count once.
