@@ -6,25 +6,26 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent_core::{
-    AgentCore, CheckResult, Config, Connection, Effect, Event, Going, Parallelism, Recovered,
-};
-use swarm_model::{ClusterId, Departure, EngineDescription, NodeId, TaskId, TaskState};
+use swarm_agent_core::{AgentCore, Config, Effect, Event, Parallelism, Recovered};
+use swarm_model::{ClusterId, Departure, EngineDescription, NodeId, TaskId};
 use swarm_network::AddressPlan;
 use swarm_proto::v1 as wire;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::answers::Answers;
 use crate::clock::Clock;
 use crate::departure::Departures;
 use crate::devices::DeviceWatch;
-use crate::executor::{Answers, Executor};
+use crate::executor::Executor;
 use crate::logs::LogStreams;
 use crate::manager_connections::Managers;
+use crate::questions::{Neighbour, Question, Questions, TaskAnswer};
 use crate::session::{Asked, Sessions};
+use crate::status::AgentStatus;
 use crate::task_streams::TaskStreams;
-use crate::tunnel_check::{Neighbour, Tunnels};
+use crate::tunnel_check::Tunnels;
 
 /// Events that wait for the core; whoever has more waits too.
 const INBOX_LIMIT: usize = 4_096;
@@ -47,16 +48,6 @@ pub struct AgentConfig {
     pub device_directories: Vec<PathBuf>,
 }
 
-/// How the agent does, for the operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AgentStatus {
-    pub connection: Connection,
-    /// Tasks of which anything is on this node.
-    pub tasks: usize,
-    /// It is about to go.
-    pub going: Option<Going>,
-}
-
 /// A running agent. Dropping it ends it at once; containers go on.
 pub struct Agent {
     stop: CancellationToken,
@@ -68,41 +59,6 @@ pub struct Agent {
     answers: Answers,
     questions: Questions,
     _device_watch: Option<AbortOnDropHandle<()>>,
-}
-
-/// What the rest of the agent may ask the core.
-#[derive(Debug, Clone)]
-pub(crate) struct Questions(mpsc::Sender<Question>);
-
-#[derive(Debug)]
-enum Question {
-    Task(TaskId, oneshot::Sender<Option<TaskAnswer>>),
-    Neighbours(oneshot::Sender<Vec<Neighbour>>),
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct TaskAnswer {
-    pub state: TaskState,
-    pub service_name: String,
-    pub slot: u32,
-    /// The last tries of its health check, oldest first.
-    pub checks: Vec<Arc<CheckResult>>,
-}
-
-impl Questions {
-    /// `None` for a task that is not assigned to this node.
-    pub async fn task(&self, task: TaskId) -> Option<TaskAnswer> {
-        let (answer, answered) = oneshot::channel();
-        self.0.send(Question::Task(task, answer)).await.ok()?;
-        answered.await.ok()?
-    }
-
-    /// All other nodes; none before a manager named them.
-    pub async fn neighbours(&self) -> Vec<Neighbour> {
-        let (answer, answered) = oneshot::channel();
-        let _ = self.0.send(Question::Neighbours(answer)).await;
-        answered.await.unwrap_or_default()
-    }
 }
 
 impl Agent {
@@ -124,7 +80,7 @@ impl Agent {
         });
         let (questions, asked) = mpsc::channel(QUESTIONS_LIMIT);
         let hostname: Arc<str> = Arc::from(config.engine.hostname.as_str());
-        let questions = Questions(questions);
+        let questions = Questions::new(questions);
         let own_questions = questions.clone();
         let tasks = TaskStreams::new(
             Arc::clone(&executor),

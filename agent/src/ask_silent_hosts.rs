@@ -5,14 +5,11 @@
 //! The port is the tunnel's number: nobody listens there over TCP.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{AgentMessage, DataPort, HostQuestion, NodeId};
 use swarm_proto::v1 as wire;
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
@@ -20,10 +17,9 @@ use crate::executor::Executor;
 
 /// An answer that takes longer comes to the next question.
 const LIMIT: Duration = Duration::from_secs(1);
-/// Hosts that are asked within one patience, hosts of which something is yet to be said, and addresses of each.
+/// Hosts that are asked within one patience, and hosts of which something is yet to be said.
 const HOSTS_AT_ONCE: u32 = 256;
 const MAX_HOSTS: usize = 4_096;
-const MAX_ADDRESSES: usize = 4;
 
 /// Of one session: it ends with it.
 pub(crate) struct Witness {
@@ -102,22 +98,6 @@ async fn report(
     }
 }
 
-/// Whether something at one of the addresses accepts or refuses a connection.
-pub(crate) async fn lives(addresses: &[Ipv4Addr], port: DataPort) -> bool {
-    let mut attempts = JoinSet::new();
-    for address in addresses.iter().take(MAX_ADDRESSES) {
-        attempts.spawn(TcpStream::connect(SocketAddrV4::new(*address, port.0)));
-    }
-    while let Some(attempt) = attempts.join_next().await {
-        match attempt {
-            Ok(Ok(_)) => return true,
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
-            Ok(Err(_)) | Err(_) => {}
-        }
-    }
-    false
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,15 +120,5 @@ mod tests {
         answer.send(slow).unwrap();
         assert_eq!(sent.recv().await, Some((&AgentMessage::HostsAnswered(vec![slow])).into()));
         assert_eq!(sent.recv().await, None);
-    }
-
-    #[tokio::test]
-    async fn a_refusal_is_a_sign_of_life_and_no_route_is_none() {
-        let lives = async |addresses: &[Ipv4Addr]| lives(addresses, DataPort::USUAL).await;
-        assert!(lives(&[Ipv4Addr::LOCALHOST]).await);
-        assert!(!lives(&[]).await);
-        // Connecting there is refused by this host itself, with another error.
-        assert!(!lives(&[Ipv4Addr::BROADCAST]).await);
-        assert!(lives(&[Ipv4Addr::BROADCAST, Ipv4Addr::LOCALHOST]).await);
     }
 }

@@ -6,8 +6,8 @@ use swarm_agent_core::{Event, Going};
 use swarm_model::{Departure, DepartureAnswer};
 use tokio::sync::watch;
 
-use crate::agent::AgentStatus;
-use crate::executor::Answers;
+use crate::answers::Answers;
+use crate::status::AgentStatus;
 
 /// The way to one agent.
 #[derive(Debug, Clone)]

@@ -18,7 +18,7 @@ use swarm_model::{
 };
 use swarm_runtime::ContainerSpec;
 
-use crate::executor::Answers;
+use crate::answers::Answers;
 use cdi_file::{DeviceFile, Edits};
 
 /// How often it is looked whether a file has changed. Drivers write theirs when the host boots, or when a device comes.

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 
-use swarm_agent_core::{Change, Event, Operation};
+use swarm_agent_core::{Change, Operation};
 use swarm_model::ImageRef;
 use swarm_model::{DataPort, TaskId};
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
@@ -34,7 +34,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Writes down. Short; a failure is logged by the callee, because the agent can go on: see `StateStore`.
     fn persist(&self, changes: Vec<Change>);
 
-    /// Begins an operation and returns at once. Its answer goes to the [`Answers`] that the executor was made with.
+    /// Begins an operation and returns at once. Its answer goes to the [`crate::Answers`] that the executor was made with.
     fn begin(&self, operation: Operation);
 
     /// Whether another host gives a sign of life at one of its addresses.
@@ -109,36 +109,4 @@ pub struct LogLine {
     pub stderr: bool,
     pub bytes: Vec<u8>,
     pub partial: bool,
-}
-
-/// Where an executor sends the answers of its operations. Clones lead to the same agent.
-#[derive(Debug, Clone)]
-pub struct Answers {
-    events: mpsc::Sender<Event>,
-}
-
-impl Answers {
-    pub(crate) fn new(events: mpsc::Sender<Event>) -> Self {
-        Self { events }
-    }
-
-    /// Sends an answer from anywhere inside the async runtime, without waiting. An agent that has ended needs none.
-    pub fn post(&self, event: Event) {
-        if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
-            let events = self.events.clone();
-            tokio::spawn(async move {
-                let _ = events.send(event).await;
-            });
-        }
-    }
-
-    /// Sends an answer and waits for room: the sender is to be slowed down by a busy agent.
-    pub(crate) async fn send(&self, event: Event) {
-        let _ = self.events.send(event).await;
-    }
-
-    /// Sends news that may be lost: what comes next says more.
-    pub fn post_lossy(&self, event: Event) {
-        let _ = self.events.try_send(event);
-    }
 }

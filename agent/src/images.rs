@@ -37,12 +37,11 @@ use tokio::sync::{RwLock, watch};
 
 use crate::error_text::chain;
 use crate::manager_connections::Managers;
-use crate::node_to_node::Arrived;
+use crate::node_call::Arrived;
 use from_managers::stored_document;
 pub(crate) use garbage::Needed;
 use progress::Meter;
 use renew::Renewals;
-pub(crate) use spread::IMAGE_CALL;
 use spread::{Spread, Way};
 use usage_records::Records;
 

@@ -16,6 +16,7 @@
 #![deny(unsafe_code)]
 
 mod agent;
+mod answers;
 mod ask_silent_hosts;
 mod builds;
 mod clock;
@@ -27,27 +28,33 @@ mod executor;
 mod images;
 mod logs;
 mod manager_connections;
+mod node_call;
 mod node_description;
 mod node_to_node;
 mod pidfd;
+mod questions;
+mod reachability;
 mod session;
 mod state_store;
+mod status;
 mod task_streams;
 mod tunnel_check;
 mod volumes;
 mod wait_for_ports;
 
-pub use agent::{Agent, AgentConfig, AgentStatus};
+pub use agent::{Agent, AgentConfig};
+pub use answers::Answers;
 pub use builds::{BuildError, BuildEvent, BuildRequest, BuiltImage};
 pub use departure::Departures;
 pub use executor::{
-    Answers, Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader,
-    NetworkOptions, OpenLocalError,
+    Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader, NetworkOptions,
+    OpenLocalError,
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};
 pub use node_description::describe;
 pub use node_to_node::{BlockingStream, ExpectedVolume, Moves, NODE_PORT};
 pub use state_store::{StateError, StateStore};
+pub use status::AgentStatus;
 pub use swarm_agent_core::{Connection, Link, Parallelism, fake::Delays};
 pub use tunnel_check::Tunnels;

@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::agent::Questions;
 use crate::executor::Executor;
 use crate::manager_connections::Managers;
+use crate::questions::Questions;
 use follow::Follower;
 
 /// Batches that wait for the manager, each of at most some 256 KiB of log files.

@@ -15,19 +15,19 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_model::{MoveKey, NodeId};
-use swarm_pki::{Caller, Connection, HANDSHAKE_TIMEOUT, PeerStream, Peers};
+use swarm_pki::{Caller, HANDSHAKE_TIMEOUT, PeerStream, Peers};
 use swarm_volume::{Destination, receive};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 use tokio::sync::oneshot;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
 use crate::error_text::chain;
-use crate::images::{IMAGE_CALL, Images};
+use crate::images::Images;
+use crate::node_call::{Arrived, IMAGE_CALL, read_key};
 use crate::volumes::KEEP_FREE_BYTES;
 
 mod stream;
@@ -39,8 +39,6 @@ pub(crate) use stream::in_own_thread;
 pub const NODE_PORT: u16 = 2378;
 /// Between the announcement of a move and the sender's call. Both are told at about the same time.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
-
-pub type Arrived = Connection<TlsStream<TcpStream>>;
 
 /// The moves of this node. Clones are the same.
 #[derive(Clone)]
@@ -183,11 +181,4 @@ impl Shared {
             let _ = expected.call.send(call);
         }
     }
-}
-
-async fn read_key(call: &mut Arrived) -> io::Result<MoveKey> {
-    let id = call.read_u64().await?;
-    let mut name = vec![0; call.read_u8().await?.into()];
-    call.read_exact(&mut name).await?;
-    Ok(MoveKey { id, volume: String::from_utf8(name).map_err(io::Error::other)? })
 }

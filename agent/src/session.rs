@@ -14,8 +14,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
+use crate::answers::Answers;
 use crate::ask_silent_hosts::Witness;
-use crate::executor::{Answers, Executor};
+use crate::executor::Executor;
 use crate::logs::LogStreams;
 use crate::manager_connections::Managers;
 use crate::task_streams::TaskStreams;

@@ -30,10 +30,10 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::agent::{Questions, TaskAnswer};
 use crate::error_text::chain;
 use crate::executor::Executor;
 use crate::manager_connections::Managers;
+use crate::questions::{Questions, TaskAnswer};
 use crate::tunnel_check::Tunnels;
 
 /// Streams at the same time, of those who only look and of all others; one more is not answered, and its manager says so.

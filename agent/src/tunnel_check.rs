@@ -1,13 +1,12 @@
 //! Whether packets get through the tunnel between this node and each other one, there and back: for whoever looks for a fault.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use swarm_model::DataPort;
 
-use crate::agent::Questions;
-use crate::ask_silent_hosts::lives;
+use crate::questions::Questions;
+use crate::reachability::lives;
 
 /// Nodes that are asked.
 const MAX_NODES: usize = 256;
@@ -17,14 +16,6 @@ const LIMIT: Duration = Duration::from_secs(3);
 /// The way to one agent, which knows the other nodes.
 #[derive(Debug, Clone)]
 pub struct Tunnels(Questions);
-
-/// Another node.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Neighbour {
-    pub tunnel_address: Ipv4Addr,
-    pub data_address: Ipv4Addr,
-    pub port: DataPort,
-}
 
 impl Tunnels {
     pub(crate) fn new(questions: Questions) -> Self {

@@ -17,7 +17,8 @@ use swarm_runtime::Container;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{Answers, Executor, LogOptions, LogReader};
+use super::{Executor, LogOptions, LogReader};
+use crate::answers::Answers;
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, BuiltImage};
 use crate::clock::Clock;
 use crate::volumes::{ExclusiveUses, KnownVolumes};

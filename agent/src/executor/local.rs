@@ -14,6 +14,7 @@ mod data_path;
 mod disk_watch;
 mod encryption;
 mod firewall_holder;
+mod hand_over;
 mod health_port;
 mod installed_program;
 mod leases;
@@ -50,7 +51,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Answers, Executor, LogLine, LogOptions, LogReader};
+use super::{Executor, LogLine, LogOptions, LogReader};
+use crate::answers::Answers;
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, Builds, BuiltImage};
 use crate::error_text::chain;
 use crate::images::{Images, Needed, OpenImagesError, ReadyImage};
@@ -268,7 +270,7 @@ impl LocalExecutor {
 
 impl Executor for LocalExecutor {
     fn reaches(&self, addresses: Vec<Ipv4Addr>, port: DataPort) -> BoxFuture<'static, bool> {
-        Box::pin(async move { crate::ask_silent_hosts::lives(&addresses, port).await })
+        Box::pin(async move { crate::reachability::lives(&addresses, port).await })
     }
 
     fn persist(&self, changes: Vec<Change>) {
@@ -381,7 +383,7 @@ impl Executor for LocalExecutor {
     fn hand_over(&self) -> BoxFuture<'_, ()> {
         let node = Arc::clone(&self.node);
         // A panic has been reported by its own hook.
-        tokio::task::spawn_blocking(move || firewall_holder::hand_over(&node)).map(drop).boxed()
+        tokio::task::spawn_blocking(move || hand_over::hand_over(&node)).map(drop).boxed()
     }
 
     fn clear(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -30,7 +30,6 @@ use crate::manager_connections::Managers;
 use pieces::{Layout, Stock};
 use serve::MAX_GIVING;
 use tracker::{News, Tracker};
-pub use wire::IMAGE_CALL;
 
 /// Nodes that are answered at the same time: several times as many as managers tell of one.
 const MAX_CALLS: usize = 64;

@@ -7,8 +7,8 @@ use swarm_model::{LogSubscription, TaskId};
 use swarm_proto::v1::{self as wire, LogEntry, PublishLogsRequest};
 use tokio::sync::mpsc;
 
-use crate::agent::{Questions, TaskAnswer};
 use crate::executor::{Executor, LogLine, LogOptions, LogReader};
+use crate::questions::{Questions, TaskAnswer};
 
 /// Between two looks for new output: short for the eye, and some 10 file reads a second per followed task.
 const PAUSE: Duration = Duration::from_millis(100);

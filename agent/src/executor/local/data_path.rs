@@ -21,10 +21,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Local, answer_blocking, encryption, firewall_holder, name, networks};
-use crate::ask_silent_hosts;
 use crate::error_text::chain;
 use crate::manager_connections::Managers;
 use crate::node_to_node::NODE_PORT;
+use crate::reachability;
 
 /// Calls of other nodes that wait to be accepted.
 const BACKLOG: i32 = 64;
@@ -384,8 +384,7 @@ pub(super) fn ask_hosts(node: &Arc<Local>, hosts: BTreeMap<u16, Ipv4Addr>, port:
     node.work.spawn(async move {
         let asked = hosts.len();
         let question = |(index, address): (u16, Ipv4Addr)| async move {
-            let answer =
-                tokio::time::timeout(HOST_ANSWER_LIMIT, ask_silent_hosts::lives(&[address], port)).await;
+            let answer = tokio::time::timeout(HOST_ANSWER_LIMIT, reachability::lives(&[address], port)).await;
             (answer != Ok(true)).then_some(index)
         };
         let silent = futures_util::stream::iter(hosts).map(question).buffer_unordered(HOSTS_AT_ONCE);

@@ -13,7 +13,7 @@ use swarm_network::FirewallSocket;
 use swarm_runtime::{Held, Holder};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Local, data_path, encryption};
+use super::Local;
 use crate::error_text::chain;
 use crate::pidfd::ended;
 
@@ -79,29 +79,6 @@ async fn watch(node: Arc<Local>, mut holder: Holder, socket: OwnedFd) {
 async fn hold_again(node: &Arc<Local>, socket: &OwnedFd) -> io::Result<Holder> {
     let (node, socket) = (Arc::clone(node), socket.try_clone()?);
     tokio::task::spawn_blocking(move || node.runtime.hold(Held::Firewall, socket.as_fd(), None)).await?
-}
-
-/// The agent has ended, its containers go on.
-pub(super) fn hand_over(node: &Local) {
-    if let Err(error) = leave(node) {
-        tracing::error!(error, "the firewall's tables are not left as they should be");
-    }
-}
-
-fn leave(node: &Local) -> Result<(), String> {
-    let Some(network) = data_path::take(node)? else { return Ok(()) };
-    let runs = node.tasks.lock().values().any(|local| local.container.is_some());
-    // Connections to published ports go on through nodes without a task.
-    if !runs && !network.encrypts_everything() {
-        encryption::end(node)?;
-    }
-    let holder = node.runtime.holder(Held::Firewall);
-    if runs && holder.is_some() && node.program.is_in_place() {
-        return Ok(());
-    }
-    // In this order: without their socket, tables that belong to it vanish.
-    network.hand_over().map_err(|error| chain(&error))?;
-    end(holder)
 }
 
 /// Ends the holder when nothing needs it any more.

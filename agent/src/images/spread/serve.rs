@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::pieces::Pieces;
 use super::wire::{DOCUMENTS, NOTHING, PIECE, TICKET_BYTES, YES, read, within, write};
 use super::{Parts, SharedImage, Spread};
-use crate::node_to_node::Arrived;
+use crate::node_call::Arrived;
 
 /// Pieces given at the same time. More of them would all come later, and go on to others later.
 pub const MAX_GIVING: usize = 8;

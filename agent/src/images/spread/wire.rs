@@ -18,9 +18,8 @@ use swarm_pki::{PeerStream, Peers};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::pieces::Pieces;
+use crate::node_call::IMAGE_CALL;
 
-/// Where the call of a volume has the number of its move.
-pub const IMAGE_CALL: u64 = u64::MAX;
 pub const DOCUMENTS: u8 = 1;
 pub const PIECE: u8 = 2;
 pub const NOTHING: u32 = u32::MAX;

@@ -1,0 +1,29 @@
+//! Leaves the data path to the next daemon when the agent stops and its containers keep running.
+
+use swarm_runtime::Held;
+
+use super::{Local, data_path, encryption, firewall_holder};
+use crate::error_text::chain;
+
+/// The agent has ended, its containers go on.
+pub(super) fn hand_over(node: &Local) {
+    if let Err(error) = leave(node) {
+        tracing::error!(error, "the firewall's tables are not left as they should be");
+    }
+}
+
+fn leave(node: &Local) -> Result<(), String> {
+    let Some(network) = data_path::take(node)? else { return Ok(()) };
+    let runs = node.tasks.lock().values().any(|local| local.container.is_some());
+    // Connections to published ports go on through nodes without a task.
+    if !runs && !network.encrypts_everything() {
+        encryption::end(node)?;
+    }
+    let holder = node.runtime.holder(Held::Firewall);
+    if runs && holder.is_some() && node.program.is_in_place() {
+        return Ok(());
+    }
+    // In this order: without their socket, tables that belong to it vanish.
+    network.hand_over().map_err(|error| chain(&error))?;
+    firewall_holder::end(holder)
+}

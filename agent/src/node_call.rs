@@ -1,0 +1,21 @@
+//! An incoming connection from another node, and the header that says which volume move or image it is for.
+
+use std::io;
+
+use swarm_model::MoveKey;
+use swarm_pki::Connection;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+/// Where the call of a volume has the number of its move.
+pub const IMAGE_CALL: u64 = u64::MAX;
+
+pub type Arrived = Connection<TlsStream<TcpStream>>;
+
+pub async fn read_key(call: &mut Arrived) -> io::Result<MoveKey> {
+    let id = call.read_u64().await?;
+    let mut name = vec![0; call.read_u8().await?.into()];
+    call.read_exact(&mut name).await?;
+    Ok(MoveKey { id, volume: String::from_utf8(name).map_err(io::Error::other)? })
+}

@@ -1,0 +1,55 @@
+//! Read-only queries to the agent's core. The driver in `agent.rs` answers them between batches of events.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use swarm_agent_core::CheckResult;
+use swarm_model::{DataPort, TaskId, TaskState};
+use tokio::sync::{mpsc, oneshot};
+
+/// What the rest of the agent may ask the core.
+#[derive(Debug, Clone)]
+pub(crate) struct Questions(mpsc::Sender<Question>);
+
+#[derive(Debug)]
+pub(crate) enum Question {
+    Task(TaskId, oneshot::Sender<Option<TaskAnswer>>),
+    Neighbours(oneshot::Sender<Vec<Neighbour>>),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct TaskAnswer {
+    pub state: TaskState,
+    pub service_name: String,
+    pub slot: u32,
+    /// The last tries of its health check, oldest first.
+    pub checks: Vec<Arc<CheckResult>>,
+}
+
+/// Another node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Neighbour {
+    pub tunnel_address: Ipv4Addr,
+    pub data_address: Ipv4Addr,
+    pub port: DataPort,
+}
+
+impl Questions {
+    pub fn new(questions: mpsc::Sender<Question>) -> Self {
+        Self(questions)
+    }
+
+    /// `None` for a task that is not assigned to this node.
+    pub async fn task(&self, task: TaskId) -> Option<TaskAnswer> {
+        let (answer, answered) = oneshot::channel();
+        self.0.send(Question::Task(task, answer)).await.ok()?;
+        answered.await.ok()?
+    }
+
+    /// All other nodes; none before a manager named them.
+    pub async fn neighbours(&self) -> Vec<Neighbour> {
+        let (answer, answered) = oneshot::channel();
+        let _ = self.0.send(Question::Neighbours(answer)).await;
+        answered.await.unwrap_or_default()
+    }
+}

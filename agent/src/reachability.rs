@@ -1,0 +1,42 @@
+//! Checks whether another host is up, by a TCP connection that it accepts or refuses.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use swarm_model::DataPort;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// Most addresses of one host that are tried.
+const MAX_ADDRESSES: usize = 4;
+
+/// Whether something at one of the addresses accepts or refuses a connection.
+pub(crate) async fn lives(addresses: &[Ipv4Addr], port: DataPort) -> bool {
+    let mut attempts = JoinSet::new();
+    for address in addresses.iter().take(MAX_ADDRESSES) {
+        attempts.spawn(TcpStream::connect(SocketAddrV4::new(*address, port.0)));
+    }
+    while let Some(attempt) = attempts.join_next().await {
+        match attempt {
+            Ok(Ok(_)) => return true,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_is_a_sign_of_life_and_no_route_is_none() {
+        let lives = async |addresses: &[Ipv4Addr]| lives(addresses, DataPort::USUAL).await;
+        assert!(lives(&[Ipv4Addr::LOCALHOST]).await);
+        assert!(!lives(&[]).await);
+        // Connecting there is refused by this host itself, with another error.
+        assert!(!lives(&[Ipv4Addr::BROADCAST]).await);
+        assert!(lives(&[Ipv4Addr::BROADCAST, Ipv4Addr::LOCALHOST]).await);
+    }
+}
