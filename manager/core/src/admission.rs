@@ -3,6 +3,7 @@
 //! What needs no store was checked before (`ServiceSpec::validate`). What is checked here against the applied state is
 //! checked again when the entry is applied, because other entries may come between; the answer is made only then.
 
+mod any;
 pub(crate) mod backup;
 mod claims;
 pub(crate) mod cluster;
@@ -29,15 +30,14 @@ use swarm_model::{
     Actor, FileId, FileKind, HostPort, Id, NetworkId, NodeId, NodeState, OperatorId, ServiceId, Timestamp,
 };
 
-use crate::api::{AnyAnswer, AnyCommand, ApiError, Kind, StackChange};
-use crate::leader::Volumes;
-use crate::raft_membership::RaftStatus;
+use crate::observed::raft_membership::RaftStatus;
+use crate::observed::volumes::Volumes;
+use crate::queries::AnyAnswer;
 use crate::store::{Action, ApplyError, Store};
+use crate::views::{ApiError, Kind, StackChange};
 
+pub use any::AnyCommand;
 pub(crate) use claims::{Claims, PendingClaims};
-pub(crate) use cluster::no_cluster;
-pub(crate) use file::uses as file_is_used;
-pub(crate) use image::image_not_found;
 pub(crate) use rollback::automatic_rollback;
 
 /// Services of one cluster.

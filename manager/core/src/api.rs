@@ -3,26 +3,40 @@
 //! An operation is a type that says how it is answered: a [`Command`] changes what is replicated, a [`Query`] looks at it. An
 //! [`ApiError`] has a text for the operator.
 
-mod any;
-mod error;
-mod view;
-
-pub use crate::admission::Command;
+pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
     rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
+pub use crate::observed::raft_membership::ManagerStatus;
 pub use crate::overview::{
     ClusterOverview, Excluded, Explanation, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
     ServiceSummary, Share, SlotState, Subject, UnderWay,
 };
+pub use crate::placement::{LeavingData, Prospect};
 pub use crate::queries::*;
 pub use crate::store::{After, Capture, EventQuery};
-pub use any::{AnyAnswer, AnyCommand, AnyQuery, Request};
-pub use error::{ApiError, Kind};
-pub use view::{
-    Change, ChangeAct, ClusterView, DeploymentView, EventView, FieldChange, FileView, LeavingData,
-    ManagerStatus, MoveView, NetworkAddress, NetworkView, NodeView, ObjectId, OwnState, Prospect,
-    RotationView, ServiceView, Snapshot, StackChange, StackView, TablesView, TaskView, VolumeCopy,
-    VolumeView, Waiting, WarmCopyView,
-};
+pub use crate::views::*;
+
+/// What a manager is asked.
+#[derive(Debug, Clone)]
+pub enum Request {
+    Command(AnyCommand),
+    Query {
+        query: AnyQuery,
+        /// As [`Query::REPLICATED`].
+        replicated: bool,
+    },
+    /// What this manager knows by itself: answered at once, with a leader or without. Not linearizable.
+    OwnState,
+}
+
+impl Request {
+    pub fn command(command: impl Command) -> Self {
+        Self::Command(command.into())
+    }
+
+    pub fn query<Q: Query>(query: Q) -> Self {
+        Self::Query { query: query.into(), replicated: Q::REPLICATED }
+    }
+}

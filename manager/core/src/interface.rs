@@ -8,9 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarm_model::{Actor, AgentMessage, Autolock, EventId, ManagerMessage, NodeId, Registration, Timestamp};
 
-use crate::api::{AnyAnswer, ApiError, Change, Request};
+use crate::api::Request;
+pub use crate::observed::fleet::SessionId;
+pub use crate::observed::raft_membership::Member;
+use crate::queries::AnyAnswer;
 use crate::store::Unsaved;
 pub use crate::store::{Capture, ObjectKey, Operators, RemovedNodes, StoredObject};
+use crate::views::{ApiError, Change};
 
 /// What a core is told once, when it is made.
 #[derive(Debug, Clone)]
@@ -84,10 +88,6 @@ pub struct LogEntry {
 /// The shell's number of a request; comes back in its [`Effect::Reply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
-
-/// The shell's number of an agent's stream; never used twice by one process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionId(pub u64);
 
 #[derive(Debug)]
 pub enum Event {
@@ -248,15 +248,6 @@ pub struct Publication {
     /// Log index that is reflected.
     pub index: u64,
     pub changes: Vec<Change>,
-}
-
-/// A manager that is a Raft member, is about to be, or was a moment ago.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    pub raft_id: u64,
-    pub node: NodeId,
-    /// `host:port`.
-    pub address: String,
 }
 
 /// Whether this manager decides.

@@ -31,50 +31,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Certificate, EncryptionReport, EngineDescription, HostPort, NodeId, NodeRole, NodeState, Registration,
-    Resources, Service, ServiceId, Task, TaskId, Timestamp, TunnelKey,
+    EngineDescription, NodeId, NodeState, Registration, ServiceId, Task, TaskId, Timestamp, TunnelKey,
 };
 
 use crate::dispatcher::{Assignments, Files, Gates, Mesh, Need, Networks};
-use crate::fleet::{Fleet, Observations, heartbeat_interval, return_time};
 use crate::interface::{Config, Effect, SessionId};
-use crate::orchestrator::Remark;
-use crate::reason::Reason;
+use crate::observed::fleet::{heartbeat_interval, return_time};
+use crate::observed::raft_membership::RaftStatus;
+use crate::observed::{LOOK, ObservedState};
+use crate::placement::{Destinations, PlanState};
 use crate::store::{Action, Store};
-use crate::volume_destinations::Destinations;
+use crate::views::LeaderView;
 use crate::watch::Watch;
 use departures::Departures;
 use dependencies::Awaited;
 use dirty_slots::DirtySlots;
-pub(crate) use plan::host_ports;
-use plan::{FIRST_SPREAD, PlanState, SPREAD_INTERVAL};
-use serving::Serving;
+use plan::{FIRST_SPREAD, SPREAD_INTERVAL};
 pub(crate) use stacks::StackStep;
 use timers::{Timer, Timers};
-pub(crate) use volumes::Volumes;
 
 /// A node that has not said what runs there holds up the routing mesh for so long. Then its tasks are taken to run, as the leader
 /// before may have had it: their host lives, or nobody is sent there.
 const MESH_PATIENCE: Duration = Duration::from_secs(3);
-/// A leader ends a batch at least this often.
-const LOOK: Duration = Duration::from_millis(250);
 /// Longer between two batches: it was stopped, starved or paused. With a heartbeat that was due just then this is still
 /// less than the silence of which a node is lost.
 const GAP: Duration = Duration::from_millis(600);
 
 pub(crate) struct Leader {
-    term: u64,
     /// The node that this manager runs on.
     own_node: NodeId,
-    pub(crate) fleet: Fleet,
-    pub(crate) observations: Observations,
+    pub(crate) observed: ObservedState,
     assignments: Assignments,
     files: Files,
     mesh: Mesh,
     networks: Networks,
     gates: Gates,
-    serving: Serving,
-    plan: PlanState,
+    pub(crate) plan: PlanState,
     /// Tasks that get no lease, and since when.
     unleased: BTreeMap<TaskId, Timestamp>,
     /// Services to reconcile at the end of the batch.
@@ -83,16 +75,12 @@ pub(crate) struct Leader {
     dirty_slots: DirtySlots,
     awaited: Awaited,
     departures: Departures,
-    pub(crate) volumes: Volumes,
     timers: Timers,
-    /// When it began to lead.
-    since: Timestamp,
     /// Whether tasks on nodes that were not heard of are taken to run.
     presumes: bool,
     /// When the last batch ended.
     looked_at: Timestamp,
     sweep: Duration,
-    facts: BTreeMap<NodeId, NodeFacts>,
     /// Registrations that may be out of date: one of each node at the most.
     unconfirmed: BTreeMap<SessionId, (NodeId, Registration)>,
     /// `host:port` of the managers, as every node with a session was told.
@@ -113,35 +101,17 @@ pub(crate) struct Leader {
     stacks_dirty: bool,
 }
 
-/// What a node reported of itself since this manager leads, beside its tasks and volumes.
-#[derive(Default)]
-struct NodeFacts {
-    /// What it was told to be, on the session that is open.
-    told_role: Option<NodeRole>,
-    certificate: Option<Certificate>,
-    /// Newest format of the replicated state that its swarmd reads.
-    reads_format: Option<u32>,
-    /// Programs of its own that have ports there.
-    programs: BTreeMap<HostPort, String>,
-    encryption: Option<EncryptionReport>,
-    /// As it describes itself: not all of it may have been noted yet.
-    engine: Option<EngineDescription>,
-}
-
 impl Leader {
     /// Everything is dirty, and nothing is known of any node yet.
     pub fn new(term: u64, store: &Store, config: &Config, now: Timestamp) -> Self {
         let mut leader = Self {
-            term,
             own_node: config.node_id,
-            fleet: Fleet::default(),
-            observations: Observations::default(),
+            observed: ObservedState::new(term, store, now),
             assignments: Assignments::new(term),
             files: Files::new(term),
             mesh: Mesh::new(term),
             networks: Networks::new(term),
             gates: Gates::default(),
-            serving: Serving::default(),
             plan: PlanState::default(),
             // The leader before may have taken them away a moment ago.
             unleased: store.tasks().filter(|task| task.unleased).map(|task| (task.id, now)).collect(),
@@ -149,13 +119,10 @@ impl Leader {
             dirty_slots: DirtySlots::default(),
             awaited: Awaited::default(),
             departures: Departures::default(),
-            volumes: Volumes::of(store),
             timers: Timers::default(),
-            since: now,
             presumes: false,
             looked_at: now,
             sweep: config.sweep,
-            facts: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             managers: BTreeMap::new(),
             descriptions: BTreeMap::new(),
@@ -167,17 +134,17 @@ impl Leader {
             stacks_dirty: true,
         };
         leader.know_managers(store);
-        leader.fleet.set_loss(store.cluster().map(|cluster| cluster.node_loss).unwrap_or_default());
+        leader.observed.fleet.set_loss(store.cluster().map(|cluster| cluster.node_loss).unwrap_or_default());
         leader.mesh.set_health_port(store.cluster().map_or(0, |cluster| cluster.health_port));
         leader.encryption_changed(store);
         let interval = leader.interval(store);
         for node in store.nodes() {
-            leader.fleet.add(node.id, now, interval, return_time(store.nodes().len()));
+            leader.observed.fleet.add(node.id, now, interval, return_time(store.nodes().len()));
             if let Some(absence) = &node.absence {
-                leader.fleet.remember(node.id, absence, now);
+                leader.observed.fleet.remember(node.id, absence, now);
             }
             leader.mesh.set_node(node.index, node.engine.data_address, &node.tunnel_keys);
-            leader.plan.upsert_node(node, &leader.fleet);
+            leader.plan.upsert_node(node, &leader.observed.fleet);
         }
         for service in store.services() {
             leader.mesh.set_service(service.id, &service.ports, service.spec.session_affinity, &[]);
@@ -200,32 +167,23 @@ impl Leader {
     }
 
     pub fn term(&self) -> u64 {
-        self.term
+        self.observed.term
     }
 
-    /// When it began to lead.
-    pub fn since(&self) -> Timestamp {
-        self.since
+    /// The store with what this leader knows beside it. `raft_id` is this manager's.
+    pub fn view<'a>(&'a self, store: &'a Store, raft_status: &'a RaftStatus, raft_id: u64) -> LeaderView<'a> {
+        LeaderView {
+            store,
+            observed: &self.observed,
+            plan: &self.plan,
+            raft_status,
+            node: self.own_node,
+            raft_id,
+        }
     }
 
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.fleet.sessions().chain(self.farewells()).chain(self.unconfirmed.keys().copied())
-    }
-
-    /// What listens on ready nodes.
-    pub fn programs(&self) -> impl Iterator<Item = (NodeId, HostPort, &str)> {
-        let ready = self.facts.iter().filter(|(node, _)| self.node_state(**node) == NodeState::Ready);
-        ready
-            .flat_map(|(node, facts)| facts.programs.iter().map(|(port, name)| (*node, *port, name.as_str())))
-    }
-
-    /// Which program of which ready node has a port, for the operator.
-    pub fn program_on(&self, port: HostPort, store: &Store) -> Option<String> {
-        let (node, program) = self.facts.iter().find_map(|(node, facts)| {
-            let program = facts.programs.get(&port).filter(|_| self.node_state(*node) == NodeState::Ready)?;
-            Some((store.node(*node)?, program))
-        })?;
-        Some(format!("{program} on node {}", node.engine.hostname))
+        self.observed.fleet.sessions().chain(self.farewells()).chain(self.unconfirmed.keys().copied())
     }
 
     pub fn destinations<'a>(
@@ -233,31 +191,7 @@ impl Leader {
         store: &'a Store,
         node_state: &'a dyn Fn(NodeId) -> NodeState,
     ) -> Destinations<'a> {
-        Destinations { store, node_state, volumes: &self.volumes }
-    }
-
-    pub fn running(&self, service: ServiceId) -> u32 {
-        self.serving.running(service)
-    }
-
-    /// What the tasks on a node reserve together, and how many they are.
-    pub fn reserved(&self, node: NodeId) -> (Resources, u32) {
-        self.plan.reserved(node)
-    }
-
-    /// The same for generic resources, by kind.
-    pub fn generic_reserved(&self, node: NodeId) -> BTreeMap<String, u64> {
-        self.plan.generic_reserved(node)
-    }
-
-    /// Why tasks of a service wait for a node.
-    pub fn refusal(&self, service: &Service) -> Option<Reason> {
-        self.plan.refusal(service)
-    }
-
-    /// Why the service is not as one might expect.
-    pub fn remarks(&self, service: ServiceId) -> &[Remark] {
-        self.plan.remarks(service)
+        Destinations { store, node_state, volumes: &self.observed.volumes }
     }
 
     /// Nodes that described themselves anew, as actions.
@@ -292,7 +226,7 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         self.look(store, now);
-        if !self.mesh.is_open() && !self.presumes && now.since(self.since) >= MESH_PATIENCE {
+        if !self.mesh.is_open() && !self.presumes && now.since(self.observed.since) >= MESH_PATIENCE {
             self.presume_rest(store, watch);
         }
         while let Some(timer) = self.timers.pop_due(now) {
@@ -306,7 +240,7 @@ impl Leader {
                     self.dirty.extend(store.service_ids());
                     self.dirty_slots.forget_all();
                     self.plan.retry_all();
-                    self.volumes.look_again();
+                    self.observed.volumes.look_again();
                     self.stacks_dirty = true;
                     self.timers.set(Timer::Sweep, Some(now + self.sweep));
                 }
@@ -346,7 +280,7 @@ impl Leader {
     }
 
     fn arm_timers(&mut self) {
-        self.timers.set(Timer::Fleet, self.fleet.next_deadline());
+        self.timers.set(Timer::Fleet, self.observed.fleet.next_deadline());
         self.timers.set(Timer::Gates, self.gates.next_deadline().filter(|_| self.mesh.is_open()));
         let networks = self.networks.next_flush().filter(|_| self.mesh.is_open());
         self.timers.set(Timer::Mesh, self.mesh.next_flush().into_iter().chain(networks).min());
@@ -354,7 +288,7 @@ impl Leader {
 
     /// Every node that has tasks has reported them, or is past its grace period.
     fn truth_is_known(&self, store: &Store) -> bool {
-        self.fleet.unknown().all(|node| store.tasks_on_node(node).all(|task| task.outcome.is_some()))
+        self.observed.fleet.unknown().all(|node| store.tasks_on_node(node).all(|task| task.outcome.is_some()))
     }
 
     fn mark_assignment(&mut self, task: TaskId, store: &Store) {

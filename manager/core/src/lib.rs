@@ -1,40 +1,41 @@
 //! The thinking of a manager: replicated store, Raft, admission, scheduling, orchestration, dispatch.
 //!
 //! A pure state machine: no I/O, async, clock, threads or global randomness. [`interface`] is the only way in and out.
+//!
+//! The modules are listed in layers, from the top down. A module imports only from its own layer and the layers below.
 #![forbid(unsafe_code)]
 #![warn(clippy::iter_over_hash_type)]
 
-pub mod api;
-pub mod interface;
-
+// The event loop.
 mod manager_core;
-
-mod admission;
-mod overview;
-mod queries;
-
-mod cron;
-mod leader;
-pub mod orchestrator;
-mod raft_membership;
-pub mod scheduler;
-
 pub mod recovery;
 
+// Raft, the leader and the dispatcher: they produce the effects of the interface.
 mod consensus;
 mod dispatcher;
-mod fleet;
-mod format_versions;
-mod store;
-
-mod addresses;
-mod leader_view;
-mod lookup;
-mod randomness;
-mod reason;
-mod volume_destinations;
+pub mod interface;
+mod leader;
 mod watch;
 
-pub use format_versions::unknown_part;
+// Admission and views: the operations of the API.
+mod admission;
+pub mod api;
+mod overview;
+mod queries;
+mod views;
+
+// The scheduler and the orchestrator.
+pub mod orchestrator;
+mod placement;
+pub mod scheduler;
+
+// Observed state.
+mod observed;
+
+// Replicated state.
+mod randomness;
+mod store;
+
 pub use manager_core::{FULL_GROUP, ManagerCore, Replica, StartError};
-pub use raft_membership::first_raft_id;
+pub use store::first_raft_id;
+pub use store::format_versions::unknown_part;

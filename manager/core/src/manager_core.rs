@@ -24,9 +24,8 @@ use swarm_model::{Autolock, EventId, Timestamp};
 use crate::consensus::{Consensus, RecoverError};
 use crate::interface::{Config, Effect, Event, Leadership, Recovered};
 use crate::leader::Leader;
-use crate::leader_view::LeaderView;
+use crate::observed::raft_membership::RaftStatus;
 use crate::overview::Overview;
-use crate::raft_membership::RaftStatus;
 use crate::randomness::Ids;
 use crate::store::{DecodeError, Operators, RemovedNodes, Store};
 use crate::watch::Watch;
@@ -223,7 +222,7 @@ impl ManagerCore {
             overview.note(&changed, &changes, &self.store);
         }
         if let Some(leader) = &self.leader {
-            let view = LeaderView::of(&self.store, leader, &self.raft_status, &self.config);
+            let view = leader.view(&self.store, &self.raft_status, self.config.raft_id);
             changes.extend(changed.iter().filter_map(|object| view.show(object)));
             effects.extend(self.watch.publication(changes, self.store.applied()).map(Effect::Publish));
         }

@@ -19,6 +19,7 @@ mod input;
 mod plan;
 mod remark;
 
+pub(crate) mod cron;
 mod eviction;
 mod fence;
 mod guests;

@@ -20,7 +20,6 @@ mod service;
 mod slot;
 mod slot_causes;
 mod view;
-pub(crate) mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -29,10 +28,8 @@ use std::time::Duration;
 
 use swarm_model::{NodeId, Resources, ServiceId, Timestamp};
 
-use crate::api::{Change, ObjectId};
-use crate::leader_view::LeaderView;
 use crate::store::Store;
-pub(crate) use nodes::name as node_name;
+use crate::views::{Change, LeaderView, ObjectId};
 use problems::Problems;
 use recent_changes::Changes;
 use service::Glance;
@@ -98,8 +95,8 @@ impl Overview {
 
     /// Brings it up to date.
     pub fn refresh(&mut self, view: &LeaderView<'_>, now: Timestamp) {
-        if self.term != view.leader.term() {
-            *self = Self { term: view.leader.term(), ..Self::default() };
+        if self.term != view.observed.term {
+            *self = Self { term: view.observed.term, ..Self::default() };
         }
         self.asked_at = now;
         if self.shown.is_none() {

@@ -7,20 +7,21 @@ use swarm_model::{
     OperatorAccount, PullSource, Service, Task, TaskId, Volume,
 };
 
-use crate::admission::{file_is_used, image_not_found, no_cluster};
-use crate::api::{
-    AnyAnswer, AnyQuery, ApiError, Capture, Change, ClusterView, EventQuery, EventView, FileView, Kind,
-    LeavingData, NetworkView, NodeView, ServiceView, Snapshot, TablesView, TaskView, VolumeView,
-};
-use crate::leader_view::LeaderView;
-use crate::lookup;
 use crate::overview::Overview;
-use crate::store::{Gone, Store};
+use crate::placement::{Destinations, LeavingData};
+use crate::store::{Capture, EventQuery, Gone, Store};
+use crate::views::lookup::{self, image_not_found, no_cluster, uses_file};
+use crate::views::{
+    ApiError, Change, ClusterView, EventView, FileView, Kind, LeaderView, NetworkView, NodeView, ServiceView,
+    Snapshot, TablesView, TaskView, VolumeView,
+};
 
+mod any;
 mod image_use;
 mod overview;
 mod stacks;
 
+pub use any::{AnyAnswer, AnyQuery};
 pub use image_use::{GetImageUse, ImageUse};
 pub use overview::{Explain, GetOverview};
 pub(crate) use stacks::stack_view;
@@ -43,6 +44,8 @@ pub struct QueryInput<'a> {
     pub(crate) store: &'a Store,
     /// An error where this manager does not lead.
     pub(crate) leader: Result<LeaderView<'a>, ApiError>,
+    /// How far a node is with the routing tables; `None` if it is not connected.
+    pub(crate) tables: Box<dyn Fn(NodeId) -> Option<TablesView> + 'a>,
     /// Of the last publication.
     pub(crate) sequence: u64,
     /// There for queries that need it.
@@ -87,7 +90,7 @@ impl Query for TakeCapture {
     type Answer = Capture;
 
     fn answer(self, input: &QueryInput<'_>) -> Result<Capture, ApiError> {
-        Ok(input.store.capture(input.leader()?.leader.term()))
+        Ok(input.store.capture(input.leader()?.observed.term))
     }
 }
 
@@ -438,7 +441,7 @@ impl Query for GetFile {
 
 pub(crate) fn file_view(store: &Store, file: &Arc<FileObject>) -> FileView {
     let users = store.services_with_file(file.kind, &file.name);
-    let users = users.filter(|service| file_is_used(&service.spec, file.kind, &file.name));
+    let users = users.filter(|service| uses_file(&service.spec, file.kind, &file.name));
     FileView { file: Arc::clone(file), used_by: users.map(|service| service.spec.name.clone()).collect() }
 }
 
@@ -492,8 +495,8 @@ impl Query for ListTables {
     type Answer = Vec<TablesView>;
 
     fn answer(self, input: &QueryInput<'_>) -> Result<Vec<TablesView>, ApiError> {
-        let leader = input.leader()?.leader;
-        Ok(input.store.nodes().filter_map(|node| leader.tables(node.id)).collect())
+        input.leader()?;
+        Ok(input.store.nodes().filter_map(|node| (input.tables)(node.id)).collect())
     }
 }
 
@@ -515,9 +518,12 @@ impl Query for ListLeavingData {
     type Answer = Vec<LeavingData>;
 
     fn answer(self, input: &QueryInput<'_>) -> Result<Vec<LeavingData>, ApiError> {
-        let leader = input.leader()?.leader;
+        let observed = input.leader()?.observed;
         let node = lookup::node(input.store, &self.0)?;
-        Ok(leader.destinations(input.store, &|node| leader.node_state(node)).leaving(node).collect())
+        let node_state = &|node| observed.fleet.state(node);
+        Ok(Destinations { store: input.store, node_state, volumes: &observed.volumes }
+            .leaving(node)
+            .collect())
     }
 }
 

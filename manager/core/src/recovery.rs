@@ -10,10 +10,11 @@ use prost011::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use swarm_model::{Availability, Cluster, Node, NodeId, NodeRole, NodeSpec, Timestamp};
 
-use crate::addresses;
-use crate::api::{Capture, NewNode};
+use crate::admission::node::NewNode;
 use crate::interface::{CheckpointState, LogEntry, Recovered, StoredObject};
-use crate::store::{Action, ApplyError, DecodeError, Payload, PayloadError, Store, clock_of};
+use crate::store::{
+    Action, ApplyError, Capture, DecodeError, Payload, PayloadError, Store, addresses, clock_of,
+};
 
 /// What index and term rise by at the least: more than the entries and elections that can have happened since. One election every
 /// 0.3 s takes 40 years to come so far, 10,000 entries a second five days of which the state knows nothing.
@@ -227,10 +228,10 @@ mod tests {
     use swarm_model::{Volume, VolumeScope};
 
     use super::*;
-    use crate::interface::{Config, Effect, LogEntry};
-    use crate::raft_membership::first_raft_id;
+    use crate::ManagerCore;
+    use crate::interface::{self, Config, Effect, LogEntry};
+    use crate::store::first_raft_id;
     use crate::store::tests::{cluster, node};
-    use crate::{ManagerCore, interface};
 
     const NOW: Timestamp = Timestamp::from_micros(5_000_000);
 

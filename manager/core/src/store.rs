@@ -1,12 +1,14 @@
 //! The replicated state: tables of shared objects with secondary indexes, changed by [`Store::apply`] alone.
 //!
 //! Everything here is a function of the log: two stores that applied the same entries are equal. What agents observe is
-//! not here (see `dispatcher`), nor any decision (see `leader`).
+//! not here (see `observed`), nor any decision (see `leader`).
 
 mod action;
+pub(crate) mod addresses;
 mod apply;
 mod audit;
 mod capture;
+pub(crate) mod format_versions;
 mod guests;
 mod indexes;
 mod networks;
@@ -42,6 +44,7 @@ pub(crate) use service_record::ServiceRecord;
 pub(crate) use stacks::stack_of;
 pub(crate) use stored_object::{DecodeError, clock_of};
 pub use stored_object::{ObjectKey, StoredObject};
+pub use tables::first_raft_id;
 pub use tombstones::RemovedNodes;
 pub(crate) use volumes::{Home, volumes_of_slot};
 

@@ -1,11 +1,11 @@
-//! What watchers are to be told: which objects changed in a batch, each once. [`crate::leader_view`] shows them as they are at
+//! What watchers are to be told: which objects changed in a batch, each once. [`crate::views::LeaderView`] shows them as they are at
 //! its end.
 
 use std::collections::BTreeSet;
 use std::mem::take;
 
-use crate::api::{Change, ObjectId};
 use crate::interface::Publication;
+use crate::views::{Change, ObjectId};
 
 #[derive(Debug, Default)]
 pub(crate) struct Watch {

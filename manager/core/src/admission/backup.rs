@@ -8,9 +8,8 @@ use swarm_model::{
 };
 
 use super::{Admission, Command, Decision, Subject};
-use crate::api::{ApiError, VolumeView};
-use crate::lookup;
 use crate::store::Action;
+use crate::views::{ApiError, VolumeView, lookup};
 
 /// Of what runs before.
 const MAX_COMMAND_BYTES: usize = 64 << 10;

@@ -13,9 +13,8 @@ use swarm_model::{
 use super::node::{NewNode, new_node};
 use super::ports::ports_of_nodes;
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
-use crate::addresses;
-use crate::api::{ApiError, ClusterView, Kind};
-use crate::store::Action;
+use crate::store::{Action, addresses};
+use crate::views::{ApiError, ClusterView, Kind, lookup};
 
 /// For how long a node may be silent at most before its tasks are replaced.
 const SILENCES: std::ops::RangeInclusive<Duration> =
@@ -313,18 +312,11 @@ impl Command for SetAutolock {
 
 impl Admission<'_> {
     pub(super) fn need_cluster(&self) -> Result<&Cluster, ApiError> {
-        self.store.cluster().map(|cluster| &**cluster).ok_or_else(no_cluster)
+        self.store.cluster().map(|cluster| &**cluster).ok_or_else(lookup::no_cluster)
     }
 
     fn change_cluster(&self, action: Action) -> Result<Decision, ApiError> {
         self.need_cluster()?;
         Ok(Decision::one(action, Subject::Cluster))
     }
-}
-
-pub(crate) fn no_cluster() -> ApiError {
-    ApiError::FailedPrecondition(
-        "this node is not part of a cluster; `swarmctl cluster init` makes one, `swarmctl cluster join` enters one"
-            .to_owned(),
-    )
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use swarm_model::{ServiceSpec, SpecError};
 
 use super::Admission;
-use crate::api::ApiError;
+use crate::views::ApiError;
 
 impl Admission<'_> {
     /// Whether the service would, through others, wait for itself.

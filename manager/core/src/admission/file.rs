@@ -10,10 +10,9 @@ use swarm_model::{
 };
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject, being_changed};
-use crate::api::{ApiError, FileView, Kind};
-use crate::lookup;
 use crate::orchestrator::did_its_work;
 use crate::store::{Action, NewContent, ServiceUpdate, Store};
+use crate::views::{ApiError, FileView, Kind, lookup};
 
 /// Secrets and configs together.
 const MAX_FILES: usize = 10_000;
@@ -275,7 +274,7 @@ impl Admission<'_> {
         let (kind, name, next) = (file.kind, &file.name, file.newest() + 1);
         let (mut updates, mut size) = (Vec::new(), 0);
         for service in self.store.services_with_file(kind, name) {
-            if !uses(&service.spec, kind, name) {
+            if !lookup::uses_file(&service.spec, kind, name) {
                 continue;
             }
             if self.claims.changes(service.id) {
@@ -355,13 +354,9 @@ fn signal_name(given: &str) -> Result<String, ApiError> {
     Err(ApiError::Invalid(SpecError::Invalid { field: "signal", reason }))
 }
 
-pub(crate) fn uses(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
-    spec.task.container.files.iter().any(|usage| usage.file.kind == kind && usage.file.name == name)
-}
-
 /// Whether a service has it now, or may return to having it by itself.
 fn needs(service: &Service, kind: FileKind, name: &str) -> bool {
-    service.specs_in_force().any(|spec| uses(spec, kind, name))
+    service.specs_in_force().any(|spec| lookup::uses_file(spec, kind, name))
 }
 
 pub(crate) fn not_found(store: &Store, kind: FileKind, query: &str) -> ApiError {

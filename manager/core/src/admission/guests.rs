@@ -5,9 +5,8 @@ use std::sync::Arc;
 use swarm_model::{Service, ServiceSpec, SpecError};
 
 use super::Admission;
-use crate::api::ApiError;
-use crate::lookup;
 use crate::store::{Home, Store};
+use crate::views::{ApiError, lookup};
 
 /// Services that a refusal names.
 const MAX_NAMED: usize = 5;

@@ -3,7 +3,7 @@
 use swarm_model::{ContainerSpec, HostAccess, OperatorRole, Service, ServiceSpec, TaskId};
 
 use super::Admission;
-use crate::api::ApiError;
+use crate::views::ApiError;
 
 impl Admission<'_> {
     /// Whether the caller may have a service run this. One that an admin made may be scaled and moved by everybody who may

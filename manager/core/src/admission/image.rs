@@ -5,16 +5,13 @@ use std::sync::Arc;
 use swarm_model::{Image, PullSource, Service, SpecError};
 
 use super::{Admission, Command, Decision, MAX_IMAGES, Subject};
-use crate::api::{ApiError, Kind};
-use crate::lookup;
 use crate::store::Action;
+use crate::views::{ApiError, lookup};
 
 /// Services named in a refusal.
 const MAX_NAMED: usize = 5;
 /// Of the names and of the reason of a failed build, in characters.
 const MAX_NOTED: usize = 256;
-/// Longest canonical name.
-const MAX_NAME_BYTES: usize = 512;
 
 /// Makes or moves a name of the cluster's image store; its blobs are on disk already.
 #[derive(Debug, Clone)]
@@ -29,12 +26,12 @@ impl Command for PutImage {
         if image.name.is_empty() {
             return Err(ApiError::Invalid(SpecError::Missing { field: "image" }));
         }
-        if image.name.len() > MAX_NAME_BYTES {
+        if image.name.len() > lookup::MAX_IMAGE_NAME_BYTES {
             let bytes = image.name.len();
             return Err(ApiError::Invalid(SpecError::TooLong {
                 field: "image",
                 bytes,
-                limit: MAX_NAME_BYTES,
+                limit: lookup::MAX_IMAGE_NAME_BYTES,
             }));
         }
         let known = admission.store.image(&image.name);
@@ -86,7 +83,7 @@ impl Command for RemoveImage {
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let Self { name, force } = self;
         if admission.store.image(&name).is_none() {
-            return Err(image_not_found(admission.store, &name));
+            return Err(lookup::image_not_found(admission.store, &name));
         }
         let users: Vec<&str> = admission
             .store
@@ -106,9 +103,4 @@ impl Command for RemoveImage {
         }
         Ok(Decision::one(Action::RemoveImage { name }, Subject::Nothing))
     }
-}
-
-pub(crate) fn image_not_found(store: &crate::store::Store, name: &str) -> ApiError {
-    let candidates = lookup::similar(name, store.images().map(|image| image.name.as_str()));
-    ApiError::NotFound { kind: Kind::Image, query: name.chars().take(MAX_NAME_BYTES).collect(), candidates }
 }

@@ -7,10 +7,9 @@ use std::time::Duration;
 use swarm_model::{Node, NodeId, Volume, VolumeScope};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
-use crate::api::{ApiError, VolumeView};
-use crate::lookup;
+use crate::placement::Destinations;
 use crate::store::Action;
-use crate::volume_destinations::Destinations;
+use crate::views::{ApiError, VolumeView, lookup};
 
 /// What an operator accepts who says nothing: longer than any volume needs whose changes the kernel tells.
 const MAX_PAUSE: Duration = Duration::from_secs(10);

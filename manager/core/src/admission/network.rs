@@ -12,9 +12,8 @@ use swarm_model::{
 
 use super::ports::check_backends;
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
-use crate::api::{ApiError, Kind, NetworkView};
-use crate::lookup;
 use crate::store::{Action, Rival, Store};
+use crate::views::{ApiError, Kind, NetworkView, lookup};
 
 /// Labels of one, with their keys.
 const MAX_LABEL_BYTES: usize = 64 << 10;

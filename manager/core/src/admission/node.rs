@@ -6,11 +6,9 @@ use swarm_model::{
 };
 
 use super::{Admission, Admitted, Claims, Command, Decision, MAX_NODE_LABEL_BYTES, MAX_NODE_LABELS, Subject};
-use crate::addresses;
-use crate::api::{ApiError, Kind, NodeView};
-use crate::lookup;
-use crate::raft_membership::{MAX_MANAGERS, first_raft_id, has_quorum, wanted, without};
-use crate::store::Action;
+use crate::observed::raft_membership::{MAX_MANAGERS, has_quorum, wanted, without};
+use crate::store::{Action, addresses, first_raft_id};
+use crate::views::{ApiError, Kind, NodeView, lookup};
 
 /// A node about to become a member.
 #[derive(Debug, Clone)]

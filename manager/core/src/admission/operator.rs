@@ -6,9 +6,8 @@ use std::time::Duration;
 use swarm_model::{Actor, Enrolment, Invitation, OperatorAccount, OperatorId, OperatorRole, Timestamp};
 
 use super::{Admission, Command, Decision, Subject};
-use crate::api::{ApiError, Kind};
-use crate::lookup;
 use crate::store::Action;
+use crate::views::{ApiError, Kind, lookup};
 
 /// Accounts, and removed ones whose certificates may still be valid. At 0.5 KiB each, 2 MiB in every manager.
 const MAX_OPERATORS: usize = 4_096;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{HostPort, MAX_BACKENDS, PortMode, PortSpec, Protocol, Service, TunnelKey};
 
 use super::PendingClaims;
-use crate::api::ApiError;
 use crate::store::Store;
+use crate::views::ApiError;
 
 /// Published ports as they are taken now.
 struct Ports<'a> {

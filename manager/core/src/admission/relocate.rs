@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use swarm_model::{Availability, DesiredState, NodeId, NodeState, Service, TaskId};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
-use crate::api::{ApiError, ServiceView};
-use crate::lookup;
 use crate::store::{Action, Home};
+use crate::views::{ApiError, ServiceView, lookup};
 
 /// Has the tasks of these slots start elsewhere, without the data that they have on nodes where they cannot run.
 #[derive(Debug, Clone)]

@@ -7,9 +7,8 @@ use swarm_model::{PortSpec, Service, ServiceSpec, UpdateState, UpdateStatus};
 use super::ports::publish;
 use super::service::{check_version, propose_update};
 use super::{Admission, Command, Decision, PendingClaims};
-use crate::api::{ApiError, ServiceView};
-use crate::lookup;
 use crate::store::{ServiceUpdate, Store};
+use crate::views::{ApiError, ServiceView, lookup};
 
 /// Returns to an earlier revision, as a new one.
 #[derive(Debug, Clone)]

@@ -15,11 +15,9 @@ use super::{
     Admission, Admitted, Claims, Command, Decision, MAX_SERVICES, MAX_SPEC_BYTES, MAX_TASKS, Subject,
     name_taken,
 };
-use crate::api::{ApiError, Kind, ServiceView};
-use crate::cron;
-use crate::lookup;
-use crate::orchestrator;
+use crate::orchestrator::{self, cron};
 use crate::store::{Action, ServiceUpdate, volumes_of_slot};
+use crate::views::{ApiError, Kind, ServiceView, lookup};
 
 /// Slots of a new service whose data is looked for on all nodes: a million looks in a fleet of 4,000.
 const MAX_SLOTS_SOUGHT: u32 = 256;

@@ -17,9 +17,8 @@ use swarm_model::{
 use super::file::CreateFile;
 use super::volume::RemoveVolume;
 use super::{Admission, Command, Decision};
-use crate::api::{ApiError, ChangeAct, DeploymentView, Kind, StackChange};
-use crate::lookup;
 use crate::store::{Store, stack_of};
+use crate::views::{ApiError, ChangeAct, DeploymentView, Kind, StackChange, lookup};
 
 pub use rollback::RollbackStack;
 use trial::{Ending, Trial};

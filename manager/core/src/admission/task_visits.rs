@@ -3,8 +3,8 @@
 use swarm_model::TaskId;
 
 use super::{Admission, Command, Decision, Subject};
-use crate::api::ApiError;
 use crate::store::Action;
+use crate::views::ApiError;
 
 /// Of the command with its arguments, as much as the trail keeps.
 const MAX_COMMAND: usize = 512;

@@ -8,8 +8,9 @@ use swarm_model::{
 };
 
 use super::*;
-use crate::api::{CreateService, RollbackService, UpdateService};
-use crate::raft_membership::RaftStatus;
+use crate::admission::rollback::RollbackService;
+use crate::admission::service::{CreateService, UpdateService};
+use crate::observed::raft_membership::RaftStatus;
 use crate::store::tests::{cluster, ingress, spec};
 use crate::store::{NewTask, Payload};
 
@@ -80,7 +81,7 @@ impl Bench {
         self.service()
     }
 
-    fn roll_back(&mut self, to_revision: Option<u64>) -> Result<(), crate::api::ApiError> {
+    fn roll_back(&mut self, to_revision: Option<u64>) -> Result<(), crate::views::ApiError> {
         let version = self.service().version;
         let request = RollbackService { service: "web".to_owned(), version, to_revision };
         match self.admit(request)? {

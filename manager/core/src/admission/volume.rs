@@ -11,10 +11,9 @@ use swarm_model::{
 use super::{
     Admission, Admitted, Claims, Command, Decision, MAX_VOLUMES, Subject, being_changed, name_taken,
 };
-use crate::api::{ApiError, VolumeView};
-use crate::lookup;
 pub use crate::store::VolumeVisit;
 use crate::store::{Action, Home};
+use crate::views::{ApiError, VolumeView, lookup};
 
 /// Labels of a volume, and the bytes of all of them.
 const MAX_LABELS: usize = 256;

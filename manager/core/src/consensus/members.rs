@@ -8,7 +8,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use swarm_model::Timestamp;
 
 use super::Consensus;
-use crate::raft_membership::{MemberChange, Membership};
+use crate::observed::raft_membership::{MemberChange, Membership};
 
 /// A member that was not heard of for so long counts as unreachable: 16 heartbeats.
 const SILENCE: Duration = Duration::from_secs(1);

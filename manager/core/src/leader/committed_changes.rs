@@ -6,13 +6,12 @@ use swarm_model::{DesiredState, Node, NodeId, PortMode, Service, ServiceId, Task
 
 use super::Leader;
 use super::timers::Timer;
-use crate::addresses;
-use crate::api::Change;
 use crate::dispatcher::Need;
-use crate::fleet::return_time;
 use crate::interface::{CloseReason, Effect};
+use crate::observed::fleet::return_time;
 use crate::orchestrator::NodeCondition;
-use crate::store::{Changed, Store};
+use crate::store::{Changed, Store, addresses};
+use crate::views::Change;
 use crate::watch::Watch;
 
 impl Leader {
@@ -86,18 +85,18 @@ impl Leader {
         self.note_going(id);
         // Managers hold the state's format back, and it may be none any more.
         self.formats_dirty = true;
-        let told = self.facts.get(&id).and_then(|facts| facts.told_role);
+        let told = self.observed.facts.get(&id).and_then(|facts| facts.told_role);
         if told.is_some_and(|told| told != node.acting_role())
-            && let Some(session) = self.fleet.session(id)
+            && let Some(session) = self.observed.fleet.session(id)
         {
             effects.push(Effect::CloseSession { session, reason: CloseReason::RoleChanged(id) });
             self.close_session(session, store, watch);
         }
         self.follow_manager(node, effects);
-        self.fleet.add(id, now, self.interval(store), return_time(store.nodes().len()));
+        self.observed.fleet.add(id, now, self.interval(store), return_time(store.nodes().len()));
         self.mesh.set_node(node.index, node.engine.data_address, &node.tunnel_keys);
-        self.plan.upsert_node(node, &self.fleet);
-        self.volumes.places_changed();
+        self.plan.upsert_node(node, &self.observed.fleet);
+        self.observed.volumes.places_changed();
         for task in store.tasks_on_node(id).filter(|task| task.outcome.is_none()) {
             self.mark_dirty(task);
         }
@@ -112,7 +111,7 @@ impl Leader {
         watch: &mut Watch,
         effects: &mut Vec<Effect>,
     ) {
-        if let Some(session) = self.fleet.remove(node.id) {
+        if let Some(session) = self.observed.fleet.remove(node.id) {
             let removed = store.removed_nodes().get(node.id);
             let at = removed.map_or(Timestamp::ZERO, |removed| removed.at);
             effects
@@ -132,8 +131,8 @@ impl Leader {
         self.plan.retry_all();
         self.descriptions.remove(&node.id);
         self.tunnel_keys.remove(&node.id);
-        self.facts.remove(&node.id);
-        self.volumes.forget_node(node.id);
+        self.observed.facts.remove(&node.id);
+        self.observed.volumes.forget_node(node.id);
         self.volumes_lost_node(store);
         self.rotation_dirty = true;
         self.encryption_dirty = true;
@@ -150,7 +149,7 @@ impl Leader {
         let Some(service) = store.service(id) else { return };
         let of_mesh = |service: &Service| (service.ports.clone(), service.spec.session_affinity);
         if before.is_none_or(|before| of_mesh(before) != of_mesh(service)) {
-            let serving = store.tasks_of_service(id).filter(|task| self.serving.contains(task.id));
+            let serving = store.tasks_of_service(id).filter(|task| self.observed.serving.contains(task.id));
             let addresses: Vec<_> = serving.filter_map(|task| task.address).collect();
             self.mesh.set_service(id, &service.ports, service.spec.session_affinity, &addresses);
         }
@@ -211,7 +210,7 @@ impl Leader {
             self.networks.set_task(before, false);
         }
         self.networks.set_task(task, task.outcome.is_none());
-        let served = self.serving.contains(task.id);
+        let served = self.observed.serving.contains(task.id);
         self.refresh_serving(task.id, store, watch);
         let stops = before.desired <= DesiredState::Running && task.desired > DesiredState::Running;
         if served && stops && (publishes(task, store) || !task.networks.is_empty()) {
@@ -219,7 +218,7 @@ impl Leader {
             self.gates.hold(task.id, versions, now);
         }
         if task.outcome.is_some() {
-            self.observations.forget(task.id);
+            self.observed.tasks.forget(task.id);
             self.gates.release(task.id);
             self.plan.end_task(task, store);
             self.dirty.insert(task.service);
@@ -253,7 +252,7 @@ impl Leader {
     fn task_forgotten(&mut self, task: &Arc<Task>, store: &Store, watch: &mut Watch) {
         self.dirty_slots.note(task);
         self.refresh_serving(task.id, store, watch);
-        self.observations.forget(task.id);
+        self.observed.tasks.forget(task.id);
         self.unleased.remove(&task.id);
         self.gates.release(task.id);
         self.networks.set_task(task, false);

@@ -10,8 +10,8 @@ use swarm_model::{
 };
 
 use super::Leader;
-use crate::fleet::{Fleet, Lost, goes_on_without_agent};
 use crate::interface::{CloseReason, Effect, SessionId};
+use crate::observed::fleet::{Fleet, Lost, goes_on_without_agent};
 use crate::store::{Action, Store};
 use crate::watch::Watch;
 
@@ -47,7 +47,7 @@ impl Leader {
     /// leader.
     pub(super) fn presume_running(&mut self, store: &Store, now: Timestamp) {
         for node in store.nodes() {
-            let goes_on = self.fleet.absence(node.id).flatten().is_some_and(goes_on_without_agent);
+            let goes_on = self.observed.fleet.absence(node.id).flatten().is_some_and(goes_on_without_agent);
             let Some(absence) = node.absence.as_ref().filter(|_| goes_on) else { continue };
             let ran = |task: &&Task| {
                 task.outcome.is_none()
@@ -57,7 +57,7 @@ impl Leader {
             for task in store.tasks_on_node(node.id).map(|task| &**task).filter(ran) {
                 let ran = Some(now.since(task.desired_since));
                 let status = TaskStatus { ran, ..TaskStatus::new(TaskState::Running, now) };
-                self.observations.note(task.id, status, now);
+                self.observed.tasks.note(task.id, status, now);
                 self.note_started(task.id, store);
                 // Nobody watches a leader that is only about to begin.
                 self.refresh_serving(task.id, store, &mut Watch::default());
@@ -84,7 +84,7 @@ impl Leader {
         // One that would leave with data that services need is told so, and stays what it is.
         let leaves_data = said == Some(Departure::Leave) && data_on(node, store).next().is_some();
         let departure = said.filter(|_| !leaves_data);
-        if self.fleet.note_departure(node, departure, now) {
+        if self.observed.fleet.note_departure(node, departure, now) {
             tracing::info!(node.id = %node, ?departure, "a node says whether it goes");
             self.departures.moved.insert(node);
             self.node_changed_state(node, store, watch);
@@ -103,18 +103,11 @@ impl Leader {
         self.departures.moved.insert(node);
     }
 
-    /// Its tasks go where they can, and nothing new comes.
-    pub(super) fn is_emptied(&self, node: NodeId) -> bool {
-        match self.fleet.departure(node) {
-            Some(Departure::Shutdown | Departure::Leave) => true,
-            Some(Departure::Restart) | None => false,
-        }
-    }
-
     /// Tells nodes that go what there is to tell, and ends the sessions of those that are gone.
     pub(super) fn answer_departures(&mut self, store: &Store, effects: &mut Vec<Effect>) {
         for node in std::mem::take(&mut self.departures.due) {
-            let (Some(going), Some(session)) = (self.departures.going.get(&node), self.fleet.session(node))
+            let (Some(going), Some(session)) =
+                (self.departures.going.get(&node), self.observed.fleet.session(node))
             else {
                 continue;
             };
@@ -126,7 +119,7 @@ impl Leader {
                 effects.push(Effect::Session { session, message: ManagerMessage::Departure(answer) });
             }
         }
-        let (fleet, farewells) = (&self.fleet, &mut self.departures.farewells);
+        let (fleet, farewells) = (&self.observed.fleet, &mut self.departures.farewells);
         let noted =
             farewells.extract_if(.., |node, _| !store.knows_absences() || is_noted(*node, fleet, store));
         effects.extend(noted.map(|(node, session)| {
@@ -138,7 +131,7 @@ impl Leader {
     fn departure_answer(&self, node: NodeId, departure: Departure, store: &Store) -> DepartureAnswer {
         let data = data_on(node, store).take(DepartureAnswer::MAX_NAMED);
         DepartureAnswer {
-            noted: !store.knows_absences() || is_noted(node, &self.fleet, store),
+            noted: !store.knows_absences() || is_noted(node, &self.observed.fleet, store),
             waits_for: self.held_up(node, departure, store),
             data: if departure == Departure::Leave { data.collect() } else { Vec::new() },
         }
@@ -156,7 +149,7 @@ impl Leader {
         };
         let name = |task: &Task| {
             let name = slot_name(store, task);
-            let refusal = store.service(task.service).and_then(|service| self.refusal(service));
+            let refusal = store.service(task.service).and_then(|service| self.plan.refusal(service));
             match refusal.filter(|_| self.has_nowhere_to_go(task, store)) {
                 Some(refusal) => format!("{name} ({refusal})"),
                 None => name,
@@ -179,9 +172,9 @@ impl Leader {
         }
         let moved = std::mem::take(&mut self.departures.moved);
         let moved = moved.into_iter().filter(|node| store.node(*node).is_some());
-        let moved = moved.filter(|node| !is_noted(*node, &self.fleet, store));
+        let moved = moved.filter(|node| !is_noted(*node, &self.observed.fleet, store));
         let note = |node| {
-            let cause = self.fleet.absence(node)?;
+            let cause = self.observed.fleet.absence(node)?;
             let goes_on = cause.is_some_and(goes_on_without_agent);
             let running = if goes_on { self.running_on(node, store) } else { BTreeSet::new() };
             Some(Action::NoteAbsence { node, cause, running })
@@ -200,7 +193,7 @@ impl Leader {
 
     /// Tasks that run there.
     fn running_on(&self, node: NodeId, store: &Store) -> BTreeSet<TaskId> {
-        let runs = |task: &TaskId| self.observations.state(*task) == Some(TaskState::Running);
+        let runs = |task: &TaskId| self.observed.tasks.state(*task) == Some(TaskState::Running);
         store.tasks_on_node(node).map(|task| task.id).filter(runs).collect()
     }
 
@@ -215,7 +208,7 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         tracing::info!(node.id = %node, "node leaves");
-        let Lost { session, .. } = self.fleet.lose(node, AbsenceCause::Left, now);
+        let Lost { session, .. } = self.observed.fleet.lose(node, AbsenceCause::Left, now);
         self.departures.going.remove(&node);
         self.departures.farewells.extend(session.map(|session| (node, session)));
         self.node_lost(&Lost { node, session: None }, CloseReason::Left(node), store, watch, effects);

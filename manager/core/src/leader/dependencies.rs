@@ -41,11 +41,11 @@ impl Leader {
         let unmet = match dependency.condition {
             Condition::Started => (!tasks().any(|task| self.runs(task))).then_some("it does not run yet"),
             Condition::Healthy => {
-                let is_healthy = |task: &Task| self.runs(task) && !self.observations.is_unhealthy(task.id);
+                let is_healthy = |task: &Task| self.runs(task) && !self.observed.tasks.is_unhealthy(task.id);
                 (!tasks().any(is_healthy)).then_some("it is not healthy yet")
             }
             Condition::Completed => {
-                let wanted = self.slots_wanted(other, store);
+                let wanted = self.plan.slots_wanted(other, store, &self.observed);
                 let is_over = || tasks().all(|task| !task.is_live()) && tasks().next().is_some();
                 match ended_well(other, tasks()) >= wanted {
                     true => None,
@@ -55,16 +55,17 @@ impl Leader {
             }
         };
         // What is not required is waited for as long as it is on its way.
-        let is_there = |node| self.fleet.state(node) == NodeState::Ready;
+        let is_there = |node| self.observed.fleet.state(node) == NodeState::Ready;
         let begins = |task: &Task| task.is_live() && task.restarts == 0 && task.node.is_some_and(is_there);
-        let is_new = || tasks().next().is_none() && self.slots_wanted(other, store) > 0;
+        let is_new = || tasks().next().is_none() && self.plan.slots_wanted(other, store, &self.observed) > 0;
         let comes = || is_new() || tasks().any(begins);
         unmet.filter(|_| dependency.required || comes())
     }
 
     /// As its agent says, whatever is presumed for the mesh.
     fn runs(&self, task: &Task) -> bool {
-        self.serving.contains(task.id) && self.observations.state(task.id) == Some(TaskState::Running)
+        self.observed.serving.contains(task.id)
+            && self.observed.tasks.state(task.id) == Some(TaskState::Running)
     }
 
     /// Something about the service changed that others may wait for.

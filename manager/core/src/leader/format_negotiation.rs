@@ -1,24 +1,24 @@
 //! Which format of the replicated state may be written: one that every node knows. Nodes say what they read when their
 //! agents register. So a rolling upgrade can be turned back until its last node is upgraded. What came with which format:
-//! [`crate::format_versions`].
+//! [`crate::store::format_versions`].
 //!
 //! Workers read no state, but most of what is new reaches them with their tasks, and an older one would leave it out.
 
 use swarm_model::{Node, NodeId, NodeState, STATE_FORMAT};
 
 use super::Leader;
-use crate::api::ApiError;
-use crate::format_versions::Novelty;
 use crate::store::Store;
+use crate::store::format_versions::Novelty;
+use crate::views::ApiError;
 
 /// Nodes that are named to the operator.
 const MAX_NAMED: usize = 10;
 
 impl Leader {
     pub(super) fn note_format(&mut self, node: NodeId, reads: u32, store: &Store) {
-        self.facts.entry(node).or_default().reads_format = Some(reads);
+        self.observed.facts.entry(node).or_default().reads_format = Some(reads);
         self.formats_dirty = true;
-        if self.fleet.set_outdated(node, reads < store.format()) {
+        if self.observed.fleet.set_outdated(node, reads < store.format()) {
             self.wake_global(store);
         }
     }
@@ -30,13 +30,8 @@ impl Leader {
             return None;
         }
         let counted = store.nodes().filter(|node| self.counts(node));
-        let common = counted.map(|node| self.reads_format(node.id).unwrap_or_default()).min()?;
+        let common = counted.map(|node| self.observed.reads_format(node.id).unwrap_or_default()).min()?;
         (common > current).then_some(common.min(STATE_FORMAT))
-    }
-
-    /// `None`: it was not heard of.
-    pub(super) fn reads_format(&self, node: NodeId) -> Option<u32> {
-        self.facts.get(&node)?.reads_format
     }
 
     /// The new format could not be proposed.
@@ -46,19 +41,14 @@ impl Leader {
 
     /// A worker that is down holds up nobody: should it be back as it was, it gets no new tasks.
     fn counts(&self, node: &Node) -> bool {
-        node.is_manager() || self.fleet.state(node.id) != NodeState::Down
-    }
-
-    /// Whether a node that was heard of reads only formats before the cluster's.
-    pub fn is_outdated(&self, node: NodeId, store: &Store) -> bool {
-        self.reads_format(node).is_some_and(|reads| reads < store.format())
+        node.is_manager() || self.observed.fleet.state(node.id) != NodeState::Down
     }
 
     /// For who asked for something that a node would drop.
     pub fn refuse_novelty(&self, novelty: Novelty, store: &Store) -> ApiError {
         let missing = store.nodes().filter(|node| self.counts(node)).filter_map(|node| {
             let name = &node.engine.hostname;
-            match self.reads_format(node.id) {
+            match self.observed.reads_format(node.id) {
                 Some(reads) if reads >= novelty.since => None,
                 Some(_) => Some(name.clone()),
                 None => Some(format!("{name} (not heard of)")),

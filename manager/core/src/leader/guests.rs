@@ -19,7 +19,7 @@ impl Leader {
         let Some(carrier) = task.network_of.and_then(|id| store.task(id)).filter(|it| it.is_live()) else {
             return Carrier::Gone;
         };
-        let Some(observed) = self.observations.get(carrier.id) else { return Carrier::Comes };
+        let Some(observed) = self.observed.tasks.get(carrier.id) else { return Carrier::Comes };
         match observed.status.state {
             state if state.is_final() => Carrier::Ending,
             TaskState::Running => Carrier::Runs,

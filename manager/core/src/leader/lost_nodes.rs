@@ -7,10 +7,9 @@ use std::net::Ipv4Addr;
 use swarm_model::{HostQuestion, ManagerMessage, NodeId, NodeState, Timestamp};
 
 use super::Leader;
-use crate::addresses;
-use crate::fleet::{Heard, Lost, Silence, return_time};
 use crate::interface::{CloseReason, Effect, SessionId};
-use crate::store::Store;
+use crate::observed::fleet::{Heard, Lost, Silence, return_time};
+use crate::store::{Store, addresses};
 use crate::watch::Watch;
 
 /// Hosts that are asked at a time; those behind them are asked next, and not lost before.
@@ -27,7 +26,7 @@ impl Leader {
                 away.ms = away.as_millis(),
                 "this manager was away; all silences are counted anew"
             );
-            self.fleet.begin_anew(now, return_time(store.nodes().len()));
+            self.observed.fleet.begin_anew(now, return_time(store.nodes().len()));
         }
     }
 
@@ -38,7 +37,7 @@ impl Leader {
         watch: &mut Watch,
         effects: &mut Vec<Effect>,
     ) {
-        let found = self.fleet.judge(now);
+        let found = self.observed.fleet.judge(now);
         self.ask_hosts(&found.doubted, store, now, effects);
         for node in found.changed {
             self.silence_changed(node, store, watch);
@@ -49,7 +48,7 @@ impl Leader {
             watch.changed(node);
         }
         for lost in found.lost {
-            let cause = self.fleet.absence(lost.node).flatten();
+            let cause = self.observed.fleet.absence(lost.node).flatten();
             tracing::warn!(node.id = %lost.node, ?cause, "node is down: nothing was heard of it");
             self.node_lost(&lost, CloseReason::Silent(lost.node), store, watch, effects);
         }
@@ -61,8 +60,8 @@ impl Leader {
         let mut asked = 0;
         for node in doubted {
             let Some(question) = question(*node, store).filter(|_| asked < MAX_ASKED) else { continue };
-            let witnesses = self.fleet.witnesses(self.own_node, *node, now);
-            if self.fleet.ask(*node, &witnesses, now) {
+            let witnesses = self.observed.fleet.witnesses(self.own_node, *node, now);
+            if self.observed.fleet.ask(*node, &witnesses, now) {
                 asked += 1;
                 for witness in witnesses {
                     questions.entry(witness.session).or_default().push(question.clone());
@@ -83,14 +82,14 @@ impl Leader {
         watch: &mut Watch,
     ) {
         for node in nodes.iter().take(MAX_ASKED) {
-            if self.fleet.answered(*node, now) {
+            if self.observed.fleet.answered(*node, now) {
                 self.silence_changed(*node, store, watch);
             }
         }
     }
 
     pub(super) fn hosts_unanswered(&mut self, nodes: &[NodeId], witness: NodeId) {
-        nodes.iter().take(MAX_ASKED).for_each(|node| self.fleet.unanswered(*node, witness));
+        nodes.iter().take(MAX_ASKED).for_each(|node| self.observed.fleet.unanswered(*node, witness));
     }
 
     /// The agent was heard: ends its silence, and returns its node.
@@ -104,13 +103,13 @@ impl Leader {
     /// Nobody waits for a silent agent to take in the mesh, and no new connections go to a silent host.
     pub(super) fn silence_changed(&mut self, id: NodeId, store: &Store, watch: &mut Watch) {
         let Some(node) = store.node(id) else { return };
-        let silence = self.fleet.silence(id);
+        let silence = self.observed.fleet.silence(id);
         // One that restarts said so.
-        let announced = silence < Silence::Host && self.fleet.departure(id).is_some();
+        let announced = silence < Silence::Host && self.observed.fleet.departure(id).is_some();
         if silence != Silence::Nothing && !announced {
             tracing::warn!(node.id = %id, hostname = node.engine.hostname, silent = ?silence, "a node is not heard");
         }
-        match self.fleet.session(id).filter(|_| silence == Silence::Nothing) {
+        match self.observed.fleet.session(id).filter(|_| silence == Silence::Nothing) {
             Some(session) if !self.mesh.is_connected(id) => self.connect_tables(id, session),
             Some(_) => {}
             None => self.disconnect_tables(id),
@@ -120,7 +119,7 @@ impl Leader {
         {
             self.note_all_in_networks(id, store);
         }
-        self.plan.upsert_node(node, &self.fleet);
+        self.plan.upsert_node(node, &self.observed.fleet);
         watch.changed(id);
         let leased =
             store.tasks_on_node(id).filter(|task| store.spec_of(task).is_some_and(|spec| spec.is_fenced()));
@@ -129,7 +128,8 @@ impl Leader {
 
     /// Whether tasks there that need leases stand still: nobody renews them, whatever was said of a restart.
     pub(super) fn lacks_leases(&self, node: NodeId) -> bool {
-        self.fleet.state(node) == NodeState::Down || self.fleet.silence(node) == Silence::AgentOverdue
+        self.observed.fleet.state(node) == NodeState::Down
+            || self.observed.fleet.silence(node) == Silence::AgentOverdue
     }
 
     pub(super) fn node_lost(
@@ -154,7 +154,7 @@ impl Leader {
         self.formats_dirty = true;
         self.encryption_dirty = true;
         if let Some(node) = store.node(node) {
-            self.plan.upsert_node(node, &self.fleet);
+            self.plan.upsert_node(node, &self.observed.fleet);
         }
         self.wake_global(store);
         for task in store.tasks_on_node(node).filter(|task| task.outcome.is_none()) {
@@ -168,7 +168,7 @@ impl Leader {
     }
 
     pub fn node_state(&self, node: NodeId) -> NodeState {
-        self.fleet.state(node)
+        self.observed.fleet.state(node)
     }
 }
 

@@ -5,7 +5,7 @@ use swarm_model::{ManagerMessage, Node, NodeId};
 
 use super::Leader;
 use crate::interface::Effect;
-use crate::raft_membership;
+use crate::observed::raft_membership;
 use crate::store::Store;
 
 impl Leader {
@@ -35,7 +35,7 @@ impl Leader {
 
     fn tell_managers(&self, effects: &mut Vec<Effect>) {
         let managers = self.manager_addresses();
-        effects.extend(self.fleet.sessions().map(|session| {
+        effects.extend(self.observed.fleet.sessions().map(|session| {
             let message = ManagerMessage::Managers(managers.clone());
             Effect::Session { session, message }
         }));

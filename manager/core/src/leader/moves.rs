@@ -15,18 +15,14 @@ use swarm_model::{
 
 use super::Leader;
 use crate::admission::PendingClaims;
+use crate::observed::volumes::pause;
+use crate::placement::Destinations;
 use crate::store::{Action, Store};
-use crate::volume_destinations::Destinations;
-
-/// The last round has to ask the disk for every file, and takes somewhat longer than the one before.
-pub(crate) fn pause(last_rounds: impl Iterator<Item = Duration>) -> Duration {
-    last_rounds.sum::<Duration>() * 3 / 2
-}
 
 impl Leader {
     pub(super) fn conduct_moves(&self, store: &Store, claims: &PendingClaims) -> Vec<Action> {
         let mut moves: BTreeMap<u64, Vec<&Volume>> = BTreeMap::new();
-        for volume in self.volumes.busy(store).filter(|volume| !volume.is_taken_over()) {
+        for volume in self.observed.volumes.busy(store).filter(|volume| !volume.is_taken_over()) {
             if let Some(moving) = &volume.moving {
                 moves.entry(moving.id).or_default().push(volume);
             }
@@ -46,7 +42,8 @@ impl Leader {
         else {
             return Vec::new();
         };
-        let states: Vec<&MoveState> = volumes.iter().filter_map(|volume| self.volumes.sent(volume)).collect();
+        let states: Vec<&MoveState> =
+            volumes.iter().filter_map(|volume| self.observed.volumes.sent(volume)).collect();
         let failure = states.iter().find_map(|state| match state {
             MoveState::Failed(reason) => Some(reason),
             MoveState::Receiving
@@ -66,7 +63,9 @@ impl Leader {
                 let reason = "the other node takes no tasks any more".to_owned();
                 vec![Action::GiveUpMove { id: *id, reason }]
             }
-            MoveStage::Copying if self.is_near(&states, *max_pause) && self.fleet.takes_new_tasks(*to) => {
+            MoveStage::Copying
+                if self.is_near(&states, *max_pause) && self.observed.fleet.takes_new_tasks(*to) =>
+            {
                 if let Err(reason) = self.check_room(volumes, from, *to, store) {
                     return vec![Action::GiveUpMove { id: *id, reason }];
                 }
@@ -76,7 +75,7 @@ impl Leader {
                 [Action::StopForMove { id: *id }].into_iter().chain(tasks.map(stop)).collect()
             }
             // Nobody is there to take the rest, and its tasks stand still.
-            MoveStage::Stopping if self.fleet.state(*to) == NodeState::Down => {
+            MoveStage::Stopping if self.observed.fleet.state(*to) == NodeState::Down => {
                 let reason = "the other node went down before its tasks would have started there".to_owned();
                 vec![Action::GiveUpMove { id: *id, reason }]
             }
@@ -86,7 +85,7 @@ impl Leader {
                     && !volumes.iter().any(|volume| store.is_mounted_on(from, &volume.name)) =>
             {
                 // Its agent may be back in a moment.
-                self.fleet.session(*to).map(|_| Action::FinishMove { id: *id }).into_iter().collect()
+                self.observed.fleet.session(*to).map(|_| Action::FinishMove { id: *id }).into_iter().collect()
             }
             MoveStage::Copying | MoveStage::Stopping | MoveStage::TakingOver => Vec::new(),
         }
@@ -96,8 +95,11 @@ impl Leader {
     fn check_room(&self, volumes: &[&Volume], from: NodeId, to: NodeId, store: &Store) -> Result<(), String> {
         let to = store.node(to).ok_or("the other node was removed")?;
         let names = volumes.iter().map(|volume| volume.name.clone()).collect();
-        let destinations =
-            Destinations { store, node_state: &|node| self.fleet.state(node), volumes: &self.volumes };
+        let destinations = Destinations {
+            store,
+            node_state: &|node| self.observed.fleet.state(node),
+            volumes: &self.observed.volumes,
+        };
         destinations.check_room(&names, from, to)
     }
 

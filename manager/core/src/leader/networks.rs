@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use swarm_model::{NodeId, Service, Task, Timestamp};
 
 use super::Leader;
-use crate::api::TablesView;
 use crate::dispatcher::NETWORKS_FORMAT;
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
+use crate::views::TablesView;
 
 impl Leader {
     /// The node hears of the mesh and of its networks, and stops wait for it.
     pub(super) fn connect_tables(&mut self, node: NodeId, session: SessionId) {
         self.mesh.connect(node, session);
-        if self.reads_format(node) >= Some(NETWORKS_FORMAT) {
+        if self.observed.reads_format(node) >= Some(NETWORKS_FORMAT) {
             self.networks.connect(node, session);
         }
     }
@@ -30,7 +30,7 @@ impl Leader {
     }
 
     pub(super) fn flush_networks(&mut self, store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
-        let (serving, mesh) = (&self.serving, &self.mesh);
+        let (serving, mesh) = (&self.observed.serving, &self.mesh);
         self.networks.flush(
             now,
             store,

@@ -5,10 +5,11 @@
 //! that is on its way is about to change. What the scheduler placed for it is reserved at once, and
 //! released again if the entry is lost.
 
+mod address_book;
 mod allocate;
+mod bookkeeping;
 mod emit;
 mod place;
-mod plan_state;
 mod rebalance;
 mod reconcile;
 
@@ -17,13 +18,11 @@ use std::collections::BTreeSet;
 use swarm_model::{ServiceId, TaskId, Timestamp};
 
 use super::Leader;
-use crate::addresses::AddressBook;
 use crate::admission::PendingClaims;
 use crate::randomness::Ids;
 use crate::store::{Action, ApplyError, Store};
 use crate::watch::Watch;
-pub use plan_state::PlanState;
-pub(crate) use plan_state::host_ports;
+use address_book::AddressBook;
 pub use rebalance::{FIRST_LOOK as FIRST_SPREAD, INTERVAL as SPREAD_INTERVAL};
 
 /// One entry of the log. What is left goes into the next one: an entry is applied in one go, and for so long no heartbeat

@@ -9,8 +9,8 @@ use swarm_model::{
 };
 
 use super::Leader;
-use crate::fleet::{Observed, Seen};
 use crate::interface::{CloseReason, Effect, SessionId};
+use crate::observed::{Observed, Seen};
 use crate::store::Store;
 use crate::watch::Watch;
 
@@ -28,11 +28,12 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         let interval = self.interval(store);
-        let was_known = self.fleet.state(node) == NodeState::Ready && self.fleet.has_reported(node);
-        if let Some(session) = self.fleet.open(node, session, now, interval) {
+        let was_known =
+            self.observed.fleet.state(node) == NodeState::Ready && self.observed.fleet.has_reported(node);
+        if let Some(session) = self.observed.fleet.open(node, session, now, interval) {
             effects.push(Effect::CloseSession { session, reason: CloseReason::Superseded(node) });
         }
-        self.fleet.set_reports_unanswered(node, registration.reports_unanswered);
+        self.observed.fleet.set_reports_unanswered(node, registration.reports_unanswered);
         effects.extend(
             self.welcome(node, interval, store)
                 .map(|message| Effect::Session { session, message: ManagerMessage::Welcome(message) }),
@@ -42,7 +43,7 @@ impl Leader {
         self.files.open(node, session, registration.state_format, store);
         self.note_format(node, registration.state_format, store);
         self.connect_tables(node, session);
-        self.volumes.session_changed(node);
+        self.observed.volumes.session_changed(node);
         self.silence_changed(node, store, watch);
         self.hear_description(node, registration.engine, store);
         let reported: BTreeSet<TaskId> = registration.statuses.iter().map(|(task, _)| *task).collect();
@@ -55,7 +56,7 @@ impl Leader {
         if was_known {
             watch.changed(node);
             if let Some(node) = store.node(node) {
-                self.plan.upsert_node(node, &self.fleet);
+                self.plan.upsert_node(node, &self.observed.fleet);
             }
         } else {
             tracing::info!(node.id = %node, "node is ready");
@@ -66,7 +67,7 @@ impl Leader {
     pub(super) fn welcome(&mut self, node: NodeId, interval: Duration, store: &Store) -> Option<Welcome> {
         let cluster = store.cluster()?;
         let role = store.node(node)?.acting_role();
-        self.facts.entry(node).or_default().told_role = Some(role);
+        self.observed.facts.entry(node).or_default().told_role = Some(role);
         Some(Welcome {
             role,
             cluster: cluster.id,
@@ -90,20 +91,20 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         // A session that was replaced or closed may still have had words on the way.
-        let Some(heard) = self.fleet.heard(session, now) else { return };
+        let Some(heard) = self.observed.fleet.heard(session, now) else { return };
         let node = self.broke_silence(heard, store, watch);
         match message {
             AgentMessage::Heartbeat { disk_shortage, departure } => {
                 self.hear_departure(node, departure, store, now, watch);
-                if self.fleet.note_disk(node, disk_shortage) {
+                if self.observed.fleet.note_disk(node, disk_shortage) {
                     watch.changed(node);
                     if let Some(node) = store.node(node) {
-                        self.plan.upsert_node(node, &self.fleet);
+                        self.plan.upsert_node(node, &self.observed.fleet);
                     }
                     self.wake_global(store);
                 }
                 let interval = self.interval(store);
-                self.fleet.tell_interval(node, interval);
+                self.observed.fleet.tell_interval(node, interval);
                 let ipv6 = gives_ipv6(store);
                 let message = ManagerMessage::Heartbeat { heartbeat_ms: millis(interval), ipv6 };
                 effects.push(Effect::Session { session, message });
@@ -114,13 +115,15 @@ impl Leader {
                 }
             }
             AgentMessage::Certified(certificate) => self.certified(node, certificate),
-            AgentMessage::Listening(programs) => self.facts.entry(node).or_default().programs = programs,
+            AgentMessage::Listening(programs) => {
+                self.observed.facts.entry(node).or_default().programs = programs
+            }
             AgentMessage::Engine(engine) => self.hear_description(node, engine, store),
             AgentMessage::TunnelKeys(keys) => self.hear_tunnel_keys(node, keys, store),
             AgentMessage::Encryption(report) => self.hear_encryption(node, report, store),
-            AgentMessage::Volumes(volumes) => self.volumes.note_volumes(node, volumes, store),
-            AgentMessage::VolumesDeleted(volumes) => self.volumes.note_deleted(node, volumes),
-            AgentMessage::Moves(moves) => self.volumes.note_moves(node, moves, now),
+            AgentMessage::Volumes(volumes) => self.observed.volumes.note_volumes(node, volumes, store),
+            AgentMessage::VolumesDeleted(volumes) => self.observed.volumes.note_deleted(node, volumes),
+            AgentMessage::Moves(moves) => self.observed.volumes.note_moves(node, moves, now),
             AgentMessage::Leaving => self.node_leaves(node, store, now, watch, effects),
             AgentMessage::HostsAnswered(nodes) => self.hosts_answered(&nodes, store, now, watch),
             AgentMessage::HostsUnanswered(nodes) => self.hosts_unanswered(&nodes, node),
@@ -137,7 +140,7 @@ impl Leader {
     }
 
     fn hear_description(&mut self, node: NodeId, engine: EngineDescription, store: &Store) {
-        self.facts.entry(node).or_default().engine = Some(engine.clone());
+        self.observed.facts.entry(node).or_default().engine = Some(engine.clone());
         if store.node(node).is_some_and(|known| known.engine == engine) {
             self.descriptions.remove(&node);
         } else {
@@ -147,7 +150,8 @@ impl Leader {
 
     /// Of what nodes said of themselves, more may be noted now.
     pub(super) fn hear_descriptions_again(&mut self, store: &Store) {
-        let engines = self.facts.iter().filter_map(|(node, facts)| Some((*node, facts.engine.clone()?)));
+        let engines =
+            self.observed.facts.iter().filter_map(|(node, facts)| Some((*node, facts.engine.clone()?)));
         for (node, engine) in engines.collect::<Vec<_>>() {
             self.hear_description(node, engine, store);
         }
@@ -156,17 +160,17 @@ impl Leader {
     /// The node keeps its state until its deadline, but gets nothing new while its agent is away.
     pub fn close_session(&mut self, session: SessionId, store: &Store, watch: &mut Watch) {
         self.unconfirmed.remove(&session);
-        let Some(node) = self.fleet.close(session) else { return };
+        let Some(node) = self.observed.fleet.close(session) else { return };
         self.assignments.close(node);
         self.files.close(node);
         self.disconnect_tables(node);
-        self.volumes.session_changed(node);
-        if let Some(facts) = self.facts.get_mut(&node) {
+        self.observed.volumes.session_changed(node);
+        if let Some(facts) = self.observed.facts.get_mut(&node) {
             facts.told_role = None;
         }
         watch.changed(node);
         if let Some(node) = store.node(node) {
-            self.plan.upsert_node(node, &self.fleet);
+            self.plan.upsert_node(node, &self.observed.fleet);
         }
     }
 
@@ -193,7 +197,7 @@ impl Leader {
         let has_begun = status.pid.is_some() || state >= TaskState::Running;
         // Not longer than it exists, whatever its agent says.
         status.ran = status.ran.map(|ran| ran.min(now.since(task.created_at)));
-        match self.observations.note(id, status, now) {
+        match self.observed.tasks.note(id, status, now) {
             Seen::Stale => return,
             Seen::Detail => {
                 self.note_started(id, store);
@@ -223,7 +227,7 @@ impl Leader {
     /// one whose container runs and is not healthy yet: that may take minutes.
     pub(super) fn note_started(&mut self, id: TaskId, store: &Store) {
         let waits = || store.task(id).is_some_and(|task| task.desired == DesiredState::Ready);
-        let Some(Observed { status, .. }) = self.observations.get(id) else { return };
+        let Some(Observed { status, .. }) = self.observed.tasks.get(id) else { return };
         if status.state >= TaskState::Running
             || status.pid.is_some()
             || (status.state == TaskState::Ready && waits())
@@ -255,7 +259,7 @@ impl Leader {
     fn lost_status(&self, task: &Task, at: Timestamp) -> Option<TaskStatus> {
         let (state, error) = if task.desired > DesiredState::Running {
             (TaskState::Shutdown, "")
-        } else if self.observations.state(task.id) >= Some(TaskState::Accepted) {
+        } else if self.observed.tasks.state(task.id) >= Some(TaskState::Accepted) {
             (TaskState::Failed, "its node no longer knows the task")
         } else {
             return None;

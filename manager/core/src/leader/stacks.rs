@@ -14,7 +14,9 @@ use swarm_model::{
 
 use super::Leader;
 use super::timers::Timer;
-use crate::api::{AnyCommand, RemoveFile, RemoveNetwork};
+use crate::admission::AnyCommand;
+use crate::admission::file::RemoveFile;
+use crate::admission::network::RemoveNetwork;
 use crate::orchestrator::Remark;
 use crate::store::{Action, Store, stack_of};
 
@@ -138,7 +140,9 @@ impl Leader {
                     // What waits for a node that is down may do so for days.
                     let is_away = |task: &Arc<Task>| {
                         task.is_live()
-                            && task.node.is_some_and(|node| self.fleet.state(node) == NodeState::Down)
+                            && task
+                                .node
+                                .is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
                     };
                     let waits = now.since(update.started_at) >= DEADLINE
                         && store.tasks_of_service(service.id).any(is_away);
@@ -191,9 +195,9 @@ impl Leader {
                 *known = task;
             }
         }
-        let wanted = u64::from(self.slots_wanted(service, store));
+        let wanted = u64::from(self.plan.slots_wanted(service, store, &self.observed));
         // A new leader has to hear first what runs. One that waits for others has its time from when it begins.
-        let since = since.max(self.since);
+        let since = since.max(self.observed.since);
         let is_overdue = |begun: Timestamp| now.since(begun.max(since)) >= DEADLINE;
         let has_all = newest.len() as u64 >= wanted;
         let (mut is_done, mut is_stuck) =
@@ -201,14 +205,14 @@ impl Leader {
         // A task of a global service waits for its node, and the deployment does not.
         let is_away = |task: &Task| {
             service.spec.mode.is_global()
-                && task.node.is_some_and(|node| self.fleet.state(node) == NodeState::Down)
+                && task.node.is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
         };
         for (slot, task) in newest.into_iter().filter(|(_, task)| !is_away(task)) {
             match self.progress_of_slot(service, task, store, now) {
                 Progress::Done => {}
                 Progress::UnderWay => {
                     // A job takes as long as it takes.
-                    let works = self.observations.state(task.id) == Some(TaskState::Running);
+                    let works = self.observed.tasks.state(task.id) == Some(TaskState::Running);
                     let is_late = task.desired == DesiredState::Running && is_overdue(task.desired_since);
                     is_done = false;
                     is_stuck |= is_late && !(works && service.spec.mode.is_job());
@@ -219,7 +223,7 @@ impl Leader {
         match (is_done, is_stuck) {
             (true, _) => Progress::Done,
             (false, true) => {
-                let why = self.refusal(service).map_or_else(
+                let why = self.plan.refusal(service).map_or_else(
                     || "`swarmctl service ps` shows what it waits for".to_owned(),
                     |reason| reason.to_string(),
                 );
@@ -232,12 +236,12 @@ impl Leader {
 
     /// A new leader does not know yet what runs on other nodes.
     fn has_reported(&self, task: &Task) -> bool {
-        task.node.is_none_or(|node| self.fleet.has_reported(node))
+        task.node.is_none_or(|node| self.observed.fleet.has_reported(node))
     }
 
     fn progress_of_slot(&self, service: &Service, task: &Task, store: &Store, now: Timestamp) -> Progress {
         let Some(outcome) = &task.outcome else {
-            let observed = self.observations.get(task.id);
+            let observed = self.observed.tasks.get(task.id);
             let runs = observed.filter(|observed| observed.status.state == TaskState::Running);
             return match runs {
                 // A long one does not hold the deployment open: what fails hours later is no fault of it.
@@ -256,7 +260,7 @@ impl Leader {
                 Some(_) | None => Progress::UnderWay,
             };
         };
-        let gave_up = self.remarks(service.id).iter().any(|remark| match remark {
+        let gave_up = self.plan.remarks(service.id).iter().any(|remark| match remark {
             Remark::RestartsExhausted { slot, .. } | Remark::Ended { slot } => *slot == task.slot,
             _ => false,
         });

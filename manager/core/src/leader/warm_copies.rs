@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use swarm_model::{
-    Availability, CopyMoment, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume,
-    VolumeMove,
+    Availability, MoveState, NodeId, NodeState, OnNodeLoss, Refresh, Timestamp, Volume, VolumeMove,
 };
 
 use super::Leader;
@@ -24,7 +23,7 @@ impl Leader {
         let changes = |volume: &&Volume| {
             store.services_mounting(&volume.name).any(|service| claims.changes(service.id))
         };
-        let known = self.volumes.copied(store, now);
+        let known = self.observed.volumes.copied(store, now);
         let mut actions = Vec::new();
         // A copy's number is the index of its entry, so that each entry begins one.
         let mut begins = false;
@@ -40,7 +39,7 @@ impl Leader {
     }
 
     fn next_of_copies(&self, volume: &Volume, store: &Store) -> Option<Action> {
-        let state = |node: NodeId, id: u64| self.volumes.state(node, id, &volume.name);
+        let state = |node: NodeId, id: u64| self.observed.volumes.state(node, id, &volume.name);
         let name = || volume.name.clone();
         let mut gone = volume.copies.iter().filter(|(_, copy)| copy.dropped);
         if let Some((node, copy)) = gone.find(|(node, copy)| state(**node, copy.id) == Some(&MoveState::Sent))
@@ -49,7 +48,7 @@ impl Leader {
         }
         if volume.is_taken_over() {
             let VolumeMove { id, to, .. } = volume.moving.as_ref()?;
-            return match (state(*to, *id), self.fleet.state(*to)) {
+            return match (state(*to, *id), self.observed.fleet.state(*to)) {
                 (Some(MoveState::Sent), _) => Some(Action::FinishMove { id: *id }),
                 (_, NodeState::Down) => {
                     let reason = "the node with the copy was lost, too".to_owned();
@@ -63,12 +62,12 @@ impl Leader {
                 !self.lacks_leases(node) && !matches!(state(node, id), Some(MoveState::Holds(_)))
             };
             // One that has yet to say how old it is, after a change of leader, may be the newest.
-            let (_, to) = self.newest_copy(volume).filter(|_| !volume.kept_copies().any(is_awaited))?;
-            let copied_at = self.volumes.copied_at(to, volume.copies.get(&to)?.id, &volume.name)?;
-            let lost_at = volume
-                .owner
-                .node
-                .map_or(self.looked_at, |node| self.fleet.since(node).max(self.fleet.last_heard(node)));
+            let (_, to) =
+                self.observed.newest_copy(volume).filter(|_| !volume.kept_copies().any(is_awaited))?;
+            let copied_at = self.observed.volumes.copied_at(to, volume.copies.get(&to)?.id, &volume.name)?;
+            let lost_at = volume.owner.node.map_or(self.looked_at, |node| {
+                self.observed.fleet.since(node).max(self.observed.fleet.last_heard(node))
+            });
             return Some(Action::TakeOverVolume { volume: name(), to, lost_at, copied_at });
         }
         let surplus = self.surplus_copy(volume, store)?;
@@ -81,20 +80,8 @@ impl Leader {
         let asks = store.services_mounting(&volume.name).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm);
         // One that was shut down in good order comes back with all of the data.
         let is_lost = store.node(owner).is_none()
-            || self.lacks_leases(owner) && !self.fleet.comes_back(owner, self.looked_at);
+            || self.lacks_leases(owner) && !self.observed.fleet.comes_back(owner, self.looked_at);
         asks && is_lost && !store.is_mounted_on(owner, &volume.name)
-    }
-
-    /// Of those whose nodes are there.
-    pub(crate) fn newest_copy(&self, volume: &Volume) -> Option<(CopyMoment, NodeId)> {
-        let copies = volume.kept_copies().filter(|(node, _)| self.fleet.session(*node).is_some());
-        copies.filter_map(|(node, id)| Some((self.copied(volume, node, id)?, node))).max()
-    }
-
-    /// `None`: it is not whole, or its node did not say.
-    pub(crate) fn copied(&self, volume: &Volume, node: NodeId, id: u64) -> Option<CopyMoment> {
-        let MoveState::Holds(moment) = self.volumes.state(node, id, &volume.name)? else { return None };
-        *moment
     }
 
     fn surplus_copy(&self, volume: &Volume, store: &Store) -> Option<NodeId> {
@@ -108,10 +95,12 @@ impl Leader {
             return None;
         }
         let follows = |(node, id): &(NodeId, u64)| {
-            let sent = owner.and_then(|owner| self.volumes.state(owner, *id, &volume.name));
+            let sent = owner.and_then(|owner| self.observed.volumes.state(owner, *id, &volume.name));
             let keeps_up =
                 matches!(sent, Some(MoveState::Refreshes(Refresh { problem, .. })) if problem.is_empty());
-            keeps_up && self.copied(volume, *node, *id).is_some() && self.may_hold(*node, store)
+            keeps_up
+                && self.observed.volumes.copy_moment(volume, *node, *id).is_some()
+                && self.may_hold(*node, store)
         };
         let following: BTreeSet<(NodeId, u64)> = copies.iter().copied().filter(follows).collect();
         if following.len() < wanted {
@@ -123,21 +112,21 @@ impl Leader {
 
     fn may_hold(&self, node: NodeId, store: &Store) -> bool {
         let is_active = store.node(node).is_some_and(|node| node.spec.availability == Availability::Active);
-        is_active && self.fleet.state(node) != NodeState::Down
+        is_active && self.observed.fleet.state(node) != NodeState::Down
     }
 
     /// Where there are too few. Why there is no place for it, is remembered until something about nodes or volumes has changed.
     fn another_copy(&mut self, volume: &Volume, store: &Store) -> Option<Action> {
-        let owner = volume.owner.node.filter(|owner| self.fleet.session(*owner).is_some())?;
+        let owner = volume.owner.node.filter(|owner| self.observed.fleet.session(*owner).is_some())?;
         let there = volume.kept_copies().filter(|(node, _)| self.may_hold(*node, store)).count();
-        if there >= volume.warm_copies as usize || self.volumes.no_place.contains_key(&volume.name) {
+        if there >= volume.warm_copies as usize || self.observed.volumes.no_place.contains_key(&volume.name) {
             return None;
         }
         let state = |node| self.node_state(node);
         match self.destinations(store, &state).place_for_copy(volume, owner) {
             Ok(node) => Some(Action::AddCopy { volume: volume.name.clone(), node }),
             Err(reason) => {
-                self.volumes.no_place.insert(volume.name.clone(), reason);
+                self.observed.volumes.no_place.insert(volume.name.clone(), reason);
                 None
             }
         }

@@ -2,13 +2,13 @@
 //! notices when leadership begins or ends.
 
 use crate::admission;
-use crate::api::ApiError;
 use crate::consensus::{Committed, Round};
 use crate::interface::{CheckpointState, CloseReason, Effect, Leadership};
 use crate::leader::Leader;
 use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::Proposer;
 use crate::store::{Applied, Payload, Store};
+use crate::views::ApiError;
 
 impl ManagerCore {
     pub(super) fn run_rounds(&mut self, effects: &mut Vec<Effect>) {

@@ -1,6 +1,6 @@
 //! The first moment of a cluster: this manager becomes its only member.
 
-use crate::api::AnyCommand;
+use crate::admission::AnyCommand;
 use crate::consensus::Consensus;
 use crate::interface::{Effect, Persist};
 use crate::manager_core::ManagerCore;

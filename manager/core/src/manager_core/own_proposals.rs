@@ -6,7 +6,7 @@ use crate::admission::{Decision, Subject};
 use crate::leader::{Leader, StackStep};
 use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::Proposer;
-use crate::raft_membership::{Membership, Situation, Step, wanted};
+use crate::observed::raft_membership::{Membership, Situation, Step, wanted};
 use crate::store::Action;
 
 impl ManagerCore {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use swarm_model::Timestamp;
 
-use crate::api::{AnyAnswer, AnyQuery, ApiError};
 use crate::interface::{Effect, RequestId};
 use crate::manager_core::ManagerCore;
+use crate::queries::{AnyAnswer, AnyQuery};
+use crate::views::ApiError;
 
 /// Five heartbeats.
 const ASK_AGAIN: Duration = Duration::from_millis(300);

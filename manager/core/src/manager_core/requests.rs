@@ -4,18 +4,18 @@ use std::mem::take;
 
 use swarm_model::{Actor, NodeState, STATE_FORMAT};
 
-use crate::admission::{self, Admission, Admitted, Decision, Subject};
-use crate::api::{AnyAnswer, AnyCommand, AnyQuery, ApiError, DeploymentView, OwnState, Request};
+use crate::admission::{Admission, Admitted, AnyCommand, Decision, Subject};
+use crate::api::Request;
 use crate::consensus::ProposeError;
-use crate::format_versions::{Novelty, hold_back};
 use crate::interface::{CloseReason, Effect, Event, RequestId};
-use crate::leader::Volumes;
-use crate::leader_view::LeaderView;
 use crate::manager_core::ManagerCore;
 use crate::manager_core::pending_proposals::Proposer;
 use crate::manager_core::reads::Asking;
-use crate::queries::{QueryInput, file_view, network_view, stack_view};
+use crate::observed::volumes::Volumes;
+use crate::queries::{AnyAnswer, AnyQuery, QueryInput, file_view, network_view, stack_view};
+use crate::store::format_versions::{Novelty, hold_back};
 use crate::store::{Action, Payload};
+use crate::views::{ApiError, DeploymentView, LeaderView, OwnState, lookup};
 
 /// Requests of this batch, and those that wait until a new leader knows all that was committed.
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl ManagerCore {
             return;
         }
         if !self.consensus.is_initialised() && !self.bootstrap_if_asked(effects) {
-            return self.refuse_inbox(&admission::no_cluster(), effects);
+            return self.refuse_inbox(&lookup::no_cluster(), effects);
         }
         if !self.consensus.is_leader() {
             return self.serve_as_follower(effects);
@@ -136,9 +136,9 @@ impl ManagerCore {
             now: self.now,
             by,
             node_state: &|node| leader.map_or(NodeState::Unknown, |leader| leader.node_state(node)),
-            is_outdated: &|node| leader.is_some_and(|leader| leader.is_outdated(node, &self.store)),
-            program_on: &|port| leader.and_then(|leader| leader.program_on(port, &self.store)),
-            volumes: leader.map_or(&nothing, |leader| &leader.volumes),
+            is_outdated: &|node| leader.is_some_and(|leader| leader.observed.is_outdated(node, &self.store)),
+            program_on: &|port| leader.and_then(|leader| leader.observed.program_on(port, &self.store)),
+            volumes: leader.map_or(&nothing, |leader| &leader.observed.volumes),
             raft_status: &self.raft_status,
             claims: &self.writes.claims,
             draw_id: &mut || self.ids.draw(),
@@ -186,7 +186,7 @@ impl ManagerCore {
         let Some(leader) = &mut self.leader else { return };
         let absences = leader.absences(&self.store);
         let reported: Vec<Action> =
-            leader.descriptions().into_iter().chain(leader.volumes.copies_changed()).collect();
+            leader.descriptions().into_iter().chain(leader.observed.volumes.copies_changed()).collect();
         let actions =
             leader.decide(&self.store, &self.writes.claims, self.now, &mut self.ids, &mut self.watch);
         // Before the plan that follows from them.
@@ -202,7 +202,7 @@ impl ManagerCore {
             self.writes.add(proposal, Proposer::Registration);
             if let Some(leader) = &mut self.leader {
                 leader.descriptions_proposed();
-                leader.volumes.copies_proposed();
+                leader.observed.volumes.copies_proposed();
             }
         }
         if actions.is_empty() {
@@ -244,7 +244,7 @@ impl ManagerCore {
             |what: &str| ApiError::FailedPrecondition(format!("the {what} was removed at the same moment"));
         Ok(match subject {
             Subject::Nothing => ().into(),
-            Subject::Cluster => view.cluster().ok_or_else(admission::no_cluster)?.into(),
+            Subject::Cluster => view.cluster().ok_or_else(lookup::no_cluster)?.into(),
             Subject::Node(id) => view.node(store.node(*id).ok_or_else(|| gone("node"))?).into(),
             Subject::Service(id) => view.service(store.service(*id).ok_or_else(|| gone("service"))?).into(),
             Subject::Image(name) => store.image(name).cloned().ok_or_else(|| gone("image"))?.into(),
@@ -269,7 +269,8 @@ impl ManagerCore {
 
     pub(super) fn input(&self) -> QueryInput<'_> {
         let (leader, overview) = (self.leader_view(), self.overview.as_deref());
-        QueryInput { store: &self.store, leader, sequence: self.watch.sequence(), overview }
+        let tables = Box::new(|node| self.leader.as_ref()?.tables(node));
+        QueryInput { store: &self.store, leader, tables, sequence: self.watch.sequence(), overview }
     }
 
     /// Brings the cluster at a glance up to date, for who looks at it.
@@ -283,7 +284,7 @@ impl ManagerCore {
 
     fn leader_view(&self) -> Result<LeaderView<'_>, ApiError> {
         match &self.leader {
-            Some(leader) => Ok(LeaderView::of(&self.store, leader, &self.raft_status, &self.config)),
+            Some(leader) => Ok(leader.view(&self.store, &self.raft_status, self.config.raft_id)),
             None => Err(ApiError::NotLeader { leader: self.consensus.leader() }),
         }
     }

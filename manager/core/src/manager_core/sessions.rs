@@ -4,7 +4,7 @@ use swarm_model::{AgentMessage, ManagerMessage, NodeId, Registration};
 
 use crate::interface::{CloseReason, Effect, SessionId};
 use crate::manager_core::ManagerCore;
-use crate::raft_membership;
+use crate::observed::raft_membership;
 
 impl ManagerCore {
     pub(super) fn session_opened(

@@ -8,10 +8,8 @@ use swarm_model::{
     Timestamp, Volume,
 };
 
-use super::nodes;
 use super::view::{Problem, Remedy, Subject, UnderWay};
-use super::wording;
-use crate::leader_view::LeaderView;
+use crate::views::{LeaderView, wording};
 
 /// What all nodes have to do, as renewing their certificates, takes less, unless one of them does not do it.
 const STANDS_STILL: Duration = Duration::from_secs(60 * 60);
@@ -54,7 +52,7 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
 /// Published ports on which programs of nodes listen.
 fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let mut by_port: BTreeMap<(ServiceId, HostPort), Vec<String>> = BTreeMap::new();
-    for (node, port, program) in view.leader.programs() {
+    for (node, port, program) in view.observed.programs() {
         if let Some(service) = view.store.port_holder(port) {
             by_port.entry((service, port)).or_default().push(format!("{program} on {}", view.hostname(node)));
         }
@@ -75,8 +73,9 @@ fn excluded(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let problem = |service: &std::sync::Arc<Service>| {
         let (slot, reason) = view.store.tasks_of_service(service.id).find_map(|task| {
             let owner = view.store.data_node(service, task.revision, task.slot);
-            let node =
-                view.store.node(owner.filter(|_| owner == task.node && view.leader.serves(task.id))?)?;
+            let node = view
+                .store
+                .node(owner.filter(|_| owner == task.node && view.observed.serving.contains(task.id))?)?;
             Some((task.slot, view.excluded_from_data(service, task, node)?))
         })?;
         let cause = format!("{}.{slot}: {}", wording::short_name(&service.spec), reason.why);
@@ -110,7 +109,7 @@ fn subnets(view: &LeaderView<'_>) -> Vec<Problem> {
         let cause = format!(
             "network {name} has {subnet}, and {} has the address {address}: tasks on that network answer nobody in there; \
              move them to one with another --subnet",
-            nodes::name(node)
+            wording::node_name(node)
         );
         let remedies = vec![Remedy::anywhere(format!("swarmctl network inspect {name}"))];
         let id = format!("subnet {name}");
@@ -121,9 +120,9 @@ fn subnets(view: &LeaderView<'_>) -> Vec<Problem> {
 
 /// A leader that is new has yet to hear of them.
 fn unknown(view: &LeaderView<'_>) -> Option<Problem> {
-    let fleet = &view.leader.fleet;
+    let fleet = &view.observed.fleet;
     let nodes = view.store.nodes().filter(|node| fleet.state(node.id) == NodeState::Unknown);
-    let names: Vec<String> = nodes.map(|node| nodes::name(node)).collect();
+    let names: Vec<String> = nodes.map(|node| wording::node_name(node)).collect();
     let is_one = names.len() == 1;
     let cause = format!(
         "{} {} not heard of yet since another manager leads",
@@ -132,7 +131,7 @@ fn unknown(view: &LeaderView<'_>) -> Option<Problem> {
     );
     (!names.is_empty()).then(|| Problem {
         is_warning: false,
-        ..warning("cluster nodes", whole(view), "not all known", view.leader.since(), cause)
+        ..warning("cluster nodes", whole(view), "not all known", view.observed.since, cause)
     })
 }
 
@@ -141,12 +140,12 @@ fn managers(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let is_free = |node: &&std::sync::Arc<swarm_model::Node>| {
         node.spec.role == NodeRole::Worker
             && node.spec.availability == Availability::Active
-            && view.leader.fleet.state(node.id) == NodeState::Ready
+            && view.observed.fleet.state(node.id) == NodeState::Ready
     };
     let third = view.store.nodes().find(is_free);
     let third = third.map_or_else(
         || "swarmctl cluster join-token manager".to_owned(),
-        |node| format!("swarmctl node promote {}", nodes::name(node)),
+        |node| format!("swarmctl node promote {}", wording::node_name(node)),
     );
     let cause = "if either of them is lost, nothing can be changed; a third one would help".to_owned();
     (managers == 2).then(|| Problem {
@@ -157,7 +156,7 @@ fn managers(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
 
 fn rotation(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let begun = view.store.cluster()?.rotation.as_ref()?.started_at;
-    let rotation = view.leader.rotation(view.store).filter(|_| now.since(begun) >= STANDS_STILL)?;
+    let rotation = view.rotation().filter(|_| now.since(begun) >= STANDS_STILL)?;
     let waiting = rotation.waiting.iter().map(|it| format!("{} ({})", it.hostname, it.reason));
     let waiting: Vec<String> = waiting.collect();
     let cause = format!(
@@ -167,19 +166,19 @@ fn rotation(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         wording::list(&waiting, (rotation.nodes - rotation.done) as usize)
     );
     let first = view.store.node(rotation.waiting.first()?.node)?;
-    let remedies = vec![Remedy::on(&nodes::name(first), "swarmctl cluster renew")];
+    let remedies = vec![Remedy::on(&wording::node_name(first), "swarmctl cluster renew")];
     Some(Problem { remedies, ..warning("cluster root", whole(view), "rotation stands still", begun, cause) })
 }
 
 /// An upgrade that nobody goes on with.
 fn versions(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let mut versions: BTreeMap<&str, Vec<&std::sync::Arc<swarm_model::Node>>> = BTreeMap::new();
-    for node in view.store.nodes().filter(|node| view.leader.fleet.state(node.id) == NodeState::Ready) {
+    for node in view.store.nodes().filter(|node| view.observed.fleet.state(node.id) == NodeState::Ready) {
         versions.entry(&node.engine.version).or_default().push(node);
     }
     let last = versions.values().flatten().map(|node| node.updated_at).max()?;
     let (version, behind) = versions.iter().min_by_key(|(_, nodes)| nodes.len())?;
-    let names: Vec<String> = behind.iter().map(|node| nodes::name(node)).collect();
+    let names: Vec<String> = behind.iter().map(|node| wording::node_name(node)).collect();
     let cause = format!(
         "{} {} swarmd {version}, others another one; what is new works once all have the newest",
         wording::list(&names, names.len()),
@@ -215,7 +214,7 @@ fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
 }
 
 fn warm_copy(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> Option<Problem> {
-    let missing = view.leader.volumes.no_place.get(&volume.name);
+    let missing = view.observed.volumes.no_place.get(&volume.name);
     let late = (volume.warm_copies > 0).then(|| view.warm_copies(volume)).into_iter().flatten();
     // The first copy takes as long as it takes.
     let late = late.filter_map(|copy| Some((copy.copied_at?, copy)));

@@ -9,15 +9,13 @@ use swarm_model::{
     TaskId, TaskState,
 };
 
-use super::Overview;
 use super::service::Glance;
 use super::slot_causes::size;
 use super::view::{ClusterOverview, Excluded, Explanation, Problem, Subject};
-use super::{cluster, nodes};
-use crate::api::{ApiError, EventView, Kind, TaskView};
-use crate::leader_view::LeaderView;
-use crate::lookup;
+use super::{Overview, cluster, nodes};
 use crate::store::{Store, stack_of};
+use crate::views::wording::node_name;
+use crate::views::{ApiError, EventView, Kind, LeaderView, TaskView, lookup};
 
 const MAX_TASKS: usize = 50;
 const MAX_EVENTS: usize = 30;
@@ -272,12 +270,12 @@ fn facts_of_service(
     let data = match view.store.single_volumes(&service.spec).next() {
         Some(volume) => {
             let node = volume.owner.node.and_then(|node| view.store.node(node));
-            node.map_or_else(String::new, |node| format!("volume {} on {}", volume.name, nodes::name(node)))
+            node.map_or_else(String::new, |node| format!("volume {} on {}", volume.name, node_name(node)))
         }
         None => String::new(),
     };
     let update = service.update.as_ref().map_or_else(String::new, |update| update.message.clone());
-    let remarks = view.leader.remarks(service.id).iter().take(5).map(ToString::to_string);
+    let remarks = view.plan.remarks(service.id).iter().take(5).map(ToString::to_string);
     let summary = glance.map(|glance| &glance.summary);
     let mut facts = vec![
         ("image", task.container.image.name.clone()),
@@ -297,7 +295,7 @@ fn facts_of_service(
 
 /// Each rule, and how many nodes it takes away.
 fn exclusions(view: &LeaderView<'_>, service: &Service, task: &Task) -> Vec<Excluded> {
-    let refusal = view.leader.explain(service, task.revision, task.slot, view.store);
+    let refusal = view.plan.explain(service, task.revision, task.slot, view.store);
     let excluded = refusal.into_iter().flat_map(|refusal| refusal.excluded);
     let excluded = excluded.map(|exclusion| Excluded {
         nodes: exclusion.nodes,
@@ -316,7 +314,7 @@ fn shown(view: &LeaderView<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskView> {
     }
     let rank = |task: &Task| {
         let is_newest = newest.get(&(task.service, task.slot)) == Some(&task.created_at);
-        match (view.leader.serves(task.id), is_newest, &task.outcome) {
+        match (view.observed.serving.contains(task.id), is_newest, &task.outcome) {
             (false, true, _) => 0,
             (false, false, Some(end))
                 if end.state == TaskState::Failed || end.state == TaskState::Rejected =>
@@ -342,7 +340,7 @@ fn shown(view: &LeaderView<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskView> {
 fn last_failed(view: &LeaderView<'_>, tasks: &[&Arc<Task>]) -> Option<TaskId> {
     let failed = tasks.iter().filter_map(|task| {
         let end = task.outcome.as_ref().filter(|end| end.state == TaskState::Failed)?;
-        view.leader.fleet.session(task.node?)?;
+        view.observed.fleet.session(task.node?)?;
         Some((end.at, task.id))
     });
     failed.max().map(|(_, task)| task)

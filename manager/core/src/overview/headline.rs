@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use swarm_model::{Availability, NodeState, ObjectKind};
 
 use super::view::{ClusterOverview, Problem, ServiceGlance};
-use super::wording::{count, sentence};
-use crate::api::ManagerStatus;
+use crate::observed::raft_membership::ManagerStatus;
+use crate::views::wording::{count, sentence};
 
 pub(super) fn verdict(problems: &[Problem]) -> String {
     let warned = problems.iter().all(|problem| problem.is_warning);

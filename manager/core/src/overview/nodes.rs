@@ -4,21 +4,12 @@ use swarm_model::{AbsenceCause, Availability, Node, NodeState, ObjectKind, Times
 
 use super::recent_changes::Changes;
 use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
-use super::wording;
-use crate::api::ManagerStatus;
-use crate::fleet::Silence;
-use crate::leader_view::LeaderView;
+use crate::observed::fleet::Silence;
+use crate::observed::raft_membership::ManagerStatus;
+use crate::views::{LeaderView, wording};
 
 pub(super) fn subject(node: &Node) -> Subject {
-    Subject { kind: ObjectKind::Node, id: node.id.to_string(), name: name(node) }
-}
-
-/// As commands take it: the hostname, which is the node's own word, or the id where that is no plain one.
-pub(crate) fn name(node: &Node) -> String {
-    let hostname = &node.engine.hostname;
-    let is_plain = hostname.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && hostname.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if is_plain { hostname.clone() } else { node.id.to_string() }
+    Subject { kind: ObjectKind::Node, id: node.id.to_string(), name: wording::node_name(node) }
 }
 
 pub(super) fn problem(
@@ -28,8 +19,8 @@ pub(super) fn problem(
     now: Timestamp,
 ) -> Option<Problem> {
     let node = &glance.view.node;
-    let name = name(node);
-    let fleet = &view.leader.fleet;
+    let name = wording::node_name(node);
+    let fleet = &view.observed.fleet;
     let (is_manager, message) = (glance.view.manager.is_some(), glance.view.message.clone());
     let start = || Remedy::on(&name, "systemctl restart swarmd");
     let new = |state: &str, since, cause: String, remedies| Problem {
@@ -69,7 +60,7 @@ pub(super) fn problem(
             Some(new("manager lost", now, cause, vec![start()]))
         }
         NodeState::Ready
-            if view.leader.is_outdated(node.id, view.store) || !fleet.takes_new_tasks(node.id) =>
+            if view.observed.is_outdated(node.id, view.store) || !fleet.takes_new_tasks(node.id) =>
         {
             // Its agent may be back in a moment.
             fleet.session(node.id)?;
@@ -77,7 +68,7 @@ pub(super) fn problem(
             Some(Problem { is_warning: true, ..new("gets no new tasks", now, message, examine) })
         }
         NodeState::Ready => {
-            let left = view.leader.certificate_ends(node.id, now)?;
+            let left = view.observed.certificate_ends(node.id, now)?;
             let cause = format!("its certificate ends in {}, and it does not renew it", wording::span(left));
             let renew = vec![Remedy::on(&name, "swarmctl cluster renew")];
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
@@ -103,7 +94,7 @@ pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timesta
             let by = changes.who(ObjectKind::Node, &node.id.to_string(), now);
             let by = by.map_or_else(String::new, |who| format!(" by {who}"));
             let left = wording::count(glance.view.tasks as usize, "task");
-            let undo = format!("swarmctl node update --availability active {}", name(node));
+            let undo = format!("swarmctl node update --availability active {}", wording::node_name(node));
             let undo = Some(Remedy::anywhere(undo));
             Some(new(format!("is being drained{by}"), node.updated_at, format!("{left} left"), undo))
         }

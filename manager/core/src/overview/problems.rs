@@ -14,8 +14,8 @@ use super::slot::{Found, Why};
 use super::slot_causes::MAX_REMEDIES;
 use super::view::{NodeGlance, Problem, Remedy, Subject};
 use super::{cluster, nodes};
-use crate::leader_view::LeaderView;
 use crate::store::stack_of;
+use crate::views::LeaderView;
 
 /// Sentences about one cause, and objects beside the first that it names.
 const MAX_SENTENCES: usize = 3;
@@ -91,7 +91,8 @@ impl Problems {
             match trouble.found.lost.and_then(|node| self.of_nodes.get(&node).copied()) {
                 Some(at) => self.take_lost(at, glance, trouble),
                 // It said that it goes, and is expected back.
-                None if trouble.found.lost.is_some_and(|it| view.leader.fleet.away_since(it).is_some()) => {}
+                None if trouble.found.lost.is_some_and(|it| view.observed.fleet.away_since(it).is_some()) => {
+                }
                 None if self.is_trouble(trouble, view) => own.push(trouble),
                 None => {}
             }

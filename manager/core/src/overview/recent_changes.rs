@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use swarm_model::{ChangeRecord, Happening, Node, ObjectKind, Service, Timestamp};
 
 use super::slot_causes::SOON;
-use super::{nodes, wording};
 use crate::store::{Store, stack_of};
+use crate::views::wording;
 
 /// Of a difference; the trail has it whole.
 const MAX_DIFFERENCE: usize = 80;
@@ -57,7 +57,7 @@ impl<'a> Changes<'a> {
     /// As `db-1: ops-2 changed availability active → drain one second before`; empty: nobody did.
     pub fn of_node(&self, node: &Node, since: Timestamp) -> String {
         let change = self.before(ObjectKind::Node, &node.id.to_string(), since);
-        change.map_or_else(String::new, |change| format!("{}: {change}", nodes::name(node)))
+        change.map_or_else(String::new, |change| format!("{}: {change}", wording::node_name(node)))
     }
 
     /// Who changed it last.

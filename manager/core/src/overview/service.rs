@@ -11,10 +11,9 @@ use swarm_model::{
 
 use super::slot::{Found, Judge, Verdict, Why};
 use super::view::{Remedy, ServiceSummary, SlotState, Subject, UnderWay};
-use super::wording;
-use crate::leader_view::LeaderView;
 use crate::orchestrator::{Remark, ended_well};
 use crate::store::stack_of;
+use crate::views::{LeaderView, wording};
 
 /// For the managers to create tasks that are asked for.
 const CREATION: Duration = Duration::from_secs(10);
@@ -65,8 +64,10 @@ struct Counts {
 impl Glance {
     pub fn of(view: &LeaderView<'_>, service: &Arc<Service>, now: Timestamp) -> Self {
         let mut judge = Judge::new(view, service, now);
-        let mut counts =
-            Counts { wanted: view.leader.slots_wanted(service, view.store), ..Counts::default() };
+        let mut counts = Counts {
+            wanted: view.plan.slots_wanted(service, view.store, view.observed),
+            ..Counts::default()
+        };
         let (mut troubles, mut places) = (Vec::new(), BTreeMap::new());
         let mut tasks = view.store.tasks_of_service(service.id).peekable();
         let mut of_slot: Vec<&Arc<Task>> = Vec::new();
@@ -169,12 +170,12 @@ fn not_created(
     due: &mut Option<Timestamp>,
     now: Timestamp,
 ) -> Option<Trouble> {
-    let at = service.updated_at.max(view.leader.since()) + CREATION;
+    let at = service.updated_at.max(view.observed.since) + CREATION;
     if at > now {
         *due = Some(due.map_or(at, |due| due.min(at)));
         return None;
     }
-    let remarks = view.leader.remarks(service.id).iter().filter(|remark| remark.slot().is_none());
+    let remarks = view.plan.remarks(service.id).iter().filter(|remark| remark.slot().is_none());
     let why = remarks.map(Remark::text).next().unwrap_or_else(|| "the managers have not begun".to_owned());
     Some(whole(Why::Late(why), service.updated_at, missing as usize))
 }
@@ -236,7 +237,7 @@ fn answers_on(ports: &[PortSpec]) -> String {
 }
 
 fn job(view: &LeaderView<'_>, service: &Service, counts: &Counts) -> String {
-    let next = view.leader.remarks(service.id).iter().find(|remark| matches!(remark, Remark::NextRun { .. }));
+    let next = view.plan.remarks(service.id).iter().find(|remark| matches!(remark, Remark::NextRun { .. }));
     if let Some(next) = next {
         return next.text();
     }
@@ -308,7 +309,7 @@ fn progress(
         0 => {}
         waiting => text.push_str(&format!(", {waiting} without a node")),
     }
-    let runs = tasks().filter_map(|task| view.leader.observations.get(task.id)?.running_since);
+    let runs = tasks().filter_map(|task| view.observed.tasks.get(task.id)?.running_since);
     let last = runs.max().map(|last| last.since(update.started_at));
     let reached = done + counts.watched;
     let end = last.filter(|_| reached > 0 && reached < counts.wanted).map(|last| {

@@ -10,10 +10,9 @@ use swarm_model::{
 };
 
 use super::view::SlotState;
-use super::wording;
-use crate::leader_view::LeaderView;
 use crate::orchestrator::{Remark, is_same};
-use crate::reason::Reason;
+use crate::scheduler::reason::Reason;
+use crate::views::{LeaderView, wording};
 
 /// For a task to run that nothing speaks against, as for those of an update.
 const LATE: Duration = Duration::from_secs(10 * 60);
@@ -86,7 +85,7 @@ pub(super) struct Judge<'a> {
 
 impl<'a> Judge<'a> {
     pub fn new(view: &'a LeaderView<'a>, service: &'a Service, now: Timestamp) -> Self {
-        let remarks = view.leader.remarks(service.id).iter();
+        let remarks = view.plan.remarks(service.id).iter();
         let goes_on = service.update.as_ref().is_some_and(|update| {
             matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted)
         });
@@ -103,7 +102,7 @@ impl<'a> Judge<'a> {
 
     /// `tasks` are all of the slot. `None`: none of them is wanted.
     pub fn slot(&mut self, tasks: &[&Arc<Task>]) -> Option<Verdict> {
-        if let Some(serving) = tasks.iter().find(|task| self.view.leader.serves(task.id)) {
+        if let Some(serving) = tasks.iter().find(|task| self.view.observed.serving.contains(task.id)) {
             return Some(self.serving(serving, tasks));
         }
         let is_of_run =
@@ -128,7 +127,7 @@ impl<'a> Judge<'a> {
         if task.restarts < 2 && self.updated.is_none() {
             return (SlotState::Runs, None);
         }
-        let observed = self.view.leader.observations.get(task.id);
+        let observed = self.view.observed.tasks.get(task.id);
         let since = observed.and_then(|observed| observed.running_since).unwrap_or(self.now);
         if task.restarts >= 2
             && let Some(found) = self.failure(tasks, task.revision)
@@ -211,8 +210,8 @@ impl<'a> Judge<'a> {
     fn unplaced(&mut self, task: &Task, tasks: &[&Arc<Task>]) -> Verdict {
         let (view, store) = (self.view, self.view.store);
         let reason = view.held_by_data(task).or_else(|| match self.service.spec.mode.is_global() {
-            true => view.leader.refusal_of(task, store),
-            false => self.refusal.get_or_insert_with(|| view.leader.refusal_of(task, store)).clone(),
+            true => view.plan.refusal_of(task, store),
+            false => self.refusal.get_or_insert_with(|| view.plan.refusal_of(task, store)).clone(),
         });
         let Some(reason) = reason.filter(|reason| !reason.passes) else {
             return self.on_its_way(task.created_at, || "it has no node yet".to_owned());
@@ -222,17 +221,17 @@ impl<'a> Judge<'a> {
         let lost = owner.or_else(|| before.max_by_key(|it| it.created_at)?.node);
         let since = lost
             .filter(|node| self.is_down(*node))
-            .map_or(task.created_at, |node| view.leader.fleet.since(node));
+            .map_or(task.created_at, |node| view.observed.fleet.since(node));
         let lost = lost.filter(|node| self.is_down(*node));
         (SlotState::Bad, Some(Found { lost, ..Found::new(Why::NoPlace(reason), since) }))
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.view.store.node(node).is_some() && self.view.leader.fleet.state(node) == NodeState::Down
+        self.view.store.node(node).is_some() && self.view.observed.fleet.state(node) == NodeState::Down
     }
 
     fn starting(&mut self, task: &Task, node: NodeId, tasks: &[&Arc<Task>]) -> Verdict {
-        let fleet = &self.view.leader.fleet;
+        let fleet = &self.view.observed.fleet;
         match fleet.state(node) {
             NodeState::Down => {
                 let why = self.view.held_by_data(task).map_or(Why::NodeDown, Why::NoPlace);
@@ -255,7 +254,7 @@ impl<'a> Judge<'a> {
             let since = task.created_at;
             return (SlotState::Waits, Some(Found::new(why, since)));
         }
-        let observed = self.view.leader.observations.get(task.id);
+        let observed = self.view.observed.tasks.get(task.id);
         if observed.is_some_and(|it| it.status.state == TaskState::Starting && it.status.pid.is_some()) {
             // Its agent knows how much time it has to become healthy.
             return (SlotState::Waits, None);
@@ -270,7 +269,7 @@ impl<'a> Judge<'a> {
 
     fn on_its_way(&mut self, since: Timestamp, doing: impl FnOnce() -> String) -> Verdict {
         // A new leader has to look for itself first.
-        if !self.is_due(since.max(self.view.leader.since()) + LATE) {
+        if !self.is_due(since.max(self.view.observed.since) + LATE) {
             return (SlotState::Waits, None);
         }
         let why = Why::Late(doing());

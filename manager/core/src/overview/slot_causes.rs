@@ -7,9 +7,9 @@ use swarm_model::{Service, ServiceMode, Timestamp, UpdateState};
 use super::service::Trouble;
 use super::slot::{Found, Why};
 use super::view::Remedy;
-use super::wording;
 use crate::orchestrator::makes_same_tasks;
 use crate::scheduler::typed;
+use crate::views::wording;
 
 /// A trouble that begins so soon after an update comes of it.
 pub(super) const SOON: Duration = Duration::from_secs(60 * 60);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use swarm_model::{NodeId, ObjectKind, Resources, ServiceId, TaskId, Timestamp};
 
-use crate::api::{EventView, NodeView, TaskView};
-use crate::reason::Way;
+use crate::scheduler::reason::Way;
+use crate::views::{EventView, NodeView, TaskView};
 
 /// What [`crate::api::GetOverview`] answers. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_model::{NodeId, ServiceSpec, Task};
 
 use super::{GetMember, Query, QueryInput, images_on};
-use crate::api::ApiError;
+use crate::views::ApiError;
 
 /// What a member has to do with the images of a digest, and who else has them.
 #[derive(Debug, Clone)]

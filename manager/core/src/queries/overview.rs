@@ -3,8 +3,8 @@
 use swarm_model::{ObjectKind, Timestamp};
 
 use super::{Query, QueryInput};
-use crate::api::{ApiError, Explanation, OverviewView};
-use crate::lookup;
+use crate::overview::{Explanation, OverviewView};
+use crate::views::{ApiError, lookup};
 
 /// What is wrong, why, and what to type. `None` where it is as it was when that was last answered.
 #[derive(Debug, Clone, Default)]

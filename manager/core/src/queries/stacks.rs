@@ -6,9 +6,8 @@ use std::sync::Arc;
 use swarm_model::{FileKind, Stack, StackState};
 
 use super::{Query, QueryInput};
-use crate::api::{ApiError, StackView};
-use crate::lookup;
 use crate::store::{Store, stack_of};
+use crate::views::{ApiError, StackView, lookup};
 
 #[derive(Debug, Clone)]
 pub struct ListStacks;

@@ -24,6 +24,7 @@ mod explain;
 mod failures;
 mod hash_map;
 mod nodes;
+pub(crate) mod reason;
 mod refusal;
 mod suggestions;
 mod task_locations;

@@ -12,7 +12,7 @@ use swarm_model::{Event, EventId, Happening, ObjectKind, TaskRecord, Timestamp};
 
 use super::Store;
 use super::table::Table;
-use crate::format_versions::{Held, Written};
+use crate::store::format_versions::{Held, Written};
 
 pub(super) use events::describe;
 

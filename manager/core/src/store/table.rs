@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use swarm_model::{FileId, NetworkId, NodeId, OperatorId, STATE_FORMAT, ServiceId, TaskId};
 
 use super::stored_object::{DecodeError, StoredObject, decode};
-use crate::format_versions::{Written, hold_back};
+use crate::store::format_versions::{Written, hold_back};
 
 /// What a table holds. A clone is cheap.
 pub(crate) trait Row:

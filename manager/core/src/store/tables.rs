@@ -16,7 +16,6 @@ use super::service_record::share_spec;
 use super::stored_object::{DecodeError, ObjectKey, StoredObject};
 use super::table::{Entries, Row, Saved, Table};
 use super::tombstones::{RemovedNodes, RemovedServices};
-use crate::raft_membership;
 
 /// A clone is cheap, and stays as it is.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -155,7 +154,7 @@ impl Row for Arc<Node> {
     /// A manager from the first has its number from its id.
     fn settle(&mut self) {
         if self.spec.role == NodeRole::Manager && self.manager_address.is_some() && self.raft_id.is_none() {
-            Self::make_mut(self).raft_id = Some(raft_membership::first_raft_id(self.id));
+            Self::make_mut(self).raft_id = Some(first_raft_id(self.id));
         }
     }
 }
@@ -240,4 +239,12 @@ impl Row for Arc<OperatorAccount> {
     fn id(&self) -> &OperatorId {
         &self.id
     }
+}
+
+/// The number among the Raft members of a node that has never been one before: of its id, so that a manager knows its
+/// own before it knows anything else.
+pub fn first_raft_id(node: NodeId) -> u64 {
+    let id = node.as_u128();
+    let folded = (id >> 64 ^ id) & u128::from(u64::MAX);
+    u64::try_from(folded).expect("masked to 64 bits").max(1)
 }

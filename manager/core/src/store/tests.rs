@@ -15,7 +15,7 @@ use swarm_model::{
 };
 
 use super::*;
-use crate::addresses;
+use crate::store::addresses;
 
 pub(crate) fn cluster() -> Cluster {
     Cluster {
@@ -489,4 +489,11 @@ fn a_task_costs_little_memory_in_the_log() {
     };
     let many = Payload { at: Timestamp::ZERO, by: None, actions: vec![Action::CreateTask(task); 1_000] };
     assert!(many.encode().len() < 200_000, "{}", many.encode().len());
+}
+
+#[test]
+fn raft_ids_are_never_zero() {
+    assert_eq!(first_raft_id(NodeId::from_u128(0)), 1);
+    assert_eq!(first_raft_id(NodeId::from_u128(5 << 64 | 5)), 1);
+    assert_ne!(first_raft_id(NodeId::from_u128(1 << 64)), first_raft_id(NodeId::from_u128(2)));
 }

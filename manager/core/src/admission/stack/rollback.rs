@@ -7,10 +7,9 @@ use swarm_model::{DesiredState, Service, ServiceSpec, Stack, StackRevision, Stac
 
 use super::trial::{Ending, Trial};
 use crate::admission::{Admission, Command, Decision, Subject};
-use crate::api::{ApiError, DeploymentView};
-use crate::lookup;
 use crate::orchestrator::did_its_work;
 use crate::store::Action;
+use crate::views::{ApiError, DeploymentView, lookup};
 
 /// Deploys an earlier revision again, as a new one. Its secrets and configs are as they were.
 #[derive(Debug, Clone)]

@@ -8,10 +8,10 @@ use swarm_model::{
     RestartPolicy, Service, ServiceMode, ServiceSpec, Stack, UpdatePolicy,
 };
 
-use crate::api::{ChangeAct, FieldChange, Kind, StackChange};
 use crate::orchestrator::makes_same_tasks;
 use crate::scheduler::admits;
 use crate::store::Store;
+use crate::views::{ChangeAct, FieldChange, Kind, StackChange};
 
 /// Of the line that says what a revision changed.
 const MAX_SUMMARY: usize = 400;

@@ -20,8 +20,8 @@ use crate::admission::network::CreateNetwork;
 use crate::admission::service::{CreateService, UpdateService, is_paused};
 use crate::admission::volume::CreateVolume;
 use crate::admission::{Admission, Admitted, Claims, Command, Decision, Subject, refusal};
-use crate::api::{ApiError, ChangeAct, Kind, StackChange};
 use crate::store::{Action, StackDeployment, Store, stack_of};
+use crate::views::{ApiError, ChangeAct, Kind, StackChange};
 
 /// All parts together: what the managers take in one entry.
 const MAX_BYTES: u64 = 16 << 20;

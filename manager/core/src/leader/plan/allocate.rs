@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use swarm_model::{Network, NetworkId, NodeId, NodeState, ServiceSpec, TaskId};
+use swarm_model::{NetworkId, NodeId, NodeState, ServiceSpec, TaskId};
 
 use super::Draft;
 use crate::leader::Leader;
+use crate::placement::{Lack, no_address_in};
 use crate::store::Store;
 
 /// Where tasks go.
@@ -18,17 +19,6 @@ pub(super) enum Full {
     Node(String),
     /// Until it has what is lacking.
     Network(String, Lack),
-}
-
-/// The address that a task waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lack {
-    AnyIn(NetworkId),
-    Chosen(NetworkId, Ipv4Addr),
-}
-
-pub(super) fn no_address_in(network: &Network) -> String {
-    format!("network {} has no free address; a new one with a larger --subnet has more", network.spec.name)
 }
 
 impl Leader {
@@ -81,7 +71,9 @@ impl Leader {
     /// An address that an operator chose goes from task to task: once the one before has ended, or was lost with its node.
     fn is_held(&self, network: NetworkId, address: Ipv4Addr, store: &Store) -> bool {
         let node = store.task_at(network, address).and_then(|holder| holder.node);
-        node.is_some_and(|node| store.node(node).is_some() && self.fleet.state(node) != NodeState::Down)
+        node.is_some_and(|node| {
+            store.node(node).is_some() && self.observed.fleet.state(node) != NodeState::Down
+        })
     }
 
     /// Addresses become free in many ways, also by a write that needed none after all. So it is looked whether they are.

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{HostPort, NodeId, Service, ServiceId, ServiceSpec, Task, TaskId, Volume};
+use swarm_model::{NodeId, Service, ServiceId, ServiceSpec, TaskId, Volume};
 
 use super::Draft;
-use super::allocate::{Full, Places, no_address_in};
-use super::plan_state::host_ports;
+use super::allocate::{Full, Places};
 use crate::leader::Leader;
-use crate::orchestrator;
-use crate::overview::node_name;
-use crate::reason::{Reason, Refused};
-use crate::scheduler::{PlacementRequest, Refusal};
+use crate::placement::{host_ports, request};
+use crate::scheduler::reason::{Reason, Refused};
 use crate::store::{Action, Home, Store};
+use crate::views::wording::node_name;
 use crate::watch::Watch;
 
 /// Waiting tasks of one service that one plan places.
@@ -57,31 +55,6 @@ impl Leader {
         }
         let placed = places.into_iter();
         draft.actions.extend(placed.map(|(task, (node, address))| Action::PlaceTask { task, node, address }));
-    }
-
-    /// Why a task has no node.
-    pub fn refusal_of(&self, task: &Task, store: &Store) -> Option<Reason> {
-        let service = store.service(task.service)?;
-        if !service.spec.mode.is_global() {
-            return self.refusal(service);
-        }
-        // Each of them has its own reason.
-        let ports = host_ports(service, task.revision);
-        let only = store.bound_node(service, task.revision, task.slot)?;
-        let refusal = self.plan.scheduler.explain(&request(service, task.revision, &ports, Some(only), &[])?);
-        let refusal = Refusal { is_global: true, ..refusal };
-        if !refusal.excluded.is_empty() {
-            return Some(Refused::ByNodes(refusal).reason(&service.spec.name));
-        }
-        let mut networks = store.networks_of(service.revisions.get(&task.revision)?);
-        networks.find(|network| store.free_addresses(network) == 0).map(|it| Reason::of(no_address_in(it)))
-    }
-
-    /// What keeps such tasks from each node, now.
-    pub fn explain(&self, service: &Service, revision: u64, slot: u32, store: &Store) -> Option<Refusal> {
-        let ports = host_ports(service, revision);
-        let only = store.bound_node(service, revision, slot);
-        Some(self.plan.scheduler.explain(&request(service, revision, &ports, only, &[])?))
     }
 
     /// Nodes, with an address there, for as many of the service's tasks as there is room for.
@@ -145,29 +118,6 @@ impl Leader {
         }
         places
     }
-}
-
-/// `None`: that revision was forgotten.
-pub(super) fn request<'a>(
-    service: &'a Service,
-    revision: u64,
-    host_ports: &'a [HostPort],
-    only: Option<NodeId>,
-    tasks: &'a [TaskId],
-) -> Option<PlacementRequest<'a>> {
-    let spec = service.revisions.get(&revision)?;
-    let task = &spec.task;
-    Some(PlacementRequest {
-        service: service.id,
-        revision,
-        placement: orchestrator::placement(service, revision)?,
-        reservations: task.reservations,
-        host_ports,
-        generic_resources: &task.container.generic_resources,
-        only,
-        is_global: (service.spec.mode.is_global() || spec.carrier().is_some()) && !service.spec.keeps_data(),
-        tasks,
-    })
 }
 
 fn volumes_apart(store: &Store, spec: &ServiceSpec) -> Reason {

@@ -10,10 +10,9 @@ use swarm_model::{
     MountKind, PortMode, ServiceId, ServiceSpec, Task, TaskId, TaskState, Timestamp, UpdateOrder,
 };
 
-use super::place::request;
-use super::plan_state::host_ports;
 use crate::leader::Leader;
 use crate::orchestrator;
+use crate::placement::{host_ports, request};
 use crate::store::Store;
 
 /// From the beginning of a term: which nodes have just come back, a new leader does not know.
@@ -30,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(10 * 60);
 impl Leader {
     pub(in crate::leader) fn spread_again(&mut self, store: &Store, now: Timestamp) {
         self.give_up_spreading(store, now);
-        if self.plan.under_way.is_some() || self.fleet.unknown().next().is_some() {
+        if self.plan.under_way.is_some() || self.observed.fleet.unknown().next().is_some() {
             return;
         }
         let first = self.plan.spread_next.take().unwrap_or(ServiceId::from_u128(0));
@@ -62,7 +61,7 @@ impl Leader {
         let replicas = service.replicas();
         if replicas < 2
             || service.spec.mode.is_job()
-            || self.serving.running(id) != replicas
+            || self.observed.serving.running(id) != replicas
             || !moves_freely(&service.spec)
             || store.company(&service.spec).next().is_some()
         {
@@ -82,7 +81,7 @@ impl Leader {
         let node = self.plan.scheduler.crowded(now, &request)?;
         let runs = |task: &&Task| {
             task.service == id
-                && self.observations.state(task.id) == Some(TaskState::Running)
+                && self.observed.tasks.state(task.id) == Some(TaskState::Running)
                 && task.is_live()
         };
         // The youngest has the least to lose.

@@ -8,14 +8,13 @@ use swarm_model::{
     ServiceSpec, Task, TaskId, Timestamp, UpdateState, UpdateStatus,
 };
 
-use super::place::request;
-use super::plan_state::host_ports;
 use super::{Draft, MAX_ACTIONS};
 use crate::leader::Leader;
 use crate::leader::timers::Timer;
 use crate::orchestrator::{
     self, NodeCondition, Room, ServiceInput, ServicePlan, SlotData, TaskAction, TaskInput, Waits,
 };
+use crate::placement::{host_ports, request};
 use crate::randomness::Ids;
 use crate::store::{Action, Home, ServiceRecord, ServiceUpdate, Store};
 use crate::watch::Watch;
@@ -47,11 +46,11 @@ impl Leader {
         let view = ServiceInput {
             service: &record.service,
             removed: record.removed,
-            decides_since: self.since,
+            decides_since: self.observed.since,
             tasks: tasks.iter().map(|task| self.task_input(task, record, store)).collect(),
             clean: known.map_or(&nothing, |known| &known.clean),
             waits,
-            places: self.places(&record.service, store),
+            places: self.plan.places(&record.service, store, &self.observed),
             carries_data: store.carries_data(&record.service.spec),
         };
         debug_assert!(self.is_clean(&view, store), "of {id} a slot was left out that is not clean");
@@ -123,7 +122,7 @@ impl Leader {
     }
 
     fn task_input<'a>(&'a self, task: &'a Task, record: &ServiceRecord, store: &Store) -> TaskInput<'a> {
-        let observed = self.observations.get(task.id).map(|observed| orchestrator::Observed {
+        let observed = self.observed.tasks.get(task.id).map(|observed| orchestrator::Observed {
             status: &observed.status,
             since: observed.since,
             ran_since: observed.running_since,
@@ -160,15 +159,15 @@ impl Leader {
     ) -> NodeCondition {
         let Some(id) = task.node else { return NodeCondition::Unplaced };
         let Some(node) = store.node(id) else { return NodeCondition::Gone };
-        match self.fleet.state(id) {
+        match self.observed.fleet.state(id) {
             NodeState::Ready | NodeState::Unknown if service.spec.is_fenced() && self.lacks_leases(id) => {
-                NodeCondition::Down { since: self.fleet.last_heard(id) }
+                NodeCondition::Down { since: self.observed.fleet.last_heard(id) }
             }
             NodeState::Unknown => NodeCondition::Unknown,
             // It was restarting when this manager began to lead: whether its tasks run is not known yet.
-            NodeState::Ready if !self.fleet.has_reported(id) => NodeCondition::Unknown,
-            NodeState::Down => NodeCondition::Down { since: self.fleet.since(id) },
-            NodeState::Ready if leaves(task, service, node, store) || self.is_emptied(id) => {
+            NodeState::Ready if !self.observed.fleet.has_reported(id) => NodeCondition::Unknown,
+            NodeState::Down => NodeCondition::Down { since: self.observed.fleet.since(id) },
+            NodeState::Ready if leaves(task, service, node, store) || self.observed.is_emptied(id) => {
                 NodeCondition::Draining
             }
             NodeState::Ready => {

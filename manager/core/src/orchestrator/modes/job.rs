@@ -6,12 +6,11 @@ use swarm_model::{
 };
 
 use super::{MAX_CREATED, Missing, fill, missing};
-use crate::cron;
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::restart::{self, Verdict};
 use crate::orchestrator::slot::{Beginning, Slot};
 use crate::orchestrator::target_spec::Target;
-use crate::orchestrator::{Remark, ServiceInput, eviction, reaper, reconcile_slot};
+use crate::orchestrator::{Remark, ServiceInput, cron, eviction, reaper, reconcile_slot};
 
 /// `slots` without those that did their work, which are `done`.
 pub(in crate::orchestrator) fn reconcile(

@@ -9,8 +9,7 @@ use swarm_model::{
 };
 
 use super::{ApplyError, Changed, Result, Stamp};
-use crate::addresses;
-use crate::store::{NewTask, Store};
+use crate::store::{NewTask, Store, addresses};
 
 impl Store {
     pub(super) fn create_task(&mut self, stamp: Stamp, new: NewTask) -> Result {

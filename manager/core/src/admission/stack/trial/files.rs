@@ -7,9 +7,10 @@ use swarm_model::{FileKey, FileObject, ServiceSpec};
 
 use super::Trial;
 use crate::admission::Subject;
-use crate::admission::file::{CreateFile, UpdateFile, uses};
-use crate::api::{ApiError, ChangeAct, FieldChange, StackChange};
+use crate::admission::file::{CreateFile, UpdateFile};
 use crate::store::{Action, NewContent};
+use crate::views::lookup::uses_file;
+use crate::views::{ApiError, ChangeAct, FieldChange, StackChange};
 
 impl Trial<'_, '_> {
     /// With the versions that have what is wanted: a new one is made only for what no version has.
@@ -82,7 +83,7 @@ impl Trial<'_, '_> {
         };
         for key in files.iter().filter(|key| newest(key) < key.version) {
             let users = self.store.services_with_file(key.kind, &key.name);
-            for service in users.filter(|service| uses(&service.spec, key.kind, &key.name)) {
+            for service in users.filter(|service| uses_file(&service.spec, key.kind, &key.name)) {
                 let name = &service.spec.name;
                 if deployed.contains_key(name) {
                     continue;

@@ -14,6 +14,7 @@ use swarm_model::{
 };
 
 use super::Kind;
+use crate::observed::raft_membership::ManagerStatus;
 use crate::store::Capture;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,18 +70,6 @@ pub struct NodeView {
     pub leader: bool,
     /// `None`: it is no manager.
     pub manager: Option<ManagerStatus>,
-}
-
-/// What a manager is among the managers, as the leader sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ManagerStatus {
-    /// Has not the whole log yet, so it does not vote.
-    Joining,
-    Reachable,
-    Unreachable,
-    Leader,
-    /// Was demoted, and still has to be taken out.
-    Leaving,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,27 +164,6 @@ pub struct VolumeCopy {
     pub state: NodeState,
     /// `None`: not known yet.
     pub size: Option<VolumeSize>,
-}
-
-/// Data on a node: volumes that services mount together, or what else a task has there.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeavingData {
-    /// Empty: it is in none that could move.
-    pub volumes: BTreeSet<String>,
-    /// Names of the services that mount them, or of the slot.
-    pub services: Vec<String>,
-    /// As far as that is known.
-    pub bytes: u64,
-    pub prospect: Prospect,
-}
-
-/// What becomes of data if its node is drained with it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Prospect {
-    UnderWay(NodeId),
-    Goes(NodeId),
-    /// Why, for operators.
-    Stays(String),
 }
 
 /// A secret or config.

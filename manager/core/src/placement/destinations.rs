@@ -8,8 +8,8 @@ use swarm_model::{
     ServiceId, Volume, VolumeScope,
 };
 
-use crate::api::{LeavingData, Prospect};
-use crate::leader::{Volumes, host_ports};
+use super::host_ports;
+use crate::observed::volumes::Volumes;
 use crate::scheduler::runs_on;
 use crate::store::Store;
 
@@ -17,6 +17,27 @@ use crate::store::Store;
 const MAX_MOVES: usize = 64;
 /// Nodes of which an operator reads why nothing can go there.
 const MAX_REASONS: usize = 3;
+
+/// Data on a node: volumes that services mount together, or what else a task has there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeavingData {
+    /// Empty: it is in none that could move.
+    pub volumes: BTreeSet<String>,
+    /// Names of the services that mount them, or of the slot.
+    pub services: Vec<String>,
+    /// As far as that is known.
+    pub bytes: u64,
+    pub prospect: Prospect,
+}
+
+/// What becomes of data if its node is drained with it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Prospect {
+    UnderWay(NodeId),
+    Goes(NodeId),
+    /// Why, for operators.
+    Stays(String),
+}
 
 /// What is known of nodes and their volumes.
 pub(crate) struct Destinations<'a> {

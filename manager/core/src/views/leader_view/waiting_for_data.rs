@@ -12,12 +12,12 @@ use swarm_model::{
 };
 
 use super::LeaderView;
-use crate::api::WarmCopyView;
 use crate::orchestrator::placement;
-use crate::overview::{node_name, wording};
-use crate::reason::Reason;
 use crate::scheduler::quoted;
+use crate::scheduler::reason::Reason;
 use crate::store::volumes_of_slot;
+use crate::views::WarmCopyView;
+use crate::views::wording::{self, node_name};
 
 /// A task that begins within this time from the moment on that a copy took its volume's place says so.
 const NEWS: Duration = Duration::from_secs(600);
@@ -41,14 +41,14 @@ impl LeaderView<'_> {
             return self.held(self.on_removed_node(spec, task.slot), spec, task.slot);
         };
         let hostname = &node.engine.hostname;
-        let is_down = self.leader.fleet.state(owner) == NodeState::Down;
-        if is_down && task.node.is_some() && self.leader.fleet.may_serve(owner) {
+        let is_down = self.observed.fleet.state(owner) == NodeState::Down;
+        if is_down && task.node.is_some() && self.observed.fleet.may_serve(owner) {
             return Some(Reason::of(format!(
                 "the agent of {hostname} is silent, but its host answers: it goes on there"
             )));
         }
-        let shuts_down = self.leader.fleet.departure(owner) == Some(Departure::Shutdown);
-        let state = match (self.leader.fleet.state(owner), node.spec.availability) {
+        let shuts_down = self.observed.fleet.departure(owner) == Some(Departure::Shutdown);
+        let state = match (self.observed.fleet.state(owner), node.spec.availability) {
             (_, Availability::Active) if shuts_down => "shut down for a while",
             (NodeState::Down, _) => "down",
             (NodeState::Ready | NodeState::Unknown, Availability::Active) => {
@@ -80,7 +80,7 @@ impl LeaderView<'_> {
         };
         let mut reason = Reason::of("its data is on a removed node");
         for volume in volumes_of_slot(spec, slot) {
-            let hosts = last_joined(self.leader.volumes.holders(&volume).collect());
+            let hosts = last_joined(self.observed.volumes.holders(&volume).collect());
             if !hosts.is_empty() {
                 reason.why += &format!(
                     "; a volume {volume}, perhaps an older one, is on {}: relocated while all other nodes are paused, it goes on with that",
@@ -158,7 +158,7 @@ impl LeaderView<'_> {
         self.store.nodes().find(|node| {
             node.spec.availability == Availability::Active
                 && Some(node.id) != volume.owner.node
-                && self.leader.fleet.takes_new_tasks(node.id)
+                && self.observed.fleet.takes_new_tasks(node.id)
                 && users.iter().flat_map(|it| &it.spec.task.placement.constraints).all(|it| it.matches(node))
         })
     }
@@ -166,7 +166,7 @@ impl LeaderView<'_> {
     /// Adds the last resort for a task whose data is out of reach; `None`: a warm copy takes over by itself.
     fn held(&self, reason: Reason, spec: &ServiceSpec, slot: u32) -> Option<Reason> {
         let volume = self.store.single_volumes(spec).find(|it| it.kept_copies().next().is_some());
-        let is_there = volume.map(|volume| self.leader.newest_copy(volume).is_some());
+        let is_there = volume.map(|volume| self.observed.newest_copy(volume).is_some());
         let relocate = format!("swarmctl service relocate {} --slot {slot}", spec.name);
         match (spec.on_node_loss(), is_there) {
             (OnNodeLoss::Warm, Some(true)) => None,
@@ -181,7 +181,7 @@ impl LeaderView<'_> {
 
     pub fn warm_copies(&self, volume: &Volume) -> Vec<WarmCopyView> {
         let view = |(node, id): (NodeId, u64)| {
-            let state = |node| self.leader.volumes.state(node, id, &volume.name);
+            let state = |node| self.observed.volumes.state(node, id, &volume.name);
             let (pause, problem) = match volume.owner.node.and_then(state) {
                 Some(MoveState::Refreshes(Refresh { pause, problem })) => (*pause, problem.clone()),
                 Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => {
@@ -190,8 +190,8 @@ impl LeaderView<'_> {
                 Some(_) => (Duration::ZERO, "it is about to begin".to_owned()),
                 None => (Duration::ZERO, "the node of the volume is not there".to_owned()),
             };
-            let copied_at = self.leader.volumes.copied_at(node, id, &volume.name);
-            let is_there = self.leader.fleet.session(node).is_some();
+            let copied_at = self.observed.volumes.copied_at(node, id, &volume.name);
+            let is_there = self.observed.fleet.session(node).is_some();
             let problem = match state(node) {
                 _ if !is_there => "its node is not there".to_owned(),
                 // It was to take the volume's place.
@@ -219,7 +219,7 @@ impl LeaderView<'_> {
 
     /// How far a volume is that moves; `None`: its node did not say.
     pub(super) fn copied(&self, volume: &Volume) -> Option<CopyProgress> {
-        let MoveState::Copying(progress) = self.leader.volumes.sent(volume)? else { return None };
+        let MoveState::Copying(progress) = self.observed.volumes.sent(volume)? else { return None };
         Some(*progress)
     }
 

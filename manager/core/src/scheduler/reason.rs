@@ -5,7 +5,7 @@ use std::fmt;
 use derive_more::From;
 use swarm_model::NodeId;
 
-use crate::scheduler::Refusal;
+use super::Refusal;
 
 /// `Display` is the one line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]

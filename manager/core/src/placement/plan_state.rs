@@ -1,50 +1,56 @@
 //! The scheduler with the tasks that it placed, and what waits for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_model::{
-    Departure, DesiredState, HostPort, Node, NodeId, NodeState, Placement, PortMode, Resources, Service,
-    ServiceId, Task, TaskId, TaskState, Timestamp,
+    Departure, DesiredState, NetworkId, Node, NodeId, NodeState, Placement, Resources, Service, ServiceId,
+    Task, TaskId, TaskState, Timestamp,
 };
 
-use super::Draft;
-use super::allocate::Lack;
-use crate::fleet::Fleet;
+use super::host_ports;
+use crate::observed::fleet::Fleet;
 use crate::orchestrator::{Remark, TaskAction};
-use crate::reason::{Reason, Refused};
+use crate::scheduler::reason::{Reason, Refused};
 use crate::scheduler::{Fault, NodeStatus, PlacedTask, Scheduler};
 use crate::store::Store;
-use crate::watch::Watch;
 
 /// Services whose waiting tasks are tried again with one plan.
 const MAX_RETRIES: usize = 256;
 
+/// The address that a task waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lack {
+    AnyIn(NetworkId),
+    Chosen(NetworkId, Ipv4Addr),
+}
+
 /// The scheduler, and what waits for it.
 #[derive(Debug, Default)]
-pub struct PlanState {
-    pub(super) scheduler: Scheduler,
+pub(crate) struct PlanState {
+    pub scheduler: Scheduler,
     /// Tasks of which the scheduler knows what the plan under way makes of them; `None`: no plan is under way.
-    pub(super) under_way: Option<Vec<TaskId>>,
+    pub under_way: Option<Vec<TaskId>>,
     /// Tasks without a node that may still get one.
-    pub(super) waiting: BTreeMap<ServiceId, BTreeSet<TaskId>>,
-    pub(super) refusals: BTreeMap<ServiceId, Refused>,
+    pub waiting: BTreeMap<ServiceId, BTreeSet<TaskId>>,
+    pub refusals: BTreeMap<ServiceId, Refused>,
     /// Those of them that time alone does not lift: nodes that are busy starting tasks are not for long.
-    pub(super) stuck: BTreeSet<ServiceId>,
+    pub stuck: BTreeSet<ServiceId>,
     /// Services whose tasks wait for an address.
-    pub(super) lacking: BTreeMap<Lack, BTreeSet<ServiceId>>,
+    pub lacking: BTreeMap<Lack, BTreeSet<ServiceId>>,
     /// What the last decision about a service did not do, and why. For operators.
-    remarks: BTreeMap<ServiceId, Vec<Remark>>,
+    pub remarks: BTreeMap<ServiceId, Vec<Remark>>,
     /// Services to decide about again when a task of theirs comes up.
     awaiting: BTreeSet<ServiceId>,
     /// Services with waiting tasks to be tried again.
-    pub(super) retry: BTreeSet<ServiceId>,
+    pub retry: BTreeSet<ServiceId>,
     /// Tasks that leave a crowded node, and since when.
-    pub(super) spreading: BTreeMap<TaskId, Timestamp>,
+    pub spreading: BTreeMap<TaskId, Timestamp>,
     /// The service to be looked at next for such; `None`: the first one.
-    pub(super) spread_next: Option<ServiceId>,
+    pub spread_next: Option<ServiceId>,
     /// What of a service's plan did not fit into an entry. It holds while nothing makes the service dirty.
-    pub(super) rest: BTreeMap<ServiceId, Vec<TaskAction>>,
+    pub rest: BTreeMap<ServiceId, Vec<TaskAction>>,
 }
 
 impl PlanState {
@@ -201,37 +207,11 @@ impl PlanState {
         self.remarks.get(&service).map_or(&[], Vec::as_slice)
     }
 
-    /// Tells watchers where something is another than before.
-    pub(super) fn set_remarks(
-        &mut self,
-        service: ServiceId,
-        remarks: Vec<Remark>,
-        store: &Store,
-        watch: &mut Watch,
-    ) {
-        if self.remarks(service) == remarks {
-            return;
-        }
-        watch.changed(service);
-        let changed = |ours: &[Remark], other: &[Remark]| -> BTreeSet<u32> {
-            ours.iter().filter(|remark| !other.contains(remark)).filter_map(Remark::slot).collect()
-        };
-        let before = self.remarks(service);
-        for slot in changed(before, &remarks).union(&changed(&remarks, before)) {
-            store.tasks_of_slot(service, *slot).for_each(|task| watch.changed(task.id));
-        }
-        if remarks.is_empty() {
-            self.remarks.remove(&service);
-        } else {
-            self.remarks.insert(service, remarks);
-        }
-    }
-
     pub fn awaits_start(&self, service: ServiceId) -> bool {
         self.awaiting.contains(&service)
     }
 
-    pub(super) fn set_awaits_start(&mut self, service: ServiceId, awaits: bool) {
+    pub fn set_awaits_start(&mut self, service: ServiceId, awaits: bool) {
         if awaits {
             self.awaiting.insert(service);
         } else {
@@ -250,51 +230,22 @@ impl PlanState {
     }
 
     /// Those with data first: only one node will do for them, and others would take their room there.
-    pub(super) fn next_to_retry(&self, store: &Store) -> Vec<ServiceId> {
+    pub fn next_to_retry(&self, store: &Store) -> Vec<ServiceId> {
         let keeps_data = |id: &ServiceId| store.service(*id).is_some_and(|service| service.spec.keeps_data());
         let (bound, others): (Vec<_>, Vec<_>) = self.retry.iter().copied().partition(keeps_data);
         bound.into_iter().chain(others).take(MAX_RETRIES).collect()
     }
 
     /// Waiting services are tried again when something appeared that one of their tasks fits on.
-    pub(super) fn wake(&mut self) {
+    pub fn wake(&mut self) {
         self.retry.extend(self.scheduler.awakened());
     }
 
-    /// What the plan does to tasks that exist holds for the scheduler at once: what it creates may take the place of what
-    /// it ends, and is spread without what it replaces.
-    pub(super) fn anticipate(&mut self, actions: &[TaskAction], service: ServiceId, draft: &mut Draft<'_>) {
-        for action in actions {
-            match action {
-                TaskAction::Finish { id, .. } | TaskAction::Forget { id } => {
-                    self.scheduler.remove_task(*id);
-                    draft.anticipated.push(*id);
-                }
-                TaskAction::Create { slot, .. } => {
-                    for task in
-                        draft.store.tasks_of_slot(service, *slot).filter(|task| task.outcome.is_none())
-                    {
-                        self.scheduler.set_stays(task.id, false);
-                        draft.anticipated.push(task.id);
-                    }
-                }
-                TaskAction::SetDesired { .. } | TaskAction::SetUnleased { .. } => {}
-            }
-        }
-    }
-
     /// Looks at a task again that is not what a plan made of it.
-    pub(super) fn correct(&mut self, id: TaskId, store: &Store) {
+    pub fn correct(&mut self, id: TaskId, store: &Store) {
         match store.task(id).filter(|task| task.outcome.is_none() && task.node.is_some()) {
             Some(task) => self.add_task(task, store),
             None => self.scheduler.remove_task(id),
         }
     }
-}
-
-/// The node's ports that a task of that revision holds.
-pub(crate) fn host_ports(service: &Service, revision: u64) -> Vec<HostPort> {
-    let ports = service.revisions.get(&revision).map_or(&[][..], |spec| &spec.ports);
-    let host = ports.iter().filter(|port| port.mode == PortMode::Host);
-    host.filter_map(|port| Some(HostPort { protocol: port.protocol, published: port.published? })).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{ContainerSpec, ServiceSpec};
+use swarm_model::{ContainerSpec, Node, ServiceSpec};
 
 use crate::store::stack_of;
 
@@ -83,6 +83,14 @@ pub fn image(container: &ContainerSpec) -> (&str, &str) {
     let name = container.image.name.split('@').next().unwrap_or_default();
     let last = name.rsplit('/').next().unwrap_or_default();
     last.split_once(':').unwrap_or((last, ""))
+}
+
+/// As commands take it: the hostname, which is the node's own word, or the id where that is no plain one.
+pub(crate) fn node_name(node: &Node) -> String {
+    let hostname = &node.engine.hostname;
+    let is_plain = hostname.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && hostname.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if is_plain { hostname.clone() } else { node.id.to_string() }
 }
 
 #[cfg(test)]

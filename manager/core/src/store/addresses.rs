@@ -3,14 +3,10 @@
 //! An address is given out as late as possible after it was freed: the search begins where the last one ended, so that
 //! a connection to a task that is gone does not reach its successor.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use swarm_model::{Cluster, Network, NetworkId, NodeId, ServiceSpec};
-
-use crate::admission::PendingClaims;
-use crate::store::Store;
+use swarm_model::Cluster;
 
 /// Addresses in a node's block.
 const BLOCK: u16 = 1 << (32 - Cluster::NODE_BLOCK_PREFIX);
@@ -53,54 +49,6 @@ pub(crate) fn find_free(
         .chain(Cluster::FIRST_TASK_OFFSET..start)
         .map(|offset| (offset, address(pool, index, offset)))
         .find(|(_, address)| !taken(*address))
-}
-
-/// Addresses that one plan gives out, before any of it is applied.
-#[derive(Debug, Default)]
-pub(crate) struct AddressBook {
-    given: BTreeSet<Ipv4Addr>,
-    cursors: BTreeMap<NodeId, u16>,
-    /// How many of each network.
-    joined: BTreeMap<NetworkId, usize>,
-}
-
-impl AddressBook {
-    /// `None`: the node's block is full, or the node is gone.
-    pub fn take(&mut self, node: NodeId, store: &Store) -> Option<Ipv4Addr> {
-        let pool = store.cluster()?.gateway_pool;
-        let node = store.node(node)?;
-        let cursor = self.cursors.entry(node.id).or_insert(node.next_address);
-        let taken = |address| store.address_holder(address).is_some() || self.given.contains(&address);
-        let (offset, address) = find_free(pool, node.index, *cursor, taken)?;
-        *cursor = after(offset);
-        self.given.insert(address);
-        Some(address)
-    }
-
-    /// Which address a task gets in its networks is decided when the plan is applied. That there is one, is made sure here: also
-    /// behind the writes that are under way, each of which may need one for its service.
-    pub fn full_network<'s>(
-        &self,
-        spec: &ServiceSpec,
-        store: &'s Store,
-        claims: &PendingClaims,
-    ) -> Option<&'s Network> {
-        let chosen = &spec.task.container.chosen_addresses;
-        store
-            .networks_of(spec)
-            .filter(|network| !chosen.contains_key(&network.spec.name))
-            .find(|network| self.is_full(network, store, claims))
-            .map(|it| &**it)
-    }
-
-    pub fn is_full(&self, network: &Network, store: &Store, claims: &PendingClaims) -> bool {
-        let joined = self.joined.get(&network.id).copied().unwrap_or_default();
-        store.free_addresses(network) <= joined + claims.writes_with_network(&network.spec.name)
-    }
-
-    pub fn join(&mut self, spec: &ServiceSpec, store: &Store) {
-        store.networks_of(spec).for_each(|network| *self.joined.entry(network.id).or_default() += 1);
-    }
 }
 
 #[cfg(test)]

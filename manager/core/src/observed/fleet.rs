@@ -4,7 +4,6 @@
 
 mod absence;
 mod inquiry;
-mod observations;
 mod pace;
 mod silence;
 #[cfg(test)]
@@ -15,11 +14,9 @@ use std::time::Duration;
 
 use swarm_model::{AbsenceCause, NodeId, NodeLoss, NodeState, Timestamp};
 
-use crate::interface::SessionId;
 pub(crate) use absence::goes_on_without_agent;
 use inquiry::Inquiry;
 pub(crate) use inquiry::Witness;
-pub(crate) use observations::{Observations, Observed, Seen};
 use pace::Pace;
 pub(crate) use silence::Silence;
 use silence::{Limits, Silences, Verdict};
@@ -35,6 +32,10 @@ const MAX_BEATS_PER_SECOND: u64 = 1_500;
 const MAX_ASKED_PER_SECOND: u32 = 300;
 /// Nodes that ask a silent host, beside the leader's own.
 const WITNESSES: usize = 2;
+
+/// The shell's number of an agent's stream; never used twice by one process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SessionId(pub u64);
 
 /// The interval told to agents: `base_ms` while the fleet is small.
 pub(crate) fn heartbeat_interval(base_ms: u32, nodes: usize) -> Duration {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_model::{NodeId, Timestamp};
 
-use crate::interface::SessionId;
+use super::SessionId;
 
 /// A witness that is heard and has not reported for so long is asked again.
 const ROUND_LIMIT: Duration = Duration::from_secs(10);

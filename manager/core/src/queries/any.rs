@@ -1,4 +1,4 @@
-//! Any operation and any answer: what crosses to the thread of the core and back. Operations are listed here and nowhere else.
+//! The lists of all queries and all answers, as types that can be sent between the shell and the core's thread.
 
 use std::sync::Arc;
 
@@ -6,125 +6,8 @@ use derive_more::{From, TryInto};
 use swarm_model::{Cluster, Content, Image, Node, OperatorAccount, Service, TaskId, Volume};
 
 use super::*;
-use crate::admission::{Admission, Decision};
-
-/// What a manager is asked.
-#[derive(Debug, Clone)]
-pub enum Request {
-    Command(AnyCommand),
-    Query {
-        query: AnyQuery,
-        /// As [`Query::REPLICATED`].
-        replicated: bool,
-    },
-    /// What this manager knows by itself: answered at once, with a leader or without. Not linearizable.
-    OwnState,
-}
-
-impl Request {
-    pub fn command(command: impl Command) -> Self {
-        Self::Command(command.into())
-    }
-
-    pub fn query<Q: Query>(query: Q) -> Self {
-        Self::Query { query: query.into(), replicated: Q::REPLICATED }
-    }
-}
-
-#[derive(Debug, Clone, From)]
-pub enum AnyCommand {
-    CreateCluster(Box<CreateCluster>),
-    RotateJoinSecret(RotateJoinSecret),
-    RotateRoot(RotateRoot),
-    SetCertificateLife(SetCertificateLife),
-    SetNodeLoss(SetNodeLoss),
-    SetBindPaths(SetBindPaths),
-    SetHealthPort(SetHealthPort),
-    RenewTunnelKeys(RenewTunnelKeys),
-    SetEncryption(SetEncryption),
-    SetAutolock(SetAutolock),
-    AdmitNode(AdmitNode),
-    UpdateNode(UpdateNode),
-    RemoveNode(RemoveNode),
-    SeatManager(SeatManager),
-    CreateService(CreateService),
-    UpdateService(UpdateService),
-    RollbackService(RollbackService),
-    RelocateService(RelocateService),
-    RemoveService(RemoveService),
-    NoteVisit(NoteVisit),
-    InviteOperator(InviteOperator),
-    EnrolOperator(EnrolOperator),
-    RenewOperator(RenewOperator),
-    RemoveOperator(RemoveOperator),
-    PutImage(PutImage),
-    NoteFailedBuild(NoteFailedBuild),
-    RemoveImage(RemoveImage),
-    CreateFile(CreateFile),
-    UpdateFile(UpdateFile),
-    RemoveFile(RemoveFile),
-    CreateVolume(CreateVolume),
-    VisitVolume(VisitVolume),
-    MoveVolume(MoveVolume),
-    UpdateVolume(UpdateVolume),
-    RemoveVolume(RemoveVolume),
-    SetBackups(SetBackups),
-    NoteBackup(NoteBackup),
-    CreateNetwork(CreateNetwork),
-    RemoveNetwork(RemoveNetwork),
-    DeployStack(DeployStack),
-    RollbackStack(RollbackStack),
-    RemoveStack(RemoveStack),
-}
-
-impl AnyCommand {
-    pub(crate) fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
-        match self {
-            Self::CreateCluster(it) => it.admit(admission),
-            Self::RotateJoinSecret(it) => it.admit(admission),
-            Self::RotateRoot(it) => it.admit(admission),
-            Self::SetCertificateLife(it) => it.admit(admission),
-            Self::SetNodeLoss(it) => it.admit(admission),
-            Self::SetBindPaths(it) => it.admit(admission),
-            Self::SetHealthPort(it) => it.admit(admission),
-            Self::RenewTunnelKeys(it) => it.admit(admission),
-            Self::SetEncryption(it) => it.admit(admission),
-            Self::SetAutolock(it) => it.admit(admission),
-            Self::AdmitNode(it) => it.admit(admission),
-            Self::UpdateNode(it) => it.admit(admission),
-            Self::RemoveNode(it) => it.admit(admission),
-            Self::SeatManager(it) => it.admit(admission),
-            Self::CreateService(it) => it.admit(admission),
-            Self::UpdateService(it) => it.admit(admission),
-            Self::RollbackService(it) => it.admit(admission),
-            Self::RelocateService(it) => it.admit(admission),
-            Self::RemoveService(it) => it.admit(admission),
-            Self::NoteVisit(it) => it.admit(admission),
-            Self::InviteOperator(it) => it.admit(admission),
-            Self::EnrolOperator(it) => it.admit(admission),
-            Self::RenewOperator(it) => it.admit(admission),
-            Self::RemoveOperator(it) => it.admit(admission),
-            Self::PutImage(it) => it.admit(admission),
-            Self::NoteFailedBuild(it) => it.admit(admission),
-            Self::RemoveImage(it) => it.admit(admission),
-            Self::CreateFile(it) => it.admit(admission),
-            Self::UpdateFile(it) => it.admit(admission),
-            Self::RemoveFile(it) => it.admit(admission),
-            Self::CreateVolume(it) => it.admit(admission),
-            Self::VisitVolume(it) => it.admit(admission),
-            Self::MoveVolume(it) => it.admit(admission),
-            Self::UpdateVolume(it) => it.admit(admission),
-            Self::RemoveVolume(it) => it.admit(admission),
-            Self::SetBackups(it) => it.admit(admission),
-            Self::NoteBackup(it) => it.admit(admission),
-            Self::CreateNetwork(it) => it.admit(admission),
-            Self::RemoveNetwork(it) => it.admit(admission),
-            Self::DeployStack(it) => it.admit(admission),
-            Self::RollbackStack(it) => it.admit(admission),
-            Self::RemoveStack(it) => it.admit(admission),
-        }
-    }
-}
+use crate::overview::{Explanation, OverviewView};
+use crate::views::{DeploymentView, OwnState, StackView};
 
 #[derive(Debug, Clone, From)]
 pub enum AnyQuery {

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use swarm_model::{
     FileId, FileKind, FileObject, Id, Network, NetworkId, Node, NodeId, OperatorAccount, Service, ServiceId,
-    Stack, Task, TaskId, Volume,
+    ServiceSpec, Stack, Task, TaskId, Volume,
 };
 
-use crate::api::{ApiError, Kind};
 use crate::store::Store;
+use crate::views::{ApiError, Kind};
 
+/// Longest canonical name.
+pub(crate) const MAX_IMAGE_NAME_BYTES: usize = 512;
 /// Objects named in an error, at most.
 const MAX_NAMED: usize = 5;
 /// Letters that may differ for a name to be offered as what was meant.
@@ -202,4 +204,24 @@ pub(crate) fn similar<'a>(
         .collect();
     found.sort();
     found.into_iter().take(MAX_NAMED).map(|(_, name)| name).collect()
+}
+
+pub(crate) fn no_cluster() -> ApiError {
+    ApiError::FailedPrecondition(
+        "this node is not part of a cluster; `swarmctl cluster init` makes one, `swarmctl cluster join` enters one"
+            .to_owned(),
+    )
+}
+
+pub(crate) fn image_not_found(store: &Store, name: &str) -> ApiError {
+    let candidates = similar(name, store.images().map(|image| image.name.as_str()));
+    ApiError::NotFound {
+        kind: Kind::Image,
+        query: name.chars().take(MAX_IMAGE_NAME_BYTES).collect(),
+        candidates,
+    }
+}
+
+pub(crate) fn uses_file(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
+    spec.task.container.files.iter().any(|usage| usage.file.kind == kind && usage.file.name == name)
 }

@@ -1,6 +1,7 @@
 //! Objects as operators see them: what is replicated, with what the leader observes beside it.
 
 mod waiting_for_data;
+mod waiting_for_nodes;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -11,15 +12,15 @@ use swarm_model::{
     TaskState, TaskStatus, Volume,
 };
 
-use crate::api::{
+use crate::observed::ObservedState;
+use crate::observed::raft_membership::RaftStatus;
+use crate::orchestrator::ended_well;
+use crate::placement::PlanState;
+use crate::store::Store;
+use crate::views::{
     Change, ClusterView, MoveView, NetworkAddress, NodeView, ObjectId, ServiceView, TaskView, VolumeCopy,
     VolumeView,
 };
-use crate::interface::Config;
-use crate::leader::Leader;
-use crate::orchestrator::ended_well;
-use crate::raft_membership::RaftStatus;
-use crate::store::Store;
 
 /// Those in the networks that a spec names.
 fn addresses(store: &Store, held: &BTreeMap<NetworkId, Ipv4Addr>, spec: &ServiceSpec) -> Vec<NetworkAddress> {
@@ -33,18 +34,15 @@ fn addresses(store: &Store, held: &BTreeMap<NetworkId, Ipv4Addr>, spec: &Service
 /// The store, and what the leader knows beside it.
 pub(crate) struct LeaderView<'a> {
     pub store: &'a Store,
-    pub leader: &'a Leader,
+    pub observed: &'a ObservedState,
+    pub plan: &'a PlanState,
     pub raft_status: &'a RaftStatus,
     /// The node of this manager, and its number among the members.
     pub node: NodeId,
     pub raft_id: u64,
 }
 
-impl<'a> LeaderView<'a> {
-    pub fn of(store: &'a Store, leader: &'a Leader, raft_status: &'a RaftStatus, config: &Config) -> Self {
-        Self { store, leader, raft_status, node: config.node_id, raft_id: config.raft_id }
-    }
-
+impl LeaderView<'_> {
     /// An object as it is now; `None`: it is gone.
     pub fn show(&self, object: &ObjectId) -> Option<Change> {
         Some(match object {
@@ -65,23 +63,23 @@ impl<'a> LeaderView<'a> {
             services: count(self.store.services().count()),
             tasks: count(self.store.task_count()),
             leader: Some(self.node),
-            term: self.leader.term(),
+            term: self.observed.term,
             applied: self.store.applied(),
-            rotation: self.leader.rotation(self.store),
-            unencrypted: self.leader.unencrypted_nodes(self.store),
+            rotation: self.rotation(),
+            unencrypted: self.unencrypted_nodes(),
         })
     }
 
     pub fn node(&self, node: &Arc<Node>) -> NodeView {
-        let (reserved, tasks) = self.leader.reserved(node.id);
+        let (reserved, tasks) = self.plan.reserved(node.id);
         NodeView {
             node: node.clone(),
-            state: self.leader.fleet.state(node.id),
-            message: self.leader.fleet.explain(node.id),
-            away: self.leader.fleet.away_since(node.id),
-            since: self.leader.fleet.since(node.id),
+            state: self.observed.fleet.state(node.id),
+            message: self.observed.fleet.explain(node.id),
+            away: self.observed.fleet.away_since(node.id),
+            since: self.observed.fleet.since(node.id),
             reserved,
-            generic_reserved: self.leader.generic_reserved(node.id),
+            generic_reserved: self.plan.generic_reserved(node.id),
             tasks,
             leader: node.id == self.node,
             manager: self.raft_status.status(node.raft_id, node.spec.role, self.raft_id),
@@ -91,14 +89,14 @@ impl<'a> LeaderView<'a> {
     pub fn service(&self, service: &Arc<Service>) -> ServiceView {
         ServiceView {
             service: service.clone(),
-            running: self.leader.running(service.id),
-            desired: self.leader.slots_wanted(service, self.store),
+            running: self.observed.serving.running(service.id),
+            desired: self.plan.slots_wanted(service, self.store, self.observed),
             completed: service
                 .spec
                 .mode
                 .is_job()
                 .then(|| ended_well(service, self.store.tasks_of_service(service.id).map(|task| &**task))),
-            remarks: self.leader.remarks(service.id).iter().map(ToString::to_string).collect(),
+            remarks: self.plan.remarks(service.id).iter().map(ToString::to_string).collect(),
             together: self.together(service).unwrap_or_default(),
             data: self.data(service),
             addresses: match service.spec.endpoint_mode {
@@ -128,8 +126,8 @@ impl<'a> LeaderView<'a> {
         let copy = |node: &NodeId| VolumeCopy {
             node: *node,
             hostname: self.hostname(*node),
-            state: self.leader.fleet.state(*node),
-            size: self.leader.volumes.size(*node, &volume.name),
+            state: self.observed.fleet.state(*node),
+            size: self.observed.volumes.size(*node, &volume.name),
         };
         let services = self.store.users_of(&volume.name);
         VolumeView {
@@ -141,7 +139,7 @@ impl<'a> LeaderView<'a> {
                 waits_for_deletion: volume.leftovers.contains(&moving.to),
             }),
             warm: self.warm_copies(volume),
-            warm_problem: self.leader.volumes.no_place.get(&volume.name).cloned().unwrap_or_default(),
+            warm_problem: self.observed.volumes.no_place.get(&volume.name).cloned().unwrap_or_default(),
             taken_from: volume.take_over.and_then(|it| Some(self.hostname(it.from?))).unwrap_or_default(),
             volume: volume.clone(),
         }
@@ -171,13 +169,13 @@ impl<'a> LeaderView<'a> {
 
     /// Whether the task runs, as its agent says.
     pub fn runs(&self, task: &Task) -> bool {
-        let observed = self.leader.observations.get(task.id);
+        let observed = self.observed.tasks.get(task.id);
         task.outcome.is_none() && observed.is_some_and(|it| it.status.state == TaskState::Running)
     }
 
     /// With what was decided about its slot: behind the reason why it ended, else as what it is doing.
     fn explained(&self, task: &Task, mut status: TaskStatus) -> TaskStatus {
-        let mut remarks = self.leader.remarks(task.service).iter();
+        let mut remarks = self.plan.remarks(task.service).iter();
         let Some(remark) = remarks.find(|remark| remark.slot() == Some(task.slot)) else { return status };
         let of_slot = self.store.tasks_of_slot(task.service, task.slot);
         if of_slot.max_by_key(|task| (task.created_at, task.id)).is_some_and(|newest| newest.id != task.id) {
@@ -206,11 +204,11 @@ impl<'a> LeaderView<'a> {
         }
         let held = self.held_by_data(task);
         if task.node.is_none() {
-            let reason = held.or_else(|| self.leader.refusal_of(task, self.store));
+            let reason = held.or_else(|| self.plan.refusal_of(task, self.store));
             let message = reason.unwrap_or_default().to_string();
             return TaskStatus { message, ..TaskStatus::new(TaskState::Pending, task.created_at) };
         }
-        let observed = self.leader.observations.get(task.id).map(|observed| observed.status.clone());
+        let observed = self.observed.tasks.get(task.id).map(|observed| observed.status.clone());
         let newest = observed.unwrap_or_else(|| TaskStatus::new(TaskState::Assigned, task.created_at));
         let about_data = || self.moving_data(task).or_else(|| self.copied_data(task));
         let held = held.map(|reason| reason.to_string());

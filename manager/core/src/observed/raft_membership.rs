@@ -10,24 +10,35 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{NodeId, NodeRole};
 
-use crate::api::ManagerStatus;
-use crate::interface::Member;
 use crate::store::Store;
 
 /// Managers of one cluster. More cost every write more, and protect no better.
 pub(crate) const MAX_MANAGERS: usize = 15;
 
-/// The number among the Raft members of a node that has never been one before: of its id, so that a manager knows its
-/// own before it knows anything else.
-pub fn first_raft_id(node: NodeId) -> u64 {
-    let id = node.as_u128();
-    let folded = (id >> 64 ^ id) & u128::from(u64::MAX);
-    u64::try_from(folded).expect("masked to 64 bits").max(1)
-}
-
 /// `host:port` of every manager.
 pub(crate) fn addresses(store: &Store) -> BTreeMap<NodeId, String> {
     store.nodes().filter_map(|node| Some((node.id, node.manager_address.clone()?))).collect()
+}
+
+/// A manager that is a Raft member, is about to be, or was a moment ago.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    pub raft_id: u64,
+    pub node: NodeId,
+    /// `host:port`.
+    pub address: String,
+}
+
+/// What a manager is among the managers, as the leader sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ManagerStatus {
+    /// Has not the whole log yet, so it does not vote.
+    Joining,
+    Reachable,
+    Unreachable,
+    Leader,
+    /// Was demoted, and still has to be taken out.
+    Leaving,
 }
 
 /// The Raft membership as it is.
@@ -220,12 +231,5 @@ mod tests {
         check("1 2 +3", &[1, 2, 3], &[1, 2], &[], "nothing");
         check("1 2 +3", &[1, 2, 3], &[1, 3], &[], "Change(Promote(3))");
         check("1 2 3", &[], &[1, 2, 3], &[], "nothing");
-    }
-
-    #[test]
-    fn raft_ids_are_never_zero() {
-        assert_eq!(first_raft_id(NodeId::from_u128(0)), 1);
-        assert_eq!(first_raft_id(NodeId::from_u128(5 << 64 | 5)), 1);
-        assert_ne!(first_raft_id(NodeId::from_u128(1 << 64)), first_raft_id(NodeId::from_u128(2)));
     }
 }

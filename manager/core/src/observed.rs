@@ -1,0 +1,66 @@
+//! What the leader has observed in its term: which nodes are up, and what they report about their tasks, volumes and themselves.
+//!
+//! None of it is replicated. A new leader starts empty and learns it again from the agents. The leader writes this state; the
+//! scheduler, admission and the views read it.
+
+mod facts;
+pub(crate) mod fleet;
+mod observations;
+pub(crate) mod raft_membership;
+mod serving;
+pub(crate) mod volumes;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{CopyMoment, Departure, NodeId, Timestamp, Volume};
+
+use crate::store::Store;
+use facts::NodeFacts;
+use fleet::Fleet;
+pub(crate) use observations::{Observations, Observed, Seen};
+use serving::Serving;
+use volumes::Volumes;
+
+/// A leader ends a batch at least this often.
+pub(crate) const LOOK: Duration = Duration::from_millis(250);
+
+pub(crate) struct ObservedState {
+    /// The leader's Raft term.
+    pub term: u64,
+    /// When the leader was elected. Nothing older was observed.
+    pub since: Timestamp,
+    pub fleet: Fleet,
+    pub tasks: Observations,
+    pub serving: Serving,
+    pub volumes: Volumes,
+    pub facts: BTreeMap<NodeId, NodeFacts>,
+}
+
+impl ObservedState {
+    pub fn new(term: u64, store: &Store, now: Timestamp) -> Self {
+        Self {
+            term,
+            since: now,
+            fleet: Fleet::default(),
+            tasks: Observations::default(),
+            serving: Serving::default(),
+            volumes: Volumes::of(store),
+            facts: BTreeMap::new(),
+        }
+    }
+
+    /// Its tasks go where they can, and nothing new comes.
+    pub fn is_emptied(&self, node: NodeId) -> bool {
+        match self.fleet.departure(node) {
+            Some(Departure::Shutdown | Departure::Leave) => true,
+            Some(Departure::Restart) | None => false,
+        }
+    }
+
+    /// Of those whose nodes are there.
+    pub fn newest_copy(&self, volume: &Volume) -> Option<(CopyMoment, NodeId)> {
+        let copies = volume.kept_copies().filter(|(node, _)| self.fleet.session(*node).is_some());
+        copies.filter_map(|(node, id)| Some((self.volumes.copy_moment(volume, node, id)?, node))).max()
+    }
+}

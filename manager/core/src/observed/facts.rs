@@ -1,0 +1,100 @@
+//! What each node reported about itself: its certificate, state format, listening programs and encryption.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{
+    Certificate, ClusterEncryption, EncryptionReport, EngineDescription, HostPort, Node, NodeId, NodeRole,
+    NodeState, Timestamp,
+};
+
+use super::ObservedState;
+use crate::store::Store;
+
+/// How many peers without an encrypted session a message names.
+const MAX_OTHERS: usize = 3;
+
+/// What a node reported of itself since this manager leads, beside its tasks and volumes.
+#[derive(Default)]
+pub(crate) struct NodeFacts {
+    /// What it was told to be, on the session that is open.
+    pub told_role: Option<NodeRole>,
+    pub certificate: Option<Certificate>,
+    /// Newest format of the replicated state that its swarmd reads.
+    pub reads_format: Option<u32>,
+    /// Programs of its own that have ports there.
+    pub programs: BTreeMap<HostPort, String>,
+    pub encryption: Option<EncryptionReport>,
+    /// As it describes itself: not all of it may have been noted yet.
+    pub engine: Option<EngineDescription>,
+}
+
+impl ObservedState {
+    /// What listens on ready nodes.
+    pub fn programs(&self) -> impl Iterator<Item = (NodeId, HostPort, &str)> {
+        let ready = self.facts.iter().filter(|(node, _)| self.fleet.state(**node) == NodeState::Ready);
+        ready
+            .flat_map(|(node, facts)| facts.programs.iter().map(|(port, name)| (*node, *port, name.as_str())))
+    }
+
+    /// Which program of which ready node has a port, for the operator.
+    pub fn program_on(&self, port: HostPort, store: &Store) -> Option<String> {
+        let (node, program) = self.facts.iter().find_map(|(node, facts)| {
+            let program =
+                facts.programs.get(&port).filter(|_| self.fleet.state(*node) == NodeState::Ready)?;
+            Some((store.node(*node)?, program))
+        })?;
+        Some(format!("{program} on node {}", node.engine.hostname))
+    }
+
+    /// What is left of a node's certificate, if it should have been renewed by now.
+    pub fn certificate_ends(&self, node: NodeId, now: Timestamp) -> Option<Duration> {
+        self.facts.get(&node)?.certificate.as_ref()?.ends_soon(now)
+    }
+
+    pub fn has_certificate_of(&self, node: NodeId, root: &str) -> bool {
+        self.facts
+            .get(&node)
+            .is_some_and(|facts| facts.certificate.as_ref().is_some_and(|it| it.root == root))
+    }
+
+    /// `None`: it was not heard of.
+    pub fn reads_format(&self, node: NodeId) -> Option<u32> {
+        self.facts.get(&node)?.reads_format
+    }
+
+    /// Whether a node that was heard of reads only formats before the cluster's.
+    pub fn is_outdated(&self, node: NodeId, store: &Store) -> bool {
+        self.reads_format(node).is_some_and(|reads| reads < store.format())
+    }
+
+    /// One whose agent alone is gone has tasks that others speak to: it holds up the start.
+    pub fn unencrypted<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = (&'a Node, String)> {
+        let there = || store.nodes().filter(|node| self.fleet.may_serve(node.id));
+        let names: BTreeMap<u16, &str> =
+            there().map(|node| (node.index, node.engine.hostname.as_str())).collect();
+        there().filter_map(move |node| Some((&**node, self.why_unencrypted(node.id, &names, store)?)))
+    }
+
+    fn why_unencrypted(&self, node: NodeId, names: &BTreeMap<u16, &str>, store: &Store) -> Option<String> {
+        let report = self.facts.get(&node).and_then(|facts| facts.encryption.as_ref());
+        if let Some(failure) = report.and_then(|report| report.failure.as_ref()) {
+            return Some(format!("it cannot encrypt: {failure}"));
+        }
+        let cluster = store.cluster().filter(|it| it.encryption == ClusterEncryption::Starting)?;
+        let Some(in_clear) = report.and_then(|report| report.in_clear.as_ref()) else {
+            return Some("it has not begun yet".to_owned());
+        };
+        let others = in_clear.iter().filter_map(|index| names.get(index).copied());
+        let others: Vec<&str> = others.take(MAX_OTHERS).collect();
+        let port = cluster.data_port.0;
+        (!others.is_empty()).then(|| {
+            format!(
+                "it has no encrypted session with {} yet: UDP {} and {} have to pass between them",
+                others.join(", "),
+                port + 1,
+                port + 2
+            )
+        })
+    }
+}

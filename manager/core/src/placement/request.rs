@@ -1,0 +1,70 @@
+//! Turns a revision of a service into a request to the scheduler, and explains why a task has no node.
+
+use swarm_model::{HostPort, Network, NodeId, PortMode, Service, Task, TaskId};
+
+use super::PlanState;
+use crate::orchestrator;
+use crate::scheduler::reason::{Reason, Refused};
+use crate::scheduler::{PlacementRequest, Refusal};
+use crate::store::Store;
+
+impl PlanState {
+    /// Why a task has no node.
+    pub fn refusal_of(&self, task: &Task, store: &Store) -> Option<Reason> {
+        let service = store.service(task.service)?;
+        if !service.spec.mode.is_global() {
+            return self.refusal(service);
+        }
+        // Each of them has its own reason.
+        let ports = host_ports(service, task.revision);
+        let only = store.bound_node(service, task.revision, task.slot)?;
+        let refusal = self.scheduler.explain(&request(service, task.revision, &ports, Some(only), &[])?);
+        let refusal = Refusal { is_global: true, ..refusal };
+        if !refusal.excluded.is_empty() {
+            return Some(Refused::ByNodes(refusal).reason(&service.spec.name));
+        }
+        let mut networks = store.networks_of(service.revisions.get(&task.revision)?);
+        networks.find(|network| store.free_addresses(network) == 0).map(|it| Reason::of(no_address_in(it)))
+    }
+
+    /// What keeps such tasks from each node, now.
+    pub fn explain(&self, service: &Service, revision: u64, slot: u32, store: &Store) -> Option<Refusal> {
+        let ports = host_ports(service, revision);
+        let only = store.bound_node(service, revision, slot);
+        Some(self.scheduler.explain(&request(service, revision, &ports, only, &[])?))
+    }
+}
+
+/// `None`: that revision was forgotten.
+pub(crate) fn request<'a>(
+    service: &'a Service,
+    revision: u64,
+    host_ports: &'a [HostPort],
+    only: Option<NodeId>,
+    tasks: &'a [TaskId],
+) -> Option<PlacementRequest<'a>> {
+    let spec = service.revisions.get(&revision)?;
+    let task = &spec.task;
+    Some(PlacementRequest {
+        service: service.id,
+        revision,
+        placement: orchestrator::placement(service, revision)?,
+        reservations: task.reservations,
+        host_ports,
+        generic_resources: &task.container.generic_resources,
+        only,
+        is_global: (service.spec.mode.is_global() || spec.carrier().is_some()) && !service.spec.keeps_data(),
+        tasks,
+    })
+}
+
+/// The node's ports that a task of that revision holds.
+pub(crate) fn host_ports(service: &Service, revision: u64) -> Vec<HostPort> {
+    let ports = service.revisions.get(&revision).map_or(&[][..], |spec| &spec.ports);
+    let host = ports.iter().filter(|port| port.mode == PortMode::Host);
+    host.filter_map(|port| Some(HostPort { protocol: port.protocol, published: port.published? })).collect()
+}
+
+pub(crate) fn no_address_in(network: &Network) -> String {
+    format!("network {} has no free address; a new one with a larger --subnet has more", network.spec.name)
+}
