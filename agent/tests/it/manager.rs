@@ -188,7 +188,6 @@ impl Session {
     }
 }
 
-#[tonic::async_trait]
 impl Sessions for Service {
     type OpenStream = ReceiverStream<Result<wire::ManagerMessage, Status>>;
 
@@ -219,7 +218,6 @@ impl Sessions for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Images for Service {
     type PullStream = BoxStream<'static, Result<wire::PullImageProgress, Status>>;
     type PushStream = BoxStream<'static, Result<wire::PushImageProgress, Status>>;
@@ -303,7 +301,6 @@ impl Images for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Logs for Service {
     type SubscribeStream = BoxStream<'static, Result<wire::LogEntry, Status>>;
 

@@ -13,7 +13,6 @@ use super::sessions::calling_node;
 use crate::authority::{Admission, Candidate, Grant};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl CertificateAuthority for Operations {
     async fn get_root(&self, _: Request<v1::GetRootRequest>) -> Reply<v1::GetRootResponse> {
         let (root_certificate, root_certificates) = self.authority.roots().await?;

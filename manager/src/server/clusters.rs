@@ -15,7 +15,6 @@ use super::{Answers, Reply, answers, views};
 use crate::keys::{ParseUnlockKeyError, UnlockKey};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Clusters for Operations {
     async fn get(&self, _: Request<v1::GetClusterRequest>) -> Reply<v1::Cluster> {
         Ok(Response::new(views::cluster(&self.query(GetCluster).await?)))

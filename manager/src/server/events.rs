@@ -13,7 +13,6 @@ use tonic::{Request, Status};
 use super::{Answers, Reply, answers};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Events for Operations {
     type SubscribeStream = Answers<v1::Event>;
 

@@ -11,7 +11,6 @@ use super::callers::asked;
 use super::grpc_status::from_convert;
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Files for Operations {
     async fn create(&self, request: Request<v1::CreateFileRequest>) -> Reply<v1::FileObject> {
         let (by, request) = asked(request);

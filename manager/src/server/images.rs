@@ -53,7 +53,6 @@ impl ImageCalls {
     }
 }
 
-#[tonic::async_trait]
 impl Images for ImageCalls {
     type PullStream = Answers<v1::PullImageProgress>;
     type PushStream = Answers<v1::PushImageProgress>;

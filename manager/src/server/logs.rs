@@ -15,7 +15,6 @@ use crate::task_logs::{PublishError, Publisher, Target, Wanted};
 /// Entries on their way to one subscriber.
 const MAX_QUEUED: usize = 16;
 
-#[tonic::async_trait]
 impl LogService for Operations {
     type SubscribeStream = ReceiverStream<Result<v1::LogEntry, Status>>;
 

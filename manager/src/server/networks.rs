@@ -12,7 +12,6 @@ use super::Reply;
 use super::callers::asked;
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Networks for Operations {
     async fn create(&self, request: Request<v1::CreateNetworkRequest>) -> Reply<v1::Network> {
         let (by, request) = asked(request);

@@ -10,7 +10,6 @@ use super::grpc_status::from_convert;
 use super::{Reply, views};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Nodes for Operations {
     async fn list(&self, _: Request<v1::ListNodesRequest>) -> Reply<v1::ListNodesResponse> {
         let nodes = self.query(ListNodes).await?.iter().map(views::node).collect();

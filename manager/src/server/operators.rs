@@ -12,7 +12,6 @@ use super::Reply;
 use super::callers::asked;
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Operators for Operations {
     async fn invite(&self, request: Request<v1::InviteOperatorRequest>) -> Reply<v1::InviteOperatorResponse> {
         let (by, request) = asked(request);

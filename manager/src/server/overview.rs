@@ -44,7 +44,6 @@ impl OverviewCalls {
     }
 }
 
-#[tonic::async_trait]
 impl Overview for OverviewCalls {
     type WatchStream = Answers<v1::ClusterOverview>;
 

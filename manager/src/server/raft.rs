@@ -19,7 +19,6 @@ use crate::operations::Operations;
 /// A snapshot of the largest cluster: a million tasks at 1 KiB, and as much again.
 const MAX_RAFT_BYTES: usize = 2 << 30;
 
-#[tonic::async_trait]
 impl Raft for Operations {
     async fn send(&self, request: Request<Streaming<v1::RaftMessage>>) -> Reply<v1::RaftSummary> {
         let node = calling_node(&request)?;

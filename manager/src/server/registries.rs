@@ -15,7 +15,6 @@ use crate::images::{KnownRegistry, RegistryChange};
 use crate::operations::Operations;
 use crate::task_streams::Base;
 
-#[tonic::async_trait]
 impl Registries for Operations {
     async fn update(&self, request: Request<v1::UpdateRegistryRequest>) -> Reply<v1::Registry> {
         let (by, request) = asked(request);

@@ -12,7 +12,6 @@ use super::{Reply, views};
 use crate::images::AskRegistry;
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Services for Operations {
     async fn create(&self, request: Request<v1::CreateServiceRequest>) -> Reply<v1::CreateServiceResponse> {
         let (by, v1::CreateServiceRequest { spec, request_id }) = asked(request);

@@ -42,7 +42,6 @@ impl SessionCalls {
     }
 }
 
-#[tonic::async_trait]
 impl Sessions for SessionCalls {
     type OpenStream = Pin<Box<dyn Stream<Item = Result<v1::ManagerMessage, Status>> + Send>>;
 

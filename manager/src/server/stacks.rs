@@ -14,7 +14,6 @@ use super::{Reply, files, networks, services, volumes};
 use crate::images::AskRegistry;
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Stacks for Operations {
     async fn deploy(&self, request: Request<v1::DeployStackRequest>) -> Reply<v1::DeployStackResponse> {
         let (by, request) = asked(request);

@@ -35,7 +35,6 @@ pub struct TaskStreamCalls {
     pub forward: Forward,
 }
 
-#[tonic::async_trait]
 impl TaskStreams for TaskStreamCalls {
     type ExecStream = Answers<v1::FromTask>;
     type AttachStream = Answers<v1::FromTask>;

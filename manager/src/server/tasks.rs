@@ -8,7 +8,6 @@ use tonic::{Request, Response};
 use super::{Reply, views};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Tasks for Operations {
     async fn list(&self, request: Request<v1::ListTasksRequest>) -> Reply<v1::ListTasksResponse> {
         let v1::ListTasksRequest { service_id, node_id } = request.into_inner();

@@ -15,7 +15,6 @@ use super::grpc_status::from_convert;
 use super::{Reply, views};
 use crate::operations::Operations;
 
-#[tonic::async_trait]
 impl Volumes for Operations {
     async fn create(&self, request: Request<v1::CreateVolumeRequest>) -> Reply<v1::Volume> {
         let (by, request) = asked(request);

@@ -24,7 +24,6 @@ impl WatchCalls {
     }
 }
 
-#[tonic::async_trait]
 impl Watch for WatchCalls {
     type WatchStream = Answers<v1::WatchEvent>;
 

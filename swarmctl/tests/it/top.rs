@@ -33,7 +33,6 @@ fn overview() -> v1::ClusterOverview {
     v1::ClusterOverview { at: 1, verdict: "Two services need you".to_owned(), problems, ..Default::default() }
 }
 
-#[tonic::async_trait]
 impl Overview for Manager {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::ClusterOverview, Status>> + Send>>;
 

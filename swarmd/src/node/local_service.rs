@@ -146,7 +146,6 @@ impl LocalService {
     }
 }
 
-#[tonic::async_trait]
 impl Local for LocalService {
     async fn status(&self, _: Request<v1::LocalStatusRequest>) -> Result<Response<v1::LocalStatus>, Status> {
         Ok(self.answer().await)

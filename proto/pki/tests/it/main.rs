@@ -57,7 +57,6 @@ impl Door {
     }
 }
 
-#[tonic::async_trait]
 impl CertificateAuthority for Door {
     async fn get_root(
         &self,

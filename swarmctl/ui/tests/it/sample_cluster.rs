@@ -236,7 +236,6 @@ struct Made(Arc<watch::Receiver<v1::ClusterOverview>>);
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
 impl v1::overview_server::Overview for Made {
     type WatchStream = Answers<v1::ClusterOverview>;
 
@@ -335,7 +334,6 @@ fn history(name: &str) -> Vec<v1::Event> {
     ]
 }
 
-#[tonic::async_trait]
 impl v1::events_server::Events for Made {
     type SubscribeStream = Answers<v1::Event>;
 
@@ -359,7 +357,6 @@ impl v1::events_server::Events for Made {
     }
 }
 
-#[tonic::async_trait]
 impl v1::logs_server::Logs for Made {
     type SubscribeStream = Answers<v1::LogEntry>;
 
