@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use nix::sched::{CloneFlags, unshare};
 use swarm_agent::{Agent, LocalConfig, LocalExecutor, Managers, NetworkOptions, OpenLocalError};
@@ -163,17 +163,12 @@ fn ip(arguments: &str) {
     assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
 }
 
-/// The shim's program, built once by the tests' own cargo.
+/// The shim's program, which the workspace build puts beside the tests.
 fn shim() -> PathBuf {
-    static SHIM: OnceLock<PathBuf> = OnceLock::new();
-    SHIM.get_or_init(|| {
-        let build = ["build", "--quiet", "-p", "swarm-runtime", "--bin", "swarm-shim"];
-        let mut cargo = Command::new(env!("CARGO"));
-        assert!(cargo.args(build).status().unwrap().success(), "the shim cannot be built");
-        let deps = std::env::current_exe().unwrap().parent().unwrap().to_owned();
-        deps.parent().unwrap().join("swarm-shim")
-    })
-    .clone()
+    let test = std::env::current_exe().unwrap();
+    let shim = test.ancestors().nth(2).unwrap().join("swarm-shim");
+    assert!(shim.is_file(), "{} not found: run `cargo build --workspace --bins --tests`", shim.display());
+    shim
 }
 
 /// An image of the host's static busybox, in `content`.
