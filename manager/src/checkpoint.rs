@@ -18,9 +18,9 @@ use tracing::{info, warn};
 use database::{Database, SEGMENT_BYTES};
 pub use error::CheckpointError;
 
+use crate::durable_directories::{make_directory, sync_directory};
 use crate::error_text::chain;
 use crate::keys::DataKey;
-use crate::raft_log::disk::{make_directory, sync_directory};
 
 /// Directories of the copies, in the order in which they are opened and written.
 const COPIES: [&str; 2] = ["first", "second"];

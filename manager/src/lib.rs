@@ -23,6 +23,7 @@ pub mod keys;
 pub mod backup;
 mod force_new_cluster;
 
+mod durable_directories;
 mod error_text;
 
 pub use engine::is_lost;

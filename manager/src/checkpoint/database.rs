@@ -17,8 +17,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use swarm_manager_core::interface::{Checkpoint, CheckpointState, ObjectKey, StoredObject};
 
 use super::CheckpointError;
+use crate::durable_directories::{make_directory, sync_directory};
 use crate::keys::{DataKey, NAME_BYTES};
-use crate::raft_log::disk::{make_directory, sync_directory};
 
 /// Of sled's file. Values above a quarter go to files that sled never syncs; leaves hold about 16 of ours.
 pub const SEGMENT_BYTES: usize = 8 << 20;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use super::{DataKey, UnlockKey};
-use crate::raft_log::disk::{make_directory, sync_directory};
+use crate::durable_directories::{make_directory, sync_directory};
 
 const NAME: &str = "data.key";
 const FORMAT: u32 = 1;

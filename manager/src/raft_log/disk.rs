@@ -2,8 +2,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use crate::durable_directories::{make_directory, sync_directory};
 
 /// A directory of files.
 pub trait Disk: Send {
@@ -38,28 +40,6 @@ impl Directory {
         make_directory(path)?;
         Ok(Self(path.to_owned()))
     }
-}
-
-/// Makes a directory, and those above it, so that a power cut does not take them away again.
-pub fn make_directory(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        // Its maker may have been cut off before it was durable.
-        return path.parent().map_or(Ok(()), sync_directory);
-    }
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        make_directory(parent)?;
-    }
-    match fs::DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
-    path.parent().map_or(Ok(()), sync_directory)
-}
-
-/// Makes creations, renames and removals in a directory durable.
-pub fn sync_directory(path: &Path) -> io::Result<()> {
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    File::open(path)?.sync_all()
 }
 
 impl Disk for Directory {

@@ -5,7 +5,6 @@ use std::path::Path;
 
 /// Crates whose top-level modules still form a cycle. Remove a crate when its last cycle is gone.
 const CYCLIC: &[&str] = &[
-    "manager",
     "proto/model",
     "proto/pki",
     "runtime/build",
