@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::memory_budget::{Memory, Share};
-use crate::protocol::DATA_LIMIT_BYTES;
 
 /// Parts that share a piece of memory: few, so that a file with much air in it costs little.
 const GROUP: u64 = 16;
@@ -16,6 +15,8 @@ const MAP_BYTES: u64 = 150;
 
 /// Smallest part that is sent, or left out because it is the same.
 const UNIT_BYTES: u64 = 4096;
+/// Most bytes of a file in one piece: the largest part, and the largest piece that is sent.
+pub const DATA_LIMIT_BYTES: usize = 1 << 20;
 /// Most parts that a volume is seen as, which take some 300 MiB; beyond 64 GiB the parts get larger instead.
 const UNITS_LIMIT: u64 = 16 << 20;
 

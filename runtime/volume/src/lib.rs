@@ -18,7 +18,8 @@ mod progress;
 pub use progress::{Next, Progress, SHORT_ROUND, Stage, next, pause};
 
 mod receiver;
-pub use receiver::{Destination, ReceiveError, incoming_name, receive, remove_leftovers};
+pub use partial_copy::Destination;
+pub use receiver::{ReceiveError, incoming_name, receive, remove_leftovers};
 
 mod warm_copy;
 pub use warm_copy::{delete_copies, drop_copy, held_moment, hold, take_over};

@@ -22,7 +22,6 @@ use crate::attributes::Attributes;
 use crate::hashes::Hashing;
 use crate::memory_budget::Memory;
 use crate::protocol::HASHES_LIMIT;
-use crate::receiver::Destination;
 use crate::tree::{self, Kind};
 
 /// Between a volume's name and the number of its move.
@@ -36,6 +35,18 @@ const EARLIER: &str = "earlier";
 const PART_LIMIT_BYTES: u64 = 256 << 20;
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
+
+/// Where a copy is to be.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination<'a> {
+    /// The directory in which volumes are.
+    pub directory: &'a Path,
+    pub name: &'a str,
+    /// Of this move: until it is complete, the copy is called `NAME.incoming-ID`.
+    pub id: &'a str,
+    /// What must stay free on the disk.
+    pub keep_free_bytes: u64,
+}
 
 #[derive(Debug)]
 pub struct Incoming {

@@ -13,14 +13,12 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::attributes::Attributes;
-use crate::hashes::Hashing;
+use crate::hashes::{DATA_LIMIT_BYTES, Hashing};
 use crate::tree::Kind;
 
 pub const VERSION: u32 = 2;
 /// Largest value: a file with all the extended attributes that fit into it.
 const MESSAGE_LIMIT_BYTES: usize = 1 << 20;
-/// Most bytes of a file in one piece.
-pub const DATA_LIMIT_BYTES: usize = 1 << 20;
 /// Of parts, in one answer.
 pub const HASHES_LIMIT: usize = 32 << 10;
 /// Collected before it is written to the stream.

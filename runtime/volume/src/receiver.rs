@@ -2,24 +2,12 @@
 //! unbounded, and the disk keeps room for others.
 
 use std::io::{self, Read, Write};
-use std::path::Path;
 
-use crate::partial_copy::Incoming;
-use crate::protocol::{Answer, DATA_LIMIT_BYTES, Say, VERSION, Wire};
+use crate::hashes::DATA_LIMIT_BYTES;
+use crate::partial_copy::{Destination, Incoming};
+use crate::protocol::{Answer, Say, VERSION, Wire};
 
 pub use crate::partial_copy::{incoming_name, remove_leftovers};
-
-/// Where a copy is to be.
-#[derive(Debug, Clone, Copy)]
-pub struct Destination<'a> {
-    /// The directory in which volumes are.
-    pub directory: &'a Path,
-    pub name: &'a str,
-    /// Of this move: until it is complete, the copy is called `NAME.incoming-ID`.
-    pub id: &'a str,
-    /// What must stay free on the disk.
-    pub keep_free_bytes: u64,
-}
 
 /// Why there is no copy.
 #[derive(Debug, thiserror::Error)]

@@ -20,10 +20,10 @@ use rustix::io::Errno;
 
 use crate::attributes::Attributes;
 use crate::extents::{self, Extent};
-use crate::hashes::{Hashes, Hashing};
+use crate::hashes::{DATA_LIMIT_BYTES, Hashes, Hashing};
 use crate::memory_budget::Memory;
 use crate::progress::Progress;
-use crate::protocol::{Answer, DATA_LIMIT_BYTES, Moment, Say, VERSION, Wire};
+use crate::protocol::{Answer, Moment, Say, VERSION, Wire};
 use crate::renames::{self, Change};
 use crate::trace::{Since, Trace};
 use crate::tree::{self, Found, Id, Kind, Path, Time, Tree};

@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 use swarm_remove::remove_tree;
 
-use crate::hashes::Hashing;
-use crate::partial_copy::{Incoming, VOLUME, check_room, hash_parts, is_plain, make_directory};
-use crate::protocol::{Answer, DATA_LIMIT_BYTES, Moment, Say, VERSION, Wire};
-use crate::receiver::{Destination, ReceiveError, connection, data_of, has, is_question, take};
+use crate::hashes::{DATA_LIMIT_BYTES, Hashing};
+use crate::partial_copy::{Destination, Incoming, VOLUME, check_room, hash_parts, is_plain, make_directory};
+use crate::protocol::{Answer, Moment, Say, VERSION, Wire};
+use crate::receiver::{ReceiveError, connection, data_of, has, is_question, take};
 use crate::tree;
 
 /// Between a volume's name and the number of its copy, or of the copy that took its place.

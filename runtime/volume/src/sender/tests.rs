@@ -7,7 +7,8 @@ use std::os::unix::net::UnixStream;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::*;
-use crate::receiver::{Destination, receive};
+use crate::partial_copy::Destination;
+use crate::receiver::receive;
 
 /// What changed just now is looked at again in any case: here it was long ago.
 fn settle(sender: &mut Sender<UnixStream>) {
