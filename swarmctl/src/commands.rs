@@ -38,7 +38,6 @@ use crate::cli::{Cli, Command, ImageCommand, StackCommand, TopArgs};
 use crate::client::Client;
 use crate::context::{Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
-pub use exec::DetachKeys;
 
 /// Runs the command.
 ///

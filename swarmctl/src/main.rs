@@ -11,6 +11,7 @@ mod cli;
 mod client;
 mod commands;
 mod context;
+mod detach_keys;
 mod docker_habits;
 mod docker_login;
 mod failure;

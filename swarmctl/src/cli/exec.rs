@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::commands::DetachKeys;
+use crate::detach_keys::DetachKeys;
 use crate::output::Format;
 use crate::parse;
 

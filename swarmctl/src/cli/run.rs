@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::commands::DetachKeys;
+use crate::detach_keys::DetachKeys;
 use crate::flags::CreateFlags;
 use crate::parse;
 

@@ -1,7 +1,6 @@
 //! `exec` and `attach`: an operator at the input and output of a command in a task. `cp`, `stats` and `top` go the same way.
 
 pub mod copy;
-mod detach_keys;
 pub mod stats;
 mod terminal;
 
@@ -20,8 +19,8 @@ use tonic::Streaming;
 
 use crate::cli::{AttachArgs, ExecArgs};
 use crate::client::Client;
+use crate::detach_keys::DetachKeys;
 use crate::failure::{Code, Failure, Result};
-pub use detach_keys::DetachKeys;
 use terminal::{Raw, read_stdin, window_size};
 
 /// After so many interrupts nobody waits any more for a command that ignores them.

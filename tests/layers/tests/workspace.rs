@@ -8,7 +8,6 @@ const CYCLIC: &[&str] = &[
     "proto/model",
     "proto/pki",
     "runtime/build",
-    "swarmctl",
     "swarmctl/compose",
     "swarmctl/ui",
     "tests",
