@@ -3,7 +3,6 @@
 mod command;
 mod dependency_graph;
 mod events;
-mod layout;
 mod nodes;
 mod problems;
 mod services;
@@ -23,7 +22,6 @@ use crate::view::{View, link};
 pub use command::{command, copied};
 pub use dependency_graph::graph;
 pub use events::{changes, history};
-pub use layout::document;
 pub use nodes::{map, rows, spread, summed as summed_nodes};
 pub use problems::{Seen, problems, under_way};
 pub use services::services;

@@ -1,5 +1,6 @@
 //! The screens: what is shown, and in which order.
 
+mod layout;
 mod nodes;
 mod object;
 mod overview;
@@ -10,6 +11,7 @@ use maud::{Markup, html};
 
 use crate::parts::{Live, Mark, verdict};
 
+pub use layout::document;
 pub use nodes::nodes;
 pub use object::{empty_logs, object};
 pub use overview::{FirstSteps, now};

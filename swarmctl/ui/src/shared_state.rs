@@ -10,9 +10,9 @@ use swarm_proto::v1::ObjectKind;
 use tokio::sync::oneshot;
 
 use crate::cluster_watch::{Cluster, Known, Untold};
-use crate::parts::{Live, Look, Rights, Seen, document};
+use crate::parts::{Live, Look, Rights, Seen};
 use crate::run_command::Runner;
-use crate::screens::{FirstSteps, Screen, found, nodes, now, object, stack};
+use crate::screens::{FirstSteps, Screen, document, found, nodes, now, object, stack};
 use crate::text::Clock;
 use crate::view::{Place, View};
 

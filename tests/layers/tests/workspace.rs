@@ -9,7 +9,6 @@ const CYCLIC: &[&str] = &[
     "proto/pki",
     "runtime/build",
     "swarmctl/compose",
-    "swarmctl/ui",
     "tests",
     "tests/sim",
 ];

@@ -2,9 +2,9 @@
 
 use maud::{DOCTYPE, Markup, html};
 
-use super::{Live, Mark};
+use super::Screen;
 use crate::cluster_watch::Known;
-use crate::screens::Screen;
+use crate::parts::{Live, Mark};
 use crate::text::Clock;
 
 const TICK: &str = "M2 9l4 4 8-10' fill='none' stroke='%230a8ca8' stroke-width='3";
