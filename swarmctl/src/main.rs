@@ -23,6 +23,9 @@ mod progress;
 mod prompt;
 mod whole_file;
 
+#[cfg(test)]
+mod interface_tests;
+
 use std::process::ExitCode;
 
 use clap::Parser;

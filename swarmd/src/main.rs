@@ -17,6 +17,9 @@ mod oci_runtime_cli;
 mod run_container;
 mod systemd;
 
+#[cfg(test)]
+mod interface_tests;
+
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;

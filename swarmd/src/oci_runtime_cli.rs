@@ -20,7 +20,7 @@ const NAME: &str = "swarm-runtime";
 /// Run containers by the OCI runtime specification
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
-struct Cli {
+pub struct Cli {
     /// Where containers are kept
     #[arg(long, value_name = "DIR", default_value = "/run/swarm-runtime")]
     root: PathBuf,

@@ -1,6 +1,7 @@
 //! What `swarmctl` does without a cluster.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod exit_codes;
 mod top;
 
 use std::fs;

@@ -13,6 +13,7 @@ mod health;
 mod identity;
 mod images;
 mod inside;
+mod interface;
 mod limits;
 mod main_job;
 mod managers;
