@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use swarm_compose::{Files, Form, Project, Request, open};
@@ -30,6 +31,30 @@ fn cases(text: &str) -> impl Iterator<Item = (&str, &str, Folder, &str)> {
         });
         (name.trim(), arguments, Folder(files.collect()), expected)
     })
+}
+
+/// Writes the applications that need no arguments below `directory`. Returns the `compose.yaml` of each.
+pub fn write_all(directory: &Path) -> Vec<PathBuf> {
+    let texts = [
+        include_str!("../data/files.txt"),
+        include_str!("../data/keys.txt"),
+        include_str!("../data/more.txt"),
+        include_str!("../data/wrong.txt"),
+    ];
+    let mut written = Vec::new();
+    for (number, (name, arguments, files, _)) in texts.into_iter().flat_map(cases).enumerate() {
+        if !arguments.trim().is_empty() || !files.0.contains_key("/app/compose.yaml") {
+            continue;
+        }
+        let root = directory.join(format!("{number}-{}", name.replace(|c: char| !c.is_alphanumeric(), "-")));
+        for (path, text) in &files.0 {
+            let path = root.join(path.trim_start_matches('/'));
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        written.push(root.join("app/compose.yaml"));
+    }
+    written
 }
 
 fn check(text: &str) {

@@ -1,59 +1,112 @@
-//! Real applications: the model is the one that Docker Compose prints, and what it refuses is refused.
+//! Compares the model of Compose files with the one that Docker Compose prints. Both must also refuse the same files.
 //!
-//! `COMPOSE_FILES` names a folder with applications, by default one beside the project; `DOCKER_COMPOSE` the program (the package
-//! `compose-go` of PyPI has it). Its answers are kept under `target`, as it takes a tenth of a second for each.
+//! The files are the repository's own and the outside data in `compose` below `SWARM_SHARED`; `COMPOSE_FILES` names another
+//! directory. `tools/setup` installs Compose under `target/tools`; `DOCKER_COMPOSE` names another program.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 
 use serde_json::Value;
 use swarm_compose::cluster::{Local, Permissions, Stack};
 use swarm_compose::{Form, Request, Variables, open};
+use swarm_test_support::{Missing, run_bounded, shared_data, skip};
 
 use crate::Disk;
 
+/// Cases in which Compose's JSON is not its own model, with the difference. Their YAML is the same as ours.
+const JSON_DEFECTS: [(&str, &str); 3] = [
+    // It prints Go's field names.
+    ("all-about-a-service", ".services.all.blkio_config.device_read_bps[0].Path is missing"),
+    // It cannot print SSH keys.
+    ("how-it-is-built", "accepted, but Compose says: json: error calling MarshalJSON for type types.SSHKey"),
+    // It omits the top-level models.
+    ("models-and-providers", ".models is too much"),
+];
+
+#[test]
+fn the_repository_s_files_have_compose_s_model() {
+    let Some(program) = program() else { return };
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = vec![repository().join("deploy/examples/shop/compose.yaml")];
+    files.extend(crate::cases::write_all(directory.path()));
+    let outcome = compare_all(&files, |file, variables, form| ask(&program, file, variables, form));
+    let differences = &outcome.differences;
+    assert_eq!(differences.len(), JSON_DEFECTS.len(), "{}", differences.join("\n"));
+    for (found, (case, known)) in differences.iter().zip(JSON_DEFECTS) {
+        assert!(found.contains(&format!("{case}/app/compose.yaml as json: {known}")), "{found}");
+    }
+    // Nearly half of the files are invalid on purpose.
+    assert!(
+        files.len() >= 79 && outcome.accepted >= 70,
+        "{} runs of {} files",
+        outcome.accepted,
+        files.len()
+    );
+}
+
 #[test]
 fn the_model_of_real_applications_is_compose_s() {
-    let folder = folder();
-    let program = std::env::var("DOCKER_COMPOSE").unwrap_or("docker-compose".to_owned());
-    let (mut files, mut cases) = (Vec::new(), Vec::new());
-    collect(&folder, &mut files);
+    let Some(files) = real_applications() else { return };
+    let Some(program) = program() else { return };
+    let Outcome { accepted, differences } =
+        compare_all(&files, |file, variables, form| ask_cached(&program, file, variables, form));
+    assert!(differences.is_empty(), "{} runs differ:\n{}", differences.len(), differences.join("\n"));
+    // Each file has two runs. A Compose that refuses everything must not pass as agreement.
+    assert!(accepted >= files.len(), "Compose accepted only {accepted} runs of {} files", files.len());
+}
+
+/// What Compose prints, or its error.
+type Answer = Result<String, String>;
+
+struct Outcome {
+    /// How many runs Compose accepted.
+    accepted: usize,
+    differences: Vec<String>,
+}
+
+/// Compares each file twice: without variables as YAML, and with all of them as JSON.
+fn compare_all(files: &[PathBuf], ask: impl Fn(&Path, &Variables, Form) -> Answer + Sync) -> Outcome {
+    let mut runs = Vec::new();
     for file in files {
-        let text = std::fs::read_to_string(&file).unwrap();
-        cases.push((file.clone(), Variables::new(), Form::Yaml));
-        cases.push((file, variables(&text), Form::Json));
+        runs.push((file, Variables::new(), Form::Yaml));
+        runs.push((file, variables(&std::fs::read_to_string(file).unwrap()), Form::Json));
     }
-    let version = Command::new(&program).arg("version").output();
-    if cases.is_empty() || version.is_err() {
-        eprintln!("left out: there is no {program} or nothing in {}", folder.display());
-        return;
-    }
-    let (open, different) = (Mutex::new(cases.iter()), Mutex::new(BTreeMap::new()));
+    let count = runs.len();
+    let (open, results) = (Mutex::new(runs.into_iter()), Mutex::new(BTreeMap::new()));
+    let next = || open.lock().unwrap().next();
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                while let Some((file, variables, form)) = { open.lock().unwrap().next() } {
-                    if let Some(difference) = compare(&program, file, variables, *form) {
-                        different.lock().unwrap().insert((file, variables.len()), difference);
-                    }
+                while let Some((file, mut variables, form)) = next() {
+                    variables.insert("HOME".to_owned(), "/home/somebody".to_owned());
+                    let theirs = ask(file, &variables, form);
+                    let result = (theirs.is_ok(), compare(file, variables, form, theirs));
+                    results
+                        .lock()
+                        .unwrap()
+                        .insert(format!("{} as {}", file.display(), format_name(form)), result);
                 }
             });
         }
     });
-    let different = different.into_inner().unwrap();
-    let lines: Vec<_> =
-        different.iter().map(|((file, _), difference)| format!("{}: {difference}", file.display())).collect();
-    assert!(different.is_empty(), "{} of {} differ:\n{}", different.len(), cases.len(), lines.join("\n"));
+    let results = results.into_inner().unwrap();
+    assert_eq!(results.len(), count);
+    let differences: Vec<_> = results
+        .iter()
+        .filter_map(|(run, (_, difference))| Some(format!("{run}: {}", difference.as_ref()?)))
+        .collect();
+    let accepted = results.values().filter(|(accepted, _)| *accepted).count();
+    println!("{} files, {count} runs, {accepted} accepted by Compose", files.len());
+    Outcome { accepted, differences }
 }
 
 /// Of those that Compose accepts, one in twenty may need a change; each error has a line and a way out.
 #[test]
 fn nearly_all_real_applications_run_on_a_cluster_as_they_are() {
-    let mut files = Vec::new();
-    collect(&folder(), &mut files);
+    let Some(files) = real_applications() else { return };
     let (mut accepted, mut refused) = (0, Vec::new());
     for file in files {
         let variables = variables(&std::fs::read_to_string(&file).unwrap());
@@ -66,6 +119,7 @@ fn nearly_all_real_applications_run_on_a_cluster_as_they_are() {
             }
         }
     }
+    assert!(accepted > 0, "no application was accepted");
     assert!(refused.len() * 20 <= accepted, "{} of {accepted}:\n{}", refused.len(), refused.join("\n"));
 }
 
@@ -77,10 +131,30 @@ fn look(path: &str, _: bool) -> Local {
     }
 }
 
-/// Where the applications are.
-fn folder() -> PathBuf {
-    let given = std::env::var_os("COMPOSE_FILES").map(PathBuf::from);
-    given.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/compose"))
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}
+
+/// Docker Compose. Reports a skip if it is not installed.
+fn program() -> Option<PathBuf> {
+    if let Some(given) = std::env::var_os("DOCKER_COMPOSE") {
+        return Some(given.into());
+    }
+    let installed = repository().join("target/tools/compose/bin/docker-compose");
+    if !installed.is_file() {
+        skip(Missing::Program, "Docker Compose not found; tools/test installs it, or set DOCKER_COMPOSE");
+        return None;
+    }
+    Some(installed)
+}
+
+/// The outside data's files, at least one. Reports a skip if the data is absent.
+fn real_applications() -> Option<Vec<PathBuf>> {
+    let folder = std::env::var_os("COMPOSE_FILES").map(PathBuf::from).or_else(|| shared_data("compose"))?;
+    let mut files = Vec::new();
+    collect(&folder, &mut files);
+    assert!(!files.is_empty(), "no Compose file in {}", folder.display());
+    Some(files)
 }
 
 fn request(file: &Path, variables: Variables) -> Request {
@@ -89,7 +163,7 @@ fn request(file: &Path, variables: Variables) -> Request {
 }
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten() {
+    for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             collect(&path, files);
@@ -111,11 +185,8 @@ fn variables(text: &str) -> Variables {
     names.map(|name| (name.to_owned(), "1234".to_owned())).collect()
 }
 
-fn compare(program: &str, file: &Path, variables: &Variables, form: Form) -> Option<String> {
-    let mut variables = variables.clone();
-    variables.insert("HOME".to_owned(), "/home/somebody".to_owned());
-    let ours = open(&request(file, variables.clone()), &Disk).and_then(|project| project.print(form));
-    let theirs = answer(program, file, &variables, form);
+fn compare(file: &Path, variables: Variables, form: Form, theirs: Answer) -> Option<String> {
+    let ours = open(&request(file, variables), &Disk).and_then(|project| project.print(form));
     let parse = |text: &str| -> Value {
         match form {
             Form::Json => serde_json::from_str(text).unwrap(),
@@ -132,21 +203,31 @@ fn compare(program: &str, file: &Path, variables: &Variables, form: Form) -> Opt
     }
 }
 
-fn answer(program: &str, file: &Path, variables: &Variables, form: Form) -> Result<String, String> {
-    let text = std::fs::read(file).unwrap();
+fn format_name(form: Form) -> &'static str {
+    if form == Form::Json { "json" } else { "yaml" }
+}
+
+fn ask(program: &Path, file: &Path, variables: &Variables, form: Form) -> Answer {
+    let mut command = Command::new(program);
+    command.arg("-f").arg(file).args(["config", "--format", format_name(form)]);
+    command.env_clear().envs(variables).current_dir(file.parent().unwrap());
+    let output = run_bounded(&mut command).unwrap_or_else(|error| panic!("{}: {error}", program.display()));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    assert!(output.status.code().is_some(), "Compose was killed: {}", output.status);
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+/// Keeps the answers under `target`. Only for outside data: the key does not cover the files that `file` refers to.
+fn ask_cached(program: &Path, file: &Path, variables: &Variables, form: Form) -> Answer {
+    let version = program.metadata().ok().map(|found| (found.len(), found.modified().unwrap()));
     let mut hash = DefaultHasher::new();
-    (program, file, text, variables, form == Form::Json).hash(&mut hash);
+    (program, version, file, std::fs::read(file).unwrap(), variables, form == Form::Json).hash(&mut hash);
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("docker-compose");
     let kept = folder.join(format!("{:016x}.json", hash.finish()));
-    if let Ok(kept) = std::fs::read(&kept) {
-        return serde_json::from_slice(&kept).unwrap();
+    if let Some(answer) = std::fs::read(&kept).ok().and_then(|kept| serde_json::from_slice(&kept).ok()) {
+        return answer;
     }
-    let format = if form == Form::Json { "json" } else { "yaml" };
-    let mut command = Command::new(program);
-    command.arg("-f").arg(file).args(["config", "--format", format]).stdin(Stdio::null());
-    let output = command.env_clear().envs(variables).current_dir(file.parent().unwrap()).output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let answer = if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) };
+    let answer = ask(program, file, variables, form);
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(kept, serde_json::to_vec(&answer).unwrap()).unwrap();
     answer
