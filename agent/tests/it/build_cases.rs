@@ -1,107 +1,203 @@
-//! Builds of other builders' own tests, with the files that came out there. They are no part of this repository: `SWARM_SHARED` says
-//! where they are, or they lie beside it in `shared`.
+//! Builds from the test suites of BuildKit and Buildah, compared with their expected results.
+//!
+//! The cases are outside data, in `build/cases` below `SWARM_SHARED`. `SWARM_BUILD_CASE` selects one by name.
+
+mod derived;
+mod tree;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use swarm_agent::{BuildError, BuildRequest};
 use swarm_build::{Answer, Context, Ignore};
-use swarm_image::Digest;
 use swarm_model::ImageRef;
+use swarm_test_support::shared_data;
 use tempfile::TempDir;
 
+use self::tree::Tree;
 use crate::builds::{Builder, Built, with_builder};
 use crate::host::rich_image;
 
-/// Builds that come out otherwise, and why: docs/building.md tells operators.
-const DIFFERENT: &[(&str, &str)] = &[
+/// Cases that differ from their expected result, with the exact difference. Any other result fails, also the expected one.
+const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
+    // Exceptions with wildcards reach into excluded directories, as in Docker 23 and later.
+    ("copy-integration1", "the build succeeded"),
     (
-        "copy-integration1",
-        "exceptions with wildcards reach into excluded directories, as in Docker 23 and later",
+        "dockerignore-exceptions-weirdness-1",
+        "newdir/subdir is unexpected; newdir/subdir/sub1.txt is unexpected",
     ),
-    ("dockerignore-exceptions-weirdness-1", "as above"),
-    ("MountTmpfs", "nothing is left of a directory that was only mounted on, as in Docker 23 and later"),
-    ("DefaultPathEnvOnWindows", "there are no nodes with Windows"),
-    ("shell-test", "its image has a bash"),
-    ("WorkdirUser", "its image has another adduser"),
-    // These end as they did with Docker's builder: their files are not all as in the tests that they are from.
-    ("mount-targets-new", "it copies a program that is not there"),
-    ("mount-targets-old", "as above"),
-    ("replace-directory-with-symlink-subdir", "a directory does not take the place of a file"),
-    ("replace-symlink-with-directory-subdir", "nor a file that of a directory"),
-    ("WildcardRenameCache-2", "its file was not renamed"),
+    // A mount point leaves no directory, as in Docker 23 and later.
+    ("MountTmpfs", "mytmp is missing"),
+    // A defect: `--parents` gives a parent directory the default mode. BuildKit copies the mode of the source's directory.
+    ("copy--parents-limit-parent-directories", "parents/y is dir 755 (0, 0), not dir 775 (0, 0)"),
+    // The test's base image is a busybox: it has no Windows user, no bash, and a simpler adduser.
+    (
+        "DefaultPathEnvOnWindows",
+        "Dockerfile: line 4: [2/2] RUN echo %PATH% > env_path.txt: user \"ContainerAdministrator\": \
+         the image's /etc/passwd has no user \"ContainerAdministrator\"",
+    ),
+    (
+        "shell-test",
+        r#"Dockerfile: line 3: [2/2] RUN env: command not found: "/bin/bash" does not exist in the image"#,
+    ),
+    (
+        "WorkdirUser",
+        "etc/group is file 755 (0, 0), not file 644 (0, 0); etc/passwd is file 755 (0, 0), not file 644 (0, 0); \
+         home/user is missing",
+    ),
+    // The rest end as they do with Docker's builder, because their contexts are incomplete. These lack a compiled program.
+    ("mount-targets-new", NO_PROGRAM),
+    ("mount-targets-old", NO_PROGRAM),
+    // These have a regular file in place of a symbolic link.
+    (
+        "replace-directory-with-symlink-subdir",
+        "Dockerfile: line 3: [2/2] COPY tree2/ /tree/: /maybe-directory: cannot copy to non-directory",
+    ),
+    (
+        "replace-symlink-with-directory-subdir",
+        "Dockerfile: line 3: [2/2] COPY tree1/ /tree/: /maybe-directory: there is a directory of that name at the target",
+    ),
+    // Its file was not renamed after the first build.
+    ("WildcardRenameCache-2", "the build succeeded"),
 ];
+
+const NO_PROGRAM: &str = r#"Dockerfile: line 4: [builder 2/4] COPY true /true/: "true": not found; is it excluded by .dockerignore?"#;
+
+/// A part of the error, for cases that must fail and do not say how.
+const ERRORS: &[(&str, &str)] = &[
+    // The mount is refused before its source could lead out of the cache.
+    ("CacheMountSourceEscape", "line 9: source= of a cache needs from="),
+    ("DockerignoreInvalid", r#"illegal exclusion pattern: "!""#),
+    ("HistoryError", r#"line 3: [1/1] COPY notexist /foo: "notexist": not found"#),
+];
+
+/// What a case was compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Check {
+    RecordedTree,
+    DerivedTree,
+    /// The contents of the files that the case names.
+    NamedFiles,
+    Error,
+    KnownDifference,
+}
 
 #[test]
 fn what_other_builders_build_comes_out_the_same() {
-    let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared");
-    let cases = std::env::var_os("SWARM_SHARED").map_or_else(beside, PathBuf::from).join("build/cases");
-    if !cases.is_dir() {
-        return eprintln!("left out: there is no {}", cases.display());
-    }
+    let Some(cases) = shared_data("build/cases") else { return };
     let entries = |folder: &str| fs::read_dir(cases.join(folder)).unwrap().map(|entry| entry.unwrap().path());
     let mut all: Vec<PathBuf> = entries("buildkit").chain(entries("buildah")).collect();
-    let only = std::env::var("SWARM_BUILD_CASE").unwrap_or_default();
-    all.retain(|case| case.ends_with(&only) || only.is_empty());
-    // Those with numbers use what the one before left.
+    let only = std::env::var("SWARM_BUILD_CASE").ok();
+    all.retain(|case| only.as_ref().is_none_or(|only| case.ends_with(only)));
+    assert!(!all.is_empty(), "no case matches {only:?}");
+    // A numbered case uses the cache of the one before it.
     all.sort();
     with_builder(|builder| async move {
         let base = rich_image(&builder.host.content());
-        let (mut wrong, mut compared) = (Vec::new(), 0);
+        let (mut wrong, mut counts) = (Vec::new(), BTreeMap::<Check, usize>::new());
         for case in &all {
-            let name = case.file_name().unwrap().to_string_lossy();
-            compared += 1;
-            if let Err(difference) = compare(&builder, &base, case).await
-                && !DIFFERENT.iter().any(|(known, _)| *known == name)
-            {
-                wrong.push(format!("{name}: {difference}"));
+            let name = case.file_name().unwrap().to_str().unwrap();
+            match check(&builder, &base, case, name).await {
+                Ok(checks) => checks.into_iter().for_each(|check| *counts.entry(check).or_default() += 1),
+                Err(difference) => wrong.push(format!("{name}: {difference}")),
             }
         }
-        assert!(wrong.is_empty(), "{} of {compared}:\n{}", wrong.len(), wrong.join("\n"));
-        println!("{compared} builds came out the same, but for {}", DIFFERENT.len());
+        assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), all.len(), wrong.join("\n"));
+        println!("{} cases: {counts:?}", all.len());
+        if only.is_none() {
+            assert_eq!(counts[&Check::KnownDifference], KNOWN_DIFFERENCES.len());
+            assert_eq!(counts[&Check::DerivedTree], derived::COUNT);
+            // The outside data may grow.
+            for (check, least) in [(Check::RecordedTree, 58), (Check::NamedFiles, 12), (Check::Error, 20)] {
+                assert!(counts[&check] >= least, "fewer than {least} of {check:?}: {counts:?}");
+            }
+        }
     });
 }
 
-async fn compare(builder: &Builder, base: &ImageRef, case: &Path) -> Result<(), String> {
-    let expected: Value = serde_json::from_str(&fs::read_to_string(case.join("case.json")).unwrap()).unwrap();
+/// Builds a case. Returns the checks that it passed, at least one, or how it differs.
+async fn check(builder: &Builder, base: &ImageRef, case: &Path, name: &str) -> Result<Vec<Check>, String> {
+    let expected = read_json(&case.join("case.json")).unwrap();
     let context = tempfile::tempdir().unwrap();
-    let messages = expected["error_contains"].as_array().unwrap().iter().filter_map(Value::as_str);
     let (built, events) = match request(builder, base, case, &expected, &context) {
         Ok(request) => builder.try_build(request).await,
         Err(error) => (Err(BuildError::Image(error.to_string())), Vec::new()),
     };
-    let archive = match (built, expected["outcome"] == "failure") {
-        (Ok(archive), false) => archive,
-        (Ok(archive), true) => {
-            fs::remove_file(archive).unwrap();
-            return Err("it should have failed".to_owned());
-        }
-        (Err(error), false) => return Err(error.to_string()),
-        (Err(error), true) => {
-            let text = error.to_string();
-            let missing: Vec<&str> = messages.filter(|message| !text.contains(message)).collect();
-            return if missing.is_empty() { Ok(()) } else { Err(format!("{text}, not {missing:?}")) };
-        }
+    let built = built.map(|archive| builder.read(&archive, events)).map_err(|error| error.to_string());
+    let compared = match (&built, expected["outcome"] == "failure") {
+        (Ok(built), false) => compare_files(built, case, &expected),
+        (Ok(_), true) => Err("the build succeeded".to_owned()),
+        (Err(error), false) => Err(error.clone()),
+        (Err(error), true) => compare_error(error, name, &expected),
     };
-    let built = builder.read(&archive, events);
-    for (path, content) in expected["files"].as_object().unwrap() {
+    let (mut checks, mut differences) = match compared {
+        Ok(checks) => (checks, Vec::new()),
+        Err(difference) => (Vec::new(), vec![difference]),
+    };
+    if let (Ok(built), Some(derived)) = (&built, derived::expected(name, context.path())) {
+        differences.extend(derived.differences(built));
+        checks.push(Check::DerivedTree);
+    }
+    match (no_differences(&differences), lookup(KNOWN_DIFFERENCES, name)) {
+        (result, None) => result?,
+        (Err(difference), Some(known)) if difference == known => checks.push(Check::KnownDifference),
+        (Err(difference), Some(known)) => return Err(format!("{difference:?}, not the known {known:?}")),
+        (Ok(()), Some(_)) => return Err("no longer differs; remove it from KNOWN_DIFFERENCES".to_owned()),
+    }
+    if checks.is_empty() {
+        return Err("nothing was compared; add its expected result to derived.rs".to_owned());
+    }
+    Ok(checks)
+}
+
+fn compare_error(error: &str, name: &str, expected: &Value) -> Result<Vec<Check>, String> {
+    let line = expected["fails_at_line"].as_u64().map(|line| format!("line {line}: "));
+    let mut parts = texts(&expected["error_contains"]);
+    parts.extend(line.as_deref().into_iter().chain(lookup(ERRORS, name)));
+    if parts.is_empty() {
+        return Err(format!("{error}: the case names no error; add one to ERRORS"));
+    }
+    parts.retain(|part| !error.contains(part));
+    if parts.is_empty() { Ok(vec![Check::Error]) } else { Err(format!("{error}, without {parts:?}")) }
+}
+
+fn compare_files(built: &Built, case: &Path, expected: &Value) -> Result<Vec<Check>, String> {
+    let mut checks = Vec::new();
+    let files = expected["files"].as_object().unwrap();
+    for (path, content) in files {
         let found = fs::read(built.path(path)).map_err(|error| format!("{path}: {error}"))?;
         if content.as_str().unwrap().as_bytes() != found {
             return Err(format!("{path} holds {:?}, not {content}", String::from_utf8_lossy(&found)));
         }
     }
-    // The builder whose trees were recorded was too old for some cases: of those, what they assert counts.
-    let recorded = fs::read_to_string(case.join("recorded.json")).unwrap_or_default();
-    if serde_json::from_str::<Value>(&recorded).is_ok_and(|recorded| recorded["agrees"] == false) {
-        return Ok(());
+    checks.extend((!files.is_empty()).then_some(Check::NamedFiles));
+    // The recorded tree does not count where the reference builder contradicts the case.
+    let agrees = read_json(&case.join("recorded.json")).is_none_or(|recorded| recorded["agrees"] != false);
+    if let Some(tree) = read_json(&case.join("tree.json")).filter(|_| agrees) {
+        no_differences(&Tree::recorded(&tree, &texts(&expected["present"])).differences(built))?;
+        checks.push(Check::RecordedTree);
     }
-    match fs::read_to_string(case.join("tree.json")) {
-        Ok(tree) => same_tree(&built, &serde_json::from_str(&tree).unwrap(), &expected["present"]),
-        Err(_) => Ok(()),
-    }
+    Ok(checks)
+}
+
+fn no_differences(differences: &[String]) -> Result<(), String> {
+    if differences.is_empty() { Ok(()) } else { Err(differences.join("; ")) }
+}
+
+fn lookup(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
+    table.iter().find(|(case, _)| *case == name).map(|(_, text)| *text)
+}
+
+fn texts(array: &Value) -> Vec<&str> {
+    array.as_array().unwrap().iter().map(|text| text.as_str().unwrap()).collect()
+}
+
+/// `None` if the file does not exist.
+fn read_json(path: &Path) -> Option<Value> {
+    path.exists().then(|| serde_json::from_slice(&fs::read(path).unwrap()).unwrap())
 }
 
 fn request(
@@ -172,58 +268,6 @@ fn copy(from: &Path, to: &Path, below: &str, ignore: &Ignore, modes: [u32; 2]) {
             let is_program = source.metadata().unwrap().mode() & 0o100 != 0;
             let mode = modes[1] | if is_program { 0o111 } else { 0 };
             fs::set_permissions(&target, fs::Permissions::from_mode(mode)).unwrap();
-        }
-    }
-}
-
-/// `any`: files with whatever came out.
-fn same_tree(built: &Built, expected: &Value, any: &Value) -> Result<(), String> {
-    let mut found = BTreeMap::new();
-    // The base's own files were not recorded, but for those that were written again.
-    for layer in &built.layers[usize::from(built.has_base())..] {
-        add_layer(layer, Path::new(""), &mut found);
-    }
-    let expected = expected.as_object().unwrap();
-    let mut differences = Vec::new();
-    for (path, entry) in expected {
-        let mode = u32::from_str_radix(entry[1].as_str().unwrap(), 8).unwrap() & 0o7777;
-        let entry = json!([entry[0], format!("{mode:o}"), entry[2], entry[3], entry[4]]);
-        match found.remove(path) {
-            Some(own) if own == entry => {}
-            Some(_) if any.as_array().unwrap().contains(&json!(path)) => {}
-            Some(own) => differences.push(format!("{path} is {own}, not {entry}")),
-            None => differences.push(format!("{path} is missing")),
-        }
-    }
-    // Directories of the base are in later layers only because something was put in them.
-    found.retain(|path, _| !(built.has_base() && built.layers[0].join(path).is_dir()));
-    differences.extend(found.keys().map(|path| format!("{path} is too much")));
-    if differences.is_empty() { Ok(()) } else { Err(differences.join("; ")) }
-}
-
-fn add_layer(layer: &Path, below: &Path, found: &mut BTreeMap<String, Value>) {
-    for entry in fs::read_dir(layer.join(below)).unwrap().map(Result::unwrap) {
-        let path = below.join(entry.file_name());
-        let metadata = entry.path().symlink_metadata().unwrap();
-        let key = path.to_str().unwrap().to_owned();
-        let under = format!("{key}/");
-        if metadata.file_type().is_char_device() && metadata.rdev() == 0 {
-            found.retain(|path, _| *path != key && !path.starts_with(&under));
-            continue;
-        }
-        let (kind, content) = if metadata.is_dir() {
-            ("dir", String::new())
-        } else if metadata.is_symlink() {
-            found.retain(|path, _| !path.starts_with(&under));
-            ("link", fs::read_link(entry.path()).unwrap().to_str().unwrap().to_owned())
-        } else {
-            found.retain(|path, _| !path.starts_with(&under));
-            ("file", Digest::of(&fs::read(entry.path()).unwrap()).hex())
-        };
-        let mode = format!("{:o}", metadata.mode() & 0o7777);
-        found.insert(key, json!([kind, mode, metadata.uid(), metadata.gid(), content]));
-        if metadata.is_dir() {
-            add_layer(layer, &path, found);
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct Builder {
 /// An image that was built, unpacked.
 pub struct Built {
     image: ImageManifest,
+    /// The configuration blob.
+    pub config: serde_json::Value,
     pub layers: Vec<PathBuf>,
     events: Vec<BuildEvent>,
 }
@@ -82,7 +84,8 @@ impl Builder {
         assert_eq!(import.images[0].names[0].to_string(), "docker.io/shop/web:1");
         let image = ImageManifest::load(&content, &import.images[0].target, &Platform::current()).unwrap();
         let layers = LayerStore::open(place.join("layers")).unwrap().unpack(&image, &content).unwrap();
-        Built { image, layers, events }
+        let config = serde_json::from_slice(&content.read(&image.config_blob, 1 << 20).unwrap()).unwrap();
+        Built { image, config, layers, events }
     }
 }
 

@@ -138,6 +138,9 @@ fn in_every_hierarchy(name: &str) -> Vec<PathBuf> {
     all.map(|hierarchy| hierarchy.join(name)).filter(|path| path.is_dir()).collect()
 }
 
+/// Bounds every `await` of a test. The longest test runs more than a hundred builds.
+const TEST_LIMIT: std::time::Duration = std::time::Duration::from_secs(600);
+
 /// Runs a test on a host of its own.
 pub fn on_host<F: Future<Output = ()>>(test: impl FnOnce(Arc<Host>) -> F + Send) {
     assert!(nix::unistd::geteuid().is_root(), "these tests start real containers: run them as root");
@@ -151,7 +154,10 @@ pub fn on_host<F: Future<Output = ()>>(test: impl FnOnce(Arc<Host>) -> F + Send)
             ip("link set uplink up");
             let runtime = tokio::runtime::Builder::new_multi_thread();
             let runtime = { runtime }.worker_threads(2).enable_all().build().unwrap();
-            runtime.block_on(test(Arc::new(Host::new())));
+            let test = test(Arc::new(Host::new()));
+            runtime
+                .block_on(async { tokio::time::timeout(TEST_LIMIT, test).await })
+                .expect("the test timed out");
         });
         if let Err(panic) = thread.join() {
             std::panic::resume_unwind(panic);
@@ -176,19 +182,21 @@ pub fn busybox_image(content: &ContentStore) -> ImageRef {
     image(content, &layer(&[]))
 }
 
+/// The users and groups of [`rich_image`].
+pub const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\ndaemon:x:1:1:daemon:/usr/sbin:/bin/false\nnobody:x:65534:65534:nobody:/home:/bin/false\n";
+pub const GROUP: &str = "root:x:0:\ndaemon:x:1:\nwheel:x:10:root\nnobody:x:65534:\n";
+
 /// A busybox as large as the small images that people begin with, with some users.
 pub fn rich_image(content: &ContentStore) -> ImageRef {
     let applets = std::process::Command::new("busybox").arg("--list").output().unwrap().stdout;
     let applets = String::from_utf8(applets).unwrap();
-    let passwd = "root:x:0:0:root:/root:/bin/sh\ndaemon:x:1:1:daemon:/usr/sbin:/bin/false\nnobody:x:65534:65534:nobody:/home:/bin/false\n";
-    let group = "root:x:0:\ndaemon:x:1:\nwheel:x:10:root\nnobody:x:65534:\n";
     // Debian's has none.
     let adduser = "#!/bin/sh\necho \"$2:x:1000:1000::/home/$2:/bin/sh\" >> /etc/passwd\necho \"$2:x:1000:\" >> /etc/group\n";
     let mut more: Vec<Entry<'_>> = ["usr", "usr/bin", "var", "root", "home"].map(Entry::Directory).into();
     more.extend(
         [
-            ("etc/passwd", passwd),
-            ("etc/group", group),
+            ("etc/passwd", PASSWD),
+            ("etc/group", GROUP),
             ("etc/nsswitch.conf", ""),
             ("etc/alpine-release", "3"),
             ("bin/adduser", adduser),

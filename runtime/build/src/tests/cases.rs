@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use swarm_test_support::shared_data;
 
 use super::{planned, request};
 use crate::budget::Budget;
@@ -17,26 +18,18 @@ use crate::{Context, Ignore};
 /// Found only while the steps are done.
 const LEFT_TO_THE_EXECUTOR: [&str; 1] = ["SecretRequiredWithoutValue"];
 
-fn folder(name: &str) -> Option<PathBuf> {
-    let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared");
-    let folder = std::env::var_os("SWARM_SHARED").map_or_else(beside, PathBuf::from).join(name);
-    if !folder.is_dir() {
-        eprintln!("left out: there is no {}", folder.display());
-        return None;
-    }
-    Some(folder)
-}
-
 fn tables() -> Option<PathBuf> {
-    folder("build/cases/tables")
+    shared_data("build/cases/tables")
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
 }
 
-fn cases(name: &str) -> Vec<PathBuf> {
-    folder(&format!("build/cases/{name}")).map(|folder| entries(&folder).collect()).unwrap_or_default()
+/// The outside data may grow, so counts are lower bounds.
+#[track_caller]
+fn assert_compared(count: usize, least: usize) {
+    assert!(count >= least, "only {count} were compared, not {least}");
 }
 
 fn json(path: &Path) -> Value {
@@ -45,7 +38,10 @@ fn json(path: &Path) -> Value {
 
 #[test]
 fn texts_are_read_as_by_docker() {
-    for case in cases("parser") {
+    let Some(folder) = shared_data("build/cases/parser") else { return };
+    let cases: Vec<_> = entries(&folder).collect();
+    assert_compared(cases.len(), 20);
+    for case in cases {
         let dockerfile = parse(&fs::read_to_string(case.join("Dockerfile")).unwrap()).unwrap();
         let read: String =
             dockerfile.instructions.iter().map(|own| tree(own, dockerfile.escape) + "\n").collect();
@@ -92,6 +88,7 @@ fn variables_are_put_in_as_by_docker() {
     let budget = Budget::default();
     let variables = variables(&[("PWD", "/home"), ("SHELL", "bash"), ("KOREAN", "한국어"), ("NULL", "")]);
     let expander = Expander { variables: &variables, escape: '\\', quotes: true, budget: &budget };
+    let mut compared = 0;
     for line in fs::read_to_string(folder.join("expansion.txt")).unwrap().lines() {
         let Some((text, expected)) =
             line.strip_prefix("A|").or(line.strip_prefix("U|")).and_then(|line| line.split_once('|'))
@@ -100,14 +97,16 @@ fn variables_are_put_in_as_by_docker() {
         };
         let expanded = expander.expand(text.trim()).unwrap_or_else(|_| "error".to_owned());
         assert_eq!(expanded, expected.trim(), "{line}");
+        compared += 1;
     }
+    assert_compared(compared, 228);
 }
 
 #[test]
 fn words_part_as_by_docker() {
     let Some(folder) = tables() else { return };
     let budget = Budget::default();
-    let mut variables = Variables::new();
+    let (mut variables, mut compared) = (Variables::new(), 0);
     for line in
         fs::read_to_string(folder.join("words.txt")).unwrap().lines().filter(|line| !line.starts_with('#'))
     {
@@ -119,13 +118,17 @@ fn words_part_as_by_docker() {
         let (text, expected) = line.split_once('|').unwrap();
         let words = expander.words(text.trim()).map_or_else(|_| "error".to_owned(), |words| words.join(","));
         assert_eq!(words, expected.trim_start(), "{line}");
+        compared += 1;
     }
+    assert_compared(compared, 24);
 }
 
 #[test]
 fn paths_are_ignored_as_by_docker() {
     let Some(folder) = tables() else { return };
-    for line in fs::read_to_string(folder.join("ignore.tsv")).unwrap().lines() {
+    let table = fs::read_to_string(folder.join("ignore.tsv")).unwrap();
+    assert_compared(table.lines().count(), 71);
+    for line in table.lines() {
         let [patterns, path, expected] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let ignore = Ignore::patterns(&serde_json::from_str::<Vec<String>>(patterns).unwrap()).unwrap();
         assert_eq!(ignore.excludes(path).to_string(), expected, "{line}");
@@ -134,8 +137,9 @@ fn paths_are_ignored_as_by_docker() {
 
 #[test]
 fn builds_are_planned_as_by_docker() {
+    let Some(folder) = shared_data("build/cases") else { return };
     let (mut failed, mut compared) = (0, 0);
-    for case in [cases("buildkit"), cases("buildah")].concat() {
+    for case in entries(&folder.join("buildkit")).chain(entries(&folder.join("buildah"))) {
         let name = case.file_name().unwrap().to_string_lossy().into_owned();
         let expected = json(&case.join("case.json"));
         let outcome = outcome(&case, &expected);
@@ -169,20 +173,24 @@ fn builds_are_planned_as_by_docker() {
             }
         }
     }
-    eprintln!("{compared} configurations compared, {failed} errors");
+    assert_compared(compared, 61);
+    assert_compared(failed, 14);
 }
 
 #[test]
 fn real_dockerfiles_are_planned() {
-    let mut open: Vec<PathBuf> = folder("compose/awesome-compose").into_iter().collect();
+    let Some(folder) = shared_data("compose/awesome-compose") else { return };
+    let (mut open, mut compared) = (vec![folder], 0);
     while let Some(path) = open.pop() {
         if path.is_dir() {
             open.extend(entries(&path));
         } else if path.file_name().unwrap().to_string_lossy().ends_with("Dockerfile") {
             let plan = planned(&request(&fs::read_to_string(&path).unwrap()));
             assert!(plan.as_ref().is_ok_and(|plan| !plan.steps.is_empty()), "{}: {plan:?}", path.display());
+            compared += 1;
         }
     }
+    assert_compared(compared, 35);
 }
 
 /// The image's configuration, or why there is none.
