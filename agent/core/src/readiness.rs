@@ -286,6 +286,7 @@ mod tests {
         let (mut readiness, mut now, mut tries) = (readiness(check()), Duration::ZERO, 0);
         loop {
             tries += 1;
+            assert!(tries < 1_000_000, "time does not advance: {now:?}");
             let passed = now >= lasts;
             now += took;
             readiness.note(tried(passed, took));

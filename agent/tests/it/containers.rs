@@ -8,6 +8,7 @@ use swarm_model::{
     AgentMessage, Assignment, DesiredState, ImageRef, LogSubscription, ManagerMessage, Mount, MountKind,
     TaskId, TaskState,
 };
+use swarm_test_support::Deadline;
 
 use crate::host::{busybox_image, on_host};
 use crate::manager::{Manager, Session};
@@ -45,7 +46,9 @@ pub async fn logs_of(session: &Session, manager: &mut Manager, task: TaskId) -> 
     };
     session.send(ManagerMessage::SubscribeLogs(subscription)).await;
     let mut lines = Vec::new();
+    let deadline = Deadline::start();
     loop {
+        deadline.check("the end of the log");
         let entry = manager.log().await;
         if entry.notice == "end" {
             return lines;
@@ -220,7 +223,9 @@ fn a_volume_without_a_name_goes_with_its_task_and_no_link_leads_out_of_a_part_of
             .assign(vec![with(1, mounts, script), with(2, vec![mount(part("out"), "/data")], "true")])
             .await;
         let (mut states, mut error) = (std::collections::BTreeMap::new(), String::new());
+        let deadline = Deadline::start();
         while states.len() < 2 {
+            deadline.check("the task statuses");
             if let AgentMessage::Statuses(statuses) = session.message().await {
                 for (task, status) in statuses.into_iter().filter(|(_, status)| status.state.is_final()) {
                     error += &status.error;
@@ -260,7 +265,9 @@ fn failures_name_what_failed() {
         Arc::make_mut(&mut writer.spec).limits.disk_bytes = Some(16 << 20);
         session.assign(vec![task(1, &missing, "true"), command, hog, writer]).await;
         let mut ends = std::collections::BTreeMap::new();
+        let deadline = Deadline::start();
         while ends.len() < 4 {
+            deadline.check("the task statuses");
             if let AgentMessage::Statuses(statuses) = session.message().await {
                 ends.extend(statuses.into_iter().filter(|(_, status)| status.state.is_final()));
             }
@@ -302,7 +309,9 @@ fn thirty_containers_start_together() {
         let all: Vec<_> = (1..=32).map(|number| task(number, &image, "sleep 1000")).collect();
         session.assign(all.clone()).await;
         let mut running = std::collections::BTreeSet::from([id(1), id(2)]);
+        let deadline = Deadline::start();
         while running.len() < all.len() {
+            deadline.check("the task statuses");
             if let AgentMessage::Statuses(statuses) = session.message().await {
                 let new = statuses.into_iter().filter(|(_, status)| {
                     assert!(!status.state.is_final(), "{status:?}");

@@ -7,6 +7,7 @@ use swarm_model::{
     Assignment, Command, DesiredState, HealthCheck, HealthState, HealthTest, Hook, LogSubscription,
     ManagerMessage, TaskState,
 };
+use swarm_test_support::Deadline;
 
 use crate::containers::{id, logs_of, open, task};
 use crate::host::{busybox_image, on_host};
@@ -46,7 +47,9 @@ fn a_server_is_asked_from_inside_its_network() {
         ];
         session.assign(tasks).await;
         let mut ends = std::collections::BTreeMap::new();
+        let deadline = Deadline::start();
         while ends.len() < 3 {
+            deadline.check("the task statuses");
             if let swarm_model::AgentMessage::Statuses(statuses) = session.message().await {
                 ends.extend(statuses.into_iter().filter(|(_, status)| status.state >= TaskState::Running));
             }
@@ -80,7 +83,9 @@ fn a_server_is_asked_from_inside_its_network() {
         };
         session.send(ManagerMessage::SubscribeLogs(subscription)).await;
         let mut checks = 0;
+        let deadline = Deadline::start();
         loop {
+            deadline.check("the end of the log");
             let entry = manager.log().await;
             if entry.notice == "end" {
                 break;
@@ -138,7 +143,9 @@ fn hooks_run_in_the_container() {
         Arc::make_mut(&mut failing.spec).container.post_start = hook("echo no such table >&2; exit 3");
         session.assign(vec![hooked.clone(), failing.clone()]).await;
         let mut ends = std::collections::BTreeMap::new();
+        let deadline = Deadline::start();
         while ends.len() < 2 {
+            deadline.check("the task statuses");
             if let swarm_model::AgentMessage::Statuses(statuses) = session.message().await {
                 ends.extend(statuses.into_iter().filter(|(_, status)| status.state >= TaskState::Running));
             }

@@ -16,6 +16,7 @@ use swarm_proto::v1 as wire;
 use swarm_proto::v1::images_server::{Images, ImagesServer};
 use swarm_proto::v1::logs_server::{Logs, LogsServer};
 use swarm_proto::v1::sessions_server::{Sessions, SessionsServer};
+use swarm_test_support::Deadline;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -142,9 +143,19 @@ impl Session {
         }
     }
 
+    /// Discards messages until `expected` arrives.
+    pub async fn wait_for(&mut self, expected: &AgentMessage) {
+        let deadline = Deadline::start();
+        while self.message().await != *expected {
+            deadline.check(&format!("{expected:?}"));
+        }
+    }
+
     /// The next status of `task` that is at least `state`.
     pub async fn status(&mut self, task: TaskId, state: TaskState) -> TaskStatus {
+        let deadline = Deadline::start();
         loop {
+            deadline.check("a task status");
             if let AgentMessage::Statuses(statuses) = self.message().await {
                 let found = statuses.into_iter().find(|(of, status)| *of == task && status.state >= state);
                 if let Some((_, status)) = found {

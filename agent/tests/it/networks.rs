@@ -59,7 +59,7 @@ async fn tell(session: &mut Session) {
     let version = TableVersion { epoch: 1, number: 1 };
     let networks = BTreeMap::from([(NETWORK, NetworkChange::Whole(Arc::new(table())))]);
     session.send(ManagerMessage::Networks(NetworksDelta { base: None, version, networks })).await;
-    while session.message().await != AgentMessage::NetworksApplied(version) {}
+    session.wait_for(&AgentMessage::NetworksApplied(version)).await;
 }
 
 /// No manager is there after the restart: what the agent knew has to do.

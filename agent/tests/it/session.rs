@@ -11,6 +11,7 @@ use swarm_model::{
     AgentMessage, ClusterId, Departure, DepartureAnswer, DesiredState, ManagerMessage, TaskId, TaskState,
     TaskStreamCall, Welcome,
 };
+use swarm_test_support::Deadline;
 use tokio::net::TcpListener;
 use tonic::Status;
 
@@ -198,7 +199,9 @@ async fn a_host_goes_down_after_its_containers_ended_and_the_manager_has_heard_o
     session.status(TASK, TaskState::Running).await;
     let departures = agent.departures();
     departures.announce(Some(Departure::Shutdown));
+    let deadline = Deadline::start();
     let said = loop {
+        deadline.check("a heartbeat with a departure");
         if let AgentMessage::Heartbeat { departure: Some(departure), .. } = session.message().await {
             break departure;
         }
@@ -210,7 +213,7 @@ async fn a_host_goes_down_after_its_containers_ended_and_the_manager_has_heard_o
     let stopped = tokio::spawn(agent.stop());
     let status = session.status(TASK, TaskState::Shutdown).await;
     assert_eq!(status.error, "its host was shut down");
-    while session.message().await != AgentMessage::Leaving {}
+    session.wait_for(&AgentMessage::Leaving).await;
     session.end(Status::cancelled("noted")).await;
     stopped.await.unwrap();
 }

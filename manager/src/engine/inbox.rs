@@ -119,6 +119,7 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use swarm_manager_core::api::SetCertificateLife;
+    use swarm_test_support::Deadline;
 
     use super::*;
 
@@ -147,7 +148,9 @@ mod tests {
         let other = inbox.clone();
         let putting = std::thread::spawn(move || drop((other.put(late), other.put(lost(2)))));
         let mut taken = 0;
+        let deadline = Deadline::start();
         while taken < 2 {
+            deadline.check("both items");
             taken += inbox.take(9, Wake::AnythingButWrites, Duration::from_secs(60)).len();
         }
         putting.join().unwrap();

@@ -12,6 +12,7 @@ use swarm_manager_core::interface::LogEntry;
 use swarm_model::{
     AgentMessage, ClusterId, EngineDescription, JoinSecrets, NodeRole, NodeState, Platform, Resources,
 };
+use swarm_test_support::Deadline;
 
 use super::*;
 
@@ -127,7 +128,9 @@ impl Three {
             engines[0].command(None, AdmitNode(new_node(number))).await.unwrap();
         }
         let three = Self { engines, paces, _directory: directory };
+        let deadline = Deadline::start();
         while three.voting().await < 3 {
+            deadline.check("three voters");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         three
@@ -184,7 +187,8 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
         reports_unanswered: false,
     };
     let mut session = three.engines[0].open_session(NodeId::from_u128(1), registration).await.unwrap();
-    session.messages.recv().await.unwrap().unwrap();
+    let welcome = tokio::time::timeout(Duration::from_secs(60), session.messages.recv()).await;
+    welcome.expect("the welcome timed out").unwrap().unwrap();
 
     let slow = Duration::from_secs(3);
     three.set_pace(0, Some(slow));

@@ -4,6 +4,7 @@ use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::{AdmitNode, AnyAnswer, ListNodes, Request};
 use swarm_manager_core::interface::{Config, Effect, Event, RequestId};
 use swarm_model::NodeRole;
+use swarm_test_support::Deadline;
 use tempfile::TempDir;
 
 use super::*;
@@ -26,7 +27,9 @@ fn cluster(nodes: u128) -> Recovered {
     for (request, id) in requests.into_iter().zip(1..) {
         core.handle(now(), Event::Request { id: RequestId(id), by: None, request }, &mut effects);
         let mut answered = false;
+        let deadline = Deadline::start();
         while !answered {
+            deadline.check("the reply");
             core.handle(now(), Event::Wakeup, &mut effects);
             for effect in std::mem::take(&mut effects) {
                 match effect {

@@ -77,13 +77,14 @@ fn truncation_drops_whole_segments_and_keeps_the_hard_state() {
 fn a_log_that_was_prepared_goes_on_for_two_segments_on_a_full_disk() {
     let disk = filled();
     let (mut log, _) = open(&disk).expect("opens");
-    while log.prepare() {}
+    assert!((0..1_000).any(|_| !log.prepare()), "the log never finishes preparing");
     drop(log);
     let (mut log, _) = open(&disk).expect("opens");
     disk.fill();
     let mut index = 60;
     let failure = loop {
         index += 1;
+        assert!(index < 100_000, "appending never fails on a full disk");
         if let Err(error) = log.append(None, &[entry(index, 1)]).and_then(|()| log.sync()) {
             break error;
         }

@@ -5,7 +5,7 @@ use swarm_proto::v1;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::support::{Cluster, create, eventually, spec};
+use crate::support::{Cluster, SOON, create, eventually, spec};
 
 /// What `docker save` writes, with one layer that holds one file.
 fn archive(name: &str, content: &str) -> Vec<u8> {
@@ -164,6 +164,6 @@ async fn what_is_no_image_archive_is_refused() {
     assert!(client(&cluster).list(v1::ListImagesRequest {}).await.unwrap().into_inner().images.is_empty());
     let pull = v1::PullImageRequest { name: "localhost:1/nothing:1".to_owned() };
     let mut steps = client(&cluster).pull(pull).await.unwrap().into_inner();
-    let status = steps.message().await.unwrap_err();
+    let status = tokio::time::timeout(SOON, steps.message()).await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition, "{}", status.message());
 }

@@ -37,7 +37,8 @@ async fn a_service_reaches_an_agent_and_its_report_reaches_the_operator() {
     assert_eq!((task.node_hostname.as_str(), task.image.as_str()), ("node-2", "docker.io/shop/web:1"));
     eventually(|| async { Some(cluster.service("web").await).filter(|web| web.running_tasks == 1) }).await;
     cluster.manager.stop().await;
-    assert!(agent.incoming.message().await.is_err(), "the session ends with the manager");
+    let next = tokio::time::timeout(SOON, agent.incoming.message()).await.unwrap();
+    assert!(next.is_err(), "the session ends with the manager");
 }
 
 #[tokio::test]

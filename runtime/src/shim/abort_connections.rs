@@ -90,6 +90,8 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::time::Duration;
 
+    use swarm_test_support::Deadline;
+
     use super::*;
 
     #[test]
@@ -100,9 +102,11 @@ mod tests {
         let (mut idle, mut full) = (connect(), connect());
         full.set_nonblocking(true).unwrap();
         while full.write(&[0; 64 << 10]).is_ok() {}
+        let deadline = Deadline::start();
         // Until the kernel has tried once more in vain.
         while full.write(b"more").map_or_else(|error| error.kind() != ErrorKind::ConnectionAborted, |_| true)
         {
+            deadline.check("the connection to be aborted");
             end_unsent(server.local_addr().unwrap().port()).unwrap();
             std::thread::sleep(Duration::from_millis(10));
         }

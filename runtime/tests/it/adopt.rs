@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use swarm_runtime::{FoundState, Mount, Outcome, Runtime};
+use swarm_test_support::{BoundedChild, Deadline, SetOnDrop, wait_until};
 
 use crate::support::{Host, fork_child, parent, processes_of, wait};
 
@@ -186,17 +187,17 @@ fn a_shim_killed_at_any_moment_of_the_start_leaves_nothing() {
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
+                let _done = SetOnDrop(&done);
                 let id = format!("shim-{step}");
                 if let Ok(container) = host.runtime.start(host.shell(&id, "sleep 600")) {
-                    while container.exit_status().unwrap().is_none() {
-                        std::thread::sleep(std::time::Duration::from_millis(1));
-                    }
+                    wait_until("the container to exit", || container.exit_status().unwrap().is_some());
                     host.runtime.remove(&id).unwrap();
                 }
-                done.store(true, Ordering::Release);
             });
             std::thread::sleep(std::time::Duration::from_millis(step * 4));
+            let deadline = Deadline::start();
             while !done.load(Ordering::Acquire) {
+                deadline.check("the start to end");
                 for pid in processes_of(&home) {
                     // It may have ended meanwhile.
                     let _ = kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL);
@@ -271,7 +272,7 @@ fn a_shim_without_a_daemon_ends() {
         .stdin(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    assert!(!child.wait().unwrap().success());
+    assert!(!child.wait_bounded().unwrap().success());
     let by_hand = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-shim")).status().unwrap();
     assert_eq!(by_hand.code(), Some(2));
 }

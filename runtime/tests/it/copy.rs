@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use swarm_runtime::{Container, CopySpec, SessionEvent};
+use swarm_test_support::Deadline;
 
 use crate::support::Host;
 use crate::talk::{output, shell};
@@ -15,7 +16,9 @@ use crate::talk::{output, shell};
 fn read(file: &OwnedFd) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut piece = [0; 65536];
+    let deadline = Deadline::start();
     loop {
+        deadline.check("the copy to end");
         match rustix::io::read(file, &mut piece) {
             Ok(0) => return bytes,
             Ok(length) => bytes.extend_from_slice(&piece[..length]),
@@ -31,7 +34,9 @@ fn wait(file: &OwnedFd, what: PollFlags) {
 }
 
 fn end(session: &swarm_runtime::Session) -> i32 {
+    let deadline = Deadline::start();
     loop {
+        deadline.check("the copy to end");
         match session.next_event() {
             Ok(SessionEvent::Ended { code, .. }) => return code,
             Ok(other) => panic!("{other:?}"),

@@ -9,6 +9,7 @@ use rustix::net::{
     socket_with,
 };
 use swarm_runtime::{Container, ExecSpec, SessionError, Signal, WindowSize};
+use swarm_test_support::{Deadline, wait_until};
 
 use crate::support::{Host, fork_child};
 use crate::talk::{Talk, command, in_terminal, output, refusal, shell};
@@ -212,7 +213,9 @@ fn a_container_that_ends_meanwhile_is_not_running() {
     for round in 0..8 {
         let id = format!("race-{round}");
         let container = host.runtime.start(host.shell(&id, "sleep 0.02")).unwrap();
+        let deadline = Deadline::start();
         let error = loop {
+            deadline.check("the container to exit");
             match Talk::exec(&container, &command(["true"])) {
                 Ok(mut talk) => drop(talk.end()),
                 Err(error @ SessionError::Shim { .. }) => panic!("{error:?}"),
@@ -256,7 +259,7 @@ fn there_are_only_so_many_sessions() {
     let check = ExecSpec { cares: true, ..command(["true"]) };
     assert_eq!(output(&container, &check), "", "health checks have places of their own");
     drop(open);
-    while container.exec(&command(["true"])).is_err() {}
+    wait_until("a free session", || container.exec(&command(["true"])).is_ok());
     host.runtime.remove("many").unwrap();
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, mknodat, renameat_with};
+use swarm_test_support::SetOnDrop;
 
 use swarm_runtime::{ContainerSpec, Mount};
 
@@ -163,6 +164,7 @@ fn a_neighbour_who_exchanges_a_mount_target_while_containers_start_reaches_nothi
     symlink(&canary, volume.join("link")).unwrap();
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _over = SetOnDrop(&over);
         scope.spawn(|| {
             while !over.load(Ordering::Relaxed) {
                 let (place, link) = (volume.join("place"), volume.join("link"));
@@ -184,7 +186,6 @@ fn a_neighbour_who_exchanges_a_mount_target_while_containers_start_reaches_nothi
                 host.runtime.remove("race").unwrap();
             }
         }
-        over.store(true, Ordering::Relaxed);
     });
     assert!(is_empty(&canary));
 }

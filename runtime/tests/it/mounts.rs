@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use swarm_runtime::{Mount, Runtime};
+use swarm_test_support::wait_until;
 
 use crate::support::{Host, processes_of};
 
@@ -123,9 +124,7 @@ fn a_source_that_never_answers_is_refused_and_holds_nobody_up() {
         assert_eq!(host.output("echo others run"), "others run\n");
         // The kernel lets them go when the server's file closes.
         drop(server.join().unwrap());
-        while !processes_of(host.home.path().to_str().unwrap()).is_empty() {
-            thread::sleep(Duration::from_millis(5));
-        }
+        wait_until("the shims to exit", || processes_of(host.home.path().to_str().unwrap()).is_empty());
     });
 }
 

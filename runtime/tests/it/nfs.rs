@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use swarm_runtime::{ContainerSpec, Mount, since_boot};
+use swarm_test_support::{Deadline, Missing, skip};
 
 use crate::support::Host;
 
@@ -24,8 +25,7 @@ fn a_directory_of_a_server_is_mounted_for_one_container_alone() {
     let expect = "mount on \"/data\": its source 127.0.0.1:/no-such cannot be used: ";
     assert!(refused.contains(expect), "{refused}");
     let Ok(source) = std::env::var("SWARM_TEST_NFS") else {
-        eprintln!("left out: SWARM_TEST_NFS names no server");
-        return;
+        return skip(Missing::OutsideData, "no NFS server; set SWARM_TEST_NFS=SERVER:/PATH");
     };
     let run = |readonly, script: &str| host.run(mounting(&host, &source, readonly, script)).stdout;
     assert_eq!(run(false, "echo here > /data/file; grep -c ' /data nfs4 .*sync' /proc/mounts"), "1\n");
@@ -40,8 +40,7 @@ fn a_directory_of_a_server_is_mounted_for_one_container_alone() {
 fn what_was_under_way_at_the_end_of_a_lease_is_never_written() {
     let source = std::env::var("SWARM_TEST_NFS").unwrap_or_default();
     let Some(directory) = source.strip_prefix("127.0.0.1:") else {
-        eprintln!("left out: SWARM_TEST_NFS names no server on 127.0.0.1");
-        return;
+        return skip(Missing::OutsideData, "no local NFS server; set SWARM_TEST_NFS=127.0.0.1:/PATH");
     };
     let (host, file) = (Host::new(), Path::new(directory).join("lines"));
     let lines = || fs::read_to_string(&file).unwrap_or_default();
@@ -50,7 +49,9 @@ fn what_was_under_way_at_the_end_of_a_lease_is_never_written() {
     let mut spec = mounting(&host, &source, false, script);
     (spec.init, spec.lease) = (true, Some(since_boot() + Duration::from_secs(600)));
     let container = host.runtime.start(spec).unwrap();
+    let deadline = Deadline::after(Duration::from_secs(150));
     while lines().is_empty() {
+        deadline.check("the first line");
         sleep(Duration::from_millis(100));
         // A server that was just started opens nothing for 90 s.
         assert!(container.exit_status().unwrap().is_none());

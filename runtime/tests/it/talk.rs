@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use swarm_runtime::{Container, ExecSpec, Session, SessionError, SessionEvent, Streams, WindowSize};
+use swarm_test_support::Deadline;
 
 /// How long a command may say nothing.
 const LIMIT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
@@ -64,14 +65,18 @@ impl Talk {
 
     /// Reads until the output holds `text`.
     pub fn wait_for(&mut self, text: &str) {
+        let deadline = Deadline::start();
         while !self.stdout.contains(text) {
+            deadline.check(text);
             assert!(self.read_more().is_none(), "it ended without {text:?}: {:?}", self.stdout);
         }
     }
 
     /// Reads all to the end; exit code and signal.
     pub fn end(&mut self) -> (i32, Option<i32>) {
+        let deadline = Deadline::start();
         loop {
+            deadline.check("the session to end");
             if let Some(ended) = self.read_more() {
                 return ended;
             }

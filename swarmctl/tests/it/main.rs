@@ -7,6 +7,8 @@ mod top;
 use std::fs;
 use std::process::Command;
 
+use swarm_test_support::run_bounded;
+
 /// Output, errors and exit code of `swarmctl stack config` in a folder with a Compose file.
 fn config(compose: &str, arguments: &[&str]) -> (String, String, Option<i32>) {
     let folder = tempfile::tempdir().unwrap();
@@ -16,7 +18,7 @@ fn config(compose: &str, arguments: &[&str]) -> (String, String, Option<i32>) {
     fs::write(application.join(".env"), "TAG=1.2\n").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_swarmctl"));
     command.args(["stack", "config"]).args(arguments).env_clear().current_dir(application.join("below"));
-    let output = command.output().unwrap();
+    let output = run_bounded(&mut command).unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     (text(output.stdout), text(output.stderr), output.status.code())
 }

@@ -60,7 +60,7 @@ fn serve(socket: &Path) {
             Server::builder().add_service(OverviewServer::new(Manager)).serve_with_incoming(listener).await
         })
     });
-    is_ready.recv().unwrap();
+    is_ready.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
 }
 
 struct Terminal {

@@ -6,6 +6,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use base64::Engine;
 use serde_json::{Value, json};
+use swarm_test_support::{BoundedReader, require_program};
 use tempfile::TempDir;
 
 use super::eventually;
@@ -14,7 +15,7 @@ use super::eventually;
 pub struct Browser {
     child: Child,
     requests: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    answers: BufReader<BoundedReader<ChildStdout>>,
     session: Option<String>,
     number: u64,
     /// What pages complained about: errors of scripts, and what their policy forbade.
@@ -23,11 +24,14 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// `None`: this machine has no Chromium.
+    /// `None`: Chromium is not installed, which is reported as a skip.
     pub fn start() -> Option<Self> {
+        if !require_program("chromium") {
+            return None;
+        }
         let profile = tempfile::tempdir().expect("a directory");
         // It reads messages from its descriptor 3 and writes them to 4. As root it has no sandbox; it sees our own pages only.
-        let line = r#"command -v chromium >/dev/null || exit 1; echo; exec chromium --headless --no-sandbox --disable-gpu --no-first-run \
+        let line = r#"exec chromium --headless --no-sandbox --disable-gpu --no-first-run \
             --disable-background-networking --user-data-dir="$1" --remote-debugging-pipe 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
         let mut child = Command::new("sh")
             .args(["-c", line, "chromium"])
@@ -37,11 +41,7 @@ impl Browser {
             .spawn()
             .expect("a shell");
         let requests = child.stdin.take().expect("it is piped");
-        let mut answers = BufReader::new(child.stdout.take().expect("it is piped"));
-        if answers.read_line(&mut String::new()).expect("a word") == 0 {
-            child.wait().expect("waited for");
-            return None;
-        }
+        let answers = BufReader::new(BoundedReader::new(child.stdout.take().expect("it is piped")));
         let (session, number, complaints) = (None, 0, Vec::new());
         let mut browser = Self { child, requests, answers, session, number, complaints, _profile: profile };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].clone();
@@ -61,6 +61,7 @@ impl Browser {
         }
         write!(self.requests, "{request}\0").expect("the browser listens");
         self.requests.flush().expect("the browser listens");
+        self.answers.get_mut().renew();
         loop {
             let mut message = Vec::new();
             self.answers.read_until(0, &mut message).expect("the browser answers");

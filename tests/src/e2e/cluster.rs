@@ -20,6 +20,7 @@ use swarm_model::STATE_FORMAT;
 use swarm_network::DevNetwork;
 use swarm_proto::v1;
 use swarm_proto::v1::services_client::ServicesClient;
+use swarm_test_support::run_bounded;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -550,7 +551,7 @@ fn test_directory() -> PathBuf {
 
 /// Runs a command to its end.
 fn run(mut command: Command) -> Output {
-    let output = command.stdin(Stdio::null()).output().expect("the command starts");
+    let output = run_bounded(&mut command).expect("the command starts");
     Output {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -1,5 +1,6 @@
 //! Bad input: an error that names the thing, the right exit code, and nothing half-done left.
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, busybox_image};
 
 #[test]
@@ -37,8 +38,13 @@ fn bad_services_are_refused_by_name() {
     // Whoever reads has gone, as after `| head`: that was a panic.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let unread =
-        cluster.ctl_command(1, &["node", "ls", "-q"]).stdout(writer).output().expect("swarmctl runs");
+    let unread = cluster
+        .ctl_command(1, &["node", "ls", "-q"])
+        .stdout(writer)
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .and_then(|child| child.output_bounded())
+        .expect("swarmctl runs");
     assert_eq!((unread.status.code(), unread.stderr), (Some(141), Vec::new()));
     cluster.finish();
 }

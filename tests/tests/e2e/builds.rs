@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use swarm_test_support::{BoundedChild, BoundedReader, run_bounded};
 use swarm_tests::e2e::{Cluster, busybox_image, eventually};
 
 #[test]
@@ -106,7 +107,7 @@ fn a_build_that_is_killed_leaves_nothing_and_the_next_one_uses_what_was_finished
         let build = |wait| ["image", "build", "-t", "web", "--build-arg", wait, &path];
         let mut client =
             cluster.ctl_command(1, &build("WAIT=1000")).stderr(Stdio::piped()).spawn().expect("it runs");
-        let mut lines = BufReader::new(client.stderr.take().expect("piped")).lines();
+        let mut lines = BufReader::new(BoundedReader::new(client.stderr.take().expect("piped"))).lines();
         assert!(lines.any(|line| line.expect("text") == "#2 begun"), "it ended by itself");
         if killed == 0 {
             client.kill().expect("it runs");
@@ -114,7 +115,7 @@ fn a_build_that_is_killed_leaves_nothing_and_the_next_one_uses_what_was_finished
             cluster.kill(killed);
             cluster.restart(killed);
         }
-        assert!(!client.wait().expect("a child").success());
+        assert!(!client.wait_bounded().expect("a child").success());
         eventually("nothing of the build is left", || {
             let entries =
                 |below| fs::read_dir(cluster.data(2).join("agent").join(below)).into_iter().flatten().count();
@@ -187,7 +188,7 @@ fn deploys_what_is_saved(cluster: &Cluster, watching: &[&str], save: impl FnOnce
         .stderr(Stdio::piped())
         .spawn()
         .expect("swarmctl runs");
-    let mut lines = BufReader::new(build.stderr.take().expect("piped")).lines();
+    let mut lines = BufReader::new(BoundedReader::new(build.stderr.take().expect("piped"))).lines();
     let waits = |line: std::io::Result<String>| line.expect("text").contains("waiting for a file to change");
     assert!(lines.any(waits), "it ended by itself");
     save();
@@ -241,7 +242,7 @@ fn the_files_of_a_repository_are_built() {
         .env("GIT_CONFIG_COUNT", "1")
         .env("GIT_CONFIG_KEY_0", instead)
         .env("GIT_CONFIG_VALUE_0", "git://nowhere/");
-    let built = build.output().expect("it runs");
+    let built = run_bounded(&mut build).expect("it runs");
     assert!(built.status.success(), "{built:?}");
     cluster.finish();
 }

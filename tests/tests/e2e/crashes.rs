@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use swarm_test_support::{BoundedChild, run_bounded};
 use swarm_tests::e2e::{Cluster, TaskRow, busybox_image, demo_image, eventually, get, try_get};
 
 fn cluster(nodes: u16) -> Cluster {
@@ -140,7 +141,7 @@ fn a_flush_of_the_firewall_while_the_daemon_is_dead_cuts_nobody_off() {
             let mut nft = std::process::Command::new("nft");
             let mut flush =
                 cluster.network().spawn(node, nft.args(["flush", "ruleset"])).expect("nft starts");
-            assert!(flush.wait().expect("it ends").success());
+            assert!(flush.wait_bounded().expect("it ends").success());
             assert!(get(cluster.endpoint(node, 8080)).contains("version=1"), "node {node} {when}");
         }
         clients.iter_mut().for_each(|client| client.ask(when));
@@ -204,13 +205,13 @@ fn a_managers_crash_loses_nothing_and_disturbs_no_container() {
         let name = format!("s{round}");
         let mut create = cluster
             .ctl_command(1, &["service", "create", "-d", "--name", &name, "--replicas", "2", "busybox:1"]);
-        let created = create.output().expect("swarmctl runs");
+        let created = run_bounded(&mut create).expect("swarmctl runs");
         assert!(created.status.success(), "{created:?}");
         let scale = format!("web={}", 2 + round % 3);
         let mut scaling =
             cluster.ctl_command(1, &["service", "scale", "-d", &scale]).spawn().expect("swarmctl runs");
         cluster.kill(1);
-        let _ = scaling.wait();
+        let _ = scaling.wait_bounded();
         cluster.restart(1);
         let names = cluster.ctl_ok(&["service", "ls", "--format", "{{.Name}}"]);
         assert!(names.lines().any(|line| line == name), "the acknowledged service {name} is lost: {names}");

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 use swarm_network::DevNetwork;
+use swarm_test_support::{BoundedChild, BoundedReader, run_bounded};
 use swarm_tests::e2e::{binary, cgroups_of, demo_image, eventually, get, require_root, signal, unique_name};
 use tempfile::TempDir;
 
@@ -29,7 +30,7 @@ impl Dev {
             .expect("swarmd starts");
         let mut line = String::new();
         let output = child.stdout.take().expect("it is piped");
-        BufReader::new(output).read_line(&mut line).expect("a line");
+        BufReader::new(BoundedReader::new(output)).read_line(&mut line).expect("a line");
         assert!(line.contains("ready") && line.contains(&name), "{line:?}");
         Self { name, home, child }
     }
@@ -37,7 +38,7 @@ impl Dev {
     fn ctl(&self, arguments: &[&str]) -> String {
         let mut command = Command::new(binary("swarmctl"));
         command.args(["--context", &self.name]).args(arguments).env("XDG_CONFIG_HOME", self.home.path());
-        let output = command.output().expect("swarmctl starts");
+        let output = run_bounded(&mut command).expect("swarmctl starts");
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
@@ -86,7 +87,7 @@ impl Dev {
 impl Drop for Dev {
     fn drop(&mut self) {
         signal(&self.child, Signal::TERM);
-        let _ = self.child.wait();
+        let _ = self.child.wait_bounded();
     }
 }
 
@@ -105,7 +106,7 @@ fn a_dev_cluster_leaves_nothing_on_any_signal() {
         let mut dev = Dev::start(unique_name(), home());
         dev.serve();
         signal(&dev.child, kind);
-        let status = dev.child.wait().expect("it ends");
+        let status = dev.child.wait_bounded().expect("it ends");
         assert!(status.success(), "{kind:?}: {status:?}");
         dev.assert_nothing_left();
     }

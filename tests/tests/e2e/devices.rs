@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use swarm_test_support::{Missing, skip};
 use swarm_tests::e2e::{Cluster, Options, busybox_image, eventually};
 
 /// Two devices and what goes with both. The hook finds the container's root as those of vendors do.
@@ -97,7 +98,10 @@ fn a_file_server_that_cannot_be_used_costs_its_task_only() {
     assert!(told.contains("\"OnNodeLoss\": \"fence\""), "{told}");
     let kernel = fs::read_to_string("/proc/filesystems").expect("the kernel's file systems");
     if !kernel.contains("\tnfs") {
-        eprintln!("left out: this kernel has no NFS, so no server was asked");
+        skip(
+            Missing::KernelFeature,
+            "the kernel has no NFS client, so the mount failed before it reached a server",
+        );
     }
     cluster.finish();
 }

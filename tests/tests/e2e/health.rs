@@ -3,6 +3,7 @@
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Archive, Cluster, binary, busybox_image, demo_image, eventually, get};
 
 /// The demo server with a shell beside it, healthy while there is no file `/sick`.
@@ -31,7 +32,7 @@ fn load(cluster: &Cluster, seconds: &str) -> Child {
 }
 
 fn answered(load: Child, cluster: &Cluster) -> String {
-    let output = load.wait_with_output().expect("the load ends");
+    let output = load.output_bounded().expect("the load ends");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(text.contains(" failed=0"), "{text}{}", cluster.logs());
     text

@@ -16,6 +16,7 @@ use swarm_proto::v1::clusters_client::ClustersClient;
 use swarm_proto::v1::images_client::ImagesClient;
 use swarm_proto::v1::logs_client::LogsClient;
 use swarm_proto::v1::sessions_client::SessionsClient;
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, demo_image, eventually, try_get};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -301,11 +302,11 @@ fn a_rotation_of_the_root_waits_for_nodes_that_are_down_and_outlives_its_leader(
         if ended { Ok(()) } else { Err(format!("{shown:?}\n{}", cluster.logs())) }
     });
     if leader != 2 {
-        let watched = watching.wait_with_output().expect("swarmctl ends");
+        let watched = watching.output_bounded().expect("swarmctl ends");
         let told = String::from_utf8_lossy(&watched.stderr).into_owned();
         assert!(watched.status.success() && told.contains("waiting for node-5: it is down"), "{told}");
     } else {
-        let _ = watching.wait_with_output();
+        let _ = watching.output_bounded();
     }
     let output = cluster.ctl_at(follower, &["node", "ls", "--format", "{{.Status}}"]);
     assert_eq!(output.stdout.lines().filter(|line| *line == "Ready").count(), 4, "{output:?}");

@@ -4,6 +4,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 
+use swarm_test_support::{BoundedChild, BoundedReader};
 use swarm_tests::e2e::{Cluster, Options, Output, binary, busybox_image, eventually};
 
 /// Three managers, and a service with a task on each.
@@ -30,7 +31,7 @@ fn with_input(mut command: Command, input: &[u8]) -> Output {
     let mut stdin = child.stdin.take().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(move || stdin.write_all(input).unwrap());
-        let output = child.wait_with_output().unwrap();
+        let output = child.output_bounded().unwrap();
         Output {
             code: output.status.code().unwrap(),
             stdout: String::from_utf8(output.stdout).unwrap(),
@@ -99,9 +100,10 @@ impl InTerminal {
     }
 
     fn wait_for(&mut self, text: &str) {
+        let mut stdout = BoundedReader::new(self.child.stdout.as_mut().unwrap());
         while !self.shown.contains(text) {
             let mut bytes = [0; 4096];
-            let length = self.child.stdout.as_mut().unwrap().read(&mut bytes).unwrap();
+            let length = stdout.read(&mut bytes).unwrap();
             assert!(length > 0, "it ended without {text:?}: {}", self.shown);
             self.shown.push_str(&String::from_utf8_lossy(&bytes[..length]));
         }
@@ -113,7 +115,7 @@ impl InTerminal {
         self.wait_for(&format!("code {code}\r\n"));
         self.wait_for(" icanon ");
         self.wait_for(" echo ");
-        self.child.wait().unwrap();
+        self.child.wait_bounded().unwrap();
     }
 }
 
@@ -245,7 +247,7 @@ fn neither_a_kill_nor_an_upgrade_loses_a_container_or_a_line() {
         } else {
             cluster.terminate(1);
         }
-        let output = shell.wait_with_output().unwrap();
+        let output = shell.output_bounded().unwrap();
         let says = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && says.contains("swarmd"), "{output:?}");
         cluster.restart(1);
@@ -285,7 +287,7 @@ fn tasks_are_looked_into_while_the_leader_changes() {
         (command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap(), call, says)
     });
     for (mut child, call, says) in begun {
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut lines = BufReader::new(BoundedReader::new(child.stdout.take().unwrap())).lines();
         assert!(lines.any(|line| line.unwrap().contains(says)), "{call:?} does not say {says:?}");
         child.kill().unwrap();
         child.wait().unwrap();
@@ -318,7 +320,7 @@ fn who_talks_with_a_task_is_told_when_a_daemon_dies_and_the_task_goes_on() {
     say_and_hear(&mut child, "three\n");
     // The agent's own daemon takes the command with it, not the task.
     cluster.kill(host);
-    let output = child.wait_with_output().unwrap();
+    let output = child.output_bounded().unwrap();
     let says = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(6), "{says}");
     assert!(
@@ -336,7 +338,7 @@ fn who_talks_with_a_task_is_told_when_a_daemon_dies_and_the_task_goes_on() {
     // So does the manager that was asked.
     let child = talk(&cluster);
     cluster.kill(asked);
-    let output = child.wait_with_output().unwrap();
+    let output = child.output_bounded().unwrap();
     assert_ne!(output.status.code(), Some(0));
     cluster.restart(asked);
     cluster.finish();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Stdio;
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, binary, demo_image, eventually, get, get_from};
 
 /// A cluster with the demo image in two versions.
@@ -82,7 +83,7 @@ fn update_under_load(cluster: &Cluster) {
     assert_eq!(nodes.len(), 2, "an update leaves the tasks spread: {nodes:?}");
     cluster.ctl_ok(&["service", "rollback", "web"]);
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
-    let output = load.wait_with_output().expect("the load ends");
+    let output = load.output_bounded().expect("the load ends");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(" failed=0"), "{text}{}", cluster.logs());
     assert!(text.contains("version=1") && text.contains("version=2"), "{text}");

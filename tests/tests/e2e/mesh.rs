@@ -6,6 +6,7 @@ use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, busybox_image, demo_image, eventually, get, status, try_get};
 
 fn cluster() -> Cluster {
@@ -57,7 +58,7 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
     let on_node_2 = |script: &str| {
         let mut shell = Command::new("sh");
         let mut shell = cluster.network().spawn(2, shell.args(["-ec", script])).expect("a shell starts");
-        assert!(shell.wait().expect("it ends").success(), "{script}");
+        assert!(shell.wait_bounded().expect("it ends").success(), "{script}");
     };
     cluster.ctl_ok(&["network", "create", "app"]);
     cluster.ctl_ok(&["network", "create", "taken"]);

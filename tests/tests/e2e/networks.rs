@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 use std::process::Stdio;
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Output, busybox_image, demo_image, eventually, get_from};
 
 /// What a task of `client` is answered when it asks a service by name; from the host that the task is on.
@@ -42,7 +43,7 @@ fn services_find_each_other_by_name_and_an_update_loses_no_request() {
     let mut load = cluster.ctl_command(1, &["exec", "client.1", "/swarm-demo", "load", "web:80", "10", "8"]);
     let load = load.stdout(Stdio::piped()).spawn().expect("the load begins");
     cluster.ctl_ok(&["service", "update", "--env-add", "VERSION=2", "web"]);
-    let load = load.wait_with_output().expect("the load ends");
+    let load = load.output_bounded().expect("the load ends");
     let answers = String::from_utf8_lossy(&load.stdout).into_owned();
     assert!(answers.contains("version=1") && answers.contains("version=2"), "{answers}");
     assert!(answers.contains("failed=0"), "{answers}");

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, busybox_image, demo_image, eventually, get, try_get};
 
 fn cluster(nodes: u16) -> Cluster {
@@ -142,7 +143,7 @@ fn the_doctor_finds_what_is_broken() {
                dport 14789 drop";
     let mut nft = std::process::Command::new("nft");
     let mut nft = cluster.network().spawn(2, nft.arg(cut)).expect("nft starts");
-    assert!(nft.wait().expect("it ends").success());
+    assert!(nft.wait_bounded().expect("it ends").success());
     for (node, other) in [(1, 2), (2, 1)] {
         let report = cluster.ctl_at(node, &["cluster", "doctor"]);
         let pair = format!("between this node and {}", cluster.network().address(other));

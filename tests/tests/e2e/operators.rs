@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use swarm_test_support::{BoundedChild, run_bounded};
 use swarm_tests::e2e::{Cluster, Options, Output, binary, demo_image, eventually};
 
 /// A machine beyond the cluster's network, with a folder of contexts of its own.
@@ -25,7 +26,7 @@ impl Laptop {
     }
 
     fn ctl(&self, arguments: &[&str]) -> Output {
-        let output = self.command(arguments).stdin(Stdio::null()).output().expect("swarmctl runs");
+        let output = run_bounded(&mut self.command(arguments)).expect("swarmctl runs");
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Output {
             code: output.status.code().unwrap_or(-1),
@@ -139,7 +140,7 @@ fn operators_may_what_their_role_says_from_a_machine_without_swarmd() {
     let watching = watching.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("swarmctl runs");
     admin.ok(&["cluster", "operator", "rm", "dora"]);
     deployer.refused(&["service", "ls"], 5, "the operator dora was removed by alice");
-    let ended = watching.wait_with_output().expect("it ends");
+    let ended = watching.output_bounded().expect("it ends");
     assert_eq!(ended.status.code(), Some(5), "{ended:?}");
     reader.refused(&["cluster", "operator", "ls"], 5, "role admin");
     cluster.finish();
@@ -172,7 +173,7 @@ fn an_operator_survives_the_loss_of_the_manager_that_is_talked_to() {
     laptop.ok(&["service", "ls"]);
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     laptop.ok(&["node", "update", "--label-add", "zone=b", "node-4"]);
-    let waited = waiting.wait_with_output().expect("it ends");
+    let waited = waiting.output_bounded().expect("it ends");
     assert_eq!(waited.status.code(), Some(0), "{waited:?}");
 
     // The trail goes on behind what was seen, at another manager, without gap or repetition.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use swarm_test_support::{BoundedChild, BoundedReader};
 use swarm_tests::e2e::{
     Cluster, Options, TaskRow, binary, busybox_image, demo_image, eventually, get, signal,
 };
@@ -109,7 +110,7 @@ fn a_node_leaves_under_load_without_a_failed_request_and_is_removed_at_once() {
         assert_eq!(left.code, 0, "{left:?}{}", cluster.logs());
         cluster.ctl_ok(&["node", "rm", &format!("node-{number}")]);
     }
-    let output = load.wait_with_output().expect("the load ends");
+    let output = load.output_bounded().expect("the load ends");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(" failed=0"), "{text}{}", cluster.logs());
     let nodes: BTreeSet<String> = cluster.wait_running("web", 4).into_iter().map(|task| task.node).collect();
@@ -133,12 +134,12 @@ fn try_to_leave(cluster: &Cluster, number: u16, manager: &str) {
     cluster.ctl_ok(&["service", "create", "--name", &service, "--constraint", &here, "busybox:1"]);
     let mut leave = cluster.ctl_command(number, &["cluster", "leave"]);
     let mut leaving = leave.stderr(Stdio::piped()).spawn().expect("swarmctl runs");
-    let mut said = BufReader::new(leaving.stderr.take().expect("its messages"));
+    let mut said = BufReader::new(BoundedReader::new(leaving.stderr.take().expect("its messages")));
     let mut line = String::new();
     said.read_line(&mut line).expect("it says something");
     assert!(line.contains(&format!("{service}.1 (no suitable node")), "{line}");
     signal(&leaving, rustix::process::Signal::TERM);
-    leaving.wait().expect("it ends");
+    leaving.wait_bounded().expect("it ends");
     eventually("the node gets tasks again", || {
         let format = "{{.Hostname}} {{.Condition}} {{.ManagerStatus}}";
         let output = cluster.ctl(&["node", "ls", "--format", format]);

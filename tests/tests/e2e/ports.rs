@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 
 use swarm_model::{FORMER_MANAGER_PORT, MANAGER_PORT};
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, binary, demo_image, eventually, get, get_from};
 
 /// In their overlay network.
@@ -12,7 +13,7 @@ const THEIRS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 fn on_node(cluster: &Cluster, number: u16, script: &str) {
     let mut shell = Command::new("sh");
     let mut shell = cluster.network().spawn(number, shell.args(["-ec", script])).expect("a shell starts");
-    assert!(shell.wait().expect("it ends").success(), "{script}");
+    assert!(shell.wait_bounded().expect("it ends").success(), "{script}");
 }
 
 fn form(cluster: &Cluster, more: &[&str]) {

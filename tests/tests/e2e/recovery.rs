@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, Output, demo_image, eventually};
 
 /// For a command to say that nobody decides: the wait for a leader, and a loaded machine.
@@ -24,7 +25,7 @@ fn tell(cluster: &Cluster, number: u16, arguments: &[&str], line: &str) -> Outpu
     let mut stdin = child.stdin.take().expect("a pipe");
     writeln!(stdin, "{line}").expect("it reads");
     drop(stdin);
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.output_bounded().expect("it ends");
     Output {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

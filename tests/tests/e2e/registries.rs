@@ -3,8 +3,9 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, Options, Registry, USER, demo_image, eventually, get, try_get};
 
 use crate::secrets::{holding, with_input};
@@ -32,7 +33,7 @@ fn the_cluster_logs_in_once_and_every_node_pulls() {
     cluster.ctl_fails(&["image", "push", &image], 1, "registry login");
     let mut login = cluster.ctl_command(2, &["registry", "login", &host]);
     login_of_docker(&mut login, cluster.directory(), &host);
-    let login = login.stdin(Stdio::null()).output().expect("swarmctl runs");
+    let login = run_bounded(&mut login).expect("swarmctl runs");
     let said = String::from_utf8_lossy(&login.stdout);
     assert!(login.status.success() && said.contains("Taking over the login of ann"), "{login:?}");
     let pushed = cluster.ctl_ok(&["image", "push", &image]);

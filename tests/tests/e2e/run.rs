@@ -1,5 +1,6 @@
 //! `swarmctl run` and logs.
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, busybox_image, eventually};
 
 #[test]
@@ -26,7 +27,7 @@ fn run_passes_output_and_exit_code_on() {
     });
     rustix::process::kill_process(rustix::process::Pid::from_child(&ended), rustix::process::Signal::TERM)
         .expect("it is signalled");
-    assert_eq!(ended.wait().expect("it ends").code(), Some(143));
+    assert_eq!(ended.wait_bounded().expect("it ends").code(), Some(143));
     assert_eq!(cluster.ctl_ok(&["service", "ls", "-q"]), "", "run leaves no service");
 
     cluster.ctl_ok(&[

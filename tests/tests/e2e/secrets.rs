@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, busybox_image, eventually};
 
 /// With a service that counts how often it is told to look again.
@@ -21,7 +22,7 @@ pub fn with_input(cluster: &Cluster, number: u16, arguments: &[&str], input: &st
     let mut command = cluster.ctl_command(number, arguments);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("it starts");
     child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("it reads");
-    assert!(child.wait().expect("it ends").success(), "swarmctl {arguments:?}{}", cluster.logs());
+    assert!(child.wait_bounded().expect("it ends").success(), "swarmctl {arguments:?}{}", cluster.logs());
 }
 
 fn read(cluster: &Cluster, task: &str, path: &str) -> String {
@@ -36,7 +37,7 @@ pub fn holding(directory: &Path, texts: &[&str]) -> Vec<String> {
     let mut child =
         grep.arg(directory).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("grep starts");
     child.stdin.take().expect("a pipe").write_all(texts.join("\n").as_bytes()).expect("it reads");
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.output_bounded().expect("it ends");
     String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
+use swarm_test_support::{BoundedChild, BoundedReader};
 use swarm_tests::e2e::{Browser, Cluster, demo_image, signal};
 
 use crate::operators::{Laptop, managers, token};
@@ -18,7 +19,7 @@ impl Page {
     fn start(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("swarmctl starts");
         let mut address = String::new();
-        BufReader::new(child.stdout.take().expect("it is piped"))
+        BufReader::new(BoundedReader::new(child.stdout.take().expect("it is piped")))
             .read_line(&mut address)
             .expect("an address");
         Self(child, address.trim().to_owned())
@@ -34,15 +35,13 @@ impl Drop for Page {
     fn drop(&mut self) {
         signal(&self.0, Signal::CONT);
         signal(&self.0, Signal::INT);
-        let _ = self.0.wait();
+        let _ = self.0.wait_bounded();
     }
 }
 
 #[test]
 fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
-    let Some(mut browser) = Browser::start() else {
-        return eprintln!("skipped: there is no chromium here (apt-get install chromium)");
-    };
+    let Some(mut browser) = Browser::start() else { return };
     let mut cluster = Cluster::start(2);
     let image = demo_image("demo:1", "1").write(cluster.directory());
     cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
@@ -85,9 +84,7 @@ fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
     browser.press("/swarmctl service scale web=3");
     browser.press("Enter");
     browser.wait("document.querySelector('h1')?.textContent === 'Run this?'");
-    while browser.value("document.activeElement.name") != "run" {
-        browser.press("Tab");
-    }
+    tab_to(&mut browser, "run");
     browser.press("Enter");
     browser.wait("document.activeElement.textContent === 'Yes, run'");
     browser.press("Enter");
@@ -103,9 +100,7 @@ fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
 
 #[test]
 fn a_cluster_fills_up_under_the_eyes_of_an_admin_a_reader_and_a_hostile_website() {
-    let Some(mut browser) = Browser::start() else {
-        return eprintln!("skipped: there is no chromium here (apt-get install chromium)");
-    };
+    let Some(mut browser) = Browser::start() else { return };
     let cluster = Cluster::start(1);
     let page = Page::start(cluster.ctl_command(1, UI));
     browser.open(&page.1);
@@ -150,6 +145,19 @@ fn a_cluster_fills_up_under_the_eyes_of_an_admin_a_reader_and_a_hostile_website(
     browser.picture("not-allowed");
     cluster.ctl_ok(&["stack", "rm", "shop"]);
     cluster.finish();
+}
+
+/// Presses Tab until the control with this name has the focus.
+fn tab_to(browser: &mut Browser, name: &str) {
+    // Far more than the page has links and controls.
+    const MAX_PRESSES: usize = 200;
+    for _ in 0..MAX_PRESSES {
+        if browser.value("document.activeElement.name") == name {
+            return;
+        }
+        browser.press("Tab");
+    }
+    panic!("{MAX_PRESSES} presses of Tab did not reach {name}: {}", browser.value("document.body.innerText"));
 }
 
 /// One on another port of the same host, to which the browser even sends the cookie. It posts the very form that the page has.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
+use swarm_test_support::{BoundedChild, run_bounded};
 use swarm_tests::e2e::{Cluster, Output, TaskRow, binary, busybox_image, demo_image, eventually, get};
 
 /// The migration finds rows that lie beside this file, and the web server waits for it.
@@ -45,7 +46,7 @@ impl Application<'_> {
     fn run(&self, arguments: &[&str]) -> Output {
         let mut command = self.0.ctl_command(1, arguments);
         let command = command.current_dir(self.0.directory().join("shop")).env("KEY", "abc");
-        let output = command.stdin(Stdio::null()).output().expect("swarmctl runs");
+        let output = run_bounded(command).expect("swarmctl runs");
         Output {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -283,7 +284,7 @@ fn change_under_load(cluster: &Cluster, shop: &Application<'_>) {
     assert!(history.stdout.contains("2 (current)"), "{history:?}");
     shop.run_ok(&["stack", "rollback"]);
     assert!(get(address).contains("version=1"));
-    let output = load.wait_with_output().expect("the load ends");
+    let output = load.output_bounded().expect("the load ends");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(" failed=0") && text.contains("version=2"), "{text}{}", cluster.logs());
     // What was built last is what the files say again.

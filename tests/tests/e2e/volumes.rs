@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use swarm_test_support::BoundedChild;
 use swarm_tests::e2e::{Cluster, Options, busybox_image, eventually};
 
 fn cluster() -> Cluster {
@@ -52,7 +53,8 @@ fn wait_deleted(cluster: &Cluster, volume: &str) {
 }
 
 fn run_with(mut command: Command, stdin: Stdio, stdout: Stdio) -> (bool, String) {
-    let output = command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).output().unwrap();
+    let output =
+        command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).spawn().unwrap().output_bounded().unwrap();
     (output.status.success(), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -78,7 +80,7 @@ fn import_while_it_is_to_move(cluster: &Cluster, archive: &Path) {
     wait_for(1, "late.incoming");
     input.write_all(rest).unwrap();
     drop(input);
-    assert!(import.wait().unwrap().success());
+    assert!(import.wait_bounded().unwrap().success());
     cluster.ctl_ok(&["volume", "move", "late", "node-1"]);
     assert_eq!(fs::read_to_string(cluster.data(1).join("volumes/late/inner/file")).unwrap(), "hello\n");
     cluster.ctl_ok(&["volume", "rm", "late"]);

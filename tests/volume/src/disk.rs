@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, bail};
 use rustix::fs::{FallocateFlags, FileType, Mode, fallocate, makedev, mknodat};
@@ -48,10 +48,14 @@ impl FileSystem {
         }
     }
 
-    /// Whether the program that makes it is there.
-    pub fn available(self) -> bool {
-        let program = format!("mkfs.{}", self.name());
-        Command::new(program).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
+    /// The program that creates it.
+    pub fn mkfs(self) -> String {
+        format!("mkfs.{}", self.name())
+    }
+
+    /// Whether the kernel has a driver for it. Loads the module if there is one.
+    pub fn is_in_kernel(self) -> bool {
+        !matches!(fsopen(self.name(), FsOpenFlags::FSOPEN_CLOEXEC), Err(rustix::io::Errno::NODEV))
     }
 }
 
@@ -102,7 +106,7 @@ fn mount(
     let node = directory.join("device");
     let (kind_of_node, mode) = (FileType::BlockDevice, Mode::RUSR | Mode::WUSR);
     mknodat(rustix::fs::CWD, &node, kind_of_node, mode, makedev(major.parse()?, minor.parse()?))?;
-    run(Command::new(format!("mkfs.{}", kind.name())).args(kind.options()).arg(&node))?;
+    run(Command::new(kind.mkfs()).args(kind.options()).arg(&node))?;
     let context = fsopen(kind.name(), FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", &node)?;
     fsconfig_create(&context)?;

@@ -3,6 +3,8 @@
 
 use std::net::UdpSocket;
 
+use swarm_test_support::{Missing, skip};
+
 use super::*;
 use crate::netlink::link::VethEnd;
 
@@ -53,7 +55,9 @@ fn the_kernels_wireguard_takes_new_keys_without_losing_a_packet() {
     let end = VethEnd { name: "cable", mac: None, mtu: None };
     link::add_veth(&mut batch, end, end, two.as_fd(), 0, None);
     netns::within(one.as_fd(), || Socket::open(Subsystem::Route)).unwrap().unwrap().execute(batch).unwrap();
-    let (Some(first), Some(second)) = (node(1, &one), node(2, &two)) else { return };
+    let (Some(first), Some(second)) = (node(1, &one), node(2, &two)) else {
+        return skip(Missing::KernelFeature, "the kernel has no WireGuard");
+    };
     let mut nodes = [first, second];
     for _ in 0..2 {
         spread(&mut nodes, 0);

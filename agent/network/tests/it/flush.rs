@@ -5,8 +5,8 @@ use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use swarm_network::{FirewallSocket, NodeNetwork, NodeNetworkConfig};
+use swarm_test_support::{Missing, require_program, skip};
 
-use crate::tools::has_nft;
 use crate::world::{Connection, PATIENCE, SILENCE, Task, World, tcp, with_adapted_nodes, with_nodes};
 
 const PORT: u16 = 8080;
@@ -66,13 +66,13 @@ fn outlive_everybody(world: &mut World, expected: bool) -> bool {
 }
 
 fn check(adapt: fn(&mut NodeNetworkConfig), lasting: bool) {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     with_adapted_nodes(2, adapt, |world| {
         if outlive_everybody(world, lasting) != lasting {
             assert!(lasting, "the test is about tables that go with their socket");
-            eprintln!("LEFT OUT: this kernel has no tables that outlive their socket (Linux 6.9)");
+            skip(Missing::KernelFeature, "the kernel has no persistent nftables tables (Linux 6.9)");
             return;
         }
         world.open(1);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use swarm_model::in_ipv6;
 use swarm_network::{DevNetwork, Overlay, Protocol};
+use swarm_test_support::require_program;
 
-use crate::tools::has_nft;
 use crate::world::{
     Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, eventually, host_port,
     with_adapted_nodes,
@@ -141,7 +141,7 @@ fn a_client_stays_with_its_task_over_ipv6() {
         let ask = |n: u16| ask((of(NODES, n % 2 + 1), PORT))[0].name.clone();
         let seen: BTreeSet<String> = world.at_client(|| (0..10).map(ask).collect());
         assert_eq!(seen.len(), 1, "{seen:?}");
-        assert!(!has_nft() || world.shell(1, "nft list ruleset > /dev/null") == Some(0));
+        assert!(!require_program("nft") || world.shell(1, "nft list ruleset > /dev/null") == Some(0));
     });
 }
 
@@ -243,7 +243,7 @@ fn services_of_a_network_have_ipv6_addresses_too() {
         let refused = tasks[0].within(|| tcp(at(1, SERVICE), PATIENCE)).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         apply(1, &[0]);
-        if has_nft() {
+        if require_program("nft") {
             let list =
                 || Command::new("nft").args(["list", "ruleset"]).stdout(Stdio::piped()).output().unwrap();
             for listed in [tasks[0].within(list), world.at_node(1, list)] {

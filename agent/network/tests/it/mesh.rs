@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use swarm_network::{Counted, Mesh, Protocol, Target};
+use swarm_test_support::{Deadline, SetOnDrop, require_program};
 
-use crate::tools::has_nft;
 use crate::world::{
     Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with, be_reset,
     begin_stream, bound_stream, host_port, is_connected, task_address, tcp, udp, with_nodes,
@@ -131,6 +131,7 @@ fn removing_a_backend_under_load_fails_no_connection() {
         // TCP alone: a change of UDP backends is slowed down by its walk over the tracked connections.
         let (stop, made) = (AtomicBool::new(false), AtomicU32::new(0));
         let worst = std::thread::scope(|scope| {
+            let _stop = SetOnDrop(&stop);
             let load: Vec<_> = (1..=2)
                 .map(|i| {
                     let (world, stop, made) = (&*world, &stop, &made);
@@ -139,7 +140,9 @@ fn removing_a_backend_under_load_fails_no_connection() {
                 })
                 .collect();
             let mut changes = 0;
+            let deadline = Deadline::after(Duration::from_secs(180));
             while changes < 400 || made.load(Ordering::Relaxed) < 2000 {
+                deadline.check("400 changes and 2000 connections");
                 let count = [4, 3, 1, 2][changes % 4];
                 let first = changes / 4 % 2;
                 let mut mesh = world.mesh(PORT, &all[first..][..count.min(4 - first)]);
@@ -319,7 +322,7 @@ fn a_client_is_led_to_the_same_task_through_every_node() {
         publish(&all);
         let own = seen();
         assert_eq!(own.len(), 1);
-        assert!(!has_nft() || world.shell(1, "nft list ruleset > /dev/null") == Some(0));
+        assert!(!require_program("nft") || world.shell(1, "nft list ruleset > /dev/null") == Some(0));
         // Others come and go.
         let index = (0..4).find(|n| own.contains(&format!("web.{n}"))).unwrap();
         publish(&[all[(index + 1) % 4], all[index]]);

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use swarm_network::{Counted, Overlay};
+use swarm_test_support::{SetOnDrop, require_program};
 
-use crate::tools::has_nft;
 use crate::world::{
     Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, be_reset, bound_stream, eventually,
     tcp, udp, with_nodes, within,
@@ -198,7 +198,7 @@ fn shell(script: &str) -> bool {
 /// With the right to change its network, a task can keep others from its tables, and is alone in what it loses.
 #[test]
 fn a_task_that_locks_its_tables_holds_up_nobody() {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     with_mesh(1, |world| {
@@ -218,7 +218,7 @@ fn a_task_that_locks_its_tables_holds_up_nobody() {
 
 #[test]
 fn a_task_that_flushed_its_tables_stayed_without_service_addresses() {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     with_mesh(1, |world| {
@@ -242,6 +242,7 @@ fn a_changing_service_loses_no_connection() {
         let (stop, made) = (AtomicBool::new(false), AtomicU32::new(0));
         let mut open = tasks[0].within(|| Connection::open(to(SERVICE), PATIENCE)).unwrap();
         std::thread::scope(|scope| {
+            let _stop = SetOnDrop(&stop);
             for client in &tasks {
                 scope.spawn(|| {
                     client.within(|| {
@@ -258,7 +259,6 @@ fn a_changing_service_loses_no_connection() {
                 net.serve(world, &some[..some.len() - usize::from(round % 3 == 0)]);
                 open.echo("still here").unwrap();
             }
-            stop.store(true, Ordering::Relaxed);
         });
         assert!(made.load(Ordering::Relaxed) > 20);
     });
@@ -457,6 +457,7 @@ fn questions_for_names_arrive_while_the_task_serves_names_itself() {
         let own = task.within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)));
         own.expect("the task may have port 53");
         let server = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+        sockets.udp.set_read_timeout(Some(PATIENCE)).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut buffer = [0; 64];

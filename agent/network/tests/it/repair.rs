@@ -1,8 +1,8 @@
 //! Other software on the same machine takes away what the node's network consists of.
 
 use swarm_network::Protocol;
+use swarm_test_support::require_program;
 
-use crate::tools::has_nft;
 use crate::world::{World, eventually, host_port, tcp, with_adapted_nodes, with_nodes};
 
 const PORT: u16 = 8080;
@@ -65,7 +65,7 @@ fn the_tunnel_and_the_cables_of_tasks_are_kept_in_order() {
 /// Before Linux 6.9, where no other process could be made to hold the socket that they would belong to.
 #[test]
 fn tables_that_others_can_change_are_restored() {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     let damages = [

@@ -2,21 +2,14 @@
 
 use std::process::{Command, Stdio};
 
-use crate::world::{World, tcp, with_nodes};
+use swarm_test_support::require_program;
 
-/// Whether a test can use the machine's `nft`; says so if it is left out.
-pub fn has_nft() -> bool {
-    let found = Command::new("nft").arg("--version").output().is_ok();
-    if !found {
-        eprintln!("LEFT OUT: this machine has no nft; install the package nftables");
-    }
-    found
-}
+use crate::world::{World, tcp, with_nodes};
 
 /// Debian's `nft` (1.0.6 in Debian 12) lists our tables among the others: it must neither abort nor refuse.
 #[test]
 fn nft_lists_the_nodes_rules() {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     with_nodes(1, |world| {
@@ -42,7 +35,7 @@ fn nft_lists_the_nodes_rules() {
 /// Docker's chain, for instance. What is advised has to help, and then it is not advised again.
 #[test]
 fn a_firewall_that_drops_forwarded_packets_is_named_until_it_lets_ours_through() {
-    if !has_nft() {
+    if !require_program("nft") {
         return;
     }
     with_nodes(1, |world| {

@@ -409,6 +409,7 @@ pub fn bound_stream(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<TcpStrea
 /// Connects from a chosen port to what leads to the listener, which resets the connection as a program does that is killed.
 pub fn be_reset(from: SocketAddrV4, to: SocketAddrV4, listener: &TcpListener) {
     let mut stream = bound_stream(from, to).unwrap();
+    setsockopt(listener, sockopt::ReceiveTimeout, &TimeVal::new(60, 0)).unwrap();
     let (accepted, _) = listener.accept().unwrap();
     setsockopt(&accepted, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 }).unwrap();
     drop(accepted);

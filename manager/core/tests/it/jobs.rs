@@ -26,7 +26,10 @@ fn end(world: &mut World, task: &TaskView, exit_code: i32) {
 /// Tasks end well one by one, until nothing runs for a while. The most that ran at a time.
 fn work(world: &mut World) -> usize {
     let (mut most, mut idle) = (0, 0);
+    let mut steps = 0;
     while idle < 20 {
+        steps += 1;
+        assert!(steps < 10_000, "the job keeps starting tasks");
         let running = world.running("job");
         most = most.max(running.len());
         idle = if running.is_empty() { idle + 1 } else { 0 };

@@ -89,7 +89,10 @@ fn a_fix_that_meets_an_automatic_rollback_is_rolled_out_like_any_update() {
             let mut held = world.agents.iter().flat_map(|agent| agent.tasks().values());
             held.any(|held| held.state == TaskState::Failed)
         };
+        let mut steps = 0;
         while !failed(&world) {
+            steps += 1;
+            assert!(steps < 3_000_000, "no task failed within a simulated minute");
             world.run_for(Duration::from_micros(20));
         }
         world.run_for(Duration::from_micros(delay * 10));

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use swarm_test_support::{Missing, skip};
+
 use super::*;
 use crate::cgroup::Cpusets;
 use crate::sys::{Fork, exit_now, fork_into};
@@ -9,6 +11,7 @@ use crate::sys::{Fork, exit_now, fork_into};
 /// Whether a process in this cgroup can open a device file; `None` where it does not exist.
 fn opens_in(cgroup: &Path, device: &str) -> Option<bool> {
     if !Path::new(device).exists() {
+        skip(Missing::KernelFeature, &format!("{device} not found"));
         return None;
     }
     let directory = File::open(cgroup).unwrap();

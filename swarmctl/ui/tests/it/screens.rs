@@ -65,7 +65,8 @@ impl Browser {
     pub async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
         let mut stream = self.begin(method, path, headers, body).await;
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("an answer");
+        let read = timeout(Duration::from_secs(60), stream.read_to_string(&mut answer)).await;
+        read.expect("the answer timed out").expect("an answer");
         let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
         Answer { status, head: head.to_owned(), body: body.to_owned() }

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use rustix::process::Signal;
+use swarm_test_support::BoundedChild;
 
 use super::Cluster;
 use crate::e2e::disk::{SmallDisk, run};
@@ -22,7 +23,7 @@ impl Cluster {
     pub fn terminate(&mut self, number: u16) {
         if let Some(mut child) = self.node(number).child.take() {
             signal(&child, Signal::TERM);
-            child.wait().expect("waited for");
+            child.wait_bounded().expect("waited for");
         }
     }
 

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use swarm_test_support::SetOnDrop;
 use swarm_volume::{Find, Options};
 use swarm_volume_trial::{Disk, FileSystem, Layout, differences};
 
-use crate::support::{NAME, begin};
+use crate::support::{NAME, begin, require_file_system};
 
 const ROUNDS: usize = 12;
 const NAMES: u32 = 40;
@@ -63,6 +64,7 @@ fn copy(kind: FileSystem, find: Find, seed: u64) {
     let (mut sender, other_side) = begin(&volume, &to.path(), &Options { find, ..Options::default() });
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&stop);
         for number in 0..2 {
             let (mut random, volume, stop) = (SmallRng::seed_from_u64(seed * 2 + number), &volume, &stop);
             scope.spawn(move || {
@@ -71,9 +73,7 @@ fn copy(kind: FileSystem, find: Find, seed: u64) {
                 }
             });
         }
-        let copied = (0..ROUNDS).try_for_each(|_| sender.round().map(drop));
-        stop.store(true, Ordering::Relaxed);
-        copied.unwrap();
+        (0..ROUNDS).try_for_each(|_| sender.round().map(drop)).unwrap();
     });
     sender.last_round().unwrap();
     sender.commit().unwrap();
@@ -89,9 +89,7 @@ fn a_busy_tree_is_whole_in_the_end() {
         copy(FileSystem::Ext4, Find::Best, seed);
     }
     copy(FileSystem::Ext4, Find::Hashing, first + 4);
-    if FileSystem::Xfs.available() {
+    if require_file_system(FileSystem::Xfs) {
         copy(FileSystem::Xfs, Find::Best, first + 5);
-    } else {
-        eprintln!("left out: XFS, as there is no mkfs for it");
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use swarm_test_support::{BoundedChild, BoundedReader};
 use swarm_volume::remove_leftovers;
 use swarm_volume_trial::{Disk, FileSystem, Layout, Way, Writers, differences};
 
@@ -32,7 +33,9 @@ fn side(arguments: &[&str]) -> Child {
 fn line(child: &mut Child) -> String {
     let mut line = String::new();
     // Nothing else is on its way when a line is: both sides say one at a time.
-    BufReader::with_capacity(1, child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    BufReader::with_capacity(1, BoundedReader::new(child.stdout.as_mut().unwrap()))
+        .read_line(&mut line)
+        .unwrap();
     line.trim().to_owned()
 }
 
@@ -69,7 +72,7 @@ fn copy(from: &Path, to: &Path, kill: Option<(u64, Duration)>) -> Duration {
     let took = begin.elapsed();
     end(sender);
     // One that was not killed ends by itself, and tidies up.
-    receiver.wait().unwrap();
+    receiver.wait_bounded().unwrap();
     took
 }
 

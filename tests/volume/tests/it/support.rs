@@ -4,7 +4,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread::JoinHandle;
 
+use swarm_test_support::{Missing, require_program, skip};
 use swarm_volume::{Destination, Options, ReceiveError, Sender, receive};
+use swarm_volume_trial::FileSystem;
 
 pub const NAME: &str = "data";
 
@@ -29,4 +31,13 @@ pub fn entries(directory: &Path) -> Vec<String> {
     let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
     names.sort();
     names
+}
+
+/// Whether a disk can have this file system. Reports a skip if it cannot.
+pub fn require_file_system(kind: FileSystem) -> bool {
+    if !kind.is_in_kernel() {
+        skip(Missing::KernelFeature, &format!("the kernel has no driver for {kind:?}"));
+        return false;
+    }
+    require_program(&kind.mkfs())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_volume::{Find, Method, Options};
 use swarm_volume_trial::{Disk, FileSystem, Layout, Way, Writers, differences};
 
-use crate::support::{NAME, begin, entries};
+use crate::support::{NAME, begin, entries, require_file_system};
 
 const MIB: u64 = 1 << 20;
 const VOLUME_BYTES: u64 = 48 * MIB;
@@ -15,8 +15,7 @@ const BYTES_PER_SECOND: u64 = 5 * MIB;
 const ROUNDS: usize = 4;
 
 fn copy(kind: FileSystem, layout: Layout, find: Find) {
-    if !kind.available() {
-        eprintln!("left out: {kind:?}, as there is no mkfs for it");
+    if !require_file_system(kind) {
         return;
     }
     let (from, to) =

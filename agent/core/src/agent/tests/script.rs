@@ -131,7 +131,10 @@ impl World {
     /// Time passes under the agent's eyes, where `wait` has it miss all that is due.
     fn pass(&mut self, time: Duration, effects: &mut Vec<Effect>) {
         let end = self.now + time;
+        let mut wakeups = 0;
         while let Some(due) = self.core.next_wakeup().filter(|due| *due <= end) {
+            wakeups += 1;
+            assert!(wakeups < 1_000_000, "the core keeps asking for a wakeup at {due:?}");
             self.now = self.now.max(due);
             self.core.handle(self.now, Event::Wakeup, effects);
         }

@@ -189,7 +189,7 @@ impl World {
 #[test]
 fn the_change_that_is_named_makes_one_more_task_fit() {
     let (mut refused, mut named) = (0, 0);
-    for seed in 0.. {
+    for seed in 0..100 * NAMED as u64 {
         if named == NAMED {
             break;
         }
@@ -207,6 +207,7 @@ fn the_change_that_is_named_makes_one_more_task_fit() {
         let (placed, _, still) = world.place(&wanted, 1);
         assert_eq!(placed, 1, "seed {seed}: {text}; after {changes:?}: {still}");
     }
+    assert_eq!(named, NAMED);
     // For the others no setting helps: a port is taken on every node, or there are too few GPUs.
     assert!(named * 10 >= refused * 8, "only {named} of {refused} got a way out");
 }
