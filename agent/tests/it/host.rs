@@ -139,7 +139,7 @@ fn in_every_hierarchy(name: &str) -> Vec<PathBuf> {
 }
 
 /// Bounds every `await` of a test. The longest test runs more than a hundred builds.
-const TEST_LIMIT: std::time::Duration = std::time::Duration::from_secs(600);
+const TEST_LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// Runs a test on a host of its own.
 pub fn on_host<F: Future<Output = ()>>(test: impl FnOnce(Arc<Host>) -> F + Send) {

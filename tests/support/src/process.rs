@@ -12,11 +12,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::Deadline;
 
 /// Some commands wait for a whole rollout or volume move.
-const EXIT_LIMIT: Duration = Duration::from_secs(600);
+const EXIT_LIMIT: Duration = Duration::from_secs(300);
 const READ_LIMIT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(1);
 
-/// After ten minutes these kill the child and return [`io::ErrorKind::TimedOut`].
+/// After five minutes these kill the child and return [`io::ErrorKind::TimedOut`].
 pub trait BoundedChild {
     /// As [`Child::wait`].
     fn wait_bounded(&mut self) -> io::Result<ExitStatus>;

@@ -227,7 +227,7 @@ mod tests {
         hear(&mut consensus, MessageType::MsgHeartbeat, Bytes::new());
         consensus.peer_lost(LEADER);
         let mut now = Timestamp::ZERO;
-        let heard_after = (1..).find(|_| {
+        let heard_after = (1..=10 * DEAF_TICKS).find(|_| {
             now = now + Duration::from_millis(30);
             consensus.advance_clock(now);
             hear(&mut consensus, MessageType::MsgHeartbeat, Bytes::new());

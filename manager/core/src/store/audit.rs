@@ -296,6 +296,7 @@ mod tests {
         {
             after = After::Event(EventId::end_of(*last));
             seen.extend(found);
+            assert!(seen.len() <= 1_000, "the pages repeat");
         }
         assert_eq!(seen, (1..=1_000).collect::<Vec<_>>());
         assert_eq!(indexes(&audit, After::Newest, &[], 2), Ok(vec![999, 1_000]));

@@ -142,6 +142,7 @@ fn a_host_whose_agent_was_given_up_is_asked_until_it_is_gone_itself() {
     assert!(scene.fleet.may_serve(node(2)));
     scene.gone.insert(2);
     while scene.fleet.silence(node(2)) == Silence::Agent {
+        assert!(scene.now < 104_000, "the silence of the host is never noticed");
         scene.run_to(scene.now + 5);
     }
     assert_eq!(scene.fleet.silence(node(2)), Silence::Host);
