@@ -1,50 +1,129 @@
-//! Invariant 4: never two tasks of one slot desired running, but two under start-first.
+//! Invariant 4: a slot has one task that is desired running. It may have two under start-first, or for a reason that
+//! concerns one of the two. Tasks that ended or were told to stop are no reason.
 
 use std::collections::BTreeMap;
 
-use swarm_model::{DesiredState, MountKind, NodeState, PortMode, ServiceSpec, UpdateOrder};
+use swarm_model::{DesiredState, MountKind, NodeState, PortMode, Service, ServiceSpec, Task, UpdateOrder};
 
 use super::Mirror;
 
 pub fn check(mirror: &Mirror) -> Vec<String> {
-    let mut slots: BTreeMap<_, u32> = BTreeMap::new();
-    for view in mirror.tasks.values() {
-        if view.task.desired == DesiredState::Running && view.task.outcome.is_none() {
-            *slots.entry((view.task.service, view.task.slot)).or_default() += 1;
+    let mut slots: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
+    for task in mirror.tasks.values().map(|view| &view.task) {
+        if task.desired == DesiredState::Running && task.outcome.is_none() {
+            slots.entry((task.service, task.slot)).or_default().push(task);
         }
     }
     slots
         .into_iter()
-        .filter_map(|((service, slot), count)| {
-            let spec = &mirror.services.get(&service)?.service.spec;
-            // What a lost node had may come back with it.
-            let lost = mirror
-                .tasks
-                .values()
-                .filter(|view| (view.task.service, view.task.slot) == (service, slot))
-                .any(|view| {
-                    view.task
-                        .node
-                        .and_then(|node| mirror.nodes.get(&node))
-                        .is_some_and(|it| it.state == NodeState::Down)
-                });
-            // One of a version without mounts serves until its successor has gone back to the data.
-            let revisions = &mirror.services.get(&service)?.service.revisions;
-            let has_no_data = mirror.tasks.values().map(|view| &view.task).any(|task| {
-                (task.service, task.slot, task.desired) == (service, slot, DesiredState::Running)
-                    && revisions.get(&task.revision).is_some_and(|it| it.task.container.mounts.is_empty())
-            });
-            let most = if lost || starts_first(spec) || spec.keeps_data() && has_no_data { 2 } else { 1 };
-            (count > most).then(|| format!("{count} tasks of {}.{slot} are desired running", spec.name))
+        .filter_map(|((service, slot), wanted)| {
+            let service = &mirror.services.get(&service)?.service;
+            let may_overlap = starts_first(&service.spec)
+                || wanted.iter().any(|task| is_on_down_node(mirror, task) || lacks_data(service, task));
+            let (count, most) = (wanted.len(), if may_overlap { 2 } else { 1 });
+            (count > most)
+                .then(|| format!("{count} tasks of {}.{slot} are desired running", service.spec.name))
         })
         .collect()
 }
 
+/// The node may return with the task, so the task stays wanted until its replacement runs.
+fn is_on_down_node(mirror: &Mirror, task: &Task) -> bool {
+    task.node.and_then(|node| mirror.nodes.get(&node)).is_some_and(|node| node.state == NodeState::Down)
+}
+
+/// A task of a revision without mounts serves until its successor runs on the node with the data.
+fn lacks_data(service: &Service, task: &Task) -> bool {
+    let spec = service.revisions.get(&task.revision);
+    service.spec.keeps_data() && spec.is_some_and(|spec| spec.task.container.mounts.is_empty())
+}
+
 fn starts_first(spec: &ServiceSpec) -> bool {
+    if spec.keeps_data() || spec.is_fenced() || spec.mode.is_job() || spec.carrier().is_some() {
+        return false;
+    }
     let pinned = spec.ports.iter().any(|port| port.mode == PortMode::Host)
         || spec.task.container.mounts.iter().any(|mount| matches!(mount.kind, MountKind::Volume { .. }));
     match spec.update.order {
         Some(order) => order == UpdateOrder::StartFirst,
         None => !pinned,
+    }
+}
+
+mod tests {
+    use std::sync::Arc;
+
+    use swarm_manager_core::api::TaskView;
+    use swarm_model::{NodeId, Outcome, TaskId, TaskState};
+
+    use super::*;
+    use crate::data::database;
+    use crate::lifecycle::create;
+    use crate::sim::{World, specs};
+
+    const TWO: [&str; 1] = ["2 tasks of db.1 are desired running"];
+
+    /// The mirror of a cluster that runs one task of `spec`, that task, and another node.
+    fn running(spec: &ServiceSpec) -> (Mirror, TaskView, NodeId) {
+        let mut world = World::with_agents(1, 1, 2);
+        create(&mut world, spec);
+        world.wait_running("db", 1);
+        let first = world.running("db").remove(0);
+        let other = *world.mirror.nodes.keys().find(|node| Some(**node) != first.task.node).unwrap();
+        (std::mem::take(&mut world.mirror), first, other)
+    }
+
+    fn put(mirror: &mut Mirror, like: &TaskView, id: u128, change: impl FnOnce(&mut Task)) {
+        let mut task = Task { id: TaskId::from_u128(id), ..Task::clone(&like.task) };
+        change(&mut task);
+        mirror.tasks.insert(task.id, TaskView { task: Arc::new(task), ..like.clone() });
+    }
+
+    fn fail(task: &mut Task) {
+        task.outcome = Some(Outcome {
+            state: TaskState::Failed,
+            exit_code: Some(1),
+            oom_killed: false,
+            reason: String::new(),
+            at: task.created_at,
+            ran_since: None,
+        });
+    }
+
+    #[test]
+    fn a_down_node_allows_a_second_task_only_if_a_wanted_task_is_on_it() {
+        let mut spec = specs::service("db", 1);
+        spec.update.order = Some(UpdateOrder::StopFirst);
+        let (mut mirror, first, other) = running(&spec);
+        mirror.nodes.get_mut(&other).unwrap().state = NodeState::Down;
+        put(&mut mirror, &first, 1, |past| (past.node, past.desired) = (Some(other), DesiredState::Shutdown));
+        put(&mut mirror, &first, 2, |_| {});
+        assert_eq!(check(&mirror), TWO);
+        put(&mut mirror, &first, 2, |second| second.node = Some(other));
+        assert!(check(&mirror).is_empty());
+    }
+
+    #[test]
+    fn a_revision_without_mounts_allows_a_second_task_only_if_a_wanted_task_has_it() {
+        let (mut mirror, first, _) = running(&database());
+        let service = &mut mirror.services.get_mut(&first.task.service).unwrap().service;
+        Arc::make_mut(service).revisions.insert(0, Arc::new(specs::service("db", 1)));
+        put(&mut mirror, &first, 1, |past| {
+            past.revision = 0;
+            fail(past);
+        });
+        put(&mut mirror, &first, 2, |_| {});
+        assert_eq!(check(&mirror), TWO);
+        put(&mut mirror, &first, 2, |second| second.revision = 0);
+        assert!(check(&mirror).is_empty());
+    }
+
+    #[test]
+    fn start_first_allows_no_second_task_with_data() {
+        let mut spec = database();
+        spec.update.order = Some(UpdateOrder::StartFirst);
+        let (mut mirror, first, _) = running(&spec);
+        put(&mut mirror, &first, 2, |_| {});
+        assert_eq!(check(&mirror), TWO);
     }
 }
