@@ -40,7 +40,7 @@ pub struct Manager {
     has_mail: bool,
     batch_at: Option<Timestamp>,
     /// The disk does one thing after the other.
-    disk_free_at: Timestamp,
+    pub disk_free_at: Timestamp,
     /// Peers whose loss is about to be noticed.
     losses: BTreeSet<u64>,
     clock_offset: i64,
@@ -220,12 +220,14 @@ impl World {
         for event in mail.into_iter().chain([Event::Wakeup]) {
             process.core.handle(local, event, &mut effects);
         }
+        let appended = appended(&effects);
         self.perform_all(index, effects);
         self.plan_batch(index);
         if !reads {
             self.batch_at(index, now + MAIL_READ);
         }
         self.look_at(index);
+        self.note_appended(index, &appended);
     }
 
     fn plan_batch(&mut self, index: usize) {
@@ -391,4 +393,13 @@ impl World {
         let after = self.fault_dice.millis(100..2_000);
         self.schedule(after, Happening::StartManager { manager: index });
     }
+}
+
+/// The indexes of the log entries that the effects append.
+fn appended(effects: &[Effect]) -> Vec<u64> {
+    let writes = effects.iter().filter_map(|effect| match effect {
+        Effect::Persist(persist) => Some(&persist.entries),
+        _ => None,
+    });
+    writes.flatten().map(|entry| entry.index).collect()
 }

@@ -3,6 +3,7 @@
 //! Nothing here sleeps or runs beside: what happens is ordered by time, then by number. The same seed gives the same run.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use swarm_agent_core as agent;
@@ -171,7 +172,7 @@ pub struct World {
     pub is_chaos: bool,
     /// Which process of which manager led which term, as they said.
     pub leaders: BTreeMap<u64, (usize, u32)>,
-    pub truth: Truth,
+    pub truth: Rc<Truth>,
     pub checks: Checks,
     pub tampering: Tampering,
     pub story: Story,
@@ -182,8 +183,11 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, mutation: Option<Mutation>, aloud: bool) -> Self {
+        Self::with_plan(seed, Plan::new(&mut Dice::new(seed, Purpose::Plan)), mutation, aloud)
+    }
+
+    pub fn with_plan(seed: u64, plan: Plan, mutation: Option<Mutation>, aloud: bool) -> Self {
         let dice = |purpose| Dice::new(seed, purpose);
-        let plan = Plan::new(&mut dice(Purpose::Plan));
         let start = Timestamp::from_micros(1_700_000_000_000_000);
         let hosts = plan.managers + plan.workers;
         Self {
@@ -213,7 +217,7 @@ impl World {
             operator: Operator::new(dice(Purpose::Operator)),
             is_chaos: false,
             leaders: BTreeMap::new(),
-            truth: Truth::default(),
+            truth: Rc::default(),
             checks: Checks::default(),
             tampering: Tampering::new(mutation, dice(Purpose::Mutation)),
             story: Story::new(aloud),

@@ -15,6 +15,7 @@ mod networks;
 mod outcomes;
 mod placement;
 mod ports;
+mod proposals;
 mod reservations;
 mod restarts;
 mod seen;
@@ -26,6 +27,7 @@ mod updates;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use swarm_model::{DesiredState, NodeId, TaskId, Timestamp};
 
@@ -51,7 +53,7 @@ pub struct Checks {
     data: data::Memory,
     equal: equal_stores::Memory,
     placement: placement::Memory,
-    slots: slots::Memory,
+    proposals: proposals::Proposals,
     updates: updates::Memory,
     writers: writers::Memory,
     /// Where every task was ever placed, and the most that was desired of it.
@@ -81,11 +83,12 @@ impl World {
         }
         let mut after = Truth::of(core.replica());
         after.each_service_table(|services| self.tampering.restore_all(services));
-        let before = std::mem::replace(&mut self.truth, after);
+        let before = std::mem::replace(&mut self.truth, Rc::new(after));
         let gone = before.nodes.keys().filter(|node| !self.truth.nodes.contains_key(node));
         self.checks.removed.extend(gone);
         self.tell(&difference::describe(&before, &self.truth));
         self.check_step(&before);
+        self.checks.proposals.forget_up_to(applied);
         let stage =
             |truth: &Truth, name: &str| truth.volumes.get(name)?.moving.as_ref().map(|moving| moving.stage);
         let moving = self.truth.volumes.keys().filter(|name| {
@@ -94,6 +97,13 @@ impl World {
         for volume in moving.cloned().collect::<Vec<_>>() {
             let after = self.fault_dice.micros(0..300_000);
             self.schedule(after, Happening::DisturbMove { volume });
+        }
+    }
+
+    /// After a batch in which a manager appended log entries at `indexes`.
+    pub fn note_appended(&mut self, manager: usize, indexes: &[u64]) {
+        if !indexes.is_empty() && self.managers[manager].leads == Some(self.checks.seen.term()) {
+            self.checks.proposals.record(indexes, &self.truth, &self.checks.seen);
         }
     }
 
@@ -110,7 +120,7 @@ impl World {
         let violations = [
             ("acknowledged writes", operator.history.check(truth)),
             ("states rise", states::check(&step, plan.wrong_clocks)),
-            ("slots", slots::check(&step, &checks.seen, &mut checks.slots)),
+            ("slots", slots::check(&step, &checks.proposals)),
             ("addresses", addresses::check(&step)),
             ("ports", ports::check(&step)),
             ("networks", networks::check(&step)),

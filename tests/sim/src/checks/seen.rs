@@ -12,8 +12,6 @@ pub struct Seen {
     nodes: BTreeMap<NodeId, NodeState>,
     /// Nodes of which it is committed why they are silent.
     away: BTreeSet<NodeId>,
-    /// Nodes that were down for the leader before this one: what it had decided may be committed much later.
-    down_before: BTreeSet<NodeId>,
     /// Tasks that any leader ever saw running, or ended.
     ran: BTreeMap<TaskId, TaskState>,
     /// When a task was last told to be running: it may have ended before the next entry is committed.
@@ -24,10 +22,8 @@ impl Seen {
     /// Another leader knows nothing yet but what is committed: that these nodes are away, and what ran there then.
     pub fn begin(&mut self, term: u64, away: BTreeSet<NodeId>) {
         if term > self.term {
-            let Self { ran, told_running, nodes, .. } = std::mem::take(self);
-            let down = nodes.into_iter().filter(|(_, state)| *state == NodeState::Down);
-            let down_before = down.map(|(node, _)| node).collect();
-            *self = Self { term, ran, told_running, away, down_before, ..Self::default() };
+            let Self { ran, told_running, .. } = std::mem::take(self);
+            *self = Self { term, ran, told_running, away, ..Self::default() };
         }
     }
 
@@ -45,10 +41,6 @@ impl Seen {
 
     pub fn node(&self, node: NodeId) -> Option<NodeState> {
         self.nodes.get(&node).copied()
-    }
-
-    pub fn is_down(&self, node: NodeId) -> bool {
-        self.node(node) == Some(NodeState::Down) || self.down_before.contains(&node)
     }
 
     /// Starts from everything.

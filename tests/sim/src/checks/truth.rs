@@ -9,7 +9,7 @@ use swarm_model::{
     Volume, VolumeScope,
 };
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct Truth {
     pub applied: u64,
     pub nodes: BTreeMap<NodeId, Arc<Node>>,
