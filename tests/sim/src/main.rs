@@ -1,11 +1,14 @@
 //! `sim`: runs the simulator. Exits 0 if everything held, 1 if something did not.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
 use mimalloc::MiMalloc;
-use swarm_sim::campaign::{self, Catch, Report};
+use swarm_sim::campaign::{self, Report};
+use swarm_sim::hints::{self, Hints};
+use swarm_sim::hunt::{self, Catch};
 use swarm_sim::{Mutation, Outcome, Violation, run};
 
 #[global_allocator]
@@ -27,6 +30,9 @@ struct Arguments {
     /// Prove that the checkers see: every deliberate bug must make a seed fail
     #[arg(long)]
     mutations: bool,
+    /// Write each deliberate bug's catching seed to tests/sim/mutation-seeds.txt; --mutations tries those seeds first
+    #[arg(long, requires = "mutations", conflicts_with_all = ["seed", "seeds"])]
+    record_seeds: bool,
     /// With one deliberate bug
     #[arg(long, value_parser = parse_mutation)]
     mutation: Option<Mutation>,
@@ -50,7 +56,11 @@ fn main() -> ExitCode {
     let holds = match (arguments.seed, arguments.seeds, arguments.mutations, arguments.forever) {
         (Some(seed), ..) => replay(seed, arguments.mutation, arguments.json),
         (None, Some(range), ..) => tell(&run(range)),
-        (None, None, true, _) => prove(Mutation::ALL, arguments.most, arguments.jobs),
+        (None, None, true, _) => prove(arguments.most, arguments.jobs, arguments.record_seeds)
+            .unwrap_or_else(|error| {
+                eprintln!("error: {error}");
+                false
+            }),
         (None, None, false, true) => forever(|range| tell(&run(range))),
         (None, None, false, false) => tell(&run(0..200)),
     };
@@ -155,12 +165,27 @@ fn forever(holds: impl Fn(std::ops::Range<u64>) -> bool) -> bool {
     false
 }
 
-fn prove(mutations: &[Mutation], most: u64, jobs: usize) -> bool {
+fn prove(most: u64, jobs: usize, record: bool) -> Result<bool, String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(hints::FILE);
+    let text =
+        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let hints: Hints = text.parse().map_err(|error| format!("invalid {}: {error}", path.display()))?;
     println!("{:<24} {:>4}  {:<20} WHAT IS WRONG", "DELIBERATE BUG", "SEED", "CAUGHT BY");
-    let found = campaign::mutate(mutations, most, jobs, tell_catch);
+    let found = hunt::mutate(Mutation::ALL, &hints, most, jobs, tell_catch);
     let seen = found.iter().filter(|catch| catch.caught.is_some()).count();
     println!("{seen} of {} deliberate bugs were seen within {most} seeds each", found.len());
-    seen == found.len()
+    let caught = found.iter().filter_map(|catch| Some((catch.mutation, catch.caught.as_ref()?.seed)));
+    let current = hints.updated(caught);
+    let stale = hints.differences(&current);
+    if record {
+        std::fs::write(&path, current.to_string())
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        println!("wrote {}; seeds changed: {}", path.display(), stale.len());
+    } else if !stale.is_empty() {
+        println!("stale seeds in {}: {}", path.display(), stale.join(", "));
+        println!("to update the file, run: cargo sim --mutations --record-seeds");
+    }
+    Ok(seen == found.len())
 }
 
 fn tell_catch(catch: &Catch) {
