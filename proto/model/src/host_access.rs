@@ -1,9 +1,14 @@
 //! What of a container makes whoever decides about it root on its node. Docker lets everybody who may deploy have it; here it is for
 //! admins, and so is all that reaches into such a container.
+//!
+//! Every pattern here is exhaustive: no `..` and no `_ =>`. A new option does not compile until it is classified.
 
 use std::path::{Component, Path};
 
-use crate::{ContainerSpec, MountKind};
+use crate::{
+    ChosenAddress, Command, ContainerSpec, Device, FileKey, FileTarget, FileUse, HealthCheck, HealthTest,
+    Hook, ImageRef, Mount, MountKind, PullSource, Ulimit,
+};
 
 /// Capabilities that give nothing of the host away beside the other walls: Docker's default ones, and to lock memory, which is
 /// accounted.
@@ -37,48 +42,139 @@ pub enum HostAccess {
 impl ContainerSpec {
     /// The first thing of it that is for admins. `bind_paths`: what everybody who may deploy may mount, with all below it.
     pub fn host_access(&self, bind_paths: &[String]) -> Option<HostAccess> {
-        let given = |option: &str| Some(HostAccess::Option(option.to_owned()));
-        if self.privileged {
-            return given("--privileged");
-        }
-        if let Some(device) = self.devices.first() {
-            return given(&format!("--device {}", device.path_on_host));
-        }
-        // What belongs to it may be more than a device: the node's operator offers those for everybody as generic resources.
-        if let Some(name) = self.named_devices.first() {
-            return given(&format!("--device {name}"));
-        }
-        if self.host_network {
-            return given("--network host");
-        }
-        if self.host_pid {
-            return given("--pid host");
-        }
-        if self.seccomp_unconfined {
-            return given("--security-opt seccomp=unconfined");
-        }
-        if let Some(name) = self.cap_add.iter().find(|name| !HARMLESS.contains(&plain(name).as_str())) {
-            return given(&format!("--cap-add {name}"));
-        }
-        // The same as SYS_NICE: no limit holds such a thread.
-        if let Some(limit) = self.ulimits.iter().find(|it| it.name == "rtprio" && it.hard > 0) {
-            return given(&format!("--ulimit rtprio={}", limit.hard));
-        }
-        // Below 0 it lives longer than the node's own programs.
-        if self.oom_score_adj < 0 {
-            return given(&format!("--oom-score-adj {}", self.oom_score_adj));
-        }
-        let binds = self.mounts.iter().filter_map(|mount| match &mount.kind {
-            // Servers of files often believe each node.
-            MountKind::Bind { source } | MountKind::Nfs { source, .. } => Some(source),
-            MountKind::Volume { .. } | MountKind::Anonymous { .. } | MountKind::Tmpfs { .. } => None,
-        });
-        let allowed = |source: &str| {
-            let source = Path::new(fixed_part(source));
-            is_plain_source(source) && bind_paths.iter().any(|allowed| source.starts_with(allowed))
-        };
-        binds.filter(|source| !allowed(source)).map(|source| HostAccess::Bind(source.clone())).next()
+        let Self {
+            // These can give access to the host, and are checked below.
+            privileged,
+            devices,
+            named_devices,
+            host_network,
+            host_pid,
+            seccomp_unconfined,
+            cap_add,
+            ulimits,
+            oom_score_adj,
+            mounts,
+            // These choose the processes in the container, which the other options confine.
+            image: ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster },
+            entrypoint: _,
+            args: _,
+            env: _,
+            workdir: _,
+            user: _,
+            groups: _,
+            init: _,
+            tty: _,
+            open_stdin: _,
+            stop_signal: _,
+            stop_grace_period: _,
+            health,
+            post_start,
+            pre_stop,
+            // A setuid program gains no capability beyond the container's bounding set.
+            new_privileges: _,
+            // These only remove privileges.
+            read_only: _,
+            cap_drop: _,
+            private_users: _,
+            no_network: _,
+            // These are metadata, or files in the container's own file system.
+            labels: _,
+            hostname: _,
+            hosts: _,
+            dns: _,
+            dns_search: _,
+            dns_options: _,
+            files,
+            // Validation accepts only namespaced sysctls, and no `net.*` with the host's network.
+            sysctls: _,
+            // These are limits and weights in the container's own cgroup.
+            shm_bytes: _,
+            cpu_shares: _,
+            cpuset_cpus: _,
+            cpuset_mems: _,
+            memory_swap_bytes: _,
+            blkio_weight: _,
+            // The node's configuration offers these to every deployer.
+            generic_resources: _,
+            // Overlay networks are not the host's network.
+            networks: _,
+            chosen_addresses,
+            // Admission checks the host access of the service that owns the shared network namespace.
+            network_of: _,
+        } = self;
+        health.iter().for_each(harmless_health_check);
+        post_start.iter().chain(pre_stop).for_each(|Hook { command, timeout: _ }| harmless_command(command));
+        files.iter().for_each(harmless_file);
+        chosen_addresses.values().for_each(|ChosenAddress { ipv4: _, ipv6: _ }| {});
+
+        let flag = |is_set: &bool, option: &str| is_set.then(|| option.to_owned());
+        let option = flag(privileged, "--privileged")
+            .or_else(|| devices.first().map(device_option))
+            // A CDI device can bring mounts and hooks with it.
+            .or_else(|| named_devices.first().map(|name| format!("--device {name}")))
+            .or_else(|| flag(host_network, "--network host"))
+            .or_else(|| flag(host_pid, "--pid host"))
+            .or_else(|| flag(seccomp_unconfined, "--security-opt seccomp=unconfined"))
+            .or_else(|| cap_add.iter().find_map(|name| capability_option(name)))
+            .or_else(|| ulimits.iter().find_map(ulimit_option))
+            // Below 0, the OOM killer prefers the node's own processes to the container.
+            .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")));
+        option.map(HostAccess::Option).or_else(|| {
+            let mut sources = mounts.iter().filter_map(host_source);
+            sources.find(|source| !is_allowed(source, bind_paths)).cloned().map(HostAccess::Bind)
+        })
     }
+}
+
+/// Every device is for admins, whatever its permissions are.
+fn device_option(Device { path_on_host, path_in_container: _, permissions: _ }: &Device) -> String {
+    format!("--device {path_on_host}")
+}
+
+fn capability_option(name: &str) -> Option<String> {
+    (!HARMLESS.contains(&plain(name).as_str())).then(|| format!("--cap-add {name}"))
+}
+
+/// No cgroup limit applies to a real-time thread. The soft limit is never above the hard limit.
+fn ulimit_option(Ulimit { name, soft: _, hard }: &Ulimit) -> Option<String> {
+    (name == "rtprio" && *hard > 0).then(|| format!("--ulimit rtprio={hard}"))
+}
+
+/// The path outside the cluster's own storage that a mount exposes. A read-only mount exposes it too.
+fn host_source(Mount { kind, target: _, read_only: _ }: &Mount) -> Option<&String> {
+    match kind {
+        // NFS servers often trust every node. The runtime ignores the options `suid` and `dev`.
+        MountKind::Bind { source } | MountKind::Nfs { source, options: _ } => Some(source),
+        // The agent creates these, and a subpath cannot leave its volume.
+        MountKind::Volume { name: _, no_copy: _, subpath: _ }
+        | MountKind::Anonymous { no_copy: _ }
+        | MountKind::Tmpfs { size_bytes: _, mode: _ } => None,
+    }
+}
+
+fn is_allowed(source: &str, bind_paths: &[String]) -> bool {
+    let source = Path::new(fixed_part(source));
+    is_plain_source(source) && bind_paths.iter().any(|allowed| source.starts_with(allowed))
+}
+
+/// A probe runs in the container or connects to one of the container's ports.
+fn harmless_health_check(check: &HealthCheck) {
+    let HealthCheck { test, interval: _, timeout: _, retries: _, start_period: _, start_interval: _ } = check;
+    match test {
+        Some(HealthTest::Command(command)) => harmless_command(command),
+        None
+        | Some(HealthTest::Off | HealthTest::Http { port: _, path: _ } | HealthTest::Tcp { port: _ }) => {}
+    }
+}
+
+/// A command runs in the container, with the container's privileges.
+fn harmless_command(command: &Command) {
+    let (Command::Exec(_) | Command::Shell(_)) = command;
+}
+
+/// A secret or config is visible only in the container.
+fn harmless_file(FileUse { file: FileKey { kind: _, name: _, version: _ }, target }: &FileUse) {
+    let (FileTarget::Path { path: _, uid: _, gid: _, mode: _ } | FileTarget::Env { name: _ }) = target;
 }
 
 /// `NET_ADMIN` of `cap_net_admin`.
@@ -119,7 +215,7 @@ pub fn is_plain(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Demand, Mount};
+    use crate::Demand;
 
     fn check(change: impl FnOnce(&mut ContainerSpec), expect: &str) {
         let mut spec = ContainerSpec::default();
@@ -137,6 +233,17 @@ mod tests {
         check(|_| {}, "");
         check(|spec| spec.privileged = true, "--privileged");
         check(|spec| spec.host_pid = true, "--pid host");
+        check(|spec| spec.host_network = true, "--network host");
+        check(|spec| spec.seccomp_unconfined = true, "--security-opt seccomp=unconfined");
+        let [path_on_host, path_in_container, permissions] = ["/dev/sda", "/dev/a", "r"].map(str::to_owned);
+        check(
+            |spec| spec.devices = vec![Device { path_on_host, path_in_container, permissions }],
+            "--device /dev/sda",
+        );
+        let ulimit = |name: &str, hard| vec![Ulimit { name: name.to_owned(), soft: 0, hard }];
+        check(|spec| spec.ulimits = ulimit("rtprio", 5), "--ulimit rtprio=5");
+        check(|spec| spec.ulimits = ulimit("rtprio", 0), "");
+        check(|spec| spec.ulimits = ulimit("nofile", 5), "");
         check(|spec| spec.named_devices = vec!["a.com/gpu=0".to_owned()], "--device a.com/gpu=0");
         check(|spec| spec.generic_resources = [("gpu".to_owned(), Demand::ALL)].into(), "");
         check(|spec| spec.cap_add = vec!["cap_net_raw".to_owned(), "CHOWN".to_owned()], "");

@@ -1,6 +1,6 @@
 //! What is root on a node is for admins: to ask for it, to change it, and to go into a container that has it.
 
-use swarm_model::{ContainerSpec, HostAccess, OperatorRole, Service, ServiceSpec, TaskId};
+use swarm_model::{ContainerSpec, HostAccess, OperatorRole, Service, ServiceSpec, TaskId, TaskSpec};
 
 use super::Admission;
 use crate::views::ApiError;
@@ -13,13 +13,7 @@ impl Admission<'_> {
         spec: &ServiceSpec,
         current: Option<&ServiceSpec>,
     ) -> Result<(), ApiError> {
-        // Labels are filled into containers, a port leads into them, and a tag that is followed decides what runs.
-        let stays = |current: &ServiceSpec| {
-            (&current.task.container, &current.labels, &current.ports)
-                == (&spec.task.container, &spec.labels, &spec.ports)
-                && (current.follow_tag || !spec.follow_tag)
-        };
-        if current.is_some_and(stays) {
+        if current.is_some_and(|current| keeps_containers(current, spec)) {
             return Ok(());
         }
         self.refuse_host_access(&spec.task.container, "whoever decides about such a container")
@@ -64,4 +58,42 @@ impl Admission<'_> {
         };
         Err(ApiError::Denied(format!("you are {by}; {what}")))
     }
+}
+
+/// Whether `new` runs the same containers as `current`, with the same inputs. The patterns are exhaustive, so that a new
+/// field does not compile until it is classified. Kept fields are compared whole.
+fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let ServiceSpec {
+        task,
+        // Templates expand labels into the container.
+        labels,
+        // A published port leads into the container.
+        ports,
+        // Whoever moves a followed tag chooses the image.
+        follow_tag,
+        // Admission refuses a new name.
+        name: _,
+        // These choose how many tasks run, and when tasks start or are replaced.
+        mode: _,
+        update: _,
+        rollback: _,
+        on_node_loss: _,
+        depends_on: _,
+        schedule: _,
+        // These choose which task gets a connection, not who can connect.
+        endpoint_mode: _,
+        session_affinity: _,
+    } = new;
+    let TaskSpec {
+        container,
+        // These choose the node and the share of its resources.
+        placement: _,
+        limits: _,
+        reservations: _,
+        // These start the same container again.
+        restart: _,
+        force_update: _,
+    } = task;
+    (container, labels, ports) == (&current.task.container, &current.labels, &current.ports)
+        && (current.follow_tag || !follow_tag)
 }

@@ -191,6 +191,8 @@ fn what_a_privileged_container_reads_is_for_admins() {
         assert!(text.contains("--privileged is for"), "{text}");
     };
     refused(&|spec| spec.follow_tag = true);
+    refused(&|spec| spec.labels = [("a".to_owned(), "b".to_owned())].into());
+    refused(&|spec| spec.task.container.env.push("A=b".to_owned()));
     refused(&|spec| spec.ports.push(specs::port(Some(2375), PortMode::Ingress)));
     let mut guest = specs::service("guest", 2);
     guest.task.container.network_of = Some("web".to_owned());
