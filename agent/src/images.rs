@@ -102,6 +102,14 @@ impl ImageError {
     pub fn may_pass(&self) -> bool {
         matches!(self.cause, Cause::MayPass(_))
     }
+
+    /// The domain of the registry that denied access, if that is the cause.
+    pub fn denied_registry(&self) -> Option<&str> {
+        match &self.cause {
+            Cause::Denied { registry, .. } => Some(registry),
+            Cause::MayPass(_) | Cause::Stays(_) => None,
+        }
+    }
 }
 
 /// What kept an image from coming.
@@ -112,6 +120,9 @@ enum Cause {
     MayPass(Arc<str>),
     #[error("{0}")]
     Stays(Arc<str>),
+    /// The registry needs a login, or rejected the credentials.
+    #[error("{text}")]
+    Denied { registry: Arc<str>, text: Arc<str> },
 }
 
 impl Cause {
@@ -124,6 +135,10 @@ impl Cause {
     }
 
     fn of_registry(error: &RegistryError) -> Self {
+        if let RegistryError::Unauthorized { registry, .. } | RegistryError::Refused { registry, .. } = error
+        {
+            return Self::Denied { registry: registry.as_str().into(), text: chain(error).into() };
+        }
         if error.is_transient() { Self::may_pass(chain(error)) } else { Self::stays(chain(error)) }
     }
 }

@@ -280,6 +280,8 @@ pub enum PrepareFailure {
     Transient(String),
     /// It will fail again.
     Final(String),
+    /// The registry with this domain denied access to the image. It is final too.
+    Denied { registry: String, error: String },
 }
 
 /// Why a container did not start; for the operator, cause first.

@@ -190,6 +190,7 @@ pub(crate) fn status(state: TaskState, at: Timestamp) -> TaskStatus {
         pid: None,
         health: None,
         ran: None,
+        denied_registry: None,
     }
 }
 

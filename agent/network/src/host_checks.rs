@@ -14,7 +14,7 @@ pub struct Examined {
     /// MTU of the device that has the data address; `None`: no device has it.
     pub mtu: Option<u16>,
     /// Firewalls that drop the cluster's packets, each with what to do about it.
-    pub firewalls: Vec<String>,
+    pub firewalls: Vec<foreign_firewalls::DroppingChain>,
     /// What a node's network lacks although it is set up, a text each. Other software takes it away faster than it is restored.
     pub missing: Vec<String>,
     /// The kernel's tables that are too small for a node, each with what to type.
@@ -42,7 +42,7 @@ pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
 ///
 /// # Errors
 /// The kernel cannot be asked.
-pub fn firewalls() -> Result<Vec<String>, NetlinkError> {
+pub fn firewalls() -> Result<Vec<foreign_firewalls::DroppingChain>, NetlinkError> {
     foreign_firewalls::firewalls(&mut Socket::open(Subsystem::Netfilter)?)
 }
 

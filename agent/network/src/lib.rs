@@ -40,6 +40,7 @@ pub use listeners::ListeningPrograms;
 pub use mesh::{Counted, HostPort, Mesh, PortFigures, Target};
 pub use netlink::NetlinkError;
 pub use netns::{datagrams_within, socket_within};
+pub use node::foreign_firewalls::DroppingChain;
 pub use node::{FirewallSocket, NodeNetwork, loopback_alone};
 pub use overlay::{NameSockets, Overlay, OverlayError, OverlayReport};
 pub use swarm_model::Protocol;

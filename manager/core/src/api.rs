@@ -10,7 +10,7 @@ pub use crate::admission::{
 };
 pub use crate::observed::raft_membership::ManagerStatus;
 pub use crate::overview::{
-    ClusterOverview, Excluded, Explanation, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
+    ClusterOverview, Excluded, Explanation, Fact, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
     ServiceSummary, Share, SlotState, Subject, UnderWay,
 };
 pub use crate::placement::{LeavingData, Prospect};

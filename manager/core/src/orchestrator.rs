@@ -44,7 +44,7 @@ use swarm_model::{TaskId, Timestamp};
 
 pub(crate) use clean_slots::{is_at_rest, is_clean, may_leave_out};
 pub use input::{
-    Carrier, NodeCondition, Observed, Place, Places, Room, ServiceInput, SlotData, TaskInput, Waits,
+    Carrier, NodeCondition, Observed, Place, Places, Room, ServiceInput, SlotData, TaskInput, Unmet, Waits,
 };
 pub use plan::{ServicePlan, TaskAction};
 pub use remark::Remark;

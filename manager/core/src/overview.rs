@@ -34,7 +34,7 @@ use problems::Problems;
 use recent_changes::Changes;
 use service::Glance;
 pub use view::{
-    ClusterOverview, Excluded, Explanation, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
+    ClusterOverview, Excluded, Explanation, Fact, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
     ServiceSummary, Share, SlotState, Subject, UnderWay,
 };
 

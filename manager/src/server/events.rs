@@ -1,13 +1,14 @@
 //! The audit trail on the wire.
 
 use swarm_manager_core::api::{After, EventQuery, EventView};
+use swarm_model::legacy_text::audit;
 use swarm_model::{
     AbsenceCause, Departure, Event, EventId, Happening, NodeRecord, ObjectKind, OperatorRole, TaskRecord,
     TaskStep, Timestamp,
 };
-use swarm_proto::v1;
 use swarm_proto::v1::events_server::Events;
 use swarm_proto::v1::subscribe_events_request::Begin;
+use swarm_proto::{legacy, v1};
 use tonic::{Request, Status};
 
 use super::{Answers, Reply, answers};
@@ -43,7 +44,7 @@ pub(super) fn wire(view: &EventView) -> v1::Event {
         node_hostname: view.node_hostname.clone(),
         ..v1::Event::default()
     };
-    match what {
+    let event = match what {
         Happening::Change(change) => {
             let role = change.by.as_ref().map_or(v1::OperatorRole::Unspecified, |by| match by.role {
                 OperatorRole::ReadOnly => v1::OperatorRole::ReadOnly,
@@ -54,7 +55,7 @@ pub(super) fn wire(view: &EventView) -> v1::Event {
                 verb: change.verb.clone(),
                 id: change.id.clone(),
                 name: change.name.clone(),
-                difference: said_once(&change.difference).to_owned(),
+                difference: audit::without_repeated_state(&change.difference).to_owned(),
                 actor: change.by.as_ref().map_or_else(String::new, |by| by.name.clone()),
                 actor_role: role as i32,
                 ..event
@@ -62,7 +63,8 @@ pub(super) fn wire(view: &EventView) -> v1::Event {
         }
         Happening::Task(task) => of_task(event, task, &view.node_hostname),
         Happening::Node(node) => of_node(event, node),
-    }
+    };
+    v1::Event { details: Some(legacy::event_details(&event)), ..event }
 }
 
 fn of_node(event: v1::Event, node: &NodeRecord) -> v1::Event {
@@ -145,12 +147,4 @@ pub(super) fn wire_kind(kind: ObjectKind) -> v1::ObjectKind {
 pub(super) fn model_kind(kind: v1::ObjectKind) -> Result<ObjectKind, Status> {
     let known = ObjectKind::ALL.into_iter().find(|known| wire_kind(*known) == kind);
     known.ok_or_else(|| Status::invalid_argument("an unknown kind of events was asked for"))
-}
-
-/// Without the beginning that a message has in common with what stands before it: "update completed: update completed: …".
-/// Here, since every manager must keep the same text.
-fn said_once(text: &str) -> &str {
-    text.split_once(": ")
-        .filter(|(word, message)| message.starts_with(word))
-        .map_or(text, |(_, message)| message)
 }

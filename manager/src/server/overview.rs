@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    ClusterOverview, Excluded, Explain, Explanation, GetOverview, NodeGlance, OverviewView, Problem, Remedy,
-    ServiceGlance, SlotState, Subject, UnderWay,
+    ClusterOverview, Excluded, Explain, Explanation, Fact, GetOverview, NodeGlance, OverviewView, Problem,
+    Remedy, ServiceGlance, SlotState, Subject, UnderWay,
 };
 use swarm_model::{TaskId, Timestamp};
 use swarm_proto::v1;
@@ -112,8 +112,11 @@ async fn last_words(operations: &Operations, task: TaskId) -> Vec<String> {
 }
 
 fn explanation(story: &Explanation, last_words: Vec<String>) -> v1::Explanation {
-    let fact =
-        |(name, value): &(String, String)| v1::explanation::Fact { name: name.clone(), value: value.clone() };
+    let fact = |Fact { name, items }: &Fact| v1::explanation::Fact {
+        name: name.clone(),
+        value: items.join(", "),
+        items: items.clone(),
+    };
     let exclusion = |excluded: &Excluded| v1::explanation::Exclusion {
         nodes: u32::try_from(excluded.nodes).unwrap_or(u32::MAX),
         rule: excluded.rule.clone(),
@@ -212,7 +215,8 @@ fn way(way: &UnderWay) -> v1::UnderWay {
         subject: Some(subject(&way.subject)),
         what: way.what.clone(),
         since: way.since.as_micros(),
-        progress: way.progress.clone(),
+        progress: way.progress.join(", "),
+        progress_parts: way.progress.clone(),
         expected_end: way.expected_end.map_or(0, Timestamp::as_micros),
         undo: way.undo.as_ref().map(remedy),
     }

@@ -4,7 +4,7 @@ use swarm_manager_core::api::{
     ChangeAct, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks, RemoveStack, RollbackStack,
     StackChange, StackSpec, StackView,
 };
-use swarm_model::{Actor, FileKind, StackRevision, StackState};
+use swarm_model::{Actor, FileKind, StackRevision, StackState, legacy_text};
 use swarm_proto::v1;
 use swarm_proto::v1::stacks_server::Stacks;
 use tonic::{Request, Response, Status};
@@ -135,6 +135,9 @@ fn stack(view: &StackView) -> v1::Stack {
             StackState::Removing => v1::stack::State::Removing,
         } as i32,
         message: stack.status.message.clone(),
+        failed_service: Some(
+            legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
+        ),
         revisions: stack.revisions.iter().map(|(number, it)| revision(*number, it)).collect(),
     }
 }

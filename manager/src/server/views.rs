@@ -6,6 +6,7 @@ use swarm_manager_core::api::{
     Change, ClusterView, LeavingData, ManagerStatus, NetworkAddress, NodeView, Prospect, ServiceView,
     TaskView, VolumeCopy, VolumeView, Waiting, WarmCopyView,
 };
+use swarm_manager_core::orchestrator::Remark;
 use swarm_model::{DataOwner, Image, Timestamp, VolumeScope};
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
@@ -70,10 +71,34 @@ pub fn service(view: &ServiceView) -> v1::Service {
         running_tasks: view.running,
         desired_tasks: view.desired,
         completed_tasks: view.completed,
-        remarks: view.remarks.clone(),
+        remarks: view.remarks.iter().map(ToString::to_string).collect(),
+        remark_kinds: view.remarks.iter().map(|remark| remark_kind(remark) as i32).collect(),
         data: view.data.iter().map(owner).collect(),
         addresses: view.addresses.iter().map(address).collect(),
         ..view.service.as_ref().into()
+    }
+}
+
+fn remark_kind(remark: &Remark) -> v1::RemarkKind {
+    match remark {
+        Remark::WaitsForOther { .. } | Remark::UpdateWaitsForOther { .. } => v1::RemarkKind::Dependency,
+        Remark::RestartDelayed { .. } => v1::RemarkKind::RestartDelay,
+        Remark::RestartsExhausted { .. }
+        | Remark::Ended { .. }
+        | Remark::RetryDelayed { .. }
+        | Remark::WaitsForStop { .. }
+        | Remark::NodeUnknown { .. }
+        | Remark::NoRoomBesideData { .. }
+        | Remark::DataOnLostNode { .. }
+        | Remark::NodeDown { .. }
+        | Remark::TakesOver { .. }
+        | Remark::ScaleDownWaits { .. }
+        | Remark::CreationWaits { .. }
+        | Remark::EvictionQueued { .. }
+        | Remark::UpdateWaits { .. }
+        | Remark::UpdatePaused { .. }
+        | Remark::NextRun { .. }
+        | Remark::CreationContinues { .. } => v1::RemarkKind::Unspecified,
     }
 }
 

@@ -18,6 +18,7 @@ mod health;
 mod host_access;
 mod id;
 mod image;
+pub mod legacy_text;
 mod mode;
 mod name;
 mod network;

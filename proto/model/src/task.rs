@@ -86,6 +86,9 @@ pub struct TaskStatus {
     /// run, or its agent does not tell.
     #[serde(default)]
     pub ran: Option<Duration>,
+    /// Of a rejected task: the domain of the registry that denied access to the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub denied_registry: Option<String>,
 }
 
 impl TaskStatus {
@@ -102,6 +105,7 @@ impl TaskStatus {
             pid: None,
             health: None,
             ran: None,
+            denied_registry: None,
         }
     }
 }

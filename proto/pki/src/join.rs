@@ -3,7 +3,6 @@
 //!
 //! The token's secret is sent over that second connection only.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,8 +44,9 @@ pub enum JoinError {
     NoManagers,
     #[error(transparent)]
     Named(#[from] ManagerAddressError),
-    #[error("no manager could be reached: {0}")]
-    Unreachable(String),
+    /// Each address that was tried, with the cause.
+    #[error("no manager could be reached: {}", causes(.0))]
+    Unreachable(Vec<(String, String)>),
     #[error(
         "the manager at {address} shows a root certificate that the token does not pin: the token is of another \
          cluster, the cluster's root was replaced, or somebody is in between; fetch a fresh token with `swarmctl \
@@ -127,17 +127,20 @@ pub(crate) fn addresses(managers: &[String]) -> Result<Vec<String>, ManagerAddre
     Ok(addresses.concat())
 }
 
-/// Managers that could not be reached, as text; empty: none was tried.
+fn causes(tried: &[(String, String)]) -> String {
+    tried.iter().map(|(address, cause)| format!("{address}: {cause}")).collect::<Vec<_>>().join("; ")
+}
+
+/// Managers that could not be reached, each with the cause; empty: none was tried.
 #[derive(Default)]
-struct Attempts(String);
+struct Attempts(Vec<(String, String)>);
 
 impl Attempts {
     /// `None`: the next manager may be tried.
     fn take(&mut self, address: &str, attempt: Result<Joined, Attempt>) -> Option<Result<Joined, JoinError>> {
         match attempt {
             Err(Attempt::Unreachable(cause)) => {
-                let separator = if self.0.is_empty() { "" } else { "; " };
-                let _ = write!(self.0, "{separator}{address}: {cause}");
+                self.0.push((address.to_owned(), cause));
                 None
             }
             Err(Attempt::Ended(error)) => Some(Err(error)),

@@ -27,6 +27,7 @@ impl From<&model::Service> for wire::Service {
             update: service.update.as_ref().map(Into::into),
             running_tasks: 0,
             remarks: Vec::new(),
+            remark_kinds: Vec::new(),
             desired_tasks: service.replicas(),
             revisions: service.revisions.keys().copied().collect(),
             on_node_loss: wire_on_node_loss(Some(service.spec.on_node_loss())),
@@ -117,6 +118,7 @@ impl TryFrom<wire::TaskStatus> for model::TaskStatus {
             pid: Some(status.pid).filter(|pid| *pid != 0),
             ran: status.ran_micros.map(Duration::from_micros),
             health: health_state(status.health)?,
+            denied_registry: Some(bounded(status.denied_registry)).filter(|domain| !domain.is_empty()),
         })
     }
 }
@@ -133,6 +135,7 @@ impl From<&model::TaskStatus> for wire::TaskStatus {
             pid: status.pid.unwrap_or(0),
             ran_micros: status.ran.map(|ran| u64::try_from(ran.as_micros()).unwrap_or(u64::MAX)),
             health: wire_health_state(status.health),
+            denied_registry: status.denied_registry.clone().unwrap_or_default(),
         }
     }
 }
@@ -150,6 +153,7 @@ impl From<&model::Outcome> for wire::TaskStatus {
             pid: 0,
             ran_micros: None,
             health: wire_health_state(None),
+            denied_registry: String::new(),
         }
     }
 }

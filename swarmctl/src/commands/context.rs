@@ -90,12 +90,8 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
 fn refused(error: &EnrolError) -> Failure {
     const NEW_TOKEN: &str = "an admin makes a new token with: swarmctl cluster operator-token";
     match error {
-        EnrolError::Manager(JoinError::Unreachable(causes)) => {
-            let tried = causes.split("; ").map(|cause| {
-                let (address, why) = cause.split_once(": ").unwrap_or((cause, ""));
-                (address.to_owned(), why.to_owned())
-            });
-            Failure::unreachable(&Unreachable(tried.collect()))
+        EnrolError::Manager(JoinError::Unreachable(tried)) => {
+            Failure::unreachable(&Unreachable(tried.clone()))
         }
         EnrolError::Manager(JoinError::Refused { message, code, .. }) => match code {
             tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => {

@@ -139,6 +139,7 @@ pub fn finding(subject: &str, severity: FindingSeverity, found: &str, advice: &s
         severity: severity as i32,
         found: found.to_owned(),
         advice: advice.to_owned(),
+        ..v1::Finding::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use swarm_proto::v1;
+use swarm_proto::{legacy, v1};
 use v1::update_status::State;
 
 use crate::flags::Mode;
@@ -277,9 +277,11 @@ impl Picture {
         Some(match (state(task), reason(task)) {
             (v1::TaskState::Running, _) => {
                 // Another service may come first.
-                let said = self.service.remarks.iter().find(|remark| remark.contains("waits for "));
+                let said = legacy::remarks(&self.service).find(|(kind, _)| {
+                    matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
+                });
                 let turn = || format!("{of} waits for its turn: the tasks before it are watched first");
-                said.cloned().unwrap_or_else(turn)
+                said.map_or_else(turn, |(_, text)| text.to_owned())
             }
             (state, "") => format!("{of} is {}", name(state)),
             (state, reason) => format!("{of} is {}: {reason}", name(state)),
@@ -501,5 +503,18 @@ mod tests {
         );
         let Verdict::Failed(reason) = world.verdict(Duration::ZERO) else { panic!("not failed") };
         assert!(reason.ends_with("last: exit code 1"), "{reason}");
+    }
+
+    #[test]
+    fn standstill_picks_the_remark_by_its_kind() {
+        let mut world = World::new(1).task(1, v1::TaskState::Running, "", 0);
+        // The running task is outdated.
+        world.0.service.revision = 2;
+        world.0.service.update =
+            Some(v1::UpdateStatus { state: State::Updating as i32, to_revision: 2, ..Default::default() });
+        world.0.service.remarks = vec!["waits for nothing".to_owned(), "any text".to_owned()];
+        world.0.service.remark_kinds =
+            vec![v1::RemarkKind::Unspecified as i32, v1::RemarkKind::Dependency as i32];
+        assert_eq!(world.0.standstill().as_deref(), Some("any text"));
     }
 }

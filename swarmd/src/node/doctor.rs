@@ -47,7 +47,7 @@ impl Finding {
 impl From<Finding> for v1::Finding {
     fn from(finding: Finding) -> Self {
         let Finding { subject, severity, found, advice } = finding;
-        Self { subject: subject.to_owned(), severity: severity as i32, found, advice }
+        Self { subject: subject.to_owned(), severity: severity as i32, found, advice, ..Self::default() }
     }
 }
 

@@ -294,6 +294,12 @@ impl AgentCore {
                 entry.phase = Phase::Ended;
                 self.rise(task, failed(TaskState::Rejected, now, error));
             }
+            (Phase::Preparing, Err(PrepareFailure::Denied { registry, error })) => {
+                entry.phase = Phase::Ended;
+                let mut status = failed(TaskState::Rejected, now, error);
+                status.denied_registry = Some(registry);
+                self.rise(task, status);
+            }
             // It was cancelled; the end has been reported.
             (_, _) => entry.phase = Phase::Ended,
         }

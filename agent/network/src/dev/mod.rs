@@ -194,6 +194,7 @@ impl DevNetwork {
     pub fn warnings(&self) -> Result<Vec<String>, DevError> {
         let bridge = self.name.bridge();
         foreign_firewalls::dropping_chains(&mut self.state.lock().netfilter, &[&bridge])
+            .map(|chains| chains.iter().map(ToString::to_string).collect())
             .map_err(|source| self.failed(source))
     }
 

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use super::intent::{Intent, KernelFeature};
 use super::{Attribute, Attributes, Batch, NetlinkError, Socket};
 
 /// Hardware address of an Ethernet device.
@@ -114,6 +115,7 @@ pub fn add_vxlan(
             });
         });
     });
+    batch.intend(Intent::needing(KernelFeature::Vxlan));
 }
 
 /// Creates a device that encrypts, down, in another namespace. It speaks with others through the namespace of the socket.
@@ -170,6 +172,7 @@ pub fn add_veth(
             });
         });
     });
+    batch.intend(Intent::needing(KernelFeature::Veth));
 }
 
 /// Creates a bridge, down.

@@ -55,6 +55,7 @@ pub(super) struct Part {
     pub offset: usize,
     /// What it does: "add route 10.0.0.0/8".
     pub action: String,
+    pub intent: super::Intent,
     /// Error numbers that mean that there is nothing to do.
     pub tolerated: &'static [i32],
 }
@@ -76,6 +77,11 @@ impl Batch {
     /// What the messages do, in words.
     pub fn actions(&self) -> Vec<String> {
         self.parts.iter().map(|part| part.action.clone()).collect()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn intents(&self) -> Vec<super::Intent> {
+        self.parts.iter().map(|part| part.intent).collect()
     }
 
     /// Appends a message. `header` is the subsystem's fixed header (`struct ifinfomsg`, `struct nfgenmsg` …).
@@ -111,7 +117,12 @@ impl Batch {
         body(&mut Attributes { bytes: &mut self.bytes });
         let length = u32::try_from(self.bytes.len() - offset).expect("a message is far below 4 GiB");
         self.bytes[offset..offset + 4].copy_from_slice(&length.to_ne_bytes());
-        self.parts.push(Part { offset, action: action.into(), tolerated });
+        self.parts.push(Part { offset, action: action.into(), intent: super::Intent::default(), tolerated });
+    }
+
+    /// Sets the intent of the message that was appended last.
+    pub fn intend(&mut self, intent: super::Intent) {
+        self.parts.last_mut().expect("a message was appended").intent = intent;
     }
 }
 

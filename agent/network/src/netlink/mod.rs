@@ -5,6 +5,7 @@
 //! synchronous: the kernel answers before `send` returns, so a wait is never more than a failed machine.
 
 pub mod address;
+mod intent;
 pub mod link;
 pub mod message;
 mod monitor;
@@ -14,6 +15,7 @@ pub mod rule;
 mod socket;
 pub mod wireguard;
 
+pub use intent::{Intent, KernelFeature};
 pub use message::{Attribute, Attributes, Batch, IpFamily};
 pub use monitor::{Monitor, Notice};
 pub use socket::{NetlinkError, Socket, Subsystem};

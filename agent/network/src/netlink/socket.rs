@@ -10,6 +10,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
 use thiserror::Error;
 
+use super::intent::{Intent, KernelFeature};
 use super::message::{Attribute, Attributes, Batch, HEADER_LENGTH, messages};
 use crate::sys;
 
@@ -39,7 +40,7 @@ pub enum NetlinkError {
     #[error("cannot talk to the kernel to {action}")]
     Talk { action: String, source: io::Error },
     #[error("the kernel refused to {action}{}", hint(.detail))]
-    Refused { action: String, detail: Option<String>, source: io::Error },
+    Refused { action: String, intent: Intent, detail: Option<String>, source: io::Error },
     #[error("the kernel's tables keep changing while asked to {action}")]
     Unsettled { action: String },
 }
@@ -49,6 +50,14 @@ fn hint(detail: &Option<String>) -> String {
 }
 
 impl NetlinkError {
+    /// Notes the feature that a refused read needs.
+    pub(crate) fn needing(mut self, feature: Option<KernelFeature>) -> Self {
+        if let Self::Refused { intent, .. } = &mut self {
+            intent.needs = feature;
+        }
+        self
+    }
+
     /// Error number of the kernel's refusal.
     pub fn refusal(&self) -> Option<i32> {
         match self {
@@ -167,7 +176,12 @@ impl Socket {
                     && result.is_ok()
                 {
                     let source = io::Error::from_raw_os_error(errno);
-                    result = Err(NetlinkError::Refused { action: part.action.clone(), detail, source });
+                    result = Err(NetlinkError::Refused {
+                        action: part.action.clone(),
+                        intent: part.intent,
+                        detail,
+                        source,
+                    });
                 }
                 // A refused begin marker is the only answer that there will be.
                 finished |= index == last || index == 0;
@@ -230,6 +244,7 @@ impl Socket {
                             let source = io::Error::from_raw_os_error(errno);
                             end = Some(Err(NetlinkError::Refused {
                                 action: action.to_owned(),
+                                intent: Intent::default(),
                                 detail,
                                 source,
                             }));
@@ -289,7 +304,12 @@ impl Socket {
                         if result.is_ok() && !part.tolerated.contains(&errno) =>
                     {
                         let source = io::Error::from_raw_os_error(errno);
-                        result = Err(NetlinkError::Refused { action: part.action.clone(), detail, source });
+                        result = Err(NetlinkError::Refused {
+                            action: part.action.clone(),
+                            intent: part.intent,
+                            detail,
+                            source,
+                        });
                     }
                     Answer::Acknowledged | Answer::Refused { .. } | Answer::Done => {}
                     Answer::Data => return,

@@ -3,7 +3,7 @@
 //! Each function makes one instruction, already encoded. What the rules of this crate need next is one function more,
 //! with the attribute numbers of linux/netfilter/nf_tables.h in the order of the kernel's `enum`.
 
-use crate::netlink::Attributes;
+use crate::netlink::{Attributes, KernelFeature};
 
 /// One instruction of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,13 +11,18 @@ pub struct Expression {
     /// The kernel's name of it, which is also the name of what the kernel may lack.
     name: &'static str,
     attributes: Vec<u8>,
+    pub(super) needs: Option<KernelFeature>,
 }
 
 impl Expression {
     fn new(name: &'static str, body: impl FnOnce(&mut Attributes<'_>)) -> Self {
         let mut attributes = Vec::new();
         body(&mut Attributes::new(&mut attributes));
-        Self { name, attributes }
+        Self { name, attributes, needs: None }
+    }
+
+    fn needing(self, feature: KernelFeature) -> Self {
+        Self { needs: Some(feature), ..self }
     }
 
     /// Appends the expression to the list of a rule.
@@ -92,6 +97,7 @@ pub fn conntrack(key: Conntrack, to: Register) -> Expression {
         a.be32(1, to.number());
         a.be32(2, key as u32);
     })
+    .needing(KernelFeature::Conntrack)
 }
 
 pub fn set_conntrack_mark(from: Register) -> Expression {
@@ -99,6 +105,7 @@ pub fn set_conntrack_mark(from: Register) -> Expression {
         a.be32(2, Conntrack::Mark as u32);
         a.be32(4, from.number());
     })
+    .needing(KernelFeature::Conntrack)
 }
 
 /// Sets the zone in which packets of the original direction are looked up.
@@ -109,6 +116,7 @@ pub fn set_original_zone(from: Register) -> Expression {
         a.u8(3, ORIGINAL);
         a.be32(4, from.number());
     })
+    .needing(KernelFeature::ConntrackZones)
 }
 
 /// A part of the packet: the header that it is in, and where.
@@ -296,6 +304,7 @@ pub fn spread(spread: Spread, to: Register) -> Expression {
         a.be32(2, count);
         a.be32(3, kind);
     })
+    .needing(KernelFeature::Numgen)
 }
 
 /// A number below `count` that follows from the value: on every machine the same.
@@ -338,6 +347,7 @@ fn nat(family: Protocol, kind: Nat, address: Register, port: Option<Register>) -
             a.be32(5, port.number());
         }
     })
+    .needing(KernelFeature::Nat)
 }
 
 /// Families of packets (`NFPROTO_…`).
@@ -349,7 +359,7 @@ pub enum Protocol {
 }
 
 pub fn masquerade() -> Expression {
-    Expression::new("masq", |_| {})
+    Expression::new("masq", |_| {}).needing(KernelFeature::Masquerade)
 }
 
 /// Type of the packet's destination address (local, unicast …).
@@ -361,6 +371,7 @@ pub fn destination_type(to: Register) -> Expression {
         a.be32(2, ADDRESS_TYPE);
         a.be32(3, OF_DESTINATION);
     })
+    .needing(KernelFeature::Fib)
 }
 
 /// Number of the device through which the packet's sender is reached, if it is the one that the packet came by; else 0.
@@ -372,6 +383,7 @@ pub fn way_back(to: Register) -> Expression {
         a.be32(2, DEVICE_NUMBER);
         a.be32(3, OF_SOURCE_BY_DEVICE);
     })
+    .needing(KernelFeature::Fib)
 }
 
 /// Refuses a TCP connection as its own end would.
@@ -381,6 +393,7 @@ pub fn reject_with_reset() -> Expression {
         a.be32(1, TCP_RESET);
         a.u8(2, 0);
     })
+    .needing(KernelFeature::Reject)
 }
 
 /// Answers that nobody listens on the port, in the packet's own family.
@@ -391,6 +404,7 @@ pub fn reject() -> Expression {
         a.be32(1, UNREACHABLE_IN_ANY_FAMILY);
         a.u8(2, PORT);
     })
+    .needing(KernelFeature::Reject)
 }
 
 /// The same for tables of IPv4 alone, which know no other answer.
@@ -401,6 +415,7 @@ pub fn reject_ipv4() -> Expression {
         a.be32(1, UNREACHABLE);
         a.u8(2, PORT);
     })
+    .needing(KernelFeature::Reject)
 }
 
 /// Largest TCP segment that fits the packet's route, in host byte order.

@@ -16,23 +16,25 @@ pub fn table_comment(
     let mut comment = None;
     let action = format!("read table {} {name}", family.word());
     let message = Message::GetTable.number();
-    socket.dump(
-        &action,
-        message,
-        &header(family as u8),
-        |_| {},
-        |body| {
-            let attributes = body.get(4..).unwrap_or_default();
-            if Attribute::find(attributes, 1).and_then(Attribute::text) == Some(name) {
-                // Type and length of the comment come before its text.
-                let text = Attribute::find(attributes, 6).and_then(|a| {
-                    let text = std::str::from_utf8(a.value.get(2..)?).ok()?;
-                    Some(text.trim_end_matches('\0').to_owned())
-                });
-                comment = Some(text.unwrap_or_default());
-            }
-        },
-    )?;
+    socket
+        .dump(
+            &action,
+            message,
+            &header(family as u8),
+            |_| {},
+            |body| {
+                let attributes = body.get(4..).unwrap_or_default();
+                if Attribute::find(attributes, 1).and_then(Attribute::text) == Some(name) {
+                    // Type and length of the comment come before its text.
+                    let text = Attribute::find(attributes, 6).and_then(|a| {
+                        let text = std::str::from_utf8(a.value.get(2..)?).ok()?;
+                        Some(text.trim_end_matches('\0').to_owned())
+                    });
+                    comment = Some(text.unwrap_or_default());
+                }
+            },
+        )
+        .map_err(|error| error.needing(family.needs()))?;
     Ok(comment)
 }
 
@@ -71,7 +73,9 @@ pub fn structure(socket: &mut Socket, family: Family, name: &str) -> Result<Stru
             numbers.extend(find(part.number).and_then(Attribute::be64));
             numbers.extend(part.more.and_then(find).and_then(Attribute::be32).map(u64::from));
         };
-        socket.dump(&action, part.message.number(), &header(family as u8), |_| {}, each)?;
+        socket
+            .dump(&action, part.message.number(), &header(family as u8), |_| {}, each)
+            .map_err(|error| error.needing(family.needs()))?;
     }
     Ok(structure)
 }

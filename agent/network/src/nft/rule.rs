@@ -1,6 +1,7 @@
 //! A finished rule, and the instructions that restrict it to one IP family.
 
 use super::expression::{self as make, Compare, Expression, Meta, Protocol, Register, reject, reject_ipv4};
+use crate::netlink::KernelFeature;
 
 /// A rule with its text in the language of `nft`, for errors and dumps.
 #[derive(Debug, Clone)]
@@ -10,6 +11,11 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// The feature that is likeliest to be missing if the kernel refuses this rule in a chain that needs `of_chain`.
+    pub(super) fn needs(&self, of_chain: Option<KernelFeature>) -> Option<KernelFeature> {
+        self.expressions.iter().filter_map(|expression| expression.needs).chain(of_chain).min()
+    }
+
     pub(super) fn is_for_ipv6(&self) -> bool {
         self.expressions.windows(2).any(|pair| *pair == is_ipv6())
     }

@@ -2,6 +2,7 @@
 
 use super::rule::Rule;
 use super::rule_builder::RuleBuilder;
+use crate::netlink::KernelFeature;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -13,6 +14,15 @@ pub enum Family {
 }
 
 impl Family {
+    /// The feature that a table of this family needs.
+    pub(super) const fn needs(self) -> Option<KernelFeature> {
+        match self {
+            Self::Inet => Some(KernelFeature::InetTables),
+            Self::Ipv4 => None,
+            Self::Netdev => Some(KernelFeature::NetdevTables),
+        }
+    }
+
     pub const fn word(self) -> &'static str {
         match self {
             Self::Inet => "inet",
@@ -171,6 +181,16 @@ pub struct Chain {
 }
 
 impl Chain {
+    /// The feature that this chain needs in a table of `family`.
+    pub(super) fn needs(&self, family: Family) -> Option<KernelFeature> {
+        match family {
+            Family::Netdev => Some(KernelFeature::EgressHook),
+            Family::Inet | Family::Ipv4 => {
+                self.hook.as_ref().is_some_and(|hook| hook.kind == "nat").then_some(KernelFeature::Nat)
+            }
+        }
+    }
+
     /// A chain that packets enter from other chains.
     pub fn regular(name: String, rules: impl IntoIterator<Item = RuleBuilder>) -> Self {
         Self { name, hook: None, rules: rules.into_iter().flat_map(RuleBuilder::finish).collect() }

@@ -3,7 +3,7 @@
 use super::expression::{DATA_VALUE, DATA_VERDICT, VERDICT_CHAIN, VERDICT_CODE};
 use super::rule::Rule;
 use super::table::{Chain, Element, ElementValue, Family, Field, HookPoint, Ownership, Set, SetValue, Table};
-use crate::netlink::{Attributes, Batch, NetlinkError, Socket};
+use crate::netlink::{Attributes, Batch, Intent, NetlinkError, Socket};
 
 /// Elements per message: an element is below 100 bytes and a list has to stay below 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 500;
@@ -84,8 +84,10 @@ impl Transaction {
         // A table has to be there to be deleted; adding one that is there changes nothing.
         let action = format!("find table {} {name}", family.word());
         self.push(action, Message::NewTable, libc::NLM_F_CREATE, family, |a| a.text(1, name));
+        self.batch.intend(Intent { needs: family.needs(), claims_table: true });
         let action = format!("delete table {} {name}", family.word());
         self.push(action, Message::DeleteTable, 0, family, |a| a.text(1, name));
+        self.batch.intend(Intent::needing(family.needs()));
     }
 
     fn add_table(&mut self, table: &Table) {
@@ -102,6 +104,7 @@ impl Transaction {
             a.be32(2, flags);
             a.bytes(6, &comment_data(&table.comment));
         });
+        self.batch.intend(Intent::needing(table.family.needs()));
     }
 
     fn add_set(&mut self, table: &Table, set: &Set) {
@@ -155,8 +158,11 @@ impl Transaction {
                 a.text(7, hook.kind);
             }
         });
+        let needs = chain.needs(table.family);
+        self.batch.intend(Intent::needing(needs));
         for rule in &chain.rules {
             self.add_rule(table, &chain.name, rule);
+            self.batch.intend(Intent::needing(rule.needs(needs)));
         }
     }
 
@@ -284,4 +290,40 @@ fn encode_element(list: &mut Attributes<'_>, element: &Element) {
             }),
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::KernelFeature::{Conntrack, ConntrackZones, InetTables, Masquerade, Nat};
+    use crate::nft::expression::{self, Register};
+
+    #[test]
+    fn each_message_carries_the_feature_that_it_needs() {
+        let rule = |expressions| Rule { text: "any text".to_owned(), expressions };
+        let (mark, zone) =
+            (expression::set_conntrack_mark(Register(0)), expression::set_original_zone(Register(0)));
+        let mut nat = Chain::base("a", "nat", HookPoint::Postrouting, 100, []);
+        nat.rules = vec![rule(vec![mark.clone(), expression::masquerade()]), rule(Vec::new())];
+        let mut plain = Chain::regular("b".to_owned(), []);
+        plain.rules = vec![rule(vec![mark.clone()]), rule(vec![mark, zone])];
+        let mut transaction = Transaction::new();
+        transaction.replace_table(&Table {
+            family: Family::Inet,
+            name: "test".to_owned(),
+            comment: String::new(),
+            ownership: Ownership::Shared,
+            sets: Vec::new(),
+            chains: vec![nat, plain],
+        });
+        let intents = transaction.batch.intents();
+        let needs: Vec<_> = intents.iter().map(|intent| intent.needs).collect();
+        assert_eq!(needs[1..4], [Some(InetTables); 3]);
+        assert_eq!(
+            needs[4..],
+            [Some(Nat), Some(Masquerade), Some(Nat), None, Some(Conntrack), Some(ConntrackZones)]
+        );
+        let claims: Vec<_> = (0..intents.len()).filter(|at| intents[*at].claims_table).collect();
+        assert_eq!(claims, [1]);
+    }
 }

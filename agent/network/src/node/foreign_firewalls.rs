@@ -1,5 +1,7 @@
 //! Firewalls and routes of other software that are in the way of the cluster's packets, each with what to type.
 
+use std::fmt;
+
 use ipnet::{IpNet, Ipv4Net};
 
 use super::netns_pool::TASK_DEVICES;
@@ -12,6 +14,20 @@ use crate::nft::{TABLE, read};
 /// The table of that program.
 const FIREWALLD: &str = "firewalld";
 
+/// A chain of other software that drops the cluster's packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DroppingChain {
+    pub problem: String,
+    /// The commands that let the packets through, with their introduction.
+    pub advice: String,
+}
+
+impl fmt::Display for DroppingChain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.problem, self.advice)
+    }
+}
+
 /// What of the machine's own configuration will keep packets from flowing, with what to do about it.
 pub fn obstacles(
     route: &mut Socket,
@@ -19,12 +35,12 @@ pub fn obstacles(
     plan: AddressPlan,
 ) -> Result<Vec<String>, NetlinkError> {
     let mut found = overlapping_routes(route, plan.pool())?;
-    found.extend(firewalls(netfilter)?);
+    found.extend(firewalls(netfilter)?.iter().map(ToString::to_string));
     Ok(found)
 }
 
 /// Firewalls of other software that drop the cluster's packets.
-pub fn firewalls(netfilter: &mut Socket) -> Result<Vec<String>, NetlinkError> {
+pub fn firewalls(netfilter: &mut Socket) -> Result<Vec<DroppingChain>, NetlinkError> {
     dropping_chains(netfilter, &[TUNNEL, TASK_DEVICES])
 }
 
@@ -48,7 +64,7 @@ fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>,
 /// Chains of other software that drop forwarded packets by default, each with the commands that let those of `devices`
 /// through; a name may end in `*`. Devices are matched by their names, since `iptables`, and with it Docker, cannot read a
 /// chain in which there is something that it does not know itself, as groups of devices.
-pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<String>, NetlinkError> {
+pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<DroppingChain>, NetlinkError> {
     const FORWARD: u32 = 2;
     let families = [(1, "inet"), (2, "ip"), (10, "ip6")];
     let mut found = Vec::new();
@@ -73,17 +89,18 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Stri
         }
         let (table, name) = (chain.table, chain.name);
         let place = format!("{family} {table} {name}");
-        found.push(format!(
+        let problem = format!(
             "chain {name} of table {family} {table} drops forwarded packets, so published ports and tasks' \
-             connections will not work; let them pass with: {}",
-            if table == FIREWALLD {
-                open_firewalld(devices)
-            } else if naming("ufw-") + naming("ufw6-") > 0 {
-                open_ufw(devices)
-            } else {
-                open_chain(&place, devices)
-            }
-        ));
+             connections will not work"
+        );
+        let commands = if table == FIREWALLD {
+            open_firewalld(devices)
+        } else if naming("ufw-") + naming("ufw6-") > 0 {
+            open_ufw(devices)
+        } else {
+            open_chain(&place, devices)
+        };
+        found.push(DroppingChain { problem, advice: format!("let them pass with: {commands}") });
     }
     Ok(found)
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use crate::error::OpenError;
-use crate::netlink::{NetlinkError, Socket, address, link};
+use crate::netlink::{KernelFeature, NetlinkError, Socket, address, link};
 
 /// The first kernel with nf_tables on the way out of a device, which brings answers back to the right node.
 const OLDEST_KERNEL: (u32, u32) = (5, 16);
@@ -28,27 +28,12 @@ fn parse_release(release: &str) -> Option<(u32, u32)> {
 
 /// Which kernel option a refusal of this error number points at, if the action needs one.
 pub fn missing_feature(error: &NetlinkError) -> Option<&'static str> {
-    let NetlinkError::Refused { action, source, .. } = error else { return None };
+    let NetlinkError::Refused { intent, source, .. } = error else { return None };
     let unsupported = [libc::EOPNOTSUPP, libc::ENOENT, libc::EPROTONOSUPPORT, libc::EAFNOSUPPORT];
     if !source.raw_os_error().is_some_and(|errno| unsupported.contains(&errno)) {
         return None;
     }
-    /// Words of an action, in order of precedence, and the option behind it.
-    const FEATURES: [(&str, &str); 12] = [
-        ("add VXLAN device", "CONFIG_VXLAN (module vxlan)"),
-        ("add veth pair", "CONFIG_VETH (module veth)"),
-        ("chain netdev", "CONFIG_NETFILTER_EGRESS and CONFIG_NF_TABLES_NETDEV"),
-        ("table netdev", "CONFIG_NF_TABLES_NETDEV"),
-        ("ct original zone", "CONFIG_NF_CONNTRACK_ZONES"),
-        ("numgen", "CONFIG_NFT_NUMGEN (module nft_numgen)"),
-        ("fib daddr", "CONFIG_NFT_FIB_INET (module nft_fib_inet)"),
-        ("reject", "CONFIG_NFT_REJECT_INET (module nft_reject_inet)"),
-        ("masquerade", "CONFIG_NFT_MASQ (module nft_masq)"),
-        ("nat_", "CONFIG_NFT_NAT (module nft_chain_nat)"),
-        ("ct ", "CONFIG_NFT_CT (module nft_ct)"),
-        ("table inet", "CONFIG_NF_TABLES and CONFIG_NF_TABLES_INET"),
-    ];
-    FEATURES.iter().find(|(words, _)| action.contains(words)).map(|&(_, feature)| feature)
+    intent.needs.map(KernelFeature::options)
 }
 
 /// The data address has to be on a device, whose MTU bounds that of the tunnel.
@@ -61,8 +46,8 @@ pub fn underlay_mtu(socket: &mut Socket, data_address: Ipv4Addr) -> Result<Optio
 
 /// Whether the kernel refused because another process owns the table.
 pub fn is_kept(error: &NetlinkError) -> bool {
-    matches!(error, NetlinkError::Refused { action, source, .. }
-        if source.raw_os_error() == Some(libc::EPERM) && action.starts_with("find table"))
+    matches!(error, NetlinkError::Refused { intent, source, .. }
+        if source.raw_os_error() == Some(libc::EPERM) && intent.claims_table)
 }
 
 /// Whether the error means that the caller may not do this at all.
@@ -79,6 +64,7 @@ pub fn is_permission(error: &NetlinkError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::netlink::Intent;
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
@@ -88,17 +74,26 @@ mod tests {
         assert!(parse_release("10.0").unwrap() > OLDEST_KERNEL);
     }
 
+    fn refused(intent: Intent, errno: i32) -> NetlinkError {
+        let source = io::Error::from_raw_os_error(errno);
+        NetlinkError::Refused { action: "any text".to_owned(), intent, detail: None, source }
+    }
+
     #[test]
     fn a_refusal_names_the_kernel_option() {
-        let refused = |action: &str, errno| NetlinkError::Refused {
-            action: action.to_owned(),
-            detail: None,
-            source: io::Error::from_raw_os_error(errno),
-        };
-        let egress = refused("add chain netdev swarm to_peer", libc::EOPNOTSUPP);
+        let egress = refused(Intent::needing(KernelFeature::EgressHook), libc::EOPNOTSUPP);
         assert!(missing_feature(&egress).unwrap().contains("CONFIG_NETFILTER_EGRESS"));
-        let tunnel = refused("add VXLAN device sw-mesh (VNI 4096, port 4789)", libc::EOPNOTSUPP);
-        assert!(missing_feature(&tunnel).unwrap().contains("CONFIG_VXLAN"));
-        assert_eq!(missing_feature(&refused("add route 10.0.0.0/8", libc::EINVAL)), None);
+        let tunnel = Intent::needing(KernelFeature::Vxlan);
+        assert!(missing_feature(&refused(tunnel, libc::EOPNOTSUPP)).unwrap().contains("CONFIG_VXLAN"));
+        assert_eq!(missing_feature(&refused(tunnel, libc::EINVAL)), None);
+        assert_eq!(missing_feature(&refused(Intent::default(), libc::EOPNOTSUPP)), None);
+    }
+
+    #[test]
+    fn only_a_denied_claim_means_that_another_process_owns_the_table() {
+        let claim = Intent { needs: None, claims_table: true };
+        assert!(is_kept(&refused(claim, libc::EPERM)));
+        assert!(!is_kept(&refused(claim, libc::EINVAL)));
+        assert!(!is_kept(&refused(Intent::default(), libc::EPERM)));
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
         Ok(network) => network,
         Err(error) => {
             report.findings.push(failure(
-                "published ports",
+                Subject::PublishedPorts,
                 error,
                 "its log says more: journalctl -u swarmd",
             ));
@@ -53,7 +53,7 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
         let found =
             format!("the kernel refuses it, its tasks cannot start; it is tried again by itself: {reason}");
         let advice = "see on that node who has its tunnel number: ip -d link show type vxlan";
-        report.findings.push(failure(&subject(table), found, advice));
+        report.findings.push(failure(Subject::Network(table), found, advice));
     }
     // The network is let go of before anybody is waited for.
     let look = tokio::task::spawn_blocking(move || {
@@ -97,15 +97,14 @@ struct Remote {
 
 fn ports(network: &NodeNetwork, report: &mut wire::NodeNetworks) -> Vec<wire::ConnectionCount> {
     match network.differences() {
-        Ok(differences) => report.findings.extend(differs("published ports", &differences)),
-        Err(error) => report.findings.push(unknown("published ports", &error)),
+        Ok(differences) => report.findings.extend(differs(Subject::PublishedPorts, &differences)),
+        Err(error) => report.findings.push(unknown(Subject::PublishedPorts, &error)),
     }
-    for text in swarm_network::firewalls().unwrap_or_default() {
-        let (found, advice) = text.split_once("; ").unwrap_or((&text, ""));
-        report.findings.push(failure("published ports", found.to_owned(), advice));
+    for chain in swarm_network::firewalls().unwrap_or_default() {
+        report.findings.push(failure(Subject::PublishedPorts, chain.problem, &chain.advice));
     }
     let figures = network.port_figures().unwrap_or_else(|error| {
-        report.findings.push(unknown("published ports", &error));
+        report.findings.push(unknown(Subject::PublishedPorts, &error));
         Vec::new()
     });
     let count = |it: swarm_network::PortFigures| wire::ConnectionCount {
@@ -136,11 +135,11 @@ fn look_at(
 ) -> Option<Looked> {
     let found = network.examine_overlay(table.number);
     let OverlayReport { differences, without_key, member, counted } =
-        found.map_err(|error| report.findings.push(unknown(&subject(&table), &error))).ok()?;
-    report.findings.extend(differs(&subject(&table), &differences));
+        found.map_err(|error| report.findings.push(unknown(Subject::Network(&table), &error))).ok()?;
+    report.findings.extend(differs(Subject::Network(&table), &differences));
     report.findings.extend(without_key.iter().map(|node| {
         let found = format!("tasks on {node} are not reached: that node has no key for encrypted networks");
-        failure(&subject(&table), found, "its log says why: journalctl -u swarmd")
+        failure(Subject::Network(&table), found, "its log says why: journalctl -u swarmd")
     }));
     for service in table.services.values() {
         let Some(address) = service.address else { continue };
@@ -225,14 +224,16 @@ async fn ask_for_names(table: &NetworkTable, member: &Arc<OwnedFd>) -> Option<wi
         Err(error) => format!("tasks that ask for {name} get no answer: {error}"),
     };
     let advice = "restart swarmd on that node; its containers go on";
-    Some(failure(&subject(table), problem, advice))
+    Some(failure(Subject::Network(table), problem, advice))
 }
 
-fn subject(table: &NetworkTable) -> String {
-    format!("network {}", table.name)
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    PublishedPorts,
+    Network(&'a NetworkTable),
 }
 
-fn differs(subject: &str, differences: &[String]) -> Option<wire::Finding> {
+fn differs(subject: Subject<'_>, differences: &[String]) -> Option<wire::Finding> {
     let (first, more) = (differences.first()?, differences.len() - 1);
     let more = if more == 0 { String::new() } else { format!(", and {more} more") };
     let found = format!("the kernel differs from what it was told: {first}{more}");
@@ -240,13 +241,18 @@ fn differs(subject: &str, differences: &[String]) -> Option<wire::Finding> {
     Some(failure(subject, found, advice))
 }
 
-fn unknown(subject: &str, error: &dyn std::error::Error) -> wire::Finding {
+fn unknown(subject: Subject<'_>, error: &dyn std::error::Error) -> wire::Finding {
     failure(subject, format!("the kernel cannot be asked: {}", chain(error)), "restart swarmd on that node")
 }
 
-fn failure(subject: &str, found: String, advice: &str) -> wire::Finding {
+fn failure(subject: Subject<'_>, found: String, advice: &str) -> wire::Finding {
+    let (part, subject) = match subject {
+        Subject::PublishedPorts => (wire::NetworkPart::PublishedPorts, "published ports".to_owned()),
+        Subject::Network(table) => (wire::NetworkPart::Overlay, format!("network {}", table.name)),
+    };
     wire::Finding {
-        subject: subject.to_owned(),
+        subject,
+        network_part: part as i32,
         severity: wire::FindingSeverity::Failure as i32,
         found,
         advice: advice.to_owned(),

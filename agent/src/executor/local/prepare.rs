@@ -36,10 +36,14 @@ async fn make_ready(node: &Local, assignment: &Assignment) -> Result<Option<Chec
     let task = assignment.task;
     let wanted = &assignment.spec.container.image;
     let progress = |message| node.answers.post_lossy(Event::Progress { task, message });
-    let image = node.images.ensure(wanted, progress).await.map_err(|error| match error.may_pass() {
-        true => PrepareFailure::Transient(error.to_string()),
-        false => PrepareFailure::Final(error.to_string()),
-    })?;
+    let image =
+        node.images.ensure(wanted, progress).await.map_err(|error| match error.denied_registry() {
+            Some(registry) => {
+                PrepareFailure::Denied { registry: registry.to_owned(), error: error.to_string() }
+            }
+            None if error.may_pass() => PrepareFailure::Transient(error.to_string()),
+            None => PrepareFailure::Final(error.to_string()),
+        })?;
     let refuse = |error: &dyn std::error::Error| PrepareFailure::Final(chain(error));
     stop_signal(&assignment.spec.container, Some(&image.manifest.config)).map_err(|error| refuse(&error))?;
     let facts = NodeFacts {

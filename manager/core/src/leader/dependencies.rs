@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use swarm_model::{Condition, Dependency, NodeState, Service, ServiceId, Task, TaskState, UpdateState};
 
 use super::Leader;
-use crate::orchestrator::{Waits, ended_well};
+use crate::orchestrator::{Unmet, Waits, ended_well};
 use crate::store::Store;
 
 impl Leader {
@@ -23,7 +23,7 @@ impl Leader {
             if unmet.or(first).is_some() || dependency.restart {
                 self.awaited.entry(name.clone()).or_default().insert(service.id);
             }
-            let reason = |reason: &str| format!("{name}: {reason}");
+            let reason = |reason: &str| Unmet { service: name.clone(), reason: reason.to_owned() };
             let is_new = service.update.is_none();
             waits.tasks = waits.tasks.or_else(|| unmet.or(first.filter(|_| is_new)).map(reason));
             let came_together = other.is_some_and(|other| other.version == service.version);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use swarm_model::{
     DesiredState, NodeState, Outcome, RestartCondition, Service, Stack, StackState, StackStatus, Task,
-    TaskState, Timestamp, UpdateState, UpdateStatus,
+    TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::Leader;
@@ -122,7 +122,7 @@ impl Leader {
                 Progress::Done => {}
                 Progress::UnderWay => progress = Progress::UnderWay,
                 Progress::Failed(reason) => {
-                    return Progress::Failed(format!("{}: {reason}", service.spec.name));
+                    return Progress::Failed(legacy_text::stack_failure(&service.spec.name, &reason));
                 }
             }
         }

@@ -113,6 +113,7 @@ mod tests {
             pid: None,
             health: None,
             ran: None,
+            denied_registry: None,
         }
     }
 

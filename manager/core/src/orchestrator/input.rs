@@ -36,13 +36,21 @@ pub enum Place {
     Held,
 }
 
-/// What others mean for the service, in words for the operator: `shop_db: it is not healthy yet`.
+/// The other services that this service waits for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Waits {
     /// Why no task begins in a slot where none runs.
-    pub tasks: Option<String>,
+    pub tasks: Option<Unmet>,
     /// Why an update that came with one of another service does not begin with further slots.
-    pub order: Option<String>,
+    pub order: Option<Unmet>,
+}
+
+/// A dependency that is not met.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unmet {
+    pub service: String,
+    /// For the operator, e.g. `it is not healthy yet`.
+    pub reason: String,
 }
 
 /// A task, with what the leader sees of it.

@@ -6,6 +6,7 @@ use swarm_model::{DesiredState, TaskId, UpdateOrder};
 
 use super::SlotData;
 use super::attempt::Attempt;
+use super::input::Unmet;
 use super::plan_builder::PlanBuilder;
 use super::restart::{self, Verdict, is_tried_again};
 use super::slot::{Beginning, Slot};
@@ -157,7 +158,8 @@ pub(super) fn start_prepared(slot: &mut Slot<'_>, target: &Target<'_>, builder: 
             builder.remark(Remark::WaitsForOther { slot: number, other });
         } else if matches!(attempt.carrier, Carrier::Comes | Carrier::Ending) {
             let carrier = target.service.spec.carrier().unwrap_or("another service");
-            let other = format!("{carrier}: the task whose network it shares does not run there yet");
+            let reason = "the task whose network it shares does not run there yet".to_owned();
+            let other = Unmet { service: carrier.to_owned(), reason };
             builder.remark(Remark::WaitsForOther { slot: number, other });
         } else if attempt.condition != NodeCondition::Unknown {
             attempt.raise(DesiredState::Running, builder);

@@ -4,6 +4,8 @@ use std::fmt;
 
 use swarm_model::TaskId;
 
+use super::input::Unmet;
+
 /// Something that was not done, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remark {
@@ -18,7 +20,7 @@ pub enum Remark {
     /// The replacement is prepared, and starts when this task has ended (stop-first).
     WaitsForStop { slot: u32, task: TaskId },
     /// For another service, which is not so far; why.
-    WaitsForOther { slot: u32, other: String },
+    WaitsForOther { slot: u32, other: Unmet },
     /// The node of one of its tasks was not heard of since this leader took over.
     NodeUnknown { slot: u32 },
     /// What is to replace it needs its data, and does not fit on that node: it goes on.
@@ -38,7 +40,7 @@ pub enum Remark {
     /// The update goes on with these when those before them are done.
     UpdateWaits { slots: u32, in_progress: u32 },
     /// The update goes on with these when another service is so far.
-    UpdateWaitsForOther { slots: u32, other: String },
+    UpdateWaitsForOther { slots: u32, other: Unmet },
     /// The update is paused; these slots still have what was before.
     UpdatePaused { slots: u32 },
     /// A job waits for its schedule.
@@ -88,7 +90,7 @@ impl Remark {
             }
             Self::RetryDelayed { .. } => "was refused by its node, the next try waits".to_owned(),
             Self::WaitsForStop { task, .. } => format!("waits until {task} has stopped"),
-            Self::WaitsForOther { other, .. } => format!("waits for {other}"),
+            Self::WaitsForOther { other, .. } => format!("waits for {}: {}", other.service, other.reason),
             Self::NodeUnknown { .. } => "its node was not heard of yet".to_owned(),
             Self::NoRoomBesideData { .. } => NO_ROOM_BESIDE_DATA.to_owned(),
             Self::DataOnLostNode { .. } => {
@@ -111,7 +113,7 @@ impl Remark {
                 format!("update: {} to go, {in_progress} in progress", count(*slots))
             }
             Self::UpdateWaitsForOther { slots, other } => {
-                format!("update: {} to go, waits for {other}", count(*slots))
+                format!("update: {} to go, waits for {}: {}", count(*slots), other.service, other.reason)
             }
             Self::UpdatePaused { slots } => format!("update paused: {} not replaced", count(*slots)),
             Self::NextRun { at } => format!("runs next at {at}"),

@@ -1,6 +1,6 @@
 //! Ends: which tasks count as ended, and what is noted about how. The note is what an operator reads first.
 
-use swarm_model::{DesiredState, Outcome, Service, TaskState, TaskStatus};
+use swarm_model::{DesiredState, Outcome, Service, TaskState, TaskStatus, legacy_text};
 
 use super::attempt::Attempt;
 use super::plan::TaskAction;
@@ -97,6 +97,9 @@ fn reason(status: &TaskStatus) -> String {
         text.truncate(text.floor_char_boundary(MAX_REASON_BYTES));
         text.push('…');
     }
+    if let Some(registry) = &status.denied_registry {
+        legacy_text::note_denied_registry(&mut text, registry);
+    }
     text
 }
 
@@ -107,8 +110,7 @@ fn failure(status: &TaskStatus) -> String {
         _ => status.exit_code.and_then(signal).unwrap_or_default().to_owned(),
     };
     match status.exit_code {
-        Some(code) if cause.is_empty() => format!("exit code {code}"),
-        Some(code) => format!("exit code {code}: {cause}"),
+        Some(code) => legacy_text::exit_reason(code, &cause),
         None if cause.is_empty() => "failed for an unknown reason".to_owned(),
         None => cause,
     }
@@ -149,6 +151,7 @@ mod tests {
             pid: None,
             health: None,
             ran: None,
+            denied_registry: None,
         };
         assert_eq!(reason(&status), expect);
     }
@@ -168,5 +171,18 @@ mod tests {
         check(Rejected, None, false, "image web:2: not found", "image web:2: not found");
         let long = "é".repeat(600);
         check(Rejected, None, false, &long, &format!("{}…", "é".repeat(512)));
+    }
+
+    #[test]
+    fn a_denied_registry_is_stored_whatever_the_error_text_is() {
+        for error in ["any text".to_owned(), "x".repeat(2 * MAX_REASON_BYTES)] {
+            let denied_registry = Some("a.io:5000".to_owned());
+            let status = TaskStatus {
+                error,
+                denied_registry,
+                ..TaskStatus::new(TaskState::Rejected, Timestamp::ZERO)
+            };
+            assert_eq!(legacy_text::denied_registry(&reason(&status)), Some("a.io:5000"));
+        }
     }
 }

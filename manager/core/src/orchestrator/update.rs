@@ -8,7 +8,7 @@ mod progress;
 
 use std::time::Duration;
 
-use swarm_model::{FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus};
+use swarm_model::{FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
 
 use super::Remark;
 use super::attempt::Attempt;
@@ -136,7 +136,7 @@ fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'
     let message = if rolled_back {
         format!("{}; rollback completed", status.message)
     } else if progress.failures() > 0 {
-        format!("update completed, but {}", progress.failure_text())
+        legacy_text::completed_with_failures(&progress.failure_text())
     } else if progress.updated() == 0 {
         "update completed: no task had to be replaced".to_owned()
     } else {
@@ -151,14 +151,9 @@ fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'
 }
 
 fn paused(target: &Target<'_>, progress: &Progress, status: &UpdateStatus) -> UpdateStatus {
-    let name = &target.service.spec.name;
     UpdateStatus {
         state: UpdateState::Paused,
-        message: format!(
-            "update paused: {}; correct it with `swarmctl service update {name}` or return with `swarmctl service \
-             rollback {name}`",
-            progress.failure_text()
-        ),
+        message: legacy_text::update_paused(&progress.failure_text(), &target.service.spec.name),
         ..status.clone()
     }
 }
@@ -188,11 +183,9 @@ fn rollback(
 }
 
 fn rollback_paused(progress: &Progress, status: &UpdateStatus) -> UpdateStatus {
-    // One that was resumed tells the first reason only.
-    let before = status.message.rsplit("; before: ").next().unwrap_or_default();
     UpdateStatus {
         state: UpdateState::RollbackPaused,
-        message: format!("rollback paused: {}; before: {before}", progress.failure_text()),
+        message: legacy_text::rollback_paused(&progress.failure_text(), &status.message),
         ..status.clone()
     }
 }

@@ -270,7 +270,7 @@ pub(super) fn moves(view: &LeaderView<'_>, now: Timestamp) -> impl Iterator<Item
             subject: subject_of(volume),
             what: format!("moves to {}", of.hostname),
             since: now,
-            progress: progress.unwrap_or_default(),
+            progress: progress.into_iter().collect(),
             expected_end: None,
             undo: None,
         })

@@ -11,7 +11,7 @@ use swarm_model::{
 
 use super::service::Glance;
 use super::slot_causes::size;
-use super::view::{ClusterOverview, Excluded, Explanation, Problem, Subject};
+use super::view::{ClusterOverview, Excluded, Explanation, Fact, Problem, Subject};
 use super::{Overview, cluster, nodes};
 use crate::store::{Store, stack_of};
 use crate::views::wording::node_name;
@@ -137,10 +137,10 @@ impl Overview {
         let name = service.map_or("", |service| &service.spec.name);
         let shown = view.task(task);
         let of_service = Subject::service(task.service, name);
-        let mut facts = vec![("service".to_owned(), name.to_owned())];
+        let mut facts = vec![Fact::new("service", name.to_owned())];
         let mut fact = |name: &str, value: String| {
             if !value.is_empty() {
-                facts.push((name.to_owned(), value));
+                facts.push(Fact::new(name, value));
             }
         };
         fact("node", shown.node_hostname.to_string());
@@ -186,14 +186,14 @@ impl Overview {
         let memory = format!("{:.1} of {:.1} GiB", gib(seen.reserved.memory_bytes), gib(memory_bytes));
         let labels = node.spec.labels.iter().map(|(key, value)| format!("{key}={value}"));
         let mut facts = vec![
-            ("reserved".to_owned(), format!("{cpu}, {memory}")),
-            ("tasks".to_owned(), seen.tasks.to_string()),
-            ("availability".to_owned(), format!("{:?}", node.spec.availability).to_lowercase()),
-            ("labels".to_owned(), labels.collect::<Vec<_>>().join(", ")),
-            ("swarmd".to_owned(), node.engine.version.clone()),
-            ("says".to_owned(), seen.message),
+            Fact::new("reserved", format!("{cpu}, {memory}")),
+            Fact::new("tasks", seen.tasks.to_string()),
+            Fact::new("availability", format!("{:?}", node.spec.availability).to_lowercase()),
+            Fact::new("labels", labels.collect::<Vec<_>>().join(", ")),
+            Fact::new("swarmd", node.engine.version.clone()),
+            Fact::new("says", seen.message),
         ];
-        facts.retain(|(_, value)| !value.is_empty());
+        facts.retain(|fact| !fact.is_empty());
         let nodes = BTreeSet::from([node.id]);
         Explanation {
             verdict,
@@ -227,9 +227,9 @@ fn stack_story(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<St
     let of_service = |service: &&super::ServiceGlance| {
         let summary = &service.summary;
         let run = format!("{} of {} run, {}", summary.running, summary.desired, summary.version);
-        (summary.name.clone(), run)
+        Fact::new(&summary.name, run)
     };
-    let message = Some(("says".to_owned(), stack.status.message.clone())).filter(|(_, it)| !it.is_empty());
+    let message = Some(Fact::new("says", stack.status.message.clone())).filter(|fact| !fact.is_empty());
     let tasks = view.store.services().filter(|it| stack_of(&it.spec.labels) == Some(stack.name.as_str()));
     let tasks: Vec<&Arc<Task>> = tasks.flat_map(|it| view.store.tasks_of_service(it.id)).collect();
     Explanation {
@@ -252,11 +252,7 @@ fn of_subject(overview: &ClusterOverview, subject: &Subject) -> Vec<Problem> {
     overview.problems.iter().filter(concerns).cloned().collect()
 }
 
-fn facts_of_service(
-    view: &LeaderView<'_>,
-    service: &Service,
-    glance: Option<&Glance>,
-) -> Vec<(String, String)> {
+fn facts_of_service(view: &LeaderView<'_>, service: &Service, glance: Option<&Glance>) -> Vec<Fact> {
     let task = &service.spec.task;
     let Resources { cpu_nanos, memory_bytes } = task.reservations;
     let reserves = match (cpu_nanos, memory_bytes) {
@@ -278,19 +274,22 @@ fn facts_of_service(
     let remarks = view.plan.remarks(service.id).iter().take(5).map(ToString::to_string);
     let summary = glance.map(|glance| &glance.summary);
     let mut facts = vec![
-        ("image", task.container.image.name.clone()),
-        ("answers on", summary.map_or_else(String::new, |summary| summary.answers_on.clone())),
-        ("needs", summary.map_or_else(String::new, |summary| summary.needs.join(", "))),
-        ("reserves", reserves),
-        ("memory limit", limit),
-        ("runs where", constraints.collect::<Vec<_>>().join(" and ")),
-        ("data", data),
-        ("last update", update),
-        ("job", summary.map_or_else(String::new, |summary| summary.job.clone())),
+        Fact::new("image", task.container.image.name.clone()),
+        Fact::new("answers on", summary.map_or_else(String::new, |summary| summary.answers_on.clone())),
+        Fact {
+            name: "needs".to_owned(),
+            items: summary.map_or_else(Vec::new, |summary| summary.needs.clone()),
+        },
+        Fact::new("reserves", reserves),
+        Fact::new("memory limit", limit),
+        Fact::new("runs where", constraints.collect::<Vec<_>>().join(" and ")),
+        Fact::new("data", data),
+        Fact::new("last update", update),
+        Fact::new("job", summary.map_or_else(String::new, |summary| summary.job.clone())),
     ];
-    facts.retain(|(_, value)| !value.is_empty());
-    let facts = facts.into_iter().map(|(name, value)| (name.to_owned(), value));
-    facts.chain(remarks.map(|remark| ("managers say".to_owned(), remark))).collect()
+    facts.retain(|fact| !fact.is_empty());
+    facts.extend(remarks.map(|remark| Fact::new("managers say", remark)));
+    facts
 }
 
 /// Each rule, and how many nodes it takes away.

@@ -82,7 +82,7 @@ pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timesta
         subject: subject(node),
         what,
         since,
-        progress,
+        progress: vec![progress],
         expected_end: None,
         undo,
     };

@@ -99,7 +99,7 @@ impl Problems {
         }
         let Some(since) = own.iter().map(|trouble| trouble.found.since).min() else { return };
         let (service, summary) = (&glance.service, &glance.summary);
-        if let [Trouble { found: Found { why: Why::Refused(reason), .. }, .. }] = own[..] {
+        if let [Trouble { found: Found { why: Why::Refused { reason, .. }, .. }, .. }] = own[..] {
             let at = *self.of_refusals.entry(reason.clone()).or_insert(self.found.len());
             if at < self.found.len() {
                 self.of_services.insert(summary.name.clone(), at);
@@ -133,7 +133,7 @@ impl Problems {
             Why::Awaits { other, .. } => view.store.service_called(other).is_none(),
             Why::OutOfMemory { .. }
             | Why::Failed(_)
-            | Why::Refused(_)
+            | Why::Refused { .. }
             | Why::NoPlace(_)
             | Why::NodeDown
             | Why::Late(_)

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use swarm_model::legacy_text::audit::{self, Part};
 use swarm_model::{ChangeRecord, Happening, Node, ObjectKind, Service, Timestamp};
 
 use super::slot_causes::SOON;
@@ -81,24 +82,24 @@ impl<'a> Changes<'a> {
 
 /// Of an image that moved from one tag to another, the tags are enough.
 fn difference(text: &str) -> String {
-    let parts = text.split(", ").map(|part| {
-        let Some((before, after)) = part.split_once(" -> ") else { return part.to_owned() };
-        let (what, before) = before.rsplit_once(' ').unwrap_or(("", before));
-        let tags = before.rsplit_once(':').zip(after.rsplit_once(':'));
-        match tags.filter(|((one, _), (other, _))| one == other && what.ends_with("image")) {
-            Some(((_, before), (_, after))) => format!("{what} {before} → {after}"),
-            None => format!("{what} {before} → {after}"),
+    let parts = audit::parts(text).map(|part| match part {
+        Part::Image { scope, before, after } => {
+            let (before, after) = audit::tags(before, after).unwrap_or((before, after));
+            format!("{scope}image {before} → {after}")
         }
+        Part::Changed { field, before, after } => format!("{field} {before} → {after}"),
+        Part::Other(text) => text.to_owned(),
     });
+    let begins_with_image = audit::image_change(text).is_some();
     let mut text = parts.collect::<Vec<_>>().join(", ");
     if text.len() > MAX_DIFFERENCE {
         text.truncate(text.floor_char_boundary(MAX_DIFFERENCE));
         text.push('…');
     }
-    match text.strip_prefix("image ") {
-        _ if text.is_empty() => "it".to_owned(),
-        Some(rest) => format!("the image {rest}"),
-        None => text,
+    match (text.is_empty(), begins_with_image) {
+        (true, _) => "it".to_owned(),
+        (false, true) => format!("the {text}"),
+        (false, false) => text,
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_model::{
     NodeId, PortMode, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp, UpdateState,
-    UpdateStatus,
+    UpdateStatus, legacy_text,
 };
 
 use super::slot::{Found, Judge, Verdict, Why};
@@ -185,8 +185,7 @@ fn paused(service: &Service) -> Option<Trouble> {
     match update.state {
         UpdateState::Paused | UpdateState::RollbackPaused => {
             // How it is, and what to type, stands beside it.
-            let message = update.message.split("; correct it with").next().unwrap_or_default();
-            let message = message.strip_prefix("update paused: ").unwrap_or(message);
+            let message = legacy_text::pause_cause(&update.message);
             let since = update.completed_at.unwrap_or(update.started_at);
             Some(whole(Why::Paused(message.to_owned()), since, 0))
         }
@@ -269,7 +268,7 @@ fn under_way(
                 Some(Why::Awaits { other, reason }) => format!("waits for {other}: {reason}"),
                 _ => "is starting".to_owned(),
             };
-            let progress = format!("{} of {} run", counts.served, counts.wanted);
+            let progress = vec![format!("{} of {} run", counts.served, counts.wanted)];
             let since = service.updated_at;
             UnderWay { subject, what, since, progress, expected_end: None, undo: None }
         });
@@ -293,21 +292,21 @@ fn progress(
     service: &Service,
     update: &UpdateStatus,
     counts: &Counts,
-) -> (String, Option<Timestamp>) {
+) -> (Vec<String>, Option<Timestamp>) {
     let done = counts.updated;
-    let mut text = format!("{done} of {} done", counts.wanted);
+    let mut parts = vec![format!("{done} of {} done", counts.wanted)];
     if counts.watched > 0 {
-        text.push_str(&format!(", {} watched", counts.watched));
+        parts.push(format!("{} watched", counts.watched));
     }
     let tasks = || view.store.tasks_of_service(service.id).filter(|it| it.revision == service.revision);
     let failed = tasks().filter(|it| it.outcome.as_ref().is_some_and(|end| end.state == TaskState::Failed));
     match failed.count() {
-        0 => text.push_str(", none failed"),
-        failed => text.push_str(&format!(", {failed} failed")),
+        0 => parts.push("none failed".to_owned()),
+        failed => parts.push(format!("{failed} failed")),
     }
     match tasks().filter(|it| it.is_live() && it.node.is_none()).count() {
         0 => {}
-        waiting => text.push_str(&format!(", {waiting} without a node")),
+        waiting => parts.push(format!("{waiting} without a node")),
     }
     let runs = tasks().filter_map(|task| view.observed.tasks.get(task.id)?.running_since);
     let last = runs.max().map(|last| last.since(update.started_at));
@@ -315,5 +314,5 @@ fn progress(
     let end = last.filter(|_| reached > 0 && reached < counts.wanted).map(|last| {
         update.started_at + last.saturating_mul(counts.wanted) / reached + service.spec.update.monitor
     });
-    (text, end)
+    (parts, end)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use swarm_model::{
     DesiredState, NodeId, NodeState, Outcome, RestartCondition, Service, Task, TaskState, Timestamp,
-    UpdateState,
+    UpdateState, legacy_text,
 };
 
 use super::view::SlotState;
@@ -30,7 +30,11 @@ pub(super) enum Why {
     /// It ended though it was to run on.
     Failed(String),
     /// Its node could not prepare it.
-    Refused(String),
+    Refused {
+        reason: String,
+        /// The domain of the registry that denied access to the image.
+        denied_registry: Option<String>,
+    },
     /// No node has room for it, or its data is out of reach.
     NoPlace(Reason),
     /// It belongs to a node that is down.
@@ -188,8 +192,11 @@ impl<'a> Judge<'a> {
         let limit = || self.service.task_spec(task.revision)?.limits.memory_bytes;
         match end.state {
             TaskState::Failed if end.oom_killed => Some(Why::OutOfMemory { limit: limit() }),
-            TaskState::Failed => Some(Why::Failed(wording::brief(cause(&end.reason)))),
-            TaskState::Rejected => Some(Why::Refused(wording::brief(&end.reason))),
+            TaskState::Failed => Some(Why::Failed(wording::brief(legacy_text::exit_cause(&end.reason)))),
+            TaskState::Rejected => Some(Why::Refused {
+                reason: wording::brief(&end.reason),
+                denied_registry: legacy_text::denied_registry(&end.reason).map(str::to_owned),
+            }),
             TaskState::Complete if runs_on && !self.service.spec.mode.is_job() => {
                 Some(Why::Failed("exit code 0".to_owned()))
             }
@@ -249,8 +256,7 @@ impl<'a> Judge<'a> {
             return (SlotState::Bad, Some(found));
         }
         if let Some(Remark::WaitsForOther { other, .. }) = self.remarks.get(&task.slot) {
-            let (other, reason) = other.split_once(": ").unwrap_or((other, ""));
-            let why = Why::Awaits { other: other.to_owned(), reason: reason.to_owned() };
+            let why = Why::Awaits { other: other.service.clone(), reason: other.reason.clone() };
             let since = task.created_at;
             return (SlotState::Waits, Some(Found::new(why, since)));
         }
@@ -289,10 +295,4 @@ fn ran(end: &Outcome) -> Duration {
 
 fn is_lost(end: &Outcome) -> bool {
     end.state == TaskState::Orphaned
-}
-
-/// Without the exit code, where more is known than that.
-fn cause(reason: &str) -> &str {
-    let rest = reason.strip_prefix("exit code ").and_then(|rest| rest.split_once(": "));
-    rest.map_or(reason, |(_, cause)| cause)
 }

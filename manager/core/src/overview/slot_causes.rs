@@ -43,7 +43,7 @@ impl Trouble {
                 format!("{who} {} killed{again}: out of memory ({limit}){end}", form("is", "are"))
             }
             Why::Failed(reason) => format!("{who} {}{again}: {reason}{end}", form("fails", "fail")),
-            Why::Refused(reason) => format!("{who} cannot start: {reason}{end}"),
+            Why::Refused { reason, .. } => format!("{who} cannot start: {reason}{end}"),
             Why::NoPlace(reason) => format!("{who} {} not run: {}", form("does", "do"), reason.why),
             Why::NodeDown => format!("{who} {} with it", form("is missing", "are missing")),
             Why::Awaits { other, reason } => format!("{who} {} for {other}: {reason}", form("waits", "wait")),
@@ -59,9 +59,11 @@ impl Trouble {
         let update = |flags: String| format!("swarmctl service update {flags} {name}");
         let mut commands: Vec<String> = Vec::new();
         let comes_of_update = match &self.found.why {
-            Why::OutOfMemory { .. } | Why::Failed(_) | Why::Refused(_) | Why::Late(_) | Why::Paused(_) => {
-                true
-            }
+            Why::OutOfMemory { .. }
+            | Why::Failed(_)
+            | Why::Refused { .. }
+            | Why::Late(_)
+            | Why::Paused(_) => true,
             Why::NoPlace(_) | Why::NodeDown | Why::Awaits { .. } => false,
         };
         if comes_of_update && may_return(service, self.found.since) {
@@ -71,7 +73,8 @@ impl Trouble {
             Why::OutOfMemory { limit } => {
                 commands.extend(limit.map(|limit| update(format!("--limit-memory {}", typed(more(limit))))));
             }
-            Why::Refused(reason) => commands.extend(login(reason)),
+            Why::Refused { denied_registry, .. } => commands
+                .extend(denied_registry.iter().map(|domain| format!("swarmctl registry login {domain}"))),
             Why::NoPlace(reason) if reason.ways.is_empty() => commands.push(fewer(service, running)),
             Why::NoPlace(reason) => return reason.ways.iter().map(Remedy::from).collect(),
             Why::Awaits { other, .. } => commands.push(update(format!("--depends-on-rm {other}"))),
@@ -119,16 +122,6 @@ fn fewer(service: &Service, running: u32) -> String {
         | ServiceMode::ReplicatedJob { .. }
         | ServiceMode::GlobalJob => "swarmctl cluster join-token worker".to_owned(),
     }
-}
-
-/// Where a registry does not know the cluster. The text is a node's, so that nothing but a domain is taken from it.
-fn login(reason: &str) -> Option<String> {
-    let refusals = [" does not give access", " refuses this user"];
-    let before = refusals.into_iter().find_map(|refusal| Some(reason.split_once(refusal)?.0))?;
-    let domain = before.rsplit(' ').next()?;
-    let is_domain = domain.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && domain.chars().all(|c| c.is_ascii_alphanumeric() || ".:-".contains(c));
-    is_domain.then(|| format!("swarmctl registry login {domain}"))
 }
 
 /// In the largest binary unit that shows it exactly.

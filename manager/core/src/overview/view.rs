@@ -85,7 +85,8 @@ pub struct UnderWay {
     pub subject: Subject,
     pub what: String,
     pub since: Timestamp,
-    pub progress: String,
+    /// The most important part first.
+    pub progress: Vec<String>,
     /// `None`: nobody knows.
     pub expected_end: Option<Timestamp>,
     /// To take it back.
@@ -164,8 +165,8 @@ pub struct Explanation {
     pub subject: Subject,
     pub verdict: String,
     pub problems: Vec<Problem>,
-    /// What is worth to know beside that: name and value.
-    pub facts: Vec<(String, String)>,
+    /// What is worth to know beside that.
+    pub facts: Vec<Fact>,
     /// Where a task has no place.
     pub exclusions: Vec<Excluded>,
     /// Those in trouble first.
@@ -174,6 +175,23 @@ pub struct Explanation {
     pub history: Vec<EventView>,
     /// The one that failed last, if its node may still have what it wrote.
     pub failed: Option<TaskId>,
+}
+
+/// A named value, or a named list of values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fact {
+    pub name: String,
+    pub items: Vec<String>,
+}
+
+impl Fact {
+    pub(super) fn new(name: &str, value: String) -> Self {
+        Self { name: name.to_owned(), items: vec![value] }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.iter().all(String::is_empty)
+    }
 }
 
 /// Nodes that a rule takes away.

@@ -96,7 +96,7 @@ impl LeaderView<'_> {
                 .mode
                 .is_job()
                 .then(|| ended_well(service, self.store.tasks_of_service(service.id).map(|task| &**task))),
-            remarks: self.plan.remarks(service.id).iter().map(ToString::to_string).collect(),
+            remarks: self.plan.remarks(service.id).to_vec(),
             together: self.together(service).unwrap_or_default(),
             data: self.data(service),
             addresses: match service.spec.endpoint_mode {

@@ -15,6 +15,7 @@ use swarm_model::{
 
 use super::Kind;
 use crate::observed::raft_membership::ManagerStatus;
+use crate::orchestrator::Remark;
 use crate::store::Capture;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,7 +82,7 @@ pub struct ServiceView {
     /// Of a job: slots that did their work in the last run.
     pub completed: Option<u32>,
     /// Why it is not as one might expect: what is put off, or given up.
-    pub remarks: Vec<String>,
+    pub remarks: Vec<Remark>,
     /// Why all its tasks run on one node, where it has several; empty: they need not.
     pub together: String,
     /// Who has the data of each slot; empty where a lost task is replaced.

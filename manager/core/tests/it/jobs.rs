@@ -138,7 +138,7 @@ fn a_schedule_runs_it_each_time_and_once_for_what_was_missed() {
     let mut world = World::with_agents(45, 1, 1);
     let spec = scheduled(Overlap::Skip);
     create(&mut world, &spec);
-    let told = get(&mut world, "job").remarks;
+    let told: Vec<_> = get(&mut world, "job").remarks.iter().map(ToString::to_string).collect();
     assert_eq!(told, ["runs next at 2023-11-14 22:15 UTC"]);
     world.run_for(minutes(1));
     assert_eq!(world.tasks("job").len(), 0);

@@ -222,7 +222,8 @@ fn a_slot_that_was_given_up_says_so() {
         task.status.error.ends_with("exited with an error; ended, and its restart condition wants no other")
     });
     let expect = format!("slot {}: ended, and its restart condition wants no other", task.slot);
-    assert_eq!(get(&mut world, "web").remarks, [expect]);
+    let remarks: Vec<_> = get(&mut world, "web").remarks.iter().map(ToString::to_string).collect();
+    assert_eq!(remarks, [expect]);
 }
 
 #[test]

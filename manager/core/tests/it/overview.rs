@@ -301,6 +301,15 @@ fn an_image_that_is_not_there_and_a_service_that_waits_for_it_are_one_problem() 
 }
 
 #[test]
+fn a_denial_that_an_old_agent_reports_as_text_suggests_a_login() {
+    let mut world = World::with_agents(5, 1, 1);
+    world.agents[0].refuses = Some("image a.io/db:1: registry a.io refuses this user and password");
+    create(&mut world, &specs::service("db", 1));
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(overview(&mut world).problems[0].remedies[0].command, "swarmctl registry login a.io");
+}
+
+#[test]
 fn an_update_that_paused_and_a_task_that_fails_again_and_again() {
     let mut world = World::with_agents(6, 1, 2);
     let mut spec = specs::service("web", 2);

@@ -132,6 +132,7 @@ mod tests {
             pid: None,
             health: None,
             ran: None,
+            denied_registry: None,
         };
         TaskView {
             task: Arc::new(task),

@@ -60,12 +60,12 @@ pub async fn enrol(token: &OperatorToken, managers: &[String]) -> Result<(Enroll
     let mut failures = Vec::new();
     for address in addresses(managers).map_err(JoinError::Named)? {
         match enrol_at(&address, token, &key).await {
-            Err(Ended::Unreachable(cause)) => failures.push(format!("{address}: {cause}")),
+            Err(Ended::Unreachable(cause)) => failures.push((address, cause)),
             Err(Ended::Refused(error)) => return Err(error),
             Ok(enrolled) => return Ok((enrolled, address)),
         }
     }
-    Err(JoinError::Unreachable(failures.join("; ")).into())
+    Err(JoinError::Unreachable(failures).into())
 }
 
 enum Ended {

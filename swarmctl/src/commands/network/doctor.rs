@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::v1;
 use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
+use swarm_proto::v1::NetworkPart::{self, Overlay, PublishedPorts, Tables, Tunnel, Unspecified};
+use swarm_proto::{legacy, v1};
 
 use super::ask_nodes::{Answer, ask};
 use super::get;
@@ -62,6 +63,7 @@ struct Problem {
     severity: i32,
     found: String,
     advice: String,
+    part: NetworkPart,
 }
 
 #[derive(Debug, Default)]
@@ -75,9 +77,16 @@ struct Report {
 }
 
 impl Report {
-    fn add(&mut self, host: &str, subject: &str, severity: FindingSeverity, found: String, advice: &str) {
+    fn add(
+        &mut self,
+        host: &str,
+        (part, subject): (NetworkPart, &str),
+        severity: FindingSeverity,
+        found: String,
+        advice: &str,
+    ) {
         let (subject, advice) = (subject.to_owned(), advice.to_owned());
-        let problem = Problem { subject, severity: severity as i32, found, advice };
+        let problem = Problem { subject, severity: severity as i32, found, advice, part };
         self.problems.entry(problem).or_default().insert(host.to_owned());
     }
 
@@ -87,12 +96,24 @@ impl Report {
             Ok(report) => report,
             Err(reason) => {
                 let advice = "swarmctl node ls; on that node: swarmctl cluster doctor";
-                return self.add(host, "nodes", Warning, format!("not looked at: {reason}"), advice);
+                return self.add(
+                    host,
+                    (Unspecified, "nodes"),
+                    Warning,
+                    format!("not looked at: {reason}"),
+                    advice,
+                );
             }
         };
         self.answered += 1;
         for one in &report.findings {
-            self.add(host, &one.subject, one.severity(), one.found.clone(), &one.advice);
+            self.add(
+                host,
+                (legacy::network_part(one), &one.subject),
+                one.severity(),
+                one.found.clone(),
+                &one.advice,
+            );
         }
         let in_tunnel = report.unreached.iter().filter(|one| one.network.is_empty());
         let cut: BTreeSet<&str> = in_tunnel.map(|one| one.data_address.as_str()).collect();
@@ -115,7 +136,13 @@ impl Report {
     fn take_unreached(&mut self, host: &str, one: &v1::Unreached, other: &str) {
         if one.network.is_empty() {
             let advice = "let the cluster's UDP port through between them, in both directions: docs/install.md, Firewalls";
-            return self.add(host, "tunnel", Failed, format!("nothing gets through to {other}"), advice);
+            return self.add(
+                host,
+                (Tunnel, "tunnel"),
+                Failed,
+                format!("nothing gets through to {other}"),
+                advice,
+            );
         }
         let found = format!("no answer from {} on {other}", one.tasks.join(", "));
         let advice = if one.others_answer {
@@ -125,7 +152,7 @@ impl Report {
         } else {
             format!("restart swarmd on {other}; its containers go on")
         };
-        self.add(host, &format!("network {}", one.network), Failed, found, &advice);
+        self.add(host, (Overlay, &format!("network {}", one.network)), Failed, found, &advice);
     }
 
     /// Who has not even programmed what was there in the beginning.
@@ -141,7 +168,13 @@ impl Report {
                 if has < wanted && wanted <= newest {
                     let found =
                         format!("its kernel has version {has} of the {what}, the managers have {newest}");
-                    self.add(&host, "tables", Failed, found, "its log says why: journalctl -u swarmd");
+                    self.add(
+                        &host,
+                        (Tables, "tables"),
+                        Failed,
+                        found,
+                        "its log says why: journalctl -u swarmd",
+                    );
                 }
             }
         }
@@ -153,22 +186,27 @@ impl Report {
         let of_networks =
             if network.is_empty() { "networks".to_owned() } else { format!("network {network}") };
         let parts = [
-            ("tunnel", "tunnel", "every other node answers through it"),
-            ("tables", "tables", "the kernels have the newest version of what the managers say"),
-            ("published ports", "published ports", "they lead where they should"),
-            ("network", &of_networks, "tasks reach each other, names are answered"),
+            (Tunnel, "tunnel", "every other node answers through it"),
+            (Tables, "tables", "the kernels have the newest version of what the managers say"),
+            (PublishedPorts, "published ports", "they lead where they should"),
+            (Overlay, &of_networks, "tasks reach each other, names are answered"),
         ];
         // What goes through the tunnel is not well where that is not.
-        let is_touched = |part: &str, problem: &Problem| {
-            problem.subject.starts_with(part) || part != "tables" && problem.subject == "tunnel"
-        };
-        let is_fine = |part: &str| !self.problems.keys().any(|problem| is_touched(part, problem));
-        let fine = parts.iter().filter(|(part, ..)| self.answered > 0 && is_fine(part));
+        let is_touched =
+            |part, problem: &Problem| problem.part == part || part != Tables && problem.part == Tunnel;
+        let is_fine = |part| !self.problems.keys().any(|problem| is_touched(part, problem));
+        let fine = parts.iter().filter(|(part, ..)| self.answered > 0 && is_fine(*part));
         let fine = fine.map(|(_, subject, found)| finding(subject, Fine, &format!("{nodes}: {found}"), ""));
         let mut findings: Vec<v1::Finding> = fine.collect();
         findings.extend(self.problems.into_iter().map(|(problem, hosts)| {
-            let Problem { subject, severity, found, advice } = problem;
-            v1::Finding { subject, severity, found: format!("{}: {found}", named(&hosts)), advice }
+            let Problem { subject, severity, found, advice, part } = problem;
+            v1::Finding {
+                subject,
+                severity,
+                found: format!("{}: {found}", named(&hosts)),
+                advice,
+                network_part: part as i32,
+            }
         }));
         findings
     }
@@ -219,5 +257,17 @@ mod tests {
             "tunnel: node-2, node-3, node-4, node-5, node-6 and 3 more: nothing gets through to node-1",
         ];
         assert_eq!(shown, expect);
+    }
+
+    #[test]
+    fn a_finding_counts_against_its_part_whatever_its_subject_is() {
+        let mut report = Report::default();
+        let found = v1::Finding {
+            network_part: PublishedPorts as i32,
+            ..finding("network mesh", Failed, "broken", "")
+        };
+        report.take(&node(1), &Ok(v1::NodeNetworks { findings: vec![found], ..Default::default() }));
+        let fine = report.findings("").into_iter().filter(|one| one.severity() == Fine);
+        assert_eq!(fine.map(|one| one.subject).collect::<Vec<_>>(), ["tunnel", "tables", "networks"]);
     }
 }

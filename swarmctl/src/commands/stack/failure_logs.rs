@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use swarm_proto::v1;
+use swarm_proto::{legacy, v1};
 
 use crate::client::Client;
 
@@ -12,10 +12,10 @@ const LINES: usize = 10;
 /// A node that does not answer keeps nobody from the rest of the message.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Lines to follow a stack's message, which begins with the service's name; none where nothing is known. `begun`: when the deployment did,
+/// Lines to follow a stack's message; none where nothing is known. `begun`: when the deployment did,
 /// by the managers' clock.
-pub async fn of(client: &Client, message: &str, begun: u64) -> String {
-    let Some((service, _)) = message.split_once(": ") else { return String::new() };
+pub async fn of(client: &Client, stack: &v1::Stack, begun: u64) -> String {
+    let Some(service) = legacy::failed_service(stack) else { return String::new() };
     let mut lines = VecDeque::new();
     // What has come until then is worth to be shown.
     let _ = tokio::time::timeout(PATIENCE, collect(client, service, begun, &mut lines)).await;

@@ -103,20 +103,12 @@ fn short<'a>(stack: &str, name: &'a str) -> &'a str {
 
 fn difference(field: &v1::FieldChange) -> String {
     let v1::FieldChange { field, before, after } = field;
-    if let (Some(_), Some(path)) = (place_of_version(before), place_of_version(after)) {
-        return format!("{path} changed");
-    }
     match (before.as_str(), after.as_str()) {
         ("", "") => format!("{field} changed"),
         ("", after) => format!("{field} {}", cut(after)),
         (before, "") => format!("{field} {} -> none", cut(before)),
         (before, after) => format!("{field} {} -> {}", cut(before), cut(after)),
     }
-}
-
-/// Of a secret or config, where the container has it: `version 2 at /etc/web.conf 0:0 444`.
-fn place_of_version(value: &str) -> Option<&str> {
-    value.strip_prefix("version ")?.split_once(" at /").and_then(|_| value.split(' ').nth(3))
 }
 
 /// One line of it.
@@ -172,11 +164,10 @@ mod tests {
             fields,
             tasks,
         };
-        let version = |number| format!("version {number} at /web.conf 0:0 444");
         let fields = vec![
             field("image", "web:1", "web:2"),
             field("env.A", "", "1\n2"),
-            field("config.shop_a", &version(1), &version(2)),
+            field("config.shop_a", "version 1", "version 2"),
         ];
         let changes = [
             change(Act::Update, "service", "shop_web", fields, 6),
@@ -187,7 +178,7 @@ mod tests {
         assert_eq!(
             brief("shop", &changes),
             [
-                "  ~ web   image web:1 -> web:2, env.A 1…, /web.conf changed   6 tasks are replaced",
+                "  ~ web   image web:1 -> web:2, env.A 1…, config.shop_a version 1 -> version 2   6 tasks are replaced",
                 "  - old   1 task is stopped",
                 "  + 2 configs",
             ]

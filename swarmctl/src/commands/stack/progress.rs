@@ -86,7 +86,7 @@ async fn settle(
         if last_words.is_none()
             && matches!(stack.state(), State::RollingBack | State::RolledBack | State::Failed)
         {
-            last_words = Some(failure_logs::of(client, &stack.message, begun).await);
+            last_words = Some(failure_logs::of(client, &stack, begun).await);
         }
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {

@@ -1,8 +1,8 @@
 //! Who changed what.
 
 use maud::{Markup, html};
-use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, TaskState};
+use swarm_proto::{legacy, v1};
 
 use super::{Live, Look, named};
 use crate::text::plain;
@@ -64,19 +64,19 @@ fn line(look: &Look<'_>, event: &v1::Event, text: &Markup) -> Markup {
 
 /// That an update goes on as it should is no news: it is under way, or done.
 fn is_change(event: &v1::Event) -> bool {
-    const NEWS: [&str; 4] = ["paused", "failed", "rollback", "rolled back"];
-    event.verb != "progress" || NEWS.iter().any(|word| event.difference.contains(word))
+    event.verb != "progress" || legacy::event_details(event).is_setback
 }
 
 /// `: image 2.14.0 → 2.15.0`, or ` created: image nginx:1`.
 pub fn told(event: &v1::Event, colon: &str) -> String {
-    let difference = images(&plain(&event.difference)).replace(" -> ", " → ");
+    let difference = plain(&legacy::event_details(event).brief);
+    let is_task_end = event.verb == "finish" && event.kind() == ObjectKind::Task;
     let verb = match event.verb.as_str() {
         "update" | "progress" | "down" | "return" | "restart" | "shutdown" | "deploy" => "",
         "create" => "created",
         "remove" => "removed",
         "join" => "joined",
-        "finish" if event.kind() == ObjectKind::Task => "ended,",
+        _ if is_task_end => "ended,",
         verb => verb,
     };
     match (verb, difference.as_str()) {
@@ -85,22 +85,9 @@ pub fn told(event: &v1::Event, colon: &str) -> String {
         ("", _) if event.verb == "return" => format!(" {difference}"),
         ("", _) => format!("{colon}{difference}"),
         (_, "") => format!(" {verb}"),
-        (_, _) if verb.ends_with(',') => format!(" {verb} {difference}"),
+        (_, _) if is_task_end => format!(" {verb} {difference}"),
         (_, _) => format!(" {verb}: {difference}"),
     }
-}
-
-/// `image shop/web:1 -> shop/web:2` is `image 1 -> 2`.
-fn images(difference: &str) -> String {
-    let change = || {
-        let (before, rest) = difference.split_once("image ")?;
-        let (old, rest) = rest.split_once(" -> ")?;
-        let end = rest.find(", ").unwrap_or(rest.len());
-        let ((old_name, old_tag), (new_name, new_tag)) =
-            (old.rsplit_once(':')?, rest[..end].rsplit_once(':')?);
-        (old_name == new_name).then(|| format!("{before}image {old_tag} -> {new_tag}{}", &rest[end..]))
-    };
-    change().unwrap_or_else(|| difference.to_owned())
 }
 
 #[cfg(test)]
@@ -125,5 +112,17 @@ mod tests {
             " is down: its host does not answer"
         );
         assert_eq!(event(ObjectKind::Secret, "remove", ""), " removed");
+    }
+
+    #[test]
+    fn progress_is_shown_by_its_details_and_not_by_its_text() {
+        let event = |difference: &str, is_setback| v1::Event {
+            verb: "progress".to_owned(),
+            difference: difference.to_owned(),
+            details: Some(v1::EventDetails { is_setback, ..Default::default() }),
+            ..Default::default()
+        };
+        assert!(is_change(&event("any text", true)));
+        assert!(!is_change(&event("failed", false)));
     }
 }

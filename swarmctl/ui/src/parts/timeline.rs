@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, TaskState};
+use swarm_proto::{legacy, v1};
 
 use super::tasks::version;
 use super::{Live, Look};
@@ -87,11 +87,10 @@ fn axis(look: &Look<'_>, window: &Window) -> Markup {
 fn versions(history: &[v1::Event]) -> Vec<Ran> {
     let mut ran: Vec<Ran> = Vec::new();
     for event in history.iter().rev().filter(|event| event.kind() == ObjectKind::Service) {
-        let image = |text: &str| text.split(", ").next().map(|image| version(image).to_owned());
-        let Some(text) = event.difference.split_once("image ").map(|(_, text)| text) else { continue };
-        let (before, after) = match text.split_once(" -> ") {
-            Some((before, after)) => (image(before), image(after)),
-            None => (None, image(text)),
+        let details = legacy::event_details(event);
+        let image = |image: &str| (!image.is_empty()).then(|| version(image).to_owned());
+        let (before, Some(after)) = (image(&details.image_before), image(&details.image_after)) else {
+            continue;
         };
         if let (true, Some(version)) = (ran.is_empty(), before) {
             ran.push(Ran { since: 0, version, failed: false });
@@ -101,7 +100,7 @@ fn versions(history: &[v1::Event]) -> Vec<Ran> {
         {
             last.failed = true;
         }
-        ran.extend(after.map(|version| Ran { since: event.time, version, failed: false }));
+        ran.push(Ran { since: event.time, version: after, failed: false });
     }
     ran
 }

@@ -1,8 +1,8 @@
 //! The whole story of one service, task or node.
 
 use maud::{Markup, html};
-use swarm_proto::v1;
 use swarm_proto::v1::{NodeAvailability, ObjectKind};
+use swarm_proto::{legacy, v1};
 
 use super::Screen;
 use crate::parts::{
@@ -82,7 +82,7 @@ fn exclusions(story: &v1::Explanation) -> Markup {
                         span { (counted(it.nodes as usize, "node")) }
                         span {
                             (it.rule)
-                            @if !it.closest.is_empty() { span.soft { ", closest " (it.closest.trim_start_matches("closest ")) } }
+                            @if !it.closest.is_empty() { span.soft { ", closest " (it.closest) } }
                         }
                     }
                 }
@@ -102,8 +102,9 @@ fn facts(look: &Look<'_>, story: &v1::Explanation) -> Markup {
             @for fact in &story.facts {
                 dt { (fact.name) }
                 dd {
-                    @if fact.value.split(", ").all(|name| kind(name).is_some()) {
-                        @for (at, name) in fact.value.split(", ").enumerate() {
+                    @let items = legacy::fact_items(fact);
+                    @if items.iter().all(|name| kind(name).is_some()) {
+                        @for (at, name) in items.into_iter().enumerate() {
                             @if at > 0 { ", " }
                             @if let Some(kind) = kind(name) { (named(kind, name)) }
                         }

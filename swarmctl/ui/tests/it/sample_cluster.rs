@@ -66,6 +66,7 @@ pub fn shop() -> v1::ClusterOverview {
         what: "to 2.15.0".to_owned(),
         since: now() - 6 * MINUTE,
         progress: "5 of 12 done, 2 watched, none failed.".to_owned(),
+        progress_parts: Vec::new(),
         expected_end: now() + 7 * MINUTE,
         undo: remedy("", "swarmctl service rollback shop_web"),
     };
@@ -278,7 +279,7 @@ impl v1::overview_server::Overview for Made {
 }
 
 fn fact(name: &str, value: &str) -> v1::explanation::Fact {
-    v1::explanation::Fact { name: name.to_owned(), value: value.to_owned() }
+    v1::explanation::Fact { name: name.to_owned(), value: value.to_owned(), items: Vec::new() }
 }
 
 fn task(service: &str, slot: u32) -> v1::Task {

@@ -178,10 +178,11 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
     match &examined.firewalls[..] {
         [] => findings.push(Finding::fine("firewall", "none drops forwarded packets")),
         dropping => {
-            findings.extend(dropping.iter().map(|text| match text.split_once("; ") {
-                Some((found, advice)) => Finding::failure("firewall", found, advice),
-                None => Finding::failure("firewall", text.clone(), ""),
-            }));
+            findings.extend(
+                dropping
+                    .iter()
+                    .map(|chain| Finding::failure("firewall", chain.problem.clone(), &chain.advice)),
+            );
         }
     }
     findings

@@ -168,6 +168,20 @@ fn the_removal_of_an_unknown_task_is_answered() {
 }
 
 #[test]
+fn a_registry_that_denies_access_is_reported_in_a_field() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running
+        write a=running
+        prepare a
+        > prepared a denied-by a.io any text
+        write a=running ended=rejected
+        send a=rejected,denied-by-a.io(any text)
+        ",
+    );
+}
+
+#[test]
 fn what_may_pass_is_tried_again_before_the_task_is_rejected() {
     connected(
         "

@@ -190,12 +190,8 @@ impl World {
             ["prepared", t, "with-check"] => {
                 Event::Prepared { task: task(t), result: Ok(Some(check_of_port())) }
             }
-            ["prepared", t, "transient", error @ ..] => {
-                let failure = PrepareFailure::Transient(error.join(" "));
-                Event::Prepared { task: task(t), result: Err(failure) }
-            }
-            ["prepared", t, error @ ..] => {
-                Event::Prepared { task: task(t), result: Err(PrepareFailure::Final(error.join(" "))) }
+            ["prepared", t, failure @ ..] => {
+                Event::Prepared { task: task(t), result: Err(prepare_failure(failure)) }
             }
             ["started", t] => Event::Started { task: task(t), result: Ok(7) },
             ["started", t, "refused", error @ ..] => {
@@ -622,11 +618,24 @@ fn show_operation(operation: &Operation) -> String {
     }
 }
 
+fn prepare_failure(words: &[&str]) -> PrepareFailure {
+    match words {
+        ["transient", error @ ..] => PrepareFailure::Transient(error.join(" ")),
+        ["denied-by", registry, error @ ..] => {
+            PrepareFailure::Denied { registry: (*registry).to_owned(), error: error.join(" ") }
+        }
+        error => PrepareFailure::Final(error.join(" ")),
+    }
+}
+
 fn show_statuses(statuses: &[(TaskId, TaskStatus)]) -> String {
     statuses.iter().fold(String::new(), |mut text, (task, status)| {
         write!(text, " {}={}", name(*task), status.state).unwrap();
         if let Some(health) = status.health {
             write!(text, ",{}", health.name()).unwrap();
+        }
+        if let Some(registry) = &status.denied_registry {
+            write!(text, ",denied-by-{registry}").unwrap();
         }
         for detail in [&status.message, &status.error].into_iter().filter(|detail| !detail.is_empty()) {
             write!(text, "({detail})").unwrap();

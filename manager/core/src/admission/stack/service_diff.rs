@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use swarm_model::legacy_text::audit;
 use swarm_model::{
     ContainerSpec, FileTarget, HealthCheck, HealthTest, Mount, MountKind, PortMode, PortSpec, Resources,
     RestartPolicy, Service, ServiceMode, ServiceSpec, Stack, UpdatePolicy,
@@ -83,7 +84,7 @@ pub(super) fn summary(changes: &[StackChange]) -> String {
     let field = |it: &FieldChange| match (it.before.as_str(), it.after.as_str()) {
         ("", "") => it.field.clone(),
         ("", after) => format!("{} {after}", it.field),
-        (before, after) => format!("{} {before} -> {after}", it.field),
+        (before, after) => audit::changed(&it.field, before, after),
     };
     let one = |change: &StackChange| {
         let name = match change.kind {
@@ -95,7 +96,7 @@ pub(super) fn summary(changes: &[StackChange]) -> String {
             ChangeAct::Remove => format!("- {name}"),
             ChangeAct::Update => {
                 let fields: Vec<String> = change.fields.iter().map(field).collect();
-                format!("{name}: {}", fields.join(", "))
+                format!("{name}: {}", fields.join(audit::SEPARATOR))
             }
         }
     };

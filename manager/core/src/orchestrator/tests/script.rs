@@ -6,7 +6,7 @@ use swarm_model::{
     DataOwner, DesiredState, NodeId, ServiceMode, TaskId, TaskState, TaskStatus, Timestamp, UpdateState,
 };
 
-use super::super::{Remark, ServicePlan, TaskAction};
+use super::super::{Remark, ServicePlan, TaskAction, Unmet};
 use super::spec;
 use super::world::{NodeIs, START, World, status};
 
@@ -133,8 +133,8 @@ impl Stage {
             "broken" => drop(world.broken.insert(rest[0].to_owned(), rest[1].parse().unwrap())),
             "mended" => drop(world.broken.remove(rest[0])),
             "missing" => drop(world.missing.insert(rest[0].to_owned())),
-            "waits" => world.waits.tasks = Some(rest.join(" ")).filter(|other| other != "no more"),
-            "comes-after" => world.waits.order = Some(rest.join(" ")).filter(|other| other != "nothing"),
+            "waits" => world.waits.tasks = unmet(&rest.join(" "), "no more"),
+            "comes-after" => world.waits.order = unmet(&rest.join(" "), "nothing"),
             "remove" => world.removed = true,
             other => panic!("no command is called {other}"),
         }
@@ -309,5 +309,13 @@ fn task(world: &World, label: &str) -> TaskId {
         let slot: u32 = label.rsplit('.').next().unwrap().parse().expect("a slot's number");
         let tasks = world.tasks.values().filter(|task| task.slot == slot);
         tasks.max_by_key(|task| task.created_at).expect("the slot has a task").id
+    })
+}
+
+/// Parses `SERVICE: REASON`, or the word for no dependency.
+fn unmet(text: &str, none: &str) -> Option<Unmet> {
+    (text != none).then(|| {
+        let (service, reason) = text.split_once(": ").expect("a service and a reason");
+        Unmet { service: service.to_owned(), reason: reason.to_owned() }
     })
 }

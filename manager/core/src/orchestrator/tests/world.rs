@@ -470,6 +470,7 @@ pub fn status(state: TaskState, exit_code: Option<i32>, error: &str) -> TaskStat
         pid: None,
         health: None,
         ran: None,
+        denied_registry: None,
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use swarm_model::legacy_text::audit;
 use swarm_model::{
     Actor, ChangeRecord, ClusterEncryption, ContainerSpec, EngineDescription, FileKind, FileObject,
     Happening, NodeId, NodeRecord, NodeSpec, ObjectKind, OperatorId, Outcome, PortSpec, Service, ServiceId,
-    ServiceMode, ServiceSpec, StackState, StackStatus, Task, TaskId, TaskRecord, TaskStep, UpdateState,
-    UpdateStatus,
+    ServiceMode, ServiceSpec, StackState, Task, TaskId, TaskRecord, TaskStep, UpdateState,
 };
 
 use crate::store::{Action, NewContent, NewTask, ServiceUpdate, Store, VolumeVisit};
@@ -111,9 +111,11 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         Action::CreateService(service) => {
             let spec = &service.spec;
             let summary = match spec.mode {
-                ServiceMode::Replicated { replicas } => format!("image {}, replicas {replicas}", image(spec)),
+                ServiceMode::Replicated { replicas } => {
+                    audit::created(image(spec), &format!("replicas {replicas}"))
+                }
                 mode @ (ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob) => {
-                    format!("image {}, mode {}", image(spec), mode.name())
+                    audit::created(image(spec), &format!("mode {}", mode.name()))
                 }
             };
             (ObjectKind::Service, "create", service.id.to_string(), spec.name.clone(), summary)
@@ -134,7 +136,7 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
                 "progress",
                 service.id.to_string(),
                 service.spec.name.clone(),
-                progress(update),
+                audit::update_progress(update.state, &update.message),
             )
         }
         Action::RemoveService { service } => {
@@ -236,7 +238,7 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         }
         Action::SetWarmCopies { volume, copies } => {
             let before = store.volume(volume)?.warm_copies;
-            let difference = format!("warm copies: {before} -> {copies}");
+            let difference = audit::changed("warm copies:", &before.to_string(), &copies.to_string());
             (ObjectKind::Volume, "update", String::new(), volume.clone(), difference)
         }
         Action::TakeOverVolume { volume, to, .. } => {
@@ -262,9 +264,13 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
             };
             (ObjectKind::Stack, verb, String::new(), deployment.stack.clone(), difference)
         }
-        Action::SetStackStatus { stack, status, .. } => {
-            (ObjectKind::Stack, "progress", String::new(), stack.clone(), stack_progress(status))
-        }
+        Action::SetStackStatus { stack, status, .. } => (
+            ObjectKind::Stack,
+            "progress",
+            String::new(),
+            stack.clone(),
+            audit::stack_progress(status.state, &status.message),
+        ),
         Action::RemoveVolume { name } => {
             let nodes = &store.volume(name)?.nodes;
             let nodes: Vec<String> = nodes.iter().map(|node| hostname(store, *node)).collect();
@@ -369,30 +375,6 @@ fn is_rollback(update: &ServiceUpdate) -> bool {
     update.update.as_ref().is_some_and(|status| status.state == UpdateState::RollbackStarted)
 }
 
-fn progress(update: &UpdateStatus) -> String {
-    let word = match update.state {
-        UpdateState::Updating => "updating",
-        UpdateState::Paused => "update paused",
-        UpdateState::Completed => "update completed",
-        UpdateState::RollbackStarted => "rollback started",
-        UpdateState::RollbackPaused => "rollback paused",
-        UpdateState::RollbackCompleted => "rollback completed",
-    };
-    if update.message.is_empty() { word.to_owned() } else { format!("{word}: {}", update.message) }
-}
-
-fn stack_progress(status: &StackStatus) -> String {
-    let word = match status.state {
-        StackState::Deploying => "deploying",
-        StackState::Done => "all services run",
-        StackState::Failed => "failed",
-        StackState::RollingBack => "rolling back",
-        StackState::RolledBack => "rolled back",
-        StackState::Removing => "removing",
-    };
-    if status.message.is_empty() { word.to_owned() } else { format!("{word}: {}", status.message) }
-}
-
 fn of_node(old: &NodeSpec, new: &NodeSpec) -> String {
     fn word(value: &impl std::fmt::Debug) -> String {
         format!("{value:?}").to_lowercase()
@@ -448,7 +430,7 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     let (old, new) = (&*service.spec, &*update.spec);
     let (was, is) = (&old.task.container, &new.task.container);
     let mut list = List::default();
-    list.changed("image", image(old), image(new));
+    list.changed(audit::IMAGE, image(old), image(new));
     if image(old) == image(new) {
         let digest = |digest: &Option<String>| digest.as_deref().map_or("-", short_digest).to_owned();
         list.changed("digest", &digest(&was.image.digest), &digest(&is.image.digest));
@@ -517,7 +499,7 @@ impl List {
     fn changed(&mut self, what: &str, old: &str, new: &str) {
         if old != new {
             let shown = |value: &str| if value.is_empty() { "none".to_owned() } else { value.to_owned() };
-            self.add(&format!("{what} {} -> {}", shown(old), shown(new)));
+            self.add(&audit::changed(what, &shown(old), &shown(new)));
         }
     }
 
@@ -545,7 +527,7 @@ impl List {
 
     fn add(&mut self, text: &str) {
         if !self.0.is_empty() {
-            self.0.push_str(", ");
+            self.0.push_str(audit::SEPARATOR);
         }
         self.0.push_str(text);
     }

@@ -463,6 +463,7 @@ fn gone(at: Timestamp) -> TaskStatus {
         pid: None,
         health: None,
         ran: None,
+        denied_registry: None,
     }
 }
 
@@ -478,6 +479,7 @@ impl Held {
             pid: None,
             health: self.health,
             ran: self.running_since.map(|since| at.since(since)),
+            denied_registry: None,
         }
     }
 

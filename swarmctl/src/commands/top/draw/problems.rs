@@ -1,7 +1,7 @@
 //! Problems, and what is under way: a line each, in the same columns. The chosen one shows all that is known of it.
 
 use ratatui_core::style::Style;
-use swarm_proto::v1;
+use swarm_proto::{legacy, v1};
 
 use super::super::rows::{BAD, DIM, GOING, PLAIN, Row, SOON, plain, width, wrapped};
 use super::super::state::{Choice, Seen, State};
@@ -192,11 +192,13 @@ fn under_way_choice(way: &v1::UnderWay) -> Choice {
 /// How far it is stands in the column of the states; the rest of the progress behind what it is.
 fn under_way_entry(way: &v1::UnderWay, state: &State) -> Entry {
     let subject = way.subject.clone().unwrap_or_default();
-    let (far, rest) = way.progress.split_once(", ").unwrap_or((&way.progress, ""));
+    let mut progress = legacy::progress_parts(way).into_iter();
+    let far = progress.next().unwrap_or_default();
     let bar = state.service(&subject.id).filter(|service| !service.slots.is_empty());
     let end = when(way.expected_end, state);
     let end = if end.is_empty() { end } else { format!("ready about {end}") };
-    let texts = [way.what.as_str(), rest, &end].into_iter().filter(|text| !text.is_empty());
+    let texts =
+        [way.what.as_str()].into_iter().chain(progress).chain([end.as_str()]).filter(|text| !text.is_empty());
     let text = texts.collect::<Vec<_>>().join(", ");
     Entry {
         choice: under_way_choice(way),

@@ -44,7 +44,8 @@ fn keys(state: &State) -> Row {
 
 /// Keys with what they do; the greater the number, the sooner they are left out.
 fn hints(state: &State) -> Vec<(u8, String)> {
-    let can_run = state.may_run && !matches!(state.link, Link::Offline(_));
+    let is_online = !matches!(state.link, Link::Offline(_));
+    let can_run = state.may_run && is_online;
     let commands = match state.remedies().len().min(9) {
         0 => None,
         1 => Some("1 run".to_owned()),
@@ -52,61 +53,57 @@ fn hints(state: &State) -> Vec<(u8, String)> {
         count => Some(format!("1-{count} run")),
     };
     let run = commands.filter(|_| can_run).map(|commands| (0, commands));
-    let hints: &[(u8, &str)] = match &state.view().screen {
+    let kind = state.subject().map(v1::Subject::kind);
+    let changes_service = can_run && kind == Some(v1::ObjectKind::Service);
+    let drains = can_run && kind.is_none_or(|kind| kind == v1::ObjectKind::Node);
+    // Rank, text, and whether the key applies now.
+    let hints: &[(u8, &str, bool)] = match &state.view().screen {
         Screen::Now => &[
-            (0, "↑↓ move"),
-            (0, "⏎ open"),
-            (0, ""),
-            (2, "c copy"),
-            (3, "l logs"),
-            (4, "s shell"),
-            (1, "/ find or do"),
-            (0, "? keys"),
-            (0, "q quit"),
+            (0, "↑↓ move", true),
+            (0, "⏎ open", true),
+            (0, "", true),
+            (2, "c copy", true),
+            (3, "l logs", is_online),
+            (4, "s shell", can_run),
+            (1, "/ find or do", true),
+            (0, "? keys", true),
+            (0, "q quit", true),
         ],
         Screen::Nodes { .. } => &[
-            (0, "←↑↓→ move"),
-            (0, "⏎ open"),
-            (0, ""),
-            (1, "w where does … run"),
-            (1, "d drain"),
-            (3, "/ find or do"),
-            (2, "? keys"),
-            (0, "Esc back"),
+            (0, "←↑↓→ move", true),
+            (0, "⏎ open", true),
+            (0, "", true),
+            (1, "w where does … run", true),
+            (1, "d drain", drains),
+            (3, "/ find or do", true),
+            (2, "? keys", true),
+            (0, "Esc back", true),
         ],
         Screen::Object(_) => &[
-            (0, "↑↓ move"),
-            (0, ""),
-            (4, "u undo to …"),
-            (1, "l logs"),
-            (2, "s shell"),
-            (3, "+ - scale"),
-            (3, "d drain"),
-            (5, "? keys"),
-            (0, "Esc back"),
+            (0, "↑↓ move", true),
+            (0, "", true),
+            (4, "u undo to …", changes_service),
+            (1, "l logs", is_online),
+            (2, "s shell", can_run),
+            (3, "+ - scale", changes_service),
+            (3, "d drain", drains),
+            (5, "? keys", true),
+            (0, "Esc back", true),
         ],
-        Screen::Find { .. } => {
-            &[(0, "↑↓ choose"), (0, "⏎ open, or run: asks first"), (1, "Tab complete"), (0, "Esc back")]
-        }
-        Screen::Keys => &[(0, "Esc back")],
-    };
-    let is_of_use = |hint: &str| match hint {
-        "l logs" => !matches!(state.link, Link::Offline(_)),
-        "s shell" | "u undo to …" | "+ - scale" | "d drain" => can_run,
-        _ => true,
-    };
-    let kind = state.subject().map(v1::Subject::kind);
-    let fits = |hint: &str| match hint {
-        "u undo to …" | "+ - scale" => kind == Some(v1::ObjectKind::Service),
-        "d drain" => kind.is_none_or(|kind| kind == v1::ObjectKind::Node),
-        _ => true,
+        Screen::Find { .. } => &[
+            (0, "↑↓ choose", true),
+            (0, "⏎ open, or run: asks first", true),
+            (1, "Tab complete", true),
+            (0, "Esc back", true),
+        ],
+        Screen::Keys => &[(0, "Esc back", true)],
     };
     // An empty one is the place of the commands.
     hints
         .iter()
-        .filter(|(_, hint)| is_of_use(hint) && fits(hint))
+        .filter(|(.., applies)| *applies)
         .filter_map(
-            |(rank, hint)| if hint.is_empty() { run.clone() } else { Some((*rank, (*hint).to_owned())) },
+            |(rank, hint, _)| if hint.is_empty() { run.clone() } else { Some((*rank, (*hint).to_owned())) },
         )
         .collect()
 }

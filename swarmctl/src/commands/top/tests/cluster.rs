@@ -140,7 +140,8 @@ pub fn prod() -> v1::ClusterOverview {
         subject: subject(v1::ObjectKind::Service, "shop_web", "shop_web"),
         what: "to 2.15.0".to_owned(),
         since: at(13, 11),
-        progress: "5 of 12 done, 2 watched, none failed".to_owned(),
+        progress: "5 of 12 done; 2 watched; none failed".to_owned(),
+        progress_parts: ["5 of 12 done", "2 watched", "none failed"].map(str::to_owned).into(),
         expected_end: at(13, 24),
         undo: Some(remedy("", "swarmctl service rollback shop_web")),
     };
@@ -221,6 +222,7 @@ pub fn web() -> v1::Explanation {
         facts: vec![v1::explanation::Fact {
             name: "answers on".to_owned(),
             value: ":443 of every node".to_owned(),
+            items: Vec::new(),
         }],
         tasks: (1..=12).rev().map(task).collect(),
         history: vec![

@@ -1,0 +1,51 @@
+//! What a request needs from the kernel. A refusal carries it, so that the error can be classified.
+
+/// An optional part of the kernel. Where a request needs several, the first in this order is the likeliest to be missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KernelFeature {
+    Vxlan,
+    Veth,
+    EgressHook,
+    NetdevTables,
+    ConntrackZones,
+    Numgen,
+    Fib,
+    Reject,
+    Masquerade,
+    Nat,
+    Conntrack,
+    InetTables,
+}
+
+impl KernelFeature {
+    /// The kernel's configuration options, and the module.
+    pub const fn options(self) -> &'static str {
+        match self {
+            Self::Vxlan => "CONFIG_VXLAN (module vxlan)",
+            Self::Veth => "CONFIG_VETH (module veth)",
+            Self::EgressHook => "CONFIG_NETFILTER_EGRESS and CONFIG_NF_TABLES_NETDEV",
+            Self::NetdevTables => "CONFIG_NF_TABLES_NETDEV",
+            Self::ConntrackZones => "CONFIG_NF_CONNTRACK_ZONES",
+            Self::Numgen => "CONFIG_NFT_NUMGEN (module nft_numgen)",
+            Self::Fib => "CONFIG_NFT_FIB_INET (module nft_fib_inet)",
+            Self::Reject => "CONFIG_NFT_REJECT_INET (module nft_reject_inet)",
+            Self::Masquerade => "CONFIG_NFT_MASQ (module nft_masq)",
+            Self::Nat => "CONFIG_NFT_NAT (module nft_chain_nat)",
+            Self::Conntrack => "CONFIG_NFT_CT (module nft_ct)",
+            Self::InetTables => "CONFIG_NF_TABLES and CONFIG_NF_TABLES_INET",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Intent {
+    pub needs: Option<KernelFeature>,
+    /// The request touches a table that may exist already, and that another process may own.
+    pub claims_table: bool,
+}
+
+impl Intent {
+    pub fn needing(feature: impl Into<Option<KernelFeature>>) -> Self {
+        Self { needs: feature.into(), claims_table: false }
+    }
+}

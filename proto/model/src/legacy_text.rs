@@ -1,0 +1,140 @@
+//! Facts that the replicated state holds only inside a text, because state format 12 has no field for them.
+//!
+//! Each fact has its encoder and its decoder here. The strings are a stored format, not wording: existing data contains
+//! them, and released binaries parse them. Do not change them. The free text that callers pass in can change.
+//! To show different wording, decode the fact and format it in the view.
+
+pub mod audit;
+
+const EXIT_CODE: &str = "exit code ";
+const ACCESS_DENIED: &str = " does not give access";
+/// Agents up to b05ddb37 report a wrong password with this text, and with no field.
+const LOGIN_REFUSED: &str = " refuses this user";
+const UPDATE_PAUSED: &str = "update paused: ";
+const PAUSE_ADVICE: &str = "; correct it with";
+const FIRST_CAUSE: &str = "; before: ";
+const COMPLETED_WITH_FAILURES: &str = "update completed, but ";
+
+/// [`crate::Outcome::reason`] of a task that exited with `code`. `cause` may be empty.
+pub fn exit_reason(code: i32, cause: &str) -> String {
+    if cause.is_empty() { format!("{EXIT_CODE}{code}") } else { format!("{EXIT_CODE}{code}: {cause}") }
+}
+
+/// The cause in an [`exit_reason`]. A reason without one is returned whole.
+pub fn exit_cause(reason: &str) -> &str {
+    let rest = reason.strip_prefix(EXIT_CODE).and_then(|rest| rest.split_once(": "));
+    rest.map_or(reason, |(_, cause)| cause)
+}
+
+/// Records in an [`crate::Outcome::reason`] that `registry` denied access, unless the reason already does.
+pub fn note_denied_registry(reason: &mut String, registry: &str) {
+    if is_domain(registry) && denied_registry(reason).is_none() {
+        reason.push_str(&format!(" (registry {registry}{ACCESS_DENIED})"));
+    }
+}
+
+/// The registry that denied access to a task's image. The reason comes from a node, so only a valid domain is returned.
+pub fn denied_registry(reason: &str) -> Option<&str> {
+    let (before, _) = [ACCESS_DENIED, LOGIN_REFUSED].into_iter().find_map(|mark| reason.split_once(mark))?;
+    before.rsplit(' ').next().filter(|domain| is_domain(domain))
+}
+
+fn is_domain(text: &str) -> bool {
+    // A DNS name, a colon and a port.
+    const MAX_BYTES: usize = 253 + 6;
+    text.len() <= MAX_BYTES
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".:-".contains(c))
+}
+
+/// [`crate::UpdateStatus::message`] of a paused update.
+pub fn update_paused(cause: &str, service: &str) -> String {
+    format!(
+        "{UPDATE_PAUSED}{cause}{PAUSE_ADVICE} `swarmctl service update {service}` or return with `swarmctl service \
+         rollback {service}`"
+    )
+}
+
+/// The cause in [`update_paused`]. Any other message is returned without the advice.
+pub fn pause_cause(message: &str) -> &str {
+    let message = message.split(PAUSE_ADVICE).next().unwrap_or_default();
+    message.strip_prefix(UPDATE_PAUSED).unwrap_or(message)
+}
+
+/// [`crate::UpdateStatus::message`] of a paused rollback. Of the `previous` message it keeps only why the rollback began.
+pub fn rollback_paused(cause: &str, previous: &str) -> String {
+    let first = previous.rsplit(FIRST_CAUSE).next().unwrap_or_default();
+    format!("rollback paused: {cause}{FIRST_CAUSE}{first}")
+}
+
+/// [`crate::UpdateStatus::message`] of an update that tolerated failures. [`audit::is_setback`] decodes it.
+pub fn completed_with_failures(failures: &str) -> String {
+    format!("{COMPLETED_WITH_FAILURES}{failures}")
+}
+
+/// The start of [`crate::StackStatus::message`] when a service failed the deployment.
+pub fn stack_failure(service: &str, cause: &str) -> String {
+    format!("{service}: {cause}")
+}
+
+/// The service in a [`stack_failure`].
+pub fn failed_service(message: &str) -> Option<&str> {
+    message.split_once(": ").map(|(service, _)| service)
+}
+
+/// The literals are what b05ddb37 stored.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_reason_keeps_its_encoding() {
+        assert_eq!(exit_reason(139, "any: cause"), "exit code 139: any: cause");
+        assert_eq!(exit_cause("exit code 139: any: cause"), "any: cause");
+        assert_eq!(exit_reason(1, ""), "exit code 1");
+        assert_eq!(exit_cause("exit code 1"), "exit code 1");
+        assert_eq!(exit_cause("cannot start /bin/x: not found"), "cannot start /bin/x: not found");
+    }
+
+    #[test]
+    fn denied_registry_is_read_from_released_agents() {
+        for released in [
+            "image a.io:5000/web:1: registry a.io:5000 does not give access to a.io:5000/web:1: it may not exist",
+            "image a.io:5000/web:1: registry a.io:5000 refuses this user and password",
+        ] {
+            assert_eq!(denied_registry(released), Some("a.io:5000"));
+            let mut reason = released.to_owned();
+            note_denied_registry(&mut reason, "a.io:5000");
+            assert_eq!(reason, released);
+        }
+        assert_eq!(denied_registry("image web:1: not found"), None);
+    }
+
+    #[test]
+    fn denied_registry_must_be_a_domain() {
+        for invalid in ["", "--help", "a;b", "$(a)", &"a".repeat(300)] {
+            assert_eq!(denied_registry(&format!("registry {invalid} does not give access")), None);
+            let mut reason = "denied".to_owned();
+            note_denied_registry(&mut reason, invalid);
+            assert_eq!(reason, "denied");
+        }
+    }
+
+    #[test]
+    fn update_messages_keep_their_encoding() {
+        let paused = "update paused: any cause; correct it with `swarmctl service update web` or return with `swarmctl \
+                      service rollback web`";
+        assert_eq!(update_paused("any cause", "web"), paused);
+        assert_eq!(pause_cause(paused), "any cause");
+        assert_eq!(pause_cause("slot 1: exit code 1 (1 of 1 failed)"), "slot 1: exit code 1 (1 of 1 failed)");
+        assert_eq!(rollback_paused("b", "a"), "rollback paused: b; before: a");
+        assert_eq!(rollback_paused("c", "rollback paused: b; before: a"), "rollback paused: c; before: a");
+    }
+
+    #[test]
+    fn stack_failure_keeps_its_encoding() {
+        assert_eq!(stack_failure("shop_web", "slot 1: any cause"), "shop_web: slot 1: any cause");
+        assert_eq!(failed_service("shop_web: slot 1: any cause"), Some("shop_web"));
+        assert_eq!(failed_service(""), None);
+    }
+}

@@ -1,0 +1,187 @@
+//! The encoding of [`crate::ChangeRecord::difference`]. Every manager derives that text from the same log entry.
+
+use super::COMPLETED_WITH_FAILURES;
+use crate::{StackState, UpdateState};
+
+/// Between the parts of a difference.
+pub const SEPARATOR: &str = ", ";
+/// The name of a service's image in a difference. It is the first part.
+pub const IMAGE: &str = "image";
+const ARROW: &str = " -> ";
+
+/// One part of a difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part<'a> {
+    /// `scope` is empty for a service, and names the service for a stack.
+    Image {
+        scope: &'a str,
+        before: &'a str,
+        after: &'a str,
+    },
+    Changed {
+        field: &'a str,
+        before: &'a str,
+        after: &'a str,
+    },
+    Other(&'a str),
+}
+
+/// The part for a field with a new value.
+pub fn changed(field: &str, before: &str, after: &str) -> String {
+    format!("{field} {before}{ARROW}{after}")
+}
+
+/// The difference of a new service.
+pub fn created(image: &str, rest: &str) -> String {
+    format!("{IMAGE} {image}{SEPARATOR}{rest}")
+}
+
+pub fn parts(difference: &str) -> impl Iterator<Item = Part<'_>> {
+    difference.split(SEPARATOR).map(|part| {
+        let Some((before, after)) = part.split_once(ARROW) else { return Part::Other(part) };
+        let (field, before) = before.rsplit_once(' ').unwrap_or(("", before));
+        match field.strip_suffix(IMAGE) {
+            Some(scope) => Part::Image { scope, before, after },
+            None => Part::Changed { field, before, after },
+        }
+    })
+}
+
+/// A service's image before and after a change. A new service had none before.
+pub fn image_change(difference: &str) -> Option<(Option<&str>, &str)> {
+    let images = difference.split(SEPARATOR).next()?.strip_prefix(IMAGE)?.strip_prefix(' ')?;
+    Some(images.split_once(ARROW).map_or((None, images), |(before, after)| (Some(before), after)))
+}
+
+/// The tags of two images, if the repository is the same.
+pub fn tags<'a>(before: &'a str, after: &'a str) -> Option<(&'a str, &'a str)> {
+    let ((old_name, old_tag), (new_name, new_tag)) = (before.rsplit_once(':')?, after.rsplit_once(':')?);
+    (old_name == new_name).then_some((old_tag, new_tag))
+}
+
+/// A difference for display: `image shop/web:1 -> shop/web:2` becomes `image 1 → 2`.
+pub fn brief(difference: &str) -> String {
+    let shortened = || {
+        let (start, rest) = difference.split_once(&format!("{IMAGE} "))?;
+        let (before, rest) = rest.split_once(ARROW)?;
+        let (after, end) = rest.split_at(rest.find(SEPARATOR).unwrap_or(rest.len()));
+        let (before, after) = tags(before, after)?;
+        Some(format!("{start}{}{end}", changed(IMAGE, before, after)))
+    };
+    shortened().as_deref().unwrap_or(difference).replace(ARROW, " → ")
+}
+
+/// The difference when an update reaches `state`.
+pub fn update_progress(state: UpdateState, message: &str) -> String {
+    progress(update_state(state), message)
+}
+
+/// The difference when a stack reaches `state`.
+pub fn stack_progress(state: StackState, message: &str) -> String {
+    progress(stack_state(state), message)
+}
+
+/// Whether an [`update_progress`] or a [`stack_progress`] reports a failure, a pause or a rollback.
+pub fn is_setback(difference: &str) -> bool {
+    use UpdateState::{Paused, RollbackCompleted, RollbackPaused, RollbackStarted};
+    let updates = [Paused, RollbackStarted, RollbackPaused, RollbackCompleted].map(update_state);
+    let stacks = [StackState::Failed, StackState::RollingBack, StackState::RolledBack].map(stack_state);
+    let difference = without_repeated_state(difference);
+    updates
+        .into_iter()
+        .chain(stacks)
+        .chain([COMPLETED_WITH_FAILURES])
+        .any(|state| difference.starts_with(state))
+}
+
+/// Removes the state where the message begins with it too: `update completed: update completed: …`.
+pub fn without_repeated_state(difference: &str) -> &str {
+    let repeated = difference.split_once(": ").filter(|(state, message)| message.starts_with(state));
+    repeated.map_or(difference, |(_, message)| message)
+}
+
+fn progress(state: &str, message: &str) -> String {
+    if message.is_empty() { state.to_owned() } else { format!("{state}: {message}") }
+}
+
+fn update_state(state: UpdateState) -> &'static str {
+    match state {
+        UpdateState::Updating => "updating",
+        UpdateState::Paused => "update paused",
+        UpdateState::Completed => "update completed",
+        UpdateState::RollbackStarted => "rollback started",
+        UpdateState::RollbackPaused => "rollback paused",
+        UpdateState::RollbackCompleted => "rollback completed",
+    }
+}
+
+fn stack_state(state: StackState) -> &'static str {
+    match state {
+        StackState::Deploying => "deploying",
+        StackState::Done => "all services run",
+        StackState::Failed => "failed",
+        StackState::RollingBack => "rolling back",
+        StackState::RolledBack => "rolled back",
+        StackState::Removing => "removing",
+    }
+}
+
+/// The literals are what b05ddb37 stored.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_keep_their_encoding() {
+        let stored = "image shop/web:1 -> shop/web:2, replicas 2 -> 3, limits";
+        let written =
+            [changed(IMAGE, "shop/web:1", "shop/web:2"), changed("replicas", "2", "3"), "limits".into()];
+        assert_eq!(written.join(SEPARATOR), stored);
+        let expect = [
+            Part::Image { scope: "", before: "shop/web:1", after: "shop/web:2" },
+            Part::Changed { field: "replicas", before: "2", after: "3" },
+            Part::Other("limits"),
+        ];
+        assert_eq!(parts(stored).collect::<Vec<_>>(), expect);
+        assert_eq!(image_change(stored), Some((Some("shop/web:1"), "shop/web:2")));
+        assert_eq!(brief(stored), "image 1 → 2, replicas 2 → 3, limits");
+        assert_eq!(created("nginx:1", "replicas 2"), "image nginx:1, replicas 2");
+        assert_eq!(image_change("image nginx:1, replicas 2"), Some((None, "nginx:1")));
+        assert_eq!(image_change("update paused: slot 1: image web:9: not found"), None);
+    }
+
+    #[test]
+    fn setback_follows_the_state_and_not_the_message() {
+        use UpdateState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating};
+        for (state, stored, expect) in [
+            (Updating, "updating", false),
+            (Completed, "update completed", false),
+            (Paused, "update paused", true),
+            (RollbackStarted, "rollback started", true),
+            (RollbackPaused, "rollback paused", true),
+            (RollbackCompleted, "rollback completed", true),
+        ] {
+            assert_eq!(update_progress(state, "any text"), format!("{stored}: any text"));
+            for message in ["", "any text", "none failed"] {
+                assert_eq!(is_setback(&update_progress(state, message)), expect, "{state:?} {message}");
+            }
+        }
+        for (state, stored, expect) in [
+            (StackState::Done, "all services run", false),
+            (StackState::Failed, "failed", true),
+            (StackState::RolledBack, "rolled back", true),
+        ] {
+            assert_eq!(stack_progress(state, ""), stored);
+            assert_eq!(is_setback(&stack_progress(state, "any text")), expect);
+        }
+    }
+
+    #[test]
+    fn tolerated_failures_are_a_setback() {
+        let stored =
+            update_progress(UpdateState::Completed, &super::super::completed_with_failures("any text"));
+        assert_eq!(stored, "update completed: update completed, but any text");
+        assert_eq!(without_repeated_state(&stored), "update completed, but any text");
+        assert!(is_setback(&stored) && is_setback(without_repeated_state(&stored)));
+    }
+}
