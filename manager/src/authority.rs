@@ -11,7 +11,7 @@ use swarm_manager_core::api::{
     AdmitNode, ApiError, ClusterView, GetMember, GetSecrets, NewNode, RotateRoot, SeatManager,
 };
 use swarm_model::{
-    Actor, Cluster, EngineDescription, JoinSecrets, Node, NodeId, NodeRole, Platform, Resources,
+    Cluster, EngineDescription, JoinSecrets, Node, NodeId, NodeRole, Platform, Principal, Resources,
     RootRotation, Timestamp,
 };
 use swarm_pki::{
@@ -103,7 +103,7 @@ impl ClusterAuthority {
     ///
     /// # Errors
     /// The manager cannot write, or the cluster changed at the same moment.
-    pub async fn rotate(&self, by: Option<Actor>) -> Result<ClusterView, AdmissionError> {
+    pub async fn rotate(&self, by: Principal) -> Result<ClusterView, AdmissionError> {
         let cluster = self.cluster().await?;
         let old = load(&cluster)?;
         let now = self.engine.clock().system_time();
@@ -232,7 +232,7 @@ impl ClusterAuthority {
             (NodeRole::Worker, None) | (NodeRole::Manager, Some(_)) => Ok(member),
             (NodeRole::Manager, None) => {
                 let (node, address) = (member.id, checked_address(manager_address)?);
-                Ok(self.engine.command(None, SeatManager { node, address }).await?.node)
+                Ok(self.engine.command(Principal::Manager, SeatManager { node, address }).await?.node)
             }
         }
     }
@@ -307,7 +307,7 @@ impl ClusterAuthority {
             NodeRole::Manager => Some(checked_address(candidate.manager_address)?),
         };
         let node = NewNode { id, role, engine, manager_address };
-        self.engine.command(None, AdmitNode(node)).await?;
+        self.engine.command(Principal::Manager, AdmitNode(node)).await?;
         Ok(())
     }
 

@@ -21,7 +21,7 @@ use swarm_manager_core::interface::{
     Capture, Config, Event, Leadership, Member, Operators, Publication, Recovered, RemovedNodes,
 };
 use swarm_manager_core::{ManagerCore, StartError};
-use swarm_model::{Actor, Autolock, EventId, ManagerMessage, NodeId, Registration};
+use swarm_model::{Autolock, EventId, ManagerMessage, NodeId, Principal, Registration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, oneshot, watch};
 
 use crate::checkpoint::{CheckpointError, CheckpointStore};
@@ -214,12 +214,12 @@ impl Engine {
         })))
     }
 
-    /// Changes what is replicated. `by` is noted with the change; `None`: the system's own. Cancelling the future does not undo
+    /// Changes what is replicated. `by` limits the change, and is noted with it. Cancelling the future does not undo
     /// it.
     ///
     /// # Errors
     /// The core's refusal; unavailable where the engine has stopped.
-    pub async fn command<C: Command>(&self, by: Option<Actor>, command: C) -> Result<C::Answer, ApiError> {
+    pub async fn command<C: Command>(&self, by: Principal, command: C) -> Result<C::Answer, ApiError> {
         // Any other manager passes it on to the one that leads.
         if C::NEEDS_SPACE
             && self.leads()
@@ -233,7 +233,8 @@ impl Engine {
     /// # Errors
     /// As [`Self::command`].
     pub async fn query<Q: Query>(&self, query: Q) -> Result<Q::Answer, ApiError> {
-        self.request(None, Request::query(query)).await.map(AnyAnswer::of)
+        // The gate authorises reads. The core answers a query alike for every caller.
+        self.request(Principal::Manager, Request::query(query)).await.map(AnyAnswer::of)
     }
 
     /// What this manager knows by itself, with a leader or without.
@@ -241,10 +242,10 @@ impl Engine {
     /// # Errors
     /// Unavailable where the engine has stopped.
     pub async fn own_state(&self) -> Result<OwnState, ApiError> {
-        self.request(None, Request::OwnState).await.map(AnyAnswer::of)
+        self.request(Principal::Manager, Request::OwnState).await.map(AnyAnswer::of)
     }
 
-    async fn request(&self, by: Option<Actor>, request: Request) -> Result<AnyAnswer, ApiError> {
+    async fn request(&self, by: Principal, request: Request) -> Result<AnyAnswer, ApiError> {
         let (reply, answer) = oneshot::channel();
         self.put(Item::Request(by, request, reply, self.permit().await))?;
         answer.await.unwrap_or_else(|_| Err(stopped()))

@@ -27,7 +27,7 @@ use swarm_image::{
     RegistryOptions, StoreError, archive,
 };
 use swarm_manager_core::api::{GetImageUse, PutImage, RemoveImage};
-use swarm_model::{Actor, Image, Timestamp};
+use swarm_model::{Image, Principal, Timestamp};
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
 use crate::engine::Engine;
@@ -124,7 +124,7 @@ impl Images {
     /// The archive is refused, and then no name was changed; or a name cannot be written.
     pub async fn load(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         source: impl Read + Send + 'static,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let loaded = self.import(by, source, Names::OfArchive, KnownLayers::default()).await;
@@ -135,7 +135,7 @@ impl Images {
 
     async fn import(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         source: impl Read + Send + 'static,
         names: Names,
         known: KnownLayers,
@@ -177,7 +177,7 @@ impl Images {
     /// The name or the registry's answer is refused, or the registry cannot be reached.
     pub async fn pull(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: &str,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
@@ -188,7 +188,7 @@ impl Images {
 
     async fn pull_and_name(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: &str,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
@@ -220,7 +220,7 @@ impl Images {
     ///
     /// # Errors
     /// There is no such name; or services use it, or the id has several names, and it is not forced.
-    pub async fn remove(&self, by: Option<Actor>, name: &str, force: bool) -> Result<(), ImageError> {
+    pub async fn remove(&self, by: Principal, name: &str, force: bool) -> Result<(), ImageError> {
         let mut names: Vec<String> = self.by_id(name).await?.iter().map(|image| image.name.clone()).collect();
         if names.is_empty() {
             names.push(parse(name)?.to_string());
@@ -237,7 +237,7 @@ impl Images {
 
     async fn put(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: &Reference,
         target: &Descriptor,
         total_bytes: u64,
@@ -255,7 +255,7 @@ impl Images {
         self.give_name(by, image).await
     }
 
-    async fn give_name(&self, by: Option<Actor>, image: Image) -> Result<Arc<Image>, ImageError> {
+    async fn give_name(&self, by: Principal, image: Image) -> Result<Arc<Image>, ImageError> {
         let named = self.0.engine.command(by, PutImage(image)).await?;
         self.0.named.notify_one();
         Ok(named)

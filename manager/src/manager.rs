@@ -25,7 +25,9 @@ use swarm_image::RegistryOptions;
 use swarm_manager_core::api::{ApiError, CreateCluster, GetNode, NewNode, OwnState, UpdateNode};
 use swarm_manager_core::first_raft_id;
 use swarm_manager_core::interface::Config;
-use swarm_model::{Availability, DataPort, EngineDescription, JoinSecrets, NodeId, NodeRole, NodeSpec};
+use swarm_model::{
+    Availability, DataPort, EngineDescription, JoinSecrets, NodeId, NodeRole, NodeSpec, Principal,
+};
 use swarm_pki::{Authority, Credentials, Dialler, Expelled, JoinSecret, TlsError, server_config};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -263,7 +265,7 @@ impl Manager {
                 manager_address: Some(config.advertise.clone()),
             },
         };
-        engine.command(None, Box::new(create)).await.map_err(ManagerError::Create)?;
+        engine.command(Principal::Manager, Box::new(create)).await.map_err(ManagerError::Create)?;
         if bootstrap.availability == Availability::Active {
             return Ok(());
         }
@@ -271,7 +273,7 @@ impl Manager {
         let found = engine.query(GetNode(node.clone())).await.map_err(ManagerError::Create)?.node;
         let spec = NodeSpec { availability: bootstrap.availability, ..found.spec.clone() };
         let update = UpdateNode { node, version: found.version, spec };
-        engine.command(None, update).await.map(drop).map_err(ManagerError::Create)
+        engine.command(Principal::Manager, update).await.map(drop).map_err(ManagerError::Create)
     }
 
     /// The services for the node's local socket, whose callers are operators: only root may be able to open it.

@@ -16,7 +16,7 @@ mod watch;
 use std::sync::Arc;
 
 use swarm_manager_core::api::{ApiError, Command, Query};
-use swarm_model::Actor;
+use swarm_model::Principal;
 use swarm_pki::Expelled;
 use tokio_util::sync::CancellationToken;
 
@@ -70,11 +70,7 @@ pub enum OperationError {
 impl Operations {
     /// # Errors
     /// As [`Engine::command`].
-    pub async fn command<C: Command>(
-        &self,
-        by: Option<Actor>,
-        command: C,
-    ) -> Result<C::Answer, OperationError> {
+    pub async fn command<C: Command>(&self, by: Principal, command: C) -> Result<C::Answer, OperationError> {
         Ok(self.engine.command(by, command).await?)
     }
 

@@ -27,7 +27,7 @@ mod tests;
 pub(crate) mod volume;
 
 use swarm_model::{
-    Actor, FileId, FileKind, HostPort, Id, NetworkId, NodeId, NodeState, OperatorId, ServiceId, Timestamp,
+    FileId, FileKind, HostPort, Id, NetworkId, NodeId, NodeState, OperatorId, Principal, ServiceId, Timestamp,
 };
 
 use crate::observed::raft_membership::RaftStatus;
@@ -72,7 +72,7 @@ pub struct Admission<'a> {
     pub(crate) store: &'a Store,
     pub(crate) now: Timestamp,
     /// On whose behalf.
-    pub(crate) by: Option<&'a Actor>,
+    pub(crate) by: &'a Principal,
     /// The leader's view of a node.
     pub(crate) node_state: &'a dyn Fn(NodeId) -> NodeState,
     /// Whether a node's swarmd cannot read what the managers keep by now.

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_model::{Actor, AgentMessage, Autolock, EventId, ManagerMessage, NodeId, Registration, Timestamp};
+use swarm_model::{
+    AgentMessage, Autolock, EventId, ManagerMessage, NodeId, Principal, Registration, Timestamp,
+};
 
 use crate::api::Request;
 pub use crate::observed::fleet::SessionId;
@@ -97,8 +99,7 @@ pub enum Event {
     /// Already authorised by the shell. Answered by exactly one `Reply`, unless the process ends before.
     Request {
         id: RequestId,
-        /// On whose behalf; `None`: the system's own.
-        by: Option<Actor>,
+        by: Principal,
         request: Request,
     },
     /// From a peer: `eraftpb::Message`, encoded. Not trusted.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use ring::digest::{SHA256, digest};
 use swarm_manager_core::api::{EnrolOperator, InviteOperator, RenewOperator};
-use swarm_model::{Actor, OperatorAccount, OperatorId, OperatorRole};
+use swarm_model::{OperatorAccount, OperatorId, OperatorRole, Principal};
 use swarm_pki::{JoinSecret, OperatorIdentity, OperatorToken, SigningRequest};
 
 use super::{AdmissionError, ClusterAuthority, load, load_issuer};
@@ -29,7 +29,7 @@ impl ClusterAuthority {
     /// The name is taken, or the manager cannot write.
     pub async fn invite_operator(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: String,
         role: OperatorRole,
         token_life: Duration,
@@ -49,7 +49,7 @@ impl ClusterAuthority {
         let token: OperatorToken = token.parse().map_err(AdmissionError::OperatorToken)?;
         let request = SigningRequest::parse(request).map_err(AdmissionError::Request)?;
         let enrol = EnrolOperator { secret: digest_of(&token.secret), key: request.key_digest() };
-        let account = self.engine.command(None, enrol).await?;
+        let account = self.engine.command(Principal::Manager, enrol).await?;
         self.grant(&request, account).await
     }
 
@@ -59,7 +59,7 @@ impl ClusterAuthority {
     /// They are no operator any more, the request is refused, or the manager cannot write.
     pub async fn renew_operator(&self, operator: OperatorId, request: &str) -> Result<Grant, AdmissionError> {
         let request = SigningRequest::parse(request).map_err(AdmissionError::Request)?;
-        let account = self.engine.command(None, RenewOperator(operator)).await?;
+        let account = self.engine.command(Principal::Manager, RenewOperator(operator)).await?;
         self.grant(&request, account).await
     }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use swarm_manager_core::FULL_GROUP;
 use swarm_manager_core::api::{AnyAnswer, ApiError, Request};
 use swarm_manager_core::interface::Event;
-use swarm_model::Actor;
+use swarm_model::Principal;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// What waits in the inbox.
 pub enum Item {
     Event(Event, Option<OwnedSemaphorePermit>),
-    Request(Option<Actor>, Request, oneshot::Sender<Result<AnyAnswer, ApiError>>, OwnedSemaphorePermit),
+    Request(Principal, Request, oneshot::Sender<Result<AnyAnswer, ApiError>>, OwnedSemaphorePermit),
     Stop,
 }
 
@@ -130,7 +130,7 @@ mod tests {
     async fn write() -> Item {
         let permit = Arc::new(tokio::sync::Semaphore::new(1)).acquire_owned().await.unwrap();
         let request = Request::command(SetCertificateLife(Duration::ZERO));
-        Item::Request(None, request, oneshot::channel().0, permit)
+        Item::Request(Principal::Manager, request, oneshot::channel().0, permit)
     }
 
     #[tokio::test]

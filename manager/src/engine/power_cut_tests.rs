@@ -16,7 +16,7 @@ use swarm_manager_core::interface::{
     Checkpoint, CheckpointState, Config, Effect, Event, Leadership, Recovered, RequestId,
 };
 use swarm_manager_core::{ManagerCore, first_raft_id};
-use swarm_model::{Image, NodeId, Platform, Timestamp};
+use swarm_model::{Image, NodeId, Platform, Principal, Timestamp};
 
 use super::inbox::{Inbox, Item, Wake};
 use super::log_writer::{LogWork, LogWriter, finish_install};
@@ -229,7 +229,7 @@ impl World {
         let id = RequestId(self.requests);
         let mut effects = Vec::new();
         let process = self.members[index].process.as_mut()?;
-        process.core.handle(self.now, Event::Request { id, by: None, request }, &mut effects);
+        process.core.handle(self.now, Event::Request { id, by: Principal::Manager, request }, &mut effects);
         self.perform(index, effects);
         Some(id)
     }

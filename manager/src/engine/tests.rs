@@ -10,7 +10,8 @@ use swarm_manager_core::api::{
 use swarm_manager_core::first_raft_id;
 use swarm_manager_core::interface::LogEntry;
 use swarm_model::{
-    AgentMessage, ClusterId, EngineDescription, JoinSecrets, NodeRole, NodeState, Platform, Resources,
+    AgentMessage, ClusterId, EngineDescription, JoinSecrets, NodeRole, NodeState, Platform, Principal,
+    Resources,
 };
 use swarm_test_support::Deadline;
 
@@ -123,9 +124,9 @@ impl Three {
             engines.push(engine);
             paces.push(pace);
         }
-        engines[0].command(None, Box::new(create_cluster())).await.unwrap();
+        engines[0].command(Principal::Manager, Box::new(create_cluster())).await.unwrap();
         for number in 2..=3 {
-            engines[0].command(None, AdmitNode(new_node(number))).await.unwrap();
+            engines[0].command(Principal::Manager, AdmitNode(new_node(number))).await.unwrap();
         }
         let three = Self { engines, paces, _directory: directory };
         let deadline = Deadline::start();
@@ -154,7 +155,7 @@ impl Three {
         loop {
             for engine in &self.engines[1..] {
                 if matches!(*engine.leadership().borrow(), Leadership::Leader { .. })
-                    && engine.command(None, rotate()).await.is_ok()
+                    && engine.command(Principal::Manager, rotate()).await.is_ok()
                 {
                     return;
                 }
@@ -194,7 +195,7 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
     three.set_pace(0, Some(slow));
     let started = Instant::now();
     let leader = three.engines[0].clone();
-    let write = tokio::spawn(async move { leader.command(None, rotate()).await });
+    let write = tokio::spawn(async move { leader.command(Principal::Manager, rotate()).await });
     while started.elapsed() < slow - Duration::from_secs(1) {
         session.send(AgentMessage::Heartbeat { disk_shortage: None, departure: None }).await.unwrap();
         while let Ok(message) = session.messages.try_recv() {
@@ -217,7 +218,7 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
     three.set_pace(0, Some(Duration::ZERO));
     three.set_pace(2, Some(slow));
     let started = Instant::now();
-    three.engines[0].command(None, rotate()).await.unwrap();
+    three.engines[0].command(Principal::Manager, rotate()).await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     three.set_pace(2, Some(Duration::ZERO));
     three.stop().await;
@@ -229,7 +230,7 @@ async fn a_leader_whose_disk_hung_held_up_the_whole_cluster() {
     // Longer than any patience, and short enough for the test to end.
     three.set_pace(0, Some(Duration::from_secs(12)));
     let leader = three.engines[0].clone();
-    let write = tokio::spawn(async move { leader.command(None, rotate()).await });
+    let write = tokio::spawn(async move { leader.command(Principal::Manager, rotate()).await });
     tokio::time::timeout(Duration::from_secs(11), three.another_leads()).await.expect("another one leads");
     three.set_pace(0, Some(Duration::ZERO));
     let _ = write.await.unwrap();
@@ -240,7 +241,7 @@ async fn a_leader_whose_disk_hung_held_up_the_whole_cluster() {
 async fn a_failed_sync_stops_that_manager_and_no_other() {
     let three = Three::new().await;
     three.set_pace(0, None);
-    let refused = three.engines[0].command(None, rotate()).await.unwrap_err();
+    let refused = three.engines[0].command(Principal::Manager, rotate()).await.unwrap_err();
     assert!(matches!(refused, ApiError::Unavailable(_)), "{refused}");
     tokio::time::timeout(Duration::from_secs(10), three.engines[0].failed()).await.expect("it stops");
     let text = three.engines[0].query(ListNodes).await.unwrap_err().to_string();

@@ -3,7 +3,7 @@
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::{AdmitNode, AnyAnswer, ListNodes, Request};
 use swarm_manager_core::interface::{Config, Effect, Event, RequestId};
-use swarm_model::NodeRole;
+use swarm_model::{NodeRole, Principal};
 use swarm_test_support::Deadline;
 use tempfile::TempDir;
 
@@ -25,7 +25,11 @@ fn cluster(nodes: u128) -> Recovered {
     let node = |number| if number <= 3 { new_node(number) } else { worker(number) };
     requests.extend((2..=nodes).map(|number| Request::command(AdmitNode(node(number)))));
     for (request, id) in requests.into_iter().zip(1..) {
-        core.handle(now(), Event::Request { id: RequestId(id), by: None, request }, &mut effects);
+        core.handle(
+            now(),
+            Event::Request { id: RequestId(id), by: Principal::Manager, request },
+            &mut effects,
+        );
         let mut answered = false;
         let deadline = Deadline::start();
         while !answered {

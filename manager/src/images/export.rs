@@ -12,7 +12,7 @@ use swarm_image::{
     Reference, archive, media_type_of,
 };
 use swarm_manager_core::api::{GetImage, ListImages};
-use swarm_model::{Actor, Image};
+use swarm_model::{Image, Principal};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -71,7 +71,7 @@ impl Images {
 
     /// # Errors
     /// There is no such image, or the new name is none.
-    pub async fn tag(&self, by: Option<Actor>, source: &str, target: &str) -> Result<Arc<Image>, ImageError> {
+    pub async fn tag(&self, by: Principal, source: &str, target: &str) -> Result<Arc<Image>, ImageError> {
         let name = new_name(target)?.to_string();
         let image = Image { name, ..Image::clone(self.one(source).await?.as_ref()) };
         let tagged = self.give_name(by, image).await?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use swarm_image::archive::KnownLayers;
 use swarm_image::{Digest, Platform, Reference};
 use swarm_manager_core::api::ListImages;
-use swarm_model::{Actor, Image};
+use swarm_model::{Image, Principal};
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::{ImageError, Images, Names};
@@ -96,7 +96,7 @@ impl Images {
     /// As [`Self::load`]; or it is not one image.
     pub async fn load_built(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         source: impl Read + Send + 'static,
         names: Vec<Reference>,
         held: Option<HeldLayers>,

@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use swarm_image::{Access, Credentials, Registry, RegistryError, registry_domain};
 use swarm_manager_core::api::{CreateFile, ListFiles, RemoveFile, UpdateFile};
-use swarm_model::{Actor, Content, FileKind, FileObject};
+use swarm_model::{Content, FileKind, FileObject, Principal};
 
 use super::{ImageError, Images};
 
@@ -74,7 +74,7 @@ impl Images {
     /// The name is none, or the registry does not take what was said of it; nothing has changed then.
     pub async fn change_registry(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: &str,
         change: RegistryChange,
     ) -> Result<KnownRegistry, ImageError> {
@@ -104,7 +104,7 @@ impl Images {
     /// What says nothing is not kept.
     async fn keep_access(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         name: &str,
         file: Option<Arc<FileObject>>,
         access: &Access,

@@ -2,7 +2,9 @@
 
 use swarm_image::{Digest, Reference};
 use swarm_manager_core::api::{ApiError, ListNodes, NodeView};
-use swarm_model::{Actor, Availability, ManagerMessage, NodeState, OperatorRole, Platform, TaskStreamCall};
+use swarm_model::{
+    Availability, ManagerMessage, NodeState, OperatorRole, Platform, Principal, TaskStreamCall,
+};
 
 use super::{OperationError, Operations};
 use crate::images::new_name;
@@ -25,10 +27,10 @@ impl Operations {
     ///
     /// # Errors
     /// A name is none, no node can do it, or the operator may not.
-    pub async fn call_builder(&self, by: Option<Actor>, call: BuildCall) -> Result<String, OperationError> {
+    pub async fn call_builder(&self, by: Principal, call: BuildCall) -> Result<String, OperationError> {
         let BuildCall { names, platform, stream, manager } = call;
         // Everybody who may look may ask for this.
-        if by.as_ref().is_some_and(|by| by.role < OperatorRole::Deployer) {
+        if by.lacking(OperatorRole::Deployer).is_some() {
             return Err(ApiError::Denied("images are built for operators who may deploy".to_owned()).into());
         }
         let names = names.iter().map(|name| new_name(name)).collect::<Result<Vec<_>, _>>()?;

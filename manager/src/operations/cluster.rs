@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, GetSecrets, RotateJoinSecret, SetAutolock, TakeCapture};
-use swarm_model::{Actor, Autolock, NodeRole, Secret};
+use swarm_model::{Autolock, NodeRole, Principal, Secret};
 use swarm_pki::{JoinSecret, JoinToken};
 use tokio::sync::mpsc;
 use tracing::info;
@@ -24,7 +24,7 @@ impl Operations {
     /// The manager cannot write.
     pub async fn replace_join_token(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         role: NodeRole,
     ) -> Result<JoinToken, OperationError> {
         self.command(by, RotateJoinSecret { role, secret: JoinSecret::generate().reveal() }).await?;
@@ -62,7 +62,7 @@ impl Operations {
     /// The manager cannot write.
     pub async fn lock_managers(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         locked: bool,
     ) -> Result<Option<UnlockKey>, OperationError> {
         match (locked, self.unlock_key().await?) {
@@ -74,7 +74,7 @@ impl Operations {
 
     /// # Errors
     /// Managers are not locked, or the manager cannot write.
-    pub async fn replace_unlock_key(&self, by: Option<Actor>) -> Result<Option<UnlockKey>, OperationError> {
+    pub async fn replace_unlock_key(&self, by: Principal) -> Result<Option<UnlockKey>, OperationError> {
         if self.unlock_key().await?.is_none() {
             let text = "the managers are not locked, so there is no unlock key; `swarmctl cluster update \
                         --autolock=true` makes one";
@@ -86,7 +86,7 @@ impl Operations {
     /// Returns once this manager's own disk follows; the others do within moments.
     async fn lock_with(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         key: Option<UnlockKey>,
     ) -> Result<Option<UnlockKey>, OperationError> {
         let set = SetAutolock(key.map(|key| Secret::new(key.reveal())));

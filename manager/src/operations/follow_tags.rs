@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use swarm_manager_core::api::{ListFollowing, UpdateService};
 use swarm_manager_core::interface::Leadership;
-use swarm_model::{ImageRef, Service, ServiceId, ServiceSpec, UpdateState};
+use swarm_model::{ImageRef, Principal, Service, ServiceId, ServiceSpec, UpdateState};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -104,7 +104,8 @@ impl Operations {
         let (name, image) = (&service.spec.name, &found.image.name);
         let (version, spec) = (service.version, Arc::new(spec));
         let update = UpdateService { service: service.id.to_string(), version, spec, at_once: false };
-        match self.command(None, update).await {
+        // Only admins can enable this, or move the tag in the image store, for a service with host access.
+        match self.command(Principal::Manager, update).await {
             Ok(_) => info!(service.name = name, image, "a service follows its tag to another image"),
             Err(error) => {
                 warn!(service.name = name, image, error = chain(&error), "a service cannot follow its tag")

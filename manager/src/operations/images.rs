@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use swarm_image::{Digest, Progress, Reference};
-use swarm_model::{Actor, Image};
+use swarm_model::{Image, Principal};
 use tokio::sync::mpsc;
 
 use super::{OperationError, Operations};
@@ -38,7 +38,7 @@ impl Operations {
     /// There is no space for it, the archive is refused, or a name cannot be written.
     pub async fn load_images(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         source: impl Read + Send + 'static,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
         self.engine.check_space()?;
@@ -51,7 +51,7 @@ impl Operations {
     /// As [`Self::load_images`]; or it is not one image.
     pub async fn load_built_image(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         names: Vec<Reference>,
         source: impl Read + Send + 'static,
         held: Option<HeldLayers>,
@@ -64,7 +64,7 @@ impl Operations {
     ///
     /// # Errors
     /// There is no space for it. Whatever else is wrong is the last step.
-    pub fn pull_image(&self, by: Option<Actor>, name: String) -> Result<Steps<Arc<Image>>, OperationError> {
+    pub fn pull_image(&self, by: Principal, name: String) -> Result<Steps<Arc<Image>>, OperationError> {
         self.engine.check_space()?;
         let images = self.images.clone();
         Ok(follow(async move |meter| {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use swarm_manager_core::api::{ApiError, CreateService, GetService, ServiceView, UpdateService};
 use swarm_manager_core::unknown_part;
-use swarm_model::{Actor, Id, ImageRef, MountKind, PullSource, Service, ServiceSpec, UpdateOrder};
+use swarm_model::{Id, ImageRef, MountKind, Principal, PullSource, Service, ServiceSpec, UpdateOrder};
 
 use super::{OperationError, Operations};
 use crate::images::{AskRegistry, ImageError};
@@ -16,7 +16,7 @@ impl Operations {
     /// Nobody has the image, or the core refuses.
     pub async fn create_service(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         (spec, ask): (ServiceSpec, AskRegistry),
         request_id: Option<Id>,
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
@@ -38,7 +38,7 @@ impl Operations {
     /// As [`Self::create_service`]; or something would be lost that whoever asks does not know.
     pub async fn update_service(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         service: String,
         version: u64,
         (mut spec, ask): (ServiceSpec, AskRegistry),

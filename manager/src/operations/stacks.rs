@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
-use swarm_model::{Actor, ImageRef, Service, ServiceSpec};
+use swarm_model::{ImageRef, Principal, Service, ServiceSpec};
 
 use super::services::{about_data, about_image, is_pinned};
 use super::{OperationError, Operations};
@@ -24,7 +24,7 @@ impl Operations {
     /// Nobody has an image, or the core refuses. Nothing was changed.
     pub async fn deploy_stack(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         mut deploy: DeployStack,
         asks: Vec<AskRegistry>,
         ask: AskRegistry,
@@ -62,7 +62,7 @@ impl Operations {
     /// What nobody made for a certain version is made for the one that there is.
     async fn deploy_as_it_is(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         deploy: DeployStack,
     ) -> Result<DeploymentView, OperationError> {
         for _ in 1..TRIES {

@@ -3,7 +3,7 @@
 mod choose_task;
 
 use swarm_manager_core::api::{ApiError, GetNode, GetTask, ListTasks, NoteVisit, TaskView};
-use swarm_model::{Actor, ManagerMessage, OperatorRole, TaskStreamCall};
+use swarm_model::{ManagerMessage, OperatorRole, Principal, TaskStreamCall};
 
 use super::{OperationError, Operations};
 use crate::engine::AGENT_PAUSE;
@@ -29,7 +29,7 @@ impl Operations {
     ///
     /// # Errors
     /// No such task runs, its agent is not connected, or the operator may not.
-    pub async fn call_agent(&self, by: Option<Actor>, visit: Visit) -> Result<String, OperationError> {
+    pub async fn call_agent(&self, by: Principal, visit: Visit) -> Result<String, OperationError> {
         let Visit { task: called, noted, stream, manager } = visit;
         let found = loop {
             match self.find_running(&called).await {
@@ -44,7 +44,7 @@ impl Operations {
         let looks = noted.is_none();
         if let Some((verb, command)) = noted {
             // Everybody who may look may ask for this. Who may do more was decided where they did, and is again here.
-            if by.as_ref().is_some_and(|by| by.role < OperatorRole::Deployer) {
+            if by.lacking(OperatorRole::Deployer).is_some() {
                 return Err(ApiError::Denied(format!("{verb} is for operators who may deploy")).into());
             }
             self.command(by, NoteVisit { task: task.id, verb, command }).await?;

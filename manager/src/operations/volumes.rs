@@ -5,8 +5,8 @@ use swarm_manager_core::api::{
     VolumeView, VolumeVisit, check_backup_place,
 };
 use swarm_model::{
-    Actor, Availability, BackupCommand, BackupPlace, Constraint, ManagerMessage, NodeId, NodeState,
-    OperatorRole, TaskId, TaskStreamCall, VolumeScope,
+    Availability, BackupCommand, BackupPlace, Constraint, ManagerMessage, NodeId, NodeState, OperatorRole,
+    Principal, TaskId, TaskStreamCall, VolumeScope,
 };
 
 use super::task_visits::choose_writer;
@@ -37,15 +37,15 @@ impl Operations {
     ///
     /// # Errors
     /// There is no such volume, it is not clear which node is meant, its agent is not connected, or the operator may not.
-    pub async fn call_volume(&self, by: Option<Actor>, call: VolumeCall) -> Result<String, OperationError> {
+    pub async fn call_volume(&self, by: Principal, call: VolumeCall) -> Result<String, OperationError> {
         let VolumeCall { volume, node, visit, place, before, constraints, stream, manager } = call;
         // Everybody who may look may ask for this.
-        if by.as_ref().is_some_and(|by| by.role < OperatorRole::Deployer) {
+        if by.lacking(OperatorRole::Deployer).is_some() {
             let text = "the data of volumes is for operators who may deploy";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
         if let Some(place) = place {
-            check_backup_place(by.as_ref(), &place, &self.query(GetSecrets).await?.bind_paths)?;
+            check_backup_place(&by, &place, &self.query(GetSecrets).await?.bind_paths)?;
         }
         let NodeView { node, .. } = self.node_of_volume(&volume, &node, visit, &constraints).await?;
         let task = match before {
@@ -99,7 +99,7 @@ impl Operations {
     /// Where a command runs before a volume is copied; `None`: nothing runs that writes to it.
     async fn task_before_backup(
         &self,
-        by: Option<Actor>,
+        by: Principal,
         volume: &str,
         node: NodeId,
         before: BackupCommand,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{self, StreamExt};
 use swarm_manager_core::api::{GetSecrets, ListBackupSchedules, NoteBackup, ReadSecret, VolumeVisit};
 use swarm_manager_core::interface::Leadership;
-use swarm_model::{BackupPlace, BackupSchedule, Constraint, Timestamp, Volume};
+use swarm_model::{BackupPlace, BackupSchedule, Constraint, Principal, Timestamp, Volume};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as Said;
@@ -143,7 +143,7 @@ impl Operations {
         if let Some(reason) = &failure {
             tracing::warn!(volume, reason, "a volume cannot be backed up; it is tried again");
         }
-        if let Err(error) = self.command(None, NoteBackup { volume, failure }).await {
+        if let Err(error) = self.command(Principal::Manager, NoteBackup { volume, failure }).await {
             tracing::warn!(%error, "it is not noted what became of a backup: the next leader makes another one");
         }
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures_util::stream::StreamExt;
 use swarm_image::{MAX_LAYERS, Reference};
 use swarm_manager_core::api::NoteFailedBuild;
-use swarm_model::{Actor, Id, ImageRef, NodeId, PullSource};
+use swarm_model::{Id, ImageRef, NodeId, Principal, PullSource};
 use swarm_proto::task_stream::QUEUE;
 use swarm_proto::v1;
 use swarm_proto::v1::build_news::News;
@@ -27,7 +27,7 @@ type Loaded = Result<v1::BuiltImage, OperationError>;
 /// Passes on what the node says. It ends with the operator.
 pub fn keep(
     operations: Operations,
-    by: Option<Actor>,
+    by: Principal,
     (build, names): (Id, Vec<String>),
     says: Answers<v1::FromTask>,
 ) -> Answers<v1::FromTask> {
@@ -92,7 +92,7 @@ async fn pass<L: Future<Output = Loaded> + Send + 'static, N: Future<Output = ()
 }
 
 /// For the audit trail. Where that cannot be, the operator still learns what is wrong with the build.
-async fn note(operations: Operations, by: Option<Actor>, names: Vec<String>, failure: v1::BuildFailure) {
+async fn note(operations: Operations, by: Principal, names: Vec<String>, failure: v1::BuildFailure) {
     let v1::BuildFailure { line, reason, output: _ } = failure;
     let reason = if line == 0 { reason } else { format!("line {line}: {reason}") };
     if let Err(error) = operations.command(by, NoteFailedBuild { names, reason }).await {
@@ -102,7 +102,7 @@ async fn note(operations: Operations, by: Option<Actor>, names: Vec<String>, fai
 
 async fn load(
     operations: Operations,
-    by: Option<Actor>,
+    by: Principal,
     (build, names): (Id, Vec<String>),
     archive: Upload,
 ) -> Loaded {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use futures_util::future::Either;
 use http::{Request, Response};
 use swarm_manager_core::interface::{Operators, RemovedNodes};
-use swarm_model::Actor;
+use swarm_model::{Actor, Principal};
 use swarm_pki::{Caller, OperatorIdentity};
 use tokio::sync::watch;
 use tonic::Status;
@@ -111,13 +111,20 @@ pub fn operation(path: &str) -> &str {
 }
 
 /// What is asked, and on whose behalf.
-pub fn asked<T>(request: tonic::Request<T>) -> (Option<Actor>, T) {
-    (actor(&request), request.into_inner())
+///
+/// # Errors
+/// As [`principal`].
+pub fn asked<T>(request: tonic::Request<T>) -> Result<(Principal, T), Status> {
+    Ok((principal(&request)?, request.into_inner()))
 }
 
-/// On whose behalf a call is made, for what it changes.
-pub fn actor<T>(request: &tonic::Request<T>) -> Option<Actor> {
-    request.extensions().get().cloned()
+/// The operator who makes a call. A call never acts as [`Principal::Manager`].
+///
+/// # Errors
+/// PERMISSION_DENIED if the call has no operator.
+pub fn principal<T>(request: &tonic::Request<T>) -> Result<Principal, Status> {
+    let actor = request.extensions().get::<Actor>().cloned();
+    actor.map(Principal::Operator).ok_or_else(|| Status::permission_denied("this call requires an operator"))
 }
 
 impl<S: NamedService> NamedService for Guarded<S> {
@@ -203,6 +210,16 @@ mod tests {
         let table: Vec<String> = TABLE.iter().map(|(operation, ..)| format!("{PREFIX}{operation}")).collect();
         assert!(table.is_sorted(), "the table is in order");
         assert_eq!(table, calls);
+    }
+
+    #[test]
+    fn a_call_without_an_operator_is_denied() {
+        let mut request = tonic::Request::new(());
+        request.extensions_mut().insert(node(NodeRole::Manager));
+        assert_eq!(principal(&request).unwrap_err().code(), tonic::Code::PermissionDenied);
+        let actor = Actor { name: "dora".to_owned(), role: OperatorRole::Deployer };
+        request.extensions_mut().insert(actor.clone());
+        assert_eq!(principal(&request).unwrap(), Principal::Operator(actor));
     }
 
     #[test]

@@ -32,12 +32,12 @@ impl Clusters for Operations {
         &self,
         request: Request<v1::GetJoinTokenRequest>,
     ) -> Reply<v1::GetJoinTokenResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         Ok(join_token(self, &self.replace_join_token(by, request.role().into()).await?))
     }
 
     async fn rotate_root(&self, request: Request<v1::RotateRootRequest>) -> Reply<v1::Cluster> {
-        let (by, _) = asked(request);
+        let (by, _) = asked(request)?;
         Ok(Response::new(views::cluster(&self.authority.rotate(by).await?)))
     }
 
@@ -45,36 +45,36 @@ impl Clusters for Operations {
         &self,
         request: Request<v1::SetCertificateLifeRequest>,
     ) -> Reply<v1::Cluster> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let life = Duration::from_micros(request.certificate_life);
         Ok(Response::new(views::cluster(&self.command(by, SetCertificateLife(life)).await?)))
     }
 
     async fn set_node_loss(&self, request: Request<v1::NodeLoss>) -> Reply<v1::Cluster> {
-        let (by, v1::NodeLoss { host, agent, many }) = asked(request);
+        let (by, v1::NodeLoss { host, agent, many }) = asked(request)?;
         let [host, agent, many] =
             [host, agent, many].map(|micros| (micros > 0).then(|| Duration::from_micros(micros)));
         Ok(Response::new(views::cluster(&self.command(by, SetNodeLoss { host, agent, many }).await?)))
     }
 
     async fn set_bind_paths(&self, request: Request<v1::SetBindPathsRequest>) -> Reply<v1::Cluster> {
-        let (by, v1::SetBindPathsRequest { add, remove }) = asked(request);
+        let (by, v1::SetBindPathsRequest { add, remove }) = asked(request)?;
         Ok(Response::new(views::cluster(&self.command(by, SetBindPaths { add, remove }).await?)))
     }
 
     async fn set_health_port(&self, request: Request<v1::SetHealthPortRequest>) -> Reply<v1::Cluster> {
-        let (by, v1::SetHealthPortRequest { port }) = asked(request);
+        let (by, v1::SetHealthPortRequest { port }) = asked(request)?;
         let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("{port} is no port")))?;
         Ok(Response::new(views::cluster(&self.command(by, SetHealthPort(port)).await?)))
     }
 
     async fn set_encryption(&self, request: Request<v1::SetEncryptionRequest>) -> Reply<v1::Cluster> {
-        let (by, v1::SetEncryptionRequest { encrypt }) = asked(request);
+        let (by, v1::SetEncryptionRequest { encrypt }) = asked(request)?;
         Ok(Response::new(views::cluster(&self.command(by, SetEncryption(encrypt)).await?)))
     }
 
     async fn renew_tunnel_keys(&self, request: Request<v1::RenewTunnelKeysRequest>) -> Reply<v1::Cluster> {
-        let (by, _) = asked(request);
+        let (by, _) = asked(request)?;
         Ok(Response::new(views::cluster(&self.command(by, RenewTunnelKeys).await?)))
     }
 
@@ -88,7 +88,7 @@ impl Clusters for Operations {
     }
 
     async fn set_autolock(&self, request: Request<v1::SetAutolockRequest>) -> Reply<v1::UnlockKey> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         Ok(unlock_key(self.lock_managers(by, request.autolock).await?))
     }
 
@@ -97,7 +97,7 @@ impl Clusters for Operations {
     }
 
     async fn rotate_unlock_key(&self, request: Request<v1::RotateUnlockKeyRequest>) -> Reply<v1::UnlockKey> {
-        let (by, _) = asked(request);
+        let (by, _) = asked(request)?;
         Ok(unlock_key(self.replace_unlock_key(by).await?))
     }
 }

@@ -13,7 +13,7 @@ use crate::operations::Operations;
 
 impl Files for Operations {
     async fn create(&self, request: Request<v1::CreateFileRequest>) -> Reply<v1::FileObject> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         Ok(Response::new(view(&self.command(by, create(request)?).await?)))
     }
 
@@ -31,7 +31,7 @@ impl Files for Operations {
     }
 
     async fn update(&self, request: Request<v1::UpdateFileRequest>) -> Reply<v1::FileObject> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let kind = kind(request.kind())?;
         let v1::UpdateFileRequest { file, version, labels, content, signal, .. } = request;
         let (content, signal) = (content.map(Content), Some(signal).filter(|signal| !signal.is_empty()));
@@ -40,7 +40,7 @@ impl Files for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveFileRequest>) -> Reply<v1::RemoveFileResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let kind = kind(request.kind())?;
         self.command(by, RemoveFile { kind, file: request.file }).await?;
         Ok(Response::new(v1::RemoveFileResponse {}))

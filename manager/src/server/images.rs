@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::callers::{actor, asked};
+use super::callers::{asked, principal};
 use super::grpc_status::from_api;
 use super::sessions::calling_member;
 use super::{Answers, Reply, answers, views};
@@ -61,7 +61,7 @@ impl Images for ImageCalls {
 
     async fn load(&self, request: Request<Streaming<v1::LoadImageRequest>>) -> Reply<v1::LoadImageResponse> {
         let (sender, archive) = Upload::begin();
-        let by = actor(&request);
+        let by = principal(&request)?;
         let uploading = tokio::spawn(upload(request.into_inner(), |request| request.chunk, sender));
         let loaded = self.operations.load_images(by, archive).await;
         uploading.abort();
@@ -69,7 +69,7 @@ impl Images for ImageCalls {
     }
 
     async fn pull(&self, request: Request<v1::PullImageRequest>) -> Reply<Self::PullStream> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         Ok(answers(self.operations.pull_image(by, request.name)?, |step| {
             let Step { done_bytes, total_bytes, result } = step?;
             let message = if result.is_some() { "done" } else { "pulling" }.to_owned();
@@ -84,7 +84,7 @@ impl Images for ImageCalls {
     }
 
     async fn remove(&self, request: Request<v1::RemoveImageRequest>) -> Reply<v1::RemoveImageResponse> {
-        let (by, v1::RemoveImageRequest { name, force }) = asked(request);
+        let (by, v1::RemoveImageRequest { name, force }) = asked(request)?;
         self.operations.images.remove(by, &name, force).await?;
         Ok(Response::new(v1::RemoveImageResponse {}))
     }
@@ -97,7 +97,7 @@ impl Images for ImageCalls {
     }
 
     async fn tag(&self, request: Request<v1::TagImageRequest>) -> Reply<v1::Image> {
-        let (by, v1::TagImageRequest { source, target }) = asked(request);
+        let (by, v1::TagImageRequest { source, target }) = asked(request)?;
         let image = self.operations.images.tag(by, &source, &target).await?;
         Ok(Response::new(image.as_ref().into()))
     }

@@ -14,7 +14,7 @@ use crate::operations::Operations;
 
 impl Networks for Operations {
     async fn create(&self, request: Request<v1::CreateNetworkRequest>) -> Reply<v1::Network> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         Ok(Response::new(view(&self.command(by, CreateNetwork(spec(request)?)).await?)))
     }
 
@@ -29,7 +29,7 @@ impl Networks for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveNetworkRequest>) -> Reply<v1::RemoveNetworkResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         self.command(by, RemoveNetwork(request.network)).await?;
         Ok(Response::new(v1::RemoveNetworkResponse {}))
     }

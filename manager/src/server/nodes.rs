@@ -31,7 +31,7 @@ impl Nodes for Operations {
     }
 
     async fn update(&self, request: Request<v1::UpdateNodeRequest>) -> Reply<v1::Node> {
-        let (by, v1::UpdateNodeRequest { node_id: node, version, spec }) = asked(request);
+        let (by, v1::UpdateNodeRequest { node_id: node, version, spec }) = asked(request)?;
         let spec = spec.ok_or_else(|| Status::invalid_argument("the request has no spec"))?;
         let spec = spec.try_into().map_err(from_convert)?;
         let node = self.command(by, UpdateNode { node, version, spec }).await?;
@@ -39,7 +39,7 @@ impl Nodes for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveNodeRequest>) -> Reply<v1::RemoveNodeResponse> {
-        let (by, v1::RemoveNodeRequest { node_id: node, force }) = asked(request);
+        let (by, v1::RemoveNodeRequest { node_id: node, force }) = asked(request)?;
         self.command(by, RemoveNode { node, force }).await?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }

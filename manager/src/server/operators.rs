@@ -14,7 +14,7 @@ use crate::operations::Operations;
 
 impl Operators for Operations {
     async fn invite(&self, request: Request<v1::InviteOperatorRequest>) -> Reply<v1::InviteOperatorResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let role = match request.role() {
             v1::OperatorRole::Unspecified => return Err(Status::invalid_argument("the request has no role")),
             v1::OperatorRole::ReadOnly => OperatorRole::ReadOnly,
@@ -39,7 +39,7 @@ impl Operators for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveOperatorRequest>) -> Reply<v1::RemoveOperatorResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         self.command(by, RemoveOperator(request.operator)).await?;
         Ok(Response::new(v1::RemoveOperatorResponse {}))
     }

@@ -17,12 +17,12 @@ use crate::task_streams::Base;
 
 impl Registries for Operations {
     async fn update(&self, request: Request<v1::UpdateRegistryRequest>) -> Reply<v1::Registry> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let v1::UpdateRegistryRequest { name, credentials, plain_http, certificates, mirrors } = request;
         let credentials =
             credentials.map(|given| Credentials { username: given.username, password: given.password });
         let decides = plain_http.is_some() || certificates.is_some() || mirrors.is_some();
-        if let Some(by) = by.as_ref().filter(|by| decides && by.role < OperatorRole::Admin) {
+        if let Some(by) = by.lacking(OperatorRole::Admin).filter(|_| decides) {
             let text = format!(
                 "you are {by}; mirrors, certificates and plain HTTP are for operators with the role admin: who answers for a \
                  registry decides what runs"

@@ -14,7 +14,7 @@ use crate::operations::Operations;
 
 impl Services for Operations {
     async fn create(&self, request: Request<v1::CreateServiceRequest>) -> Reply<v1::CreateServiceResponse> {
-        let (by, v1::CreateServiceRequest { spec, request_id }) = asked(request);
+        let (by, v1::CreateServiceRequest { spec, request_id }) = asked(request)?;
         let request_id = match request_id.as_str() {
             "" => None,
             id => Some(id.parse().map_err(|_| Status::invalid_argument("the request id is not an id"))?),
@@ -25,7 +25,7 @@ impl Services for Operations {
 
     async fn update(&self, request: Request<v1::UpdateServiceRequest>) -> Reply<v1::UpdateServiceResponse> {
         let (by, v1::UpdateServiceRequest { service_id, version, spec, knows_format, at_once }) =
-            asked(request);
+            asked(request)?;
         let updated = self.update_service(by, service_id, version, wanted(spec)?, knows_format, at_once);
         let (service, warnings) = updated.await?;
         Ok(Response::new(v1::UpdateServiceResponse { service: Some(views::service(&service)), warnings }))
@@ -42,7 +42,7 @@ impl Services for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveServiceRequest>) -> Reply<v1::RemoveServiceResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         self.command(by, RemoveService(request.service_id)).await?;
         Ok(Response::new(v1::RemoveServiceResponse {}))
     }
@@ -51,7 +51,7 @@ impl Services for Operations {
         &self,
         request: Request<v1::RollbackServiceRequest>,
     ) -> Reply<v1::UpdateServiceResponse> {
-        let (by, v1::RollbackServiceRequest { service_id: service, version, to_revision }) = asked(request);
+        let (by, v1::RollbackServiceRequest { service_id: service, version, to_revision }) = asked(request)?;
         let to_revision = Some(to_revision).filter(|revision| *revision != 0);
         let service = self.command(by, RollbackService { service, version, to_revision }).await?;
         let service = Some(views::service(&service));
@@ -62,7 +62,7 @@ impl Services for Operations {
         &self,
         request: Request<v1::RelocateServiceRequest>,
     ) -> Reply<v1::RelocateServiceResponse> {
-        let (by, v1::RelocateServiceRequest { service_id: service, slots }) = asked(request);
+        let (by, v1::RelocateServiceRequest { service_id: service, slots }) = asked(request)?;
         let service = self.command(by, RelocateService { service, slots }).await?;
         Ok(Response::new(v1::RelocateServiceResponse { service: Some(views::service(&service)) }))
     }

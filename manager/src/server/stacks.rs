@@ -16,7 +16,7 @@ use crate::operations::Operations;
 
 impl Stacks for Operations {
     async fn deploy(&self, request: Request<v1::DeployStackRequest>) -> Reply<v1::DeployStackResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let wire = request.spec.ok_or_else(|| Status::invalid_argument("the request has no spec"))?;
         let v1::StackSpec { name, services, networks, volumes, files } = wire;
         let mut specs = Vec::with_capacity(services.len());
@@ -58,7 +58,7 @@ impl Stacks for Operations {
     }
 
     async fn rollback(&self, request: Request<v1::RollbackStackRequest>) -> Reply<v1::DeployStackResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let rollback = RollbackStack {
             name: request.name,
             to_revision: Some(request.to_revision).filter(|revision| *revision != 0),
@@ -70,7 +70,7 @@ impl Stacks for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveStackRequest>) -> Reply<v1::RemoveStackResponse> {
-        let (by, v1::RemoveStackRequest { name, volumes }) = asked(request);
+        let (by, v1::RemoveStackRequest { name, volumes }) = asked(request)?;
         let removed = deployment(self.command(by, RemoveStack { name, volumes }).await?);
         Ok(Response::new(v1::RemoveStackResponse { changes: removed.changes, warnings: removed.warnings }))
     }

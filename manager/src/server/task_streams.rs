@@ -14,7 +14,7 @@ use swarm_proto::v1::task_streams_server::{TaskStreams, TaskStreamsServer};
 use swarm_proto::v1::to_task::Message as Heard;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::callers::{actor, asked};
+use super::callers::{asked, principal};
 use super::forward_to_leader::{Forward, Led};
 use super::sessions::calling_member;
 use super::{Answers, Reply, backups, builds};
@@ -71,7 +71,7 @@ impl TaskStreams for TaskStreamCalls {
     }
 
     async fn build(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::BuildStream> {
-        let by = actor(&request);
+        let by = principal(&request)?;
         match self.open(request, |what| matches!(what, What::Build(_)), "nothing was built").await? {
             (What::Build(wanted), id, says) => {
                 Ok(Response::new(builds::keep(self.operations.clone(), by, (id, wanted.names), says)))
@@ -132,7 +132,7 @@ impl TaskStreams for TaskStreamCalls {
     }
 
     async fn call(&self, request: Request<v1::CallTaskRequest>) -> Reply<v1::CallTaskResponse> {
-        let (by, v1::CallTaskRequest { begin, stream_id, manager }) = asked(request);
+        let (by, v1::CallTaskRequest { begin, stream_id, manager }) = asked(request)?;
         let Some(v1::BeginTaskStream { task, what: Some(what) }) = begin else {
             return Err(Status::invalid_argument("the call does not say what is wanted"));
         };
@@ -175,7 +175,7 @@ impl TaskStreamCalls {
         broken: &'static str,
     ) -> Result<(What, Id, Answers<v1::FromTask>), Status> {
         let caller = request.extensions().get::<Caller>().copied();
-        let by = actor(&request);
+        let by = principal(&request)?;
         let mut says = request.into_inner();
         let (task, mut what) = match first(&mut says).await?.message {
             Some(Heard::Begin(v1::BeginTaskStream { task, what: Some(what) })) if fits(&what) => (task, what),
@@ -197,7 +197,7 @@ impl TaskStreamCalls {
         let v1::CallTaskResponse { node_hostname } = loop {
             let mut call = Request::new(request.clone());
             caller.map(|caller| call.extensions_mut().insert(caller));
-            by.clone().map(|by| call.extensions_mut().insert(by));
+            by.actor().cloned().map(|by| call.extensions_mut().insert(by));
             // As if the operator made it: it is forwarded to whoever leads.
             let led = Led::new(TaskStreamsServer::new(self.clone()), self.forward.clone());
             let called: BoxFuture<'_, _> = Box::pin(async { TaskStreamsClient::new(led).call(call).await });

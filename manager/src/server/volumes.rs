@@ -17,7 +17,7 @@ use crate::operations::Operations;
 
 impl Volumes for Operations {
     async fn create(&self, request: Request<v1::CreateVolumeRequest>) -> Reply<v1::Volume> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         let VolumeSpec { name, labels, scope, warm_copies } = spec(request)?;
         let volume = self.command(by, CreateVolume { name, labels, scope, warm_copies }).await?;
         Ok(Response::new(views::volume(&volume)))
@@ -34,19 +34,19 @@ impl Volumes for Operations {
     }
 
     async fn remove(&self, request: Request<v1::RemoveVolumeRequest>) -> Reply<v1::RemoveVolumeResponse> {
-        let (by, request) = asked(request);
+        let (by, request) = asked(request)?;
         self.command(by, RemoveVolume(request.name)).await?;
         Ok(Response::new(v1::RemoveVolumeResponse {}))
     }
 
     async fn update(&self, request: Request<v1::UpdateVolumeRequest>) -> Reply<v1::Volume> {
-        let (by, v1::UpdateVolumeRequest { name, warm_copies }) = asked(request);
+        let (by, v1::UpdateVolumeRequest { name, warm_copies }) = asked(request)?;
         let volume = self.command(by, UpdateVolume { name, warm_copies }).await?;
         Ok(Response::new(views::volume(&volume)))
     }
 
     async fn set_backups(&self, request: Request<v1::SetBackupsRequest>) -> Reply<v1::Volume> {
-        let (by, v1::SetBackupsRequest { name, backups }) = asked(request);
+        let (by, v1::SetBackupsRequest { name, backups }) = asked(request)?;
         let schedule = backups.map(BackupSchedule::try_from).transpose().map_err(from_convert)?;
         let schedule = schedule.map(Box::new);
         let volume = self.command(by, SetBackups { volume: name, schedule }).await?;
@@ -55,7 +55,7 @@ impl Volumes for Operations {
 
     async fn r#move(&self, request: Request<v1::MoveVolumeRequest>) -> Reply<v1::Volume> {
         let (by, v1::MoveVolumeRequest { name, node, max_pause_ms, force, max_rate_bytes, adopt }) =
-            asked(request);
+            asked(request)?;
         let max_rate_bytes = (max_rate_bytes > 0).then_some(max_rate_bytes);
         let max_pause = (max_pause_ms > 0).then(|| Duration::from_millis(max_pause_ms));
         let volume = self

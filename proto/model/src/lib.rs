@@ -64,7 +64,7 @@ pub use node::{
     RemovedNode,
 };
 pub use operator::{
-    Actor, Enrolment, Invitation, OperatorAccount, OperatorRole, ParseRoleError, RemovedOperator,
+    Actor, Enrolment, Invitation, OperatorAccount, OperatorRole, ParseRoleError, Principal, RemovedOperator,
 };
 pub use placement::{Constraint, ConstraintError, ConstraintKey, Operator, Placement, SpreadBy};
 pub use policy::{FailureAction, RestartCondition, RestartPolicy, UpdateOrder, UpdatePolicy};

@@ -78,6 +78,30 @@ pub struct Actor {
     pub role: OperatorRole,
 }
 
+/// Who requests an operation. It has no default, so every request names its caller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Principal {
+    /// An authenticated operator, or root on a manager's local socket. The role limits the operation.
+    Operator(Actor),
+    /// The manager itself, with every permission. Never use it for an operation that an operator specified.
+    Manager,
+}
+
+impl Principal {
+    /// The operator, if their role is lower than `required`.
+    pub fn lacking(&self, required: OperatorRole) -> Option<&Actor> {
+        self.actor().filter(|actor| actor.role < required)
+    }
+
+    /// The stored form, for log entries and the audit trail. `None` is the manager.
+    pub fn actor(&self) -> Option<&Actor> {
+        match self {
+            Self::Operator(actor) => Some(actor),
+            Self::Manager => None,
+        }
+    }
+}
+
 impl OperatorRole {
     pub const ALL: [Self; 3] = [Self::ReadOnly, Self::Deployer, Self::Admin];
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use swarm_agent_core::{Event, Operation, StartFailure, TaskFile};
 use swarm_manager_core::api::{AnyAnswer, ApiError, RenewLeases, Request};
 use swarm_manager_core::interface::{Event as ManagerEvent, RequestId};
-use swarm_model::{Assignment, LEASE, TaskId, Timestamp};
+use swarm_model::{Assignment, LEASE, Principal, TaskId, Timestamp};
 
 use super::world::{Happening, World};
 
@@ -73,7 +73,7 @@ impl World {
         let id = self.operator.draw_request();
         self.questions.insert(id, Question { host, boot, manager, asked_at: self.now });
         let (life, request) = (self.managers[manager].life, Request::query(RenewLeases { node, tasks }));
-        self.tell_manager(manager, life, ManagerEvent::Request { id, by: None, request });
+        self.tell_manager(manager, life, ManagerEvent::Request { id, by: Principal::Manager, request });
     }
 
     /// `true`: it was one of these that was answered.

@@ -12,8 +12,8 @@ use swarm_manager_core::api::{
 };
 use swarm_manager_core::interface::{Event, Publication, RequestId};
 use swarm_model::{
-    Availability, Content, FileKind, Id, Image, NetworkSpec, NodeId, NodeRole, NodeSpec, Platform, Service,
-    ServiceMode, ServiceSpec, Stack, Timestamp, VolumeScope,
+    Availability, Content, FileKind, Id, Image, NetworkSpec, NodeId, NodeRole, NodeSpec, Platform, Principal,
+    Service, ServiceMode, ServiceSpec, Stack, Timestamp, VolumeScope,
 };
 
 use super::dice::Dice;
@@ -109,7 +109,7 @@ impl World {
         }
         let life = self.managers[manager].life;
         let request = self.tamper_request(request);
-        self.tell_manager(manager, life, Event::Request { id, by: None, request });
+        self.tell_manager(manager, life, Event::Request { id, by: Principal::Manager, request });
     }
 
     /// Nothing was changed.
@@ -190,7 +190,7 @@ impl World {
         self.operator.watches.insert(id, manager);
         let life = self.managers[manager].life;
         let request = Request::query(TakeSnapshot { service: None, tasks: true });
-        self.tell_manager(manager, life, Event::Request { id, by: None, request });
+        self.tell_manager(manager, life, Event::Request { id, by: Principal::Manager, request });
     }
 
     pub fn published(&mut self, manager: usize, publication: Publication) {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use swarm_model::{
-    Actor, BackupPlace, BackupSchedule, FileKind, OperatorRole, SpecError, VolumeScope, is_plain,
+    BackupPlace, BackupSchedule, FileKind, OperatorRole, Principal, SpecError, VolumeScope, is_plain,
     service_name,
 };
 
@@ -47,7 +47,7 @@ impl Command for SetBackups {
         // To the same place, the last one still counts.
         let before = known.backups.as_ref().filter(|before| before.place == schedule.place);
         let schedule = BackupSchedule {
-            by: admission.by.cloned(),
+            by: admission.by.actor().cloned(),
             made_at: before.map_or(admission.now, |before| before.made_at),
             failure: before.and_then(|before| before.failure.clone()),
             ..*schedule
@@ -110,11 +110,11 @@ impl Admission<'_> {
 /// # Errors
 /// It is for admins; the text is for the operator.
 pub fn check_backup_place(
-    by: Option<&Actor>,
+    by: &Principal,
     place: &BackupPlace,
     bind_paths: &[String],
 ) -> Result<(), ApiError> {
-    let path = match (place, by.filter(|by| by.role < OperatorRole::Admin)) {
+    let path = match (place, by.lacking(OperatorRole::Admin)) {
         (BackupPlace::Directory { path }, _) => path,
         // The node asks it from its own network, where its loopback and its cloud's metadata service answer.
         (BackupPlace::Bucket { endpoint: Some(endpoint), .. }, Some(by))
@@ -127,7 +127,7 @@ pub fn check_backup_place(
         (BackupPlace::Bucket { .. }, _) => return Ok(()),
     };
     let is_allowed = is_plain(Path::new(path)) && bind_paths.iter().any(|it| Path::new(path).starts_with(it));
-    match by.filter(|by| by.role < OperatorRole::Admin && !is_allowed) {
+    match by.lacking(OperatorRole::Admin).filter(|_| !is_allowed) {
         None => Ok(()),
         Some(by) => Err(ApiError::Denied(format!(
             "you are {by}; {path} of a node is for operators with the role admin. They can allow a path for everybody: swarmctl \

@@ -40,7 +40,7 @@ impl Admission<'_> {
     }
 
     fn refuse_host_access(&self, container: &ContainerSpec, who: &str) -> Result<(), ApiError> {
-        let Some(by) = self.by.filter(|by| by.role < OperatorRole::Admin) else { return Ok(()) };
+        let Some(by) = self.by.lacking(OperatorRole::Admin) else { return Ok(()) };
         let allowed = self.store.cluster().map(|cluster| cluster.bind_paths.as_slice()).unwrap_or_default();
         let what = match container.host_access(allowed) {
             None => return Ok(()),

@@ -149,7 +149,7 @@ impl Admission<'_> {
     }
 
     fn actor(&self) -> String {
-        self.by.map_or_else(|| "system".to_owned(), |Actor { name, .. }| name.clone())
+        self.by.actor().map_or_else(|| "system".to_owned(), |Actor { name, .. }| name.clone())
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use swarm_model::{
-    Id, NodeState, PortMode, PortSpec, Protocol, Service, ServiceId, ServiceSpec, Timestamp, UpdateState,
-    UpdateStatus,
+    Id, NodeState, PortMode, PortSpec, Principal, Protocol, Service, ServiceId, ServiceSpec, Timestamp,
+    UpdateState, UpdateStatus,
 };
 
 use super::*;
@@ -39,7 +39,7 @@ impl Bench {
         command.admit(&mut Admission {
             store: &self.store,
             now: Timestamp::from_micros(5),
-            by: None,
+            by: &Principal::Manager,
             node_state: &|_| NodeState::Ready,
             is_outdated: &|_| false,
             program_on: &|port| {

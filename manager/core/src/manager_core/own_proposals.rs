@@ -1,6 +1,6 @@
 //! Steps towards what the state asks for: the Raft members, a new root, a new state format, stacks. Each was decided elsewhere.
 
-use swarm_model::{ClusterEncryption, NodeRole};
+use swarm_model::{ClusterEncryption, NodeRole, Principal};
 
 use crate::admission::{Decision, Subject};
 use crate::leader::{Leader, StackStep};
@@ -102,7 +102,7 @@ impl ManagerCore {
                 StackStep::Note(action) => self.do_itself(Decision::one(action, Subject::Nothing)),
                 StackStep::Remove(command) => {
                     // Refused while somebody uses it.
-                    if let Ok(decision) = self.admit(None, command) {
+                    if let Ok(decision) = self.admit(&Principal::Manager, command) {
                         self.do_itself(decision);
                     }
                 }
@@ -114,7 +114,9 @@ impl ManagerCore {
                     );
                     // With the rights of whose deployment it was: what its services read may be another's by now.
                     let by = stack.current().and_then(|revision| revision.by.clone());
-                    let decision = self.look(by.as_ref(), |admission| admission.go_back(&stack, reason));
+                    // A revision has no operator only if the manager itself deployed it.
+                    let by = by.map_or(Principal::Manager, Principal::Operator);
+                    let decision = self.look(&by, |admission| admission.go_back(&stack, reason));
                     self.do_itself(decision);
                 }
             }

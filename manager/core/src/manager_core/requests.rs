@@ -2,7 +2,7 @@
 
 use std::mem::take;
 
-use swarm_model::{Actor, NodeState, STATE_FORMAT};
+use swarm_model::{NodeState, Principal, STATE_FORMAT};
 
 use crate::admission::{Admission, Admitted, AnyCommand, Decision, Subject};
 use crate::api::Request;
@@ -29,12 +29,12 @@ pub(super) struct Inbox {
 
 pub(super) struct AskedCommand {
     id: RequestId,
-    by: Option<Actor>,
+    by: Principal,
     pub command: AnyCommand,
 }
 
 impl Inbox {
-    pub fn put(&mut self, id: RequestId, by: Option<Actor>, request: Request) {
+    pub fn put(&mut self, id: RequestId, by: Principal, request: Request) {
         match request {
             Request::Command(command) => self.commands.push(AskedCommand { id, by, command }),
             Request::Query { query, replicated } => self.queries.push((id, query, replicated)),
@@ -112,9 +112,9 @@ impl ManagerCore {
         effects: &mut Vec<Effect>,
     ) -> Option<Result<AnyAnswer, ApiError>> {
         let AskedCommand { id, by, command } = asked;
-        match self.admit(by.as_ref(), command) {
+        match self.admit(&by, command) {
             Ok(Decision::Propose(admitted)) => {
-                if let Err(error) = self.propose_write(id, by, admitted) {
+                if let Err(error) = self.propose_write(id, &by, admitted) {
                     effects.push(Effect::Reply { id, result: Err(error) });
                 }
                 None
@@ -124,12 +124,12 @@ impl ManagerCore {
         }
     }
 
-    pub(super) fn admit(&mut self, by: Option<&Actor>, command: AnyCommand) -> Result<Decision, ApiError> {
+    pub(super) fn admit(&mut self, by: &Principal, command: AnyCommand) -> Result<Decision, ApiError> {
         self.look(by, |admission| command.admit(admission))
     }
 
     /// As who admits something sees the state.
-    pub(super) fn look<T>(&mut self, by: Option<&Actor>, look: impl FnOnce(&mut Admission<'_>) -> T) -> T {
+    pub(super) fn look<T>(&mut self, by: &Principal, look: impl FnOnce(&mut Admission<'_>) -> T) -> T {
         let (leader, nothing) = (self.leader.as_ref(), Volumes::default());
         look(&mut Admission {
             store: &self.store,
@@ -145,12 +145,7 @@ impl ManagerCore {
         })
     }
 
-    fn propose_write(
-        &mut self,
-        id: RequestId,
-        by: Option<Actor>,
-        admitted: Admitted,
-    ) -> Result<(), ApiError> {
+    fn propose_write(&mut self, id: RequestId, by: &Principal, admitted: Admitted) -> Result<(), ApiError> {
         let Admitted { actions, claims, subject } = admitted;
         let (payload, novelties) = self.readable(by, actions);
         if let (Some(novelty), Some(leader)) = (novelties.first(), &self.leader) {
@@ -169,13 +164,13 @@ impl ManagerCore {
 
     /// Proposes something of the system's own.
     pub(super) fn propose(&mut self, actions: Vec<Action>) -> Result<u64, ProposeError> {
-        let (payload, _) = self.readable(None, actions);
+        let (payload, _) = self.readable(&Principal::Manager, actions);
         self.consensus.propose(payload.encode())
     }
 
     /// An entry that every manager can read, and what had to be left out for that.
-    fn readable(&self, by: Option<Actor>, actions: Vec<Action>) -> (Payload, Vec<Novelty>) {
-        let mut payload = Payload { at: self.now, by, actions };
+    fn readable(&self, by: &Principal, actions: Vec<Action>) -> (Payload, Vec<Novelty>) {
+        let mut payload = Payload { at: self.now, by: by.actor().cloned(), actions };
         let format = self.store.cluster().map_or(STATE_FORMAT, |cluster| cluster.format);
         let novelties = if format < STATE_FORMAT { hold_back(&mut payload, format) } else { Vec::new() };
         (payload, novelties)
@@ -222,7 +217,7 @@ impl ManagerCore {
     pub(super) fn propose_moves(&mut self) {
         let moves = self.leader.as_mut().map(|leader| leader.leaving_volumes(&self.store));
         for command in moves.into_iter().flatten() {
-            if let Ok(decision) = self.admit(None, command.into()) {
+            if let Ok(decision) = self.admit(&Principal::Manager, command.into()) {
                 self.do_itself(decision);
             }
         }

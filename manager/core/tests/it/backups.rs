@@ -8,7 +8,8 @@ use swarm_manager_core::api::{
     SetBackups, SetBindPaths, UpdateNode, check_backup_place,
 };
 use swarm_model::{
-    Actor, Availability, BackupPlace, BackupSchedule, NodeSpec, OperatorRole, Timestamp, VolumeScope,
+    Actor, Availability, BackupPlace, BackupSchedule, NodeSpec, OperatorRole, Principal, Timestamp,
+    VolumeScope,
 };
 
 use crate::data::database;
@@ -91,11 +92,11 @@ fn a_directory_is_for_who_may_mount_it_and_a_store_needs_its_secret() {
     assert!(unknown.contains("secret"), "{unknown}");
     world.command(SetBindPaths { add: vec!["/srv".to_owned()], remove: Vec::new() }).expect("it is allowed");
     let dora = Actor { name: "dora".to_owned(), role: OperatorRole::Deployer };
-    world.by = Some(dora.clone());
+    world.by = Principal::Operator(dora.clone());
     let denied = set(&mut world, Some(every(6, "/mnt/nas", ""))).expect_err("it is refused");
     assert!(denied.contains("/mnt/nas of a node is for operators with the role admin"), "{denied}");
     let place = BackupPlace::parse("s3://bucket", "http://169.254.169.254", "", "s3").expect("a place");
-    let denied = check_backup_place(Some(&dora), &place, &[]).expect_err("it is refused").to_string();
+    let denied = check_backup_place(&world.by, &place, &[]).expect_err("it is refused").to_string();
     assert!(denied.contains("without TLS"), "{denied}");
     let allowed =
         set(&mut world, Some(every(6, "/srv/backups", ""))).expect("it is set").expect("a schedule");

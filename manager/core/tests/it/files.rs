@@ -8,8 +8,8 @@ use swarm_manager_core::api::{
     UpdateFile, UpdateService,
 };
 use swarm_model::{
-    Actor, Content, FileKey, FileKind, FileTarget, FileUse, OperatorRole, PortMode, RestartCondition,
-    ServiceSpec,
+    Actor, Content, FileKey, FileKind, FileTarget, FileUse, OperatorRole, PortMode, Principal,
+    RestartCondition, ServiceSpec,
 };
 
 use crate::lifecycle;
@@ -172,7 +172,7 @@ fn what_a_privileged_container_reads_is_for_admins() {
     world.command(CreateService { spec: Arc::new(spec), request_id: None }).expect("it is created");
     world.wait_running("web", 2);
     let task = world.running("web")[0].task.id;
-    world.by = Some(Actor { name: "dora".to_owned(), role: OperatorRole::Deployer });
+    world.by = Principal::Operator(Actor { name: "dora".to_owned(), role: OperatorRole::Deployer });
     let version = world.query(GetFile(KIND, "key".to_owned())).expect("it is there").file.version;
     let file = "key".to_owned();
     let content = Some(content("two"));

@@ -6,8 +6,8 @@ use std::time::Duration;
 use swarm_manager_core::api::{ClusterOverview, EventView, Explain, GetOverview, Problem, UpdateNode};
 use swarm_model::{
     Actor, AgentMessage, Availability, Certificate, Condition, Constraint, Dependency, FailureAction,
-    Happening, HostPort, Limits, Mount, MountKind, ObjectKind, OperatorRole, PortMode, Protocol, Resources,
-    RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
+    Happening, HostPort, Limits, Mount, MountKind, ObjectKind, OperatorRole, PortMode, Principal, Protocol,
+    Resources, RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
 };
 
 use crate::lifecycle::{create, get, update};
@@ -85,7 +85,7 @@ fn a_task_that_runs_out_of_memory_gets_more_or_its_old_image() {
     let (agent, task) = one_of(&mut world, "web");
     world.agents[agent].run_out_of_memory(task);
     world.run_for(Duration::from_secs(1));
-    let by = |name: &str| Some(Actor { name: name.to_owned(), role: OperatorRole::Admin });
+    let by = |name: &str| Principal::Operator(Actor { name: name.to_owned(), role: OperatorRole::Admin });
     check(
         &mut world,
         "One service needs you. All 3 nodes are ready.",

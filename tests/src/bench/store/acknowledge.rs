@@ -9,7 +9,8 @@ use swarm_manager::keys::DataKey;
 use swarm_manager_core::api::{CreateCluster, ListImages, NewNode, PutImage};
 use swarm_manager_core::interface::Config;
 use swarm_model::{
-    ClusterId, EngineDescription, Image, JoinSecrets, NodeId, NodeRole, Platform, Resources, Timestamp,
+    ClusterId, EngineDescription, Image, JoinSecrets, NodeId, NodeRole, Platform, Principal, Resources,
+    Timestamp,
 };
 
 use crate::bench::figures::Times;
@@ -29,7 +30,7 @@ pub fn measure(root: &Path, clients: u32, writes: u32) -> anyhow::Result<Measure
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
         let engine = start(directory.path(), &key)?;
-        engine.command(None, Box::new(cluster())).await?;
+        engine.command(Principal::Manager, Box::new(cluster())).await?;
         let each = writes.div_ceil(clients);
         let started = Instant::now();
         let running: Vec<_> =
@@ -49,7 +50,7 @@ async fn write(engine: Engine, client: u32, count: u32) -> anyhow::Result<Vec<Du
     let mut times = Vec::new();
     for number in 1..=count {
         let started = Instant::now();
-        engine.command(None, PutImage(image(client, number))).await?;
+        engine.command(Principal::Manager, PutImage(image(client, number))).await?;
         times.push(started.elapsed());
     }
     Ok(times)

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use swarm_manager_core::ManagerCore;
 use swarm_manager_core::api::{AnyAnswer, ApiError, Request};
 use swarm_manager_core::interface::{Config, Effect, Event, LogEntry, Persist, Recovered, RequestId};
-use swarm_model::{NodeId, Timestamp};
+use swarm_model::{NodeId, Principal, Timestamp};
 
 /// Between two batches: short, so that nothing times out while millions of them run.
 const BATCH_TIME: Duration = Duration::from_nanos(1_000);
@@ -64,7 +64,7 @@ impl World {
     pub fn ask(&mut self, request: Request) -> anyhow::Result<AnyAnswer> {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.event(Event::Request { id, by: None, request });
+        self.event(Event::Request { id, by: Principal::Manager, request });
         match self.replies.remove(&id) {
             Some(reply) => Ok(reply?),
             None => bail!("a request was not answered"),

@@ -75,7 +75,7 @@ impl<'a, 'b> Trial<'a, 'b> {
     pub fn new_revision(&self) -> StackRevision {
         StackRevision {
             at: self.admission.now,
-            by: self.admission.by.cloned(),
+            by: self.admission.by.actor().cloned(),
             summary: service_diff::summary(&self.changes),
             ..StackRevision::default()
         }

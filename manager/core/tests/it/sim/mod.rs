@@ -20,7 +20,8 @@ use swarm_manager_core::api::{
 };
 use swarm_manager_core::interface::{Effect, Event, Leadership, Recovered, RequestId, SessionId};
 use swarm_model::{
-    Actor, AgentMessage, Departure, DesiredState, ManagerMessage, NodeId, Registration, TaskState, Timestamp,
+    AgentMessage, Departure, DesiredState, ManagerMessage, NodeId, Principal, Registration, TaskState,
+    Timestamp,
 };
 
 pub use agent::Agent;
@@ -66,7 +67,7 @@ pub struct World {
     randomness: ChaCha12Rng,
     next_request: u64,
     /// Who asks; `None`: root on a manager.
-    pub by: Option<Actor>,
+    pub by: Principal,
     next_session: u64,
     replies: BTreeMap<RequestId, Result<AnyAnswer, ApiError>>,
     /// Which manager leads which term, as they said.
@@ -91,7 +92,7 @@ impl World {
             happenings: 0,
             randomness: ChaCha12Rng::seed_from_u64(seed),
             next_request: 0,
-            by: None,
+            by: Principal::Manager,
             next_session: 0,
             replies: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -340,7 +341,7 @@ impl World {
             let id = RequestId(self.next_request);
             self.mirror_request = Some(id);
             let request = Request::query(TakeSnapshot { service: None, tasks: true });
-            self.deliver(index, Event::Request { id, by: None, request });
+            self.deliver(index, Event::Request { id, by: Principal::Manager, request });
         }
     }
 
