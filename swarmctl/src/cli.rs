@@ -6,6 +6,7 @@ mod events;
 mod exec;
 mod file;
 mod image;
+mod late_host;
 mod network;
 mod node;
 mod registry;
@@ -15,7 +16,9 @@ mod stack;
 mod ui;
 mod volume;
 
-use clap::{Args, Parser, Subcommand};
+use std::ffi::OsString;
+
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::context::{CONTEXT_VARIABLE, HOST_VARIABLE};
 use crate::output::Format;
@@ -51,6 +54,21 @@ pub struct Cli {
     pub host: Option<String>,
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// The whole command line, including hidden forms that earlier releases accepted.
+    pub fn definition() -> clap::Command {
+        Self::command().mut_subcommands(late_host::accept)
+    }
+
+    /// Parses `arguments` with [`Self::definition`]. The first argument is the program's name.
+    pub fn read(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        let mut definition = Self::definition();
+        let matches = definition.try_get_matches_from_mut(arguments)?;
+        let cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))?;
+        Ok(Self { host: late_host::given(&matches).or(cli.host), ..cli })
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -167,13 +185,11 @@ pub struct ListArgs {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn no_two_arguments_of_a_command_clash() {
-        Cli::command().debug_assert();
+        Cli::definition().debug_assert();
         let parsed = Cli::try_parse_from([
             "swarmctl",
             "-H",
@@ -185,5 +201,21 @@ mod tests {
             "web",
         ]);
         assert!(parsed.is_ok_and(|cli| cli.host.is_some()));
+    }
+
+    #[test]
+    fn the_socket_flag_works_before_and_after_the_subcommand() {
+        let host = |line: &str| Cli::read(line.split(' ').map(OsString::from)).unwrap().host;
+        for line in [
+            "swarmctl -H unix:///x node ls",
+            "swarmctl node -H unix:///x ls",
+            "swarmctl node ls --host unix:///x",
+            "swarmctl -H unix:///y node ls -H unix:///x",
+            "swarmctl service create -H unix:///x --host a:10.0.0.1 web",
+            "swarmctl -H unix:///x run curl -H Accept:text/plain",
+            "swarmctl -H unix:///x exec web curl -H Accept:text/plain",
+        ] {
+            assert_eq!(host(line).as_deref(), Some("unix:///x"), "{line}");
+        }
     }
 }

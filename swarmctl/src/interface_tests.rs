@@ -9,7 +9,7 @@ use crate::cli::Cli;
 
 #[test]
 fn command_line_is_compatible_with_releases() -> Result<(), Error> {
-    command_line::check(Cli::command())
+    command_line::check(Cli::definition())
 }
 
 #[test]

@@ -12,6 +12,8 @@ type Spec = v1::ServiceSpec;
 struct Definition {
     name: &'static str,
     short: Option<char>,
+    /// Names from earlier releases, for `service create` and `run`.
+    aliases: &'static [&'static str],
     /// How a value is written.
     value: &'static str,
     form: Form,
@@ -36,11 +38,11 @@ type Set = fn(&mut Spec, &str) -> Result<(), String>;
 type Remove = fn(&mut Spec, &str) -> bool;
 
 const fn value(name: &'static str, value: &'static str, help: &'static str, set: Set) -> Definition {
-    Definition { name, short: None, value, form: Form::Value, help, set }
+    Definition { name, short: None, aliases: &[], value, form: Form::Value, help, set }
 }
 
 const fn switch(name: &'static str, help: &'static str, set: Set) -> Definition {
-    Definition { name, short: None, value: "true|false", form: Form::Switch, help, set }
+    Definition { name, short: None, aliases: &[], value: "true|false", form: Form::Switch, help, set }
 }
 
 const fn list(
@@ -50,12 +52,16 @@ const fn list(
     set: Set,
     remove: Remove,
 ) -> Definition {
-    Definition { name, short: None, value, form: Form::List { key, remove }, help, set }
+    Definition { name, short: None, aliases: &[], value, form: Form::List { key, remove }, help, set }
 }
 
 impl Definition {
     const fn short(self, letter: char) -> Self {
         Self { short: Some(letter), ..self }
+    }
+
+    const fn aliases(self, aliases: &'static [&'static str]) -> Self {
+        Self { aliases, ..self }
     }
 }
 
@@ -154,7 +160,7 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { spec.session_affinity = parse::session_affinity(text)? as i32; Ok(()) }),
     list("host", ("NAME:ADDRESS", "NAME"), "Entry of /etc/hosts",
         |spec, text| { put(&mut container(spec).hosts, parse::host(text)?, |a, b| a == b); Ok(()) },
-        |spec, name| take(&mut container(spec).hosts, |host| host.name == name || format!("{}:{}", host.name, host.address) == name)),
+        |spec, name| take(&mut container(spec).hosts, |host| host.name == name || format!("{}:{}", host.name, host.address) == name)).aliases(&["add-host", "host-entry"]),
     list("dns", ("ADDRESS", "ADDRESS"), "Name server instead of the node's",
         |spec, text| { put(&mut container(spec).dns, text.to_owned(), |a, b| a == b); Ok(()) },
         |spec, text| take(&mut container(spec).dns, |old| old == text)),
@@ -250,7 +256,7 @@ impl Definition {
                 let remove = Arg::new(name.clone()).long(name).value_name(*key).action(ArgAction::Append);
                 return vec![self.argument(format!("{}-add", self.name)), remove];
             }
-            Form::List { .. } | Form::Value => self.argument(self.name.to_owned()),
+            Form::List { .. } | Form::Value => self.argument(self.name.to_owned()).aliases(self.aliases),
             Form::Switch => self
                 .argument(self.name.to_owned())
                 .num_args(0..=1)

@@ -12,7 +12,7 @@
 //! Recording never overwrites a file.
 //!
 //! The snapshot of 62fcdcf has only the protobuf descriptors and the names in `swarmctl`'s help. It omits what b05ddb37
-//! had already changed: `--add-host` (now `--host`), `-H` after the subcommand, and the name of the protobuf field
+//! had given another meaning: `--host` after `service create` and `run`, and the name of the protobuf field
 //! `ContainerSpec.stop_grace_micros` (now `stop_grace_period`, with the same number and type).
 #![forbid(unsafe_code)]
 

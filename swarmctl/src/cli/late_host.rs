@@ -1,0 +1,25 @@
+//! Accepts `-H` and `--host` after the subcommand, as release 62fcdcf did.
+//!
+//! The flag cannot be a global one, because `service create` and `run` use `--host` for entries of /etc/hosts. Those two
+//! commands accept only `-H`.
+
+use clap::{Arg, ArgMatches, Command};
+
+const ID: &str = "late-host";
+
+/// Adds the hidden flag to `command` and its subcommands.
+pub(super) fn accept(command: Command) -> Command {
+    // There, `-H` may be the start of the command to run.
+    if command.get_name() == "exec" {
+        return command;
+    }
+    let long_is_taken = command.get_arguments().any(|argument| argument.get_long() == Some("host"));
+    let flag = Arg::new(ID).short('H').value_name("unix:///PATH").hide(true);
+    command.arg(if long_is_taken { flag } else { flag.long("host") }).mut_subcommands(accept)
+}
+
+/// The value that was given last.
+pub(super) fn given(matches: &ArgMatches) -> Option<String> {
+    let (_, matches) = matches.subcommand()?;
+    given(matches).or_else(|| matches.try_get_one::<String>(ID).ok()?.cloned())
+}
