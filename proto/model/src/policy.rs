@@ -1,4 +1,4 @@
-//! Restart and update policies (defaults: SwarmKit's, but for the lines marked "ours" in docs/semantics).
+//! Restart and update policies. docs/docker-differences.md lists the defaults that differ from SwarmKit's.
 
 use std::time::Duration;
 

@@ -69,7 +69,8 @@ mod tests {
         create(&mut world, spec);
         world.wait_running("db", 1);
         let first = world.running("db").remove(0);
-        let other = *world.mirror.nodes.keys().find(|node| Some(**node) != first.task.node).unwrap();
+        let other =
+            *world.mirror.nodes.keys().find(|node| Some(**node) != first.task.node).expect("two nodes");
         (std::mem::take(&mut world.mirror), first, other)
     }
 
