@@ -1,0 +1,28 @@
+//! Checks that this version reads the data that earlier releases stored, without losing a value.
+//!
+//! There are two kinds of fixtures in `data/`. Neither is ever edited or recorded again.
+//!
+//! - `format-N.tar.gz` is a [`Recording`]: the files of a real cluster of the release with state format N. Tests open them
+//!   through the product's own code. `tools/record-stored` makes the recording of a new format. The keys and certificates
+//!   in a recording belong to that throw-away cluster.
+//! - `samples/NAME.txt` holds encoded values of one stored type, with every field and variant that the type can reach.
+//!   See [`check_samples`].
+//!
+//! Most stored types are private, so their tests are in their own crates. All have `stored_` in their name, and none needs root:
+//! `cargo test --workspace stored_`.
+#![forbid(unsafe_code)]
+
+mod generator;
+mod recording;
+mod samples;
+mod tree;
+
+use std::path::{Path, PathBuf};
+
+pub use recording::{Recording, assert_json_kept, entries, recorded_formats, recordings};
+pub use samples::{Encoding, check_samples};
+pub use tree::Tree;
+
+fn data_directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("data")
+}

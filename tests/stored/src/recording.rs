@@ -1,0 +1,89 @@
+//! The files of a real cluster, as `tools/record-stored` packed them. That script lists the contents.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde::Serialize;
+use tempfile::TempDir;
+
+use crate::{Tree, data_directory};
+
+/// A private copy of one recording, owned by the current user. Dropping it removes the copy.
+#[derive(Debug)]
+pub struct Recording {
+    /// The state format of the release that stored the files.
+    pub format: u32,
+    directory: TempDir,
+}
+
+/// The state formats that have a recording, in ascending order.
+///
+/// # Panics
+/// There is no recording.
+pub fn recorded_formats() -> Vec<u32> {
+    let format = |path: &PathBuf| {
+        path.file_name()?.to_str()?.strip_prefix("format-")?.strip_suffix(".tar.gz")?.parse().ok()
+    };
+    let mut formats: Vec<u32> = entries(&data_directory()).iter().filter_map(format).collect();
+    assert!(!formats.is_empty(), "no recording found in {}", data_directory().display());
+    formats.sort_unstable();
+    formats
+}
+
+/// Unpacks each recording in turn.
+pub fn recordings() -> impl Iterator<Item = Recording> {
+    recorded_formats().into_iter().map(Recording::unpack)
+}
+
+impl Recording {
+    fn unpack(format: u32) -> Self {
+        let archive = data_directory().join(format!("format-{format}.tar.gz"));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut tar = Command::new("tar");
+        tar.args(["--no-same-owner", "--touch", "-xzf"]).arg(&archive).arg("-C").arg(directory.path());
+        assert!(tar.status().expect("tar is installed").success(), "cannot unpack {}", archive.display());
+        Self { format, directory }
+    }
+
+    pub fn path(&self, relative: &str) -> PathBuf {
+        self.directory.path().join(relative)
+    }
+
+    /// # Panics
+    /// The recording has no such file.
+    pub fn read(&self, relative: &str) -> Vec<u8> {
+        fs::read(self.path(relative)).unwrap_or_else(|error| panic!("cannot read {relative}: {error}"))
+    }
+
+    /// The contents of a text file, without the final newline.
+    ///
+    /// # Panics
+    /// The recording has no such file.
+    pub fn text(&self, relative: &str) -> String {
+        String::from_utf8_lossy(&self.read(relative)).trim_end().to_owned()
+    }
+}
+
+/// The sorted entries of a directory.
+///
+/// # Panics
+/// The directory is missing or empty, so that a loop over its entries would check nothing.
+pub fn entries(directory: &Path) -> Vec<PathBuf> {
+    let listed = fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    let mut paths: Vec<PathBuf> = listed.map(|entry| entry.expect("a directory entry").path()).collect();
+    assert!(!paths.is_empty(), "{} is empty", directory.display());
+    paths.sort();
+    paths
+}
+
+/// Checks that `loaded`, which the product read from `file`, still has every value of that file.
+///
+/// # Panics
+/// A value was dropped or changed.
+pub fn assert_json_kept(file: &Path, loaded: &impl Serialize) {
+    let stored = fs::read(file).unwrap_or_else(|error| panic!("cannot read {}: {error}", file.display()));
+    let current = serde_json::to_vec(loaded).expect("the value can be encoded");
+    let losses = Tree::from_json(&stored).losses(&Tree::from_json(&current));
+    assert!(losses.is_empty(), "{} is no longer read whole: {losses:#?}", file.display());
+}
