@@ -3,17 +3,21 @@
 //! Neither containers nor their clients may notice any of it, and no acknowledged write may be lost. After every step the
 //! cluster must be whole as every manager sees it, for operators of either version.
 
+mod contents;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use swarm_model::STATE_FORMAT;
 use swarm_proto::v1;
 
 use crate::chaos::checks;
 use crate::chaos::clients::Clients;
 use crate::chaos::{MANAGERS, NODES, Noticed, PORT, SERVICE, deploy, unnoticed, unnoticed_by_clients};
 use crate::e2e::{Cluster, Options as ClusterOptions, binary, eventually, try_get};
+use contents::Contents;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
@@ -36,6 +40,9 @@ pub struct Options {
     /// Directory with the swarmd and swarmctl of the earlier version
     #[arg(long, value_name = "DIRECTORY")]
     pub from: PathBuf,
+    /// State format of the earlier version
+    #[arg(long, value_name = "NUMBER")]
+    pub from_format: u32,
     /// Where to keep the daemons' logs; without it, their ends are printed if something fails
     #[arg(long, value_name = "DIRECTORY")]
     pub logs: Option<PathBuf>,
@@ -51,7 +58,7 @@ pub struct Options {
 pub fn run(options: &Options, tell: impl FnMut(&str)) -> anyhow::Result<(u64, u64)> {
     let size = ClusterOptions { nodes: NODES, managers: MANAGERS, ..ClusterOptions::default() };
     let mut cluster = Cluster::with(ClusterOptions { programs: Some(options.from.clone()), ..size });
-    let done = upgrade(&mut cluster, &options.from, tell);
+    let done = upgrade(&mut cluster, options, tell);
     match &options.logs {
         Some(directory) => cluster.copy_logs(directory),
         None if done.is_err() => eprintln!("{}", cluster.logs()),
@@ -62,22 +69,34 @@ pub fn run(options: &Options, tell: impl FnMut(&str)) -> anyhow::Result<(u64, u6
     Ok(done)
 }
 
-fn upgrade(cluster: &mut Cluster, from: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<(u64, u64)> {
+fn upgrade(
+    cluster: &mut Cluster,
+    options: &Options,
+    mut tell: impl FnMut(&str),
+) -> anyhow::Result<(u64, u64)> {
+    let from = &*options.from;
     deploy(cluster, &["--mount", "type=volume,source=data,target=/data"])?;
+    let contents = Contents::create(cluster, &from.join("swarmctl"), options.from_format)?;
     let clients = Clients::start(cluster)?;
     let mut upgraded = BTreeSet::new();
     for step in THERE_AND_BACK.into_iter().chain(MOST) {
         tell(&replace(cluster, &clients, from, step, &mut upgraded)?);
     }
-    check_refused(cluster)?;
+    if options.from_format < LIMITED_SINCE_FORMAT {
+        check_refused(cluster)?;
+    }
     tell(&replace(cluster, &clients, from, LAST, &mut upgraded)?);
     eventually("what is new is possible after the last upgrade", || {
         let output = cluster.ctl(&LIMITED);
         if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
-    unnoticed(cluster, &clients, |cluster| refuses_to_go_back(cluster, from))
-        .context("an earlier swarmd on a state that it cannot read")?;
-    clients.stop()
+    if options.from_format < STATE_FORMAT {
+        unnoticed(cluster, &clients, |cluster| refuses_to_go_back(cluster, from))
+            .context("an earlier swarmd on a state that it cannot read")?;
+    }
+    let counts = clients.stop()?;
+    tell(&format!("intact after the upgrade: {}", contents.check(cluster)?.join(", ")));
+    Ok(counts)
 }
 
 /// One node gets the other version; what came of it, in words. `upgraded` are those that have this one.
@@ -159,6 +178,7 @@ fn check_lists(cluster: &Cluster, from: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+const LIMITED_SINCE_FORMAT: u32 = 3;
 const LIMITED: [&str; 8] =
     ["service", "create", "--replicas=0", "--name=limited", "--limit-disk", "100M", "--detach", "demo:1"];
 

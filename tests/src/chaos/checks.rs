@@ -123,8 +123,19 @@ fn whole(cluster: &Cluster) -> anyhow::Result<(Vec<String>, u16)> {
     ensure!(tasks.len() == 1, "the managers disagree about the tasks: {tasks:?}");
     // On the hosts themselves: one daemon, and a shim for each task.
     let shims: usize = (1..=NODES).map(|number| cluster.processes(number).len().saturating_sub(1)).sum();
-    ensure!(shims == REPLICAS, "{shims} containers on the hosts, not {REPLICAS}");
+    let expected = REPLICAS + other_tasks(cluster, leader)?;
+    ensure!(shims == expected, "{shims} containers on the hosts, not {expected}");
     Ok((tasks.remove(0), leader))
+}
+
+/// The number of desired tasks of all other services.
+fn other_tasks(cluster: &Cluster, number: u16) -> anyhow::Result<usize> {
+    let rows = ask(cluster, number, &["service", "ls", "--format", "{{.Name}} {{.Replicas}}"])?;
+    let desired = |row: &str| {
+        let count = row.split([' ', '/']).nth(2).and_then(|count| count.parse::<usize>().ok());
+        count.with_context(|| format!("invalid replicas in {row:?}"))
+    };
+    rows.lines().filter(|row| row.split(' ').next() != Some(SERVICE)).map(desired).sum()
 }
 
 fn ask(cluster: &Cluster, number: u16, command: &[&str]) -> anyhow::Result<String> {

@@ -1,0 +1,160 @@
+//! Data that the earlier version stores before the upgrade, and that must be intact after it: a volume, and where that version
+//! supports them a secret, a config, a volume backup and a stack.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::ensure;
+
+use crate::e2e::{Cluster, busybox_image, eventually};
+
+/// A worker that is upgraded, downgraded and upgraded again.
+const NODE: u16 = 4;
+/// Every release with this format or a later one supports all of the data.
+const COMPLETE_SINCE_FORMAT: u32 = 12;
+
+/// Writes a random value to the volume on the first start only, and prints it.
+const SCRIPT: &str = "[ -e /data/id ] || { cat /proc/sys/kernel/random/uuid >/data/id; chown 1000:1001 /data/id; }; \
+                      cat /data/id; trap exit TERM; sleep 100000 & wait";
+const SECRET: &str = "the secret\n";
+const CONFIG: &str = "the config\n";
+
+/// What was stored.
+#[derive(Debug)]
+pub struct Contents {
+    /// Each service, with the value in its volume.
+    services: Vec<(&'static str, String)>,
+    has_files: bool,
+    has_backup: bool,
+    has_stack: bool,
+}
+
+impl Contents {
+    /// Stores the data with the earlier version's `swarmctl`.
+    pub fn create(cluster: &Cluster, swarmctl: &Path, format: u32) -> anyhow::Result<Self> {
+        let supports =
+            |command: [&str; 2]| cluster.ctl_with(swarmctl, 1, &[command[0], command[1], "--help"]).code == 0;
+        let [has_files, has_backup, has_stack] =
+            [["secret", "create"], ["volume", "backup"], ["stack", "deploy"]].map(supports);
+        ensure!(
+            format < COMPLETE_SINCE_FORMAT || (has_files && has_backup && has_stack),
+            "{} lacks a command that format {format} has",
+            swarmctl.display()
+        );
+        let run = |arguments: &[&str]| {
+            let output = cluster.ctl_with(swarmctl, 1, arguments);
+            ensure!(output.code == 0, "earlier swarmctl {arguments:?}: {output:?}");
+            Ok(())
+        };
+        let image = busybox_image("busybox:1").write(cluster.directory());
+        run(&["image", "load", "-i", &image.display().to_string()])?;
+        fs::write(path(cluster, "secret"), SECRET)?;
+        fs::write(path(cluster, "config"), CONFIG)?;
+
+        let constraint = format!("node.hostname==node-{NODE}");
+        let mut create =
+            vec!["service", "create", "--detach", "--name", "keeper", "--constraint", &constraint];
+        create.extend(["--mount", "type=volume,source=kept,target=/data"]);
+        if has_files {
+            run(&["secret", "create", "token", &path(cluster, "secret")])?;
+            run(&["config", "create", "settings", &path(cluster, "config")])?;
+            create.extend(["--secret", "token", "--config", "settings"]);
+        }
+        run(&[&create[..], &["busybox:1", "sh", "-c", SCRIPT]].concat())?;
+        let mut services = vec![("keeper", first_line(cluster, "keeper"))];
+        if has_backup {
+            fs::create_dir(path(cluster, "backups"))?;
+            run(&["volume", "backup", "kept", "--to", &path(cluster, "backups")])?;
+        }
+        if has_stack {
+            fs::write(path(cluster, "compose.yaml"), compose_file(&constraint))?;
+            run(&["stack", "deploy", "-c", &path(cluster, "compose.yaml"), "shop"])?;
+            services.push(("shop_db", first_line(cluster, "shop_db")));
+        }
+        Ok(Self { services, has_files, has_backup, has_stack })
+    }
+
+    /// Checks the data in the running containers and in new ones. Returns what was checked.
+    pub fn check(self, cluster: &Cluster) -> anyhow::Result<Vec<&'static str>> {
+        if self.has_stack {
+            let plan = cluster.ctl(&["stack", "plan", "-c", &path(cluster, "compose.yaml"), "shop"]);
+            ensure!(plan.code == 0, "the stack differs from its Compose file: {plan:?}");
+        }
+        for (service, id) in &self.services {
+            // Shims from before secrets do not support exec.
+            if self.has_files {
+                self.check_inside(cluster, service, id)?;
+            }
+            let before = cluster.wait_running(service, 1);
+            cluster.ctl_ok(&["service", "update", "--force", service]);
+            ensure!(cluster.wait_running(service, 1)[0].id != before[0].id, "{service} has no new task");
+            self.check_inside(cluster, service, id)?;
+        }
+        if self.has_backup {
+            self.check_backup(cluster)?;
+        }
+        if self.has_stack {
+            cluster.ctl_ok(&["stack", "rm", "shop"]);
+        }
+        let parts = [
+            (true, "volume"),
+            (self.has_files, "secret, config"),
+            (self.has_backup, "volume backup"),
+            (self.has_stack, "stack"),
+        ];
+        Ok(parts.into_iter().filter_map(|(is_checked, name)| is_checked.then_some(name)).collect())
+    }
+
+    fn check_inside(&self, cluster: &Cluster, service: &str, id: &str) -> anyhow::Result<()> {
+        let mut files = vec![("/data/id", id)];
+        if self.has_files {
+            files.extend([("/run/secrets/token", SECRET), ("/settings", CONFIG)]);
+        }
+        for (file, expected) in files {
+            let found = cluster.ctl_ok(&["exec", service, "cat", file]);
+            ensure!(found == expected, "{file} of {service} holds {found:?}, not {expected:?}");
+        }
+        Ok(())
+    }
+
+    fn check_backup(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let (node, backups) = (format!("node-{NODE}"), path(cluster, "backups"));
+        cluster
+            .ctl_ok(&["volume", "restore", "restored", "--of", "kept", "--node", &node, "--from", &backups]);
+        let file = cluster.data(NODE).join("volumes/restored/id");
+        let metadata = fs::metadata(&file)?;
+        let found = (fs::read_to_string(&file)?, metadata.uid(), metadata.gid());
+        ensure!(found == (self.services[0].1.clone(), 1000, 1001), "the restored volume holds {found:?}");
+        Ok(())
+    }
+}
+
+fn path(cluster: &Cluster, name: &str) -> String {
+    cluster.directory().join(name).display().to_string()
+}
+
+fn first_line(cluster: &Cluster, service: &str) -> String {
+    eventually(&format!("{service} prints the value in its volume"), || {
+        let output = cluster.ctl(&["service", "logs", "--raw", service]);
+        output.stdout.lines().next().map(|line| format!("{line}\n")).ok_or(output.stderr)
+    })
+}
+
+fn compose_file(constraint: &str) -> String {
+    format!(
+        r#"
+services:
+  db:
+    image: busybox:1
+    command: [sh, -c, "{SCRIPT}"]
+    volumes: ["files:/data"]
+    secrets: [token]
+    configs: [settings]
+    deploy: {{placement: {{constraints: ["{constraint}"]}}}}
+volumes: {{files: {{}}}}
+secrets: {{token: {{file: secret}}}}
+configs: {{settings: {{file: config}}}}
+"#
+    )
+}
