@@ -269,3 +269,6 @@ fn replace<T: Serialize>(path: &Path, value: &T) -> Result<(), StateError> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod stored_tests;

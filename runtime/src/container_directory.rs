@@ -160,3 +160,6 @@ impl Exit {
         Ok(Some(Self { code: record.code, signal: record.signal, oom: record.oom, finished_at }))
     }
 }
+
+#[cfg(test)]
+mod stored_tests;

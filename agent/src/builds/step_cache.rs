@@ -453,3 +453,14 @@ mod tests {
         assert!(!store.shrink().unwrap());
     }
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use swarm_stored::{Encoding, check_samples};
+
+    #[test]
+    fn cached_steps_are_read_whole() {
+        check_samples::<super::Record>("build-step", Encoding::Json);
+        check_samples::<super::PackedLayer>("build-packed-layer", Encoding::Json);
+    }
+}

@@ -73,3 +73,24 @@ impl Records {
 fn read(path: &Path) -> Option<Record> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use swarm_stored::{Encoding, assert_json_kept, check_samples, entries, recordings};
+
+    use super::*;
+
+    #[test]
+    fn image_records_are_read_whole() {
+        check_samples::<Record>("agent-image", Encoding::Json);
+        for recording in recordings() {
+            let directory = recording.path("worker/agent/images/images");
+            let records = Records::open(&directory).unwrap();
+            let listed = records.list().unwrap();
+            assert_eq!(listed.len(), entries(&directory).len());
+            for (record, _) in listed {
+                assert_json_kept(&records.path(&record.target.digest), &record);
+            }
+        }
+    }
+}

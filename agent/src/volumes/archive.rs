@@ -321,3 +321,6 @@ impl Unpacker<'_> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod stored_tests;

@@ -205,3 +205,18 @@ mod tests {
         known.open("data").unwrap();
     }
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use super::*;
+
+    #[test]
+    fn recorded_notes_detect_volumes_that_are_gone() {
+        for recording in swarm_stored::recordings() {
+            let known =
+                KnownVolumes::new(recording.path("unmounted"), recording.path("worker/agent/state/tasks"));
+            assert!(known.check("data").is_err() && known.check("unknown").is_ok());
+            assert!(known.check_epoch("moved", 1).is_err() && known.check_epoch("moved", u64::MAX).is_ok());
+        }
+    }
+}

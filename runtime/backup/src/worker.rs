@@ -172,3 +172,6 @@ mod tests {
         assert_eq!(store.list().unwrap().len(), 2);
     }
 }
+
+#[cfg(test)]
+mod stored_tests;

@@ -379,3 +379,11 @@ pub(crate) fn understand(text: &[u8]) -> Result<(), String> {
 fn json(state: &State) -> String {
     serde_json::to_string(state).expect("a state is plain data")
 }
+
+#[cfg(test)]
+mod stored_tests {
+    #[test]
+    fn records_are_read_whole() {
+        swarm_stored::check_samples::<super::Record>("oci-record", swarm_stored::Encoding::Json);
+    }
+}

@@ -229,3 +229,36 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use swarm_model::OperatorRole;
+    use swarm_stored::{assert_json_kept, recordings};
+
+    use super::*;
+
+    #[test]
+    fn recorded_contexts_are_read_whole() {
+        for recording in recordings() {
+            let files = Files(recording.path("config/swarmctl"));
+            assert_eq!(files.names().unwrap(), ["production", "record"]);
+            assert_eq!(files.current().unwrap().as_deref(), Some("production"));
+            assert_eq!(files.build_key().unwrap(), recording.text("config/swarmctl/build-key"));
+            for name in files.names().unwrap() {
+                assert_json_kept(&files.path(&name, "json"), &files.entry(&name).unwrap());
+            }
+            let Target::Socket(socket) = files.target("record").unwrap() else { panic!("not a socket") };
+            assert_eq!(socket, Path::new("/run/swarm-dev/record/node-1.sock"));
+            let Target::Managers(remote) = files.target("production").unwrap() else { panic!("not remote") };
+            let credentials = remote.credentials;
+            assert_eq!(
+                (credentials.name(), credentials.identity().role),
+                ("operator", OperatorRole::Deployer)
+            );
+            assert_eq!(
+                credentials.to_text().trim_end(),
+                recording.text("config/swarmctl/contexts/production.pem")
+            );
+        }
+    }
+}

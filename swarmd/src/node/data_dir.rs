@@ -188,3 +188,36 @@ fn absent(removed: std::io::Result<()>) -> std::io::Result<()> {
         other => other,
     }
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use swarm_stored::{Encoding, assert_json_kept, check_samples, recordings};
+
+    use super::*;
+
+    #[test]
+    fn membership_records_are_read_whole() {
+        check_samples::<Record>("node-membership", Encoding::Json);
+        for recording in recordings() {
+            for (node, joined) in [("manager", None), ("worker", None), ("promoted", Some(true))] {
+                let record = DataDir(recording.path(node)).record().unwrap().unwrap();
+                assert_json_kept(&recording.path(node).join("node.json"), &record);
+                assert_eq!(record.seat.map(|seat| seat.joined), joined, "{node}");
+            }
+        }
+    }
+
+    #[test]
+    fn recorded_directories_and_credentials_are_found() {
+        for recording in recordings() {
+            let [manager, worker] = ["manager", "worker"].map(|node| DataDir(recording.path(node)));
+            assert!(worker.agent().join("state").is_dir() && worker.volumes().join("data").is_dir());
+            let Opened::Locked(locked) = manager.open_keyring().unwrap() else { panic!("not locked") };
+            let keyring = locked.unlock(&recording.text("unlock-key").parse().unwrap()).unwrap();
+            let manager = *manager.load_credentials(Some(&keyring)).unwrap().identity();
+            let worker = *worker.load_credentials(None).unwrap().identity();
+            assert_eq!((manager.role, worker.role), (NodeRole::Manager, NodeRole::Worker));
+            assert_eq!(manager.cluster, worker.cluster);
+        }
+    }
+}

@@ -248,3 +248,6 @@ pub fn first_raft_id(node: NodeId) -> u64 {
     let folded = (id >> 64 ^ id) & u128::from(u64::MAX);
     u64::try_from(folded).expect("masked to 64 bits").max(1)
 }
+
+#[cfg(test)]
+mod stored_tests;

@@ -126,7 +126,7 @@ fn an_agent_that_hangs_on_a_living_host_is_lost_after_half_a_minute() {
     assert_eq!(scene.fleet.silence(node(2)), Silence::Agent);
     assert!(!scene.fleet.takes_new_tasks(node(2)), "it gets nothing new");
     scene.run_to(29_900);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     assert_eq!(scene.fleet.state(node(2)), NodeState::Ready);
     scene.run_to(31_000);
     assert_eq!(scene.lost(), [2]);
@@ -157,7 +157,7 @@ fn what_runs_under_half_of_the_agents_goes_on_without_them() {
     let mut scene = Scene::new(4);
     scene.hung.extend([2, 3, 4]);
     scene.run_to(200_000);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     assert_eq!(scene.fleet.silence(node(2)), Silence::AgentOverdue);
     assert!(scene.fleet.explain(node(2)).contains("as half of all or more are"));
     // They come back one by one.
@@ -165,7 +165,7 @@ fn what_runs_under_half_of_the_agents_goes_on_without_them() {
         scene.hung.remove(&number);
         scene.run_to(scene.now + 300_000);
     }
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     // Not for ever: nobody restarts what ends there.
     scene.hung.extend([2, 3]);
     scene.run_to(scene.now + 3_610_000);
@@ -188,7 +188,7 @@ fn a_closed_session_is_no_worse_sign_than_a_silent_one() {
     scene.hung.insert(2);
     assert!(!scene.fleet.takes_new_tasks(node(2)));
     scene.run_to(29_900);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn one_answer_that_is_lost_after_a_long_silence_of_the_agent_loses_no_node() {
     scene.run_to(20_900);
     scene.gone.remove(&2);
     scene.run_to(29_000);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
 }
 
 #[test]
@@ -209,13 +209,13 @@ fn when_half_of_the_nodes_fall_silent_each_is_held_until_its_own_time_is_over() 
     scene.run_to(1_000);
     scene.gone.extend([3, 4, 5]);
     scene.run_to(3_000);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     let why = scene.fleet.explain(node(3));
     assert!(why.starts_with("held: 3 of 5 nodes do not answer"), "{why}");
     // The next one does not begin a new time for the others.
     scene.gone.insert(2);
     scene.run_to(30_000);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     scene.run_to(31_500);
     assert_eq!(BTreeSet::from_iter(scene.lost()), [3, 4, 5].into());
     scene.run_to(34_000);
@@ -242,7 +242,7 @@ fn a_switch_that_is_away_for_a_moment_loses_no_node() {
         scene.run_to(1_000 + away);
         scene.gone.clear();
         scene.run_to(8_000);
-        assert_eq!(scene.lost(), [], "away for {away} ms");
+        assert_eq!(scene.lost(), [0; 0], "away for {away} ms");
     }
 }
 
@@ -253,10 +253,10 @@ fn the_leaders_own_gap_is_nobodys_silence() {
     scene.now = 21_000;
     scene.fleet.begin_anew(at(21_000), Duration::ZERO);
     scene.judge();
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     scene.gone.insert(2);
     scene.run_to(22_400);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     scene.run_to(23_000);
     assert_eq!(scene.lost(), [2], "counted from the end of the gap");
 }
@@ -269,7 +269,7 @@ fn where_nobody_can_ask_nobody_is_lost_soon() {
     }
     let mut scene = Scene { fleet, ..Scene::new(0) };
     scene.run_to(29_000);
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn an_answer_that_is_late_is_no_silence() {
         scene.run_to(scene.now + 5);
         assert!(scene.fleet.silence(node(2)) < Silence::Host, "at {}", scene.now);
     }
-    assert_eq!(scene.lost(), []);
+    assert_eq!(scene.lost(), [0; 0]);
     scene.gone.insert(2);
     scene.run_to(30_000);
     assert_eq!(scene.lost(), [2], "it is found as much later");
@@ -522,7 +522,7 @@ fn hosts_that_are_back_with_their_switch_are_not_lost_while_their_answers_are_on
         scene.gone.clear();
         scene.hung.insert(5);
         scene.run_to(25_000);
-        assert_eq!(scene.lost(), [], "back at {back}");
+        assert_eq!(scene.lost(), [0; 0], "back at {back}");
     }
 }
 
@@ -548,6 +548,6 @@ fn a_host_that_was_cut_off_for_a_moment_with_its_witness_is_asked_again() {
         scene.run_to(cut + 600);
         scene.hung = std::mem::take(&mut scene.gone);
         scene.run_to(10_000);
-        assert_eq!(scene.lost(), [], "cut at {cut}");
+        assert_eq!(scene.lost(), [0; 0], "cut at {cut}");
     }
 }

@@ -1,0 +1,55 @@
+//! Log entries and checkpoint objects of earlier releases are read whole.
+
+use swarm_stored::{Encoding, check_samples};
+
+use super::*;
+use crate::store::Payload;
+
+fn check_rows<R: Row>(_: &Table<R>, table: &str) {
+    check_samples::<R>(&format!("manager-{table}"), Encoding::MessagePack);
+}
+
+#[test]
+fn log_entries_are_read_whole() {
+    check_samples::<Payload>("manager-log-entry", Encoding::MessagePack);
+}
+
+#[test]
+fn rows_of_every_table_are_read_whole() {
+    // The patterns are exhaustive, so a new table does not compile until it is checked here.
+    let Tables {
+        clock,
+        cluster,
+        format,
+        nodes,
+        removed_nodes,
+        operators: Operators { accounts, removed },
+        audit: Audit { changes, tasks: task_events, nodes: node_events },
+        services,
+        removed_services,
+        tasks,
+        images,
+        files,
+        volumes,
+        networks,
+        last_network,
+        stacks,
+    } = Tables::default();
+    check_rows(&clock, "clock");
+    check_rows(&cluster, "cluster");
+    check_rows(&format, "format");
+    check_rows(&nodes, "nodes");
+    check_rows(&removed_nodes.0, "removed-nodes");
+    check_rows(&accounts, "operators");
+    check_rows(&removed, "removed-operators");
+    [changes, task_events, node_events].iter().for_each(|ring| check_rows(ring, "events"));
+    check_rows(&services, "services");
+    check_rows(&removed_services.indexes, "removed-services");
+    check_rows(&tasks, "tasks");
+    check_rows(&images, "images");
+    check_rows(&files, "files");
+    check_rows(&volumes, "volumes");
+    check_rows(&networks, "networks");
+    check_rows(&last_network, "last-network");
+    check_rows(&stacks, "stacks");
+}

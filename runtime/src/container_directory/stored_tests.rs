@@ -1,0 +1,56 @@
+//! Container directories of earlier releases are read whole.
+
+use swarm_stored::{Encoding, assert_json_kept, check_samples, entries, recordings};
+
+use super::*;
+use crate::logs::{ReadOptions, Reader, Stream};
+use crate::shared_directories::SharedDirectories;
+use crate::shim::control_protocol::{Answer, Request};
+use crate::spec::Mount;
+
+const CONTAINERS: &str = "worker/agent/containers";
+
+#[test]
+fn samples_are_read_whole() {
+    check_samples::<Launch>("container-launch", Encoding::Json);
+    check_samples::<State>("container-state", Encoding::Json);
+    check_samples::<ExitRecord>("container-exit", Encoding::Json);
+}
+
+/// Shims of an earlier release keep running after an upgrade of the daemon.
+#[test]
+fn shim_messages_are_read_whole() {
+    check_samples::<Request>("shim-request", Encoding::Json);
+    check_samples::<Answer>("shim-answer", Encoding::Json);
+}
+
+#[test]
+fn recorded_containers_are_read_whole() {
+    for recording in recordings() {
+        let (mut exit_codes, mut output) = (Vec::new(), Vec::new());
+        let paths = entries(&recording.path(CONTAINERS)).into_iter().filter(|path| path.is_dir());
+        for directory in paths.map(Directory::new) {
+            assert_json_kept(&directory.join("container.json"), &Launch::read(&directory).unwrap());
+            assert_json_kept(&directory.join("state.json"), &State::read(&directory).unwrap());
+            exit_codes.push(Exit::read(&directory).unwrap().map(|exit| exit.code));
+            let lines = Reader::new(directory.logs(), ReadOptions::default()).read_batch().unwrap();
+            output
+                .extend(lines.into_iter().map(|line| (String::from_utf8(line.bytes).unwrap(), line.stream)));
+        }
+        exit_codes.sort_unstable();
+        assert_eq!(exit_codes, [None, None, Some(7)]);
+        output.sort_by(|one, other| one.0.cmp(&other.0));
+        assert_eq!(output, [("err".to_owned(), Stream::Stderr), ("out".to_owned(), Stream::Stdout)]);
+    }
+}
+
+#[test]
+fn recorded_shared_directories_are_still_known() {
+    let shared = Path::new("/var/lib/swarm-record/shared");
+    let mount =
+        Mount::Bind { source: shared.join("below"), target: "/m".into(), readonly: true, from_image: false };
+    let spec = ContainerSpec { mounts: vec![mount], ..ContainerSpec::default() };
+    for recording in recordings() {
+        assert_eq!(SharedDirectories::open(&recording.path(CONTAINERS)).unwrap().above(&spec), [shared]);
+    }
+}
