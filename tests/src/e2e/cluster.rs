@@ -10,7 +10,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use hyper_util::rt::TokioIo;
@@ -106,8 +105,6 @@ pub struct TaskRow {
     pub address: String,
 }
 
-/// Subnets are chosen by looking for a free one, so networks are made one after the other.
-static MAKING: Mutex<()> = Mutex::new(());
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
 impl Cluster {
@@ -123,10 +120,7 @@ impl Cluster {
         let name = unique_name();
         let root = test_directory().join(&name);
         std::fs::create_dir_all(&root).expect("a directory for the hosts");
-        let network = {
-            let _one = MAKING.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            DevNetwork::create(&name, options.nodes).expect("networks for the hosts")
-        };
+        let network = DevNetwork::create(&name, options.nodes).expect("networks for the hosts");
         let node = |_| Node { child: None, disk: None, swarmd: binary("swarmd"), boot_id: None };
         let nodes = (0..options.nodes).map(node).collect();
         let registry = options.registry.then(|| Registry::start(&network, 1, &root));
