@@ -140,7 +140,7 @@ pub fn prod() -> v1::ClusterOverview {
         subject: subject(v1::ObjectKind::Service, "shop_web", "shop_web"),
         what: "to 2.15.0".to_owned(),
         since: at(13, 11),
-        progress: "5 of 12 done; 2 watched; none failed".to_owned(),
+        progress: "5 of 12 done, 2 watched, none failed".to_owned(),
         progress_parts: ["5 of 12 done", "2 watched", "none failed"].map(str::to_owned).into(),
         expected_end: at(13, 24),
         undo: Some(remedy("", "swarmctl service rollback shop_web")),
