@@ -117,6 +117,7 @@ impl ContainerSpec {
             .or_else(|| flag(seccomp_unconfined, "--security-opt seccomp=unconfined"))
             .or_else(|| cap_add.iter().find_map(|name| capability_option(name)))
             .or_else(|| ulimits.iter().find_map(ulimit_option))
+            .or_else(|| mounts.iter().find_map(nfs_server_option))
             // Below 0, the OOM killer prefers the node's own processes to the container.
             .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")));
         option.map(HostAccess::Option).or_else(|| {
@@ -138,6 +139,15 @@ fn capability_option(name: &str) -> Option<String> {
 /// No cgroup limit applies to a real-time thread. The soft limit is never above the hard limit.
 fn ulimit_option(Ulimit { name, soft: _, hard }: &Ulimit) -> Option<String> {
     (name == "rtprio" && *hard > 0).then(|| format!("--ulimit rtprio={hard}"))
+}
+
+/// These options make the kernel contact another server than the one in the source, which is what `bind_paths` allows.
+fn nfs_server_option(mount: &Mount) -> Option<String> {
+    let MountKind::Nfs { source: _, options } = &mount.kind else { return None };
+    let names_server = |option: &&str| {
+        option.split_once('=').is_some_and(|(name, _)| ["addr", "mountaddr", "mounthost"].contains(&name))
+    };
+    options.split(',').find(names_server).map(|option| format!("the NFS option {option}"))
 }
 
 /// The path outside the cluster's own storage that a mount exposes. A read-only mount exposes it too.
@@ -262,6 +272,19 @@ mod tests {
         assert_eq!(nfs_source("[fe80::1%eth0]:/"), Some(("fe80::1%eth0", "/")));
         for wrong in ["", "/srv", "nas", "nas:srv", ":/srv", "{{.Task.Slot}}:/srv"] {
             assert_eq!(nfs_source(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn nfs_options_cannot_redirect_an_allowed_export() {
+        let nfs = |options: &str| {
+            let kind = MountKind::Nfs { source: "nas:/shop".to_owned(), options: options.to_owned() };
+            let mount = Mount { kind, target: "/data".to_owned(), read_only: true };
+            move |spec: &mut ContainerSpec| spec.mounts = vec![mount]
+        };
+        check(nfs("vers=4.1,port=2050,clientaddr=192.0.2.1"), "");
+        for option in ["addr=192.0.2.9", "mountaddr=192.0.2.9", "mounthost=other"] {
+            check(nfs(&format!("vers=3,{option}")), &format!("the NFS option {option}"));
         }
     }
 
