@@ -224,6 +224,15 @@ pub(crate) fn is_same(service: &Service, revision: u64) -> bool {
 /// How many slots of a service have done their work: their newest task, of what the service is now, ended well. `tasks` are all
 /// of them.
 pub(crate) fn ended_well<'t>(service: &Service, tasks: impl Iterator<Item = &'t Task>) -> u32 {
+    completed_slots(service, tasks, |task| task.outcome.as_ref().map(|outcome| outcome.state))
+}
+
+/// [`ended_well`] with the caller's source of task states.
+pub(crate) fn completed_slots<'t>(
+    service: &Service,
+    tasks: impl Iterator<Item = &'t Task>,
+    state: impl Fn(&Task) -> Option<TaskState>,
+) -> u32 {
     let mut newest: BTreeMap<u32, &Task> = BTreeMap::new();
     for task in tasks.filter(|task| task.desired <= DesiredState::Running) {
         let known = newest.entry(task.slot).or_insert(task);
@@ -231,10 +240,7 @@ pub(crate) fn ended_well<'t>(service: &Service, tasks: impl Iterator<Item = &'t 
             *known = task;
         }
     }
-    let is_done = |task: &&&Task| {
-        task.outcome.as_ref().is_some_and(|outcome| outcome.state == TaskState::Complete)
-            && is_same(service, task.revision)
-    };
+    let is_done = |task: &&&Task| state(task) == Some(TaskState::Complete) && is_same(service, task.revision);
     u32::try_from(newest.values().filter(is_done).count()).unwrap_or(u32::MAX)
 }
 

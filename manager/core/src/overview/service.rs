@@ -11,7 +11,7 @@ use swarm_model::{
 
 use super::slot::{Found, Judge, Verdict, Why};
 use super::view::{Remedy, ServiceSummary, SlotState, Subject, UnderWay};
-use crate::orchestrator::{Remark, ended_well};
+use crate::orchestrator::Remark;
 use crate::store::stack_of;
 use crate::views::{LeaderView, wording};
 
@@ -240,7 +240,7 @@ fn job(view: &LeaderView<'_>, service: &Service, counts: &Counts) -> String {
     if let Some(next) = next {
         return next.text();
     }
-    let done = ended_well(service, view.store.tasks_of_service(service.id).map(|task| &**task));
+    let done = view.completed(service);
     format!("{done} of {} done", counts.wanted)
 }
 

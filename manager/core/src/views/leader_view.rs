@@ -14,7 +14,7 @@ use swarm_model::{
 
 use crate::observed::ObservedState;
 use crate::observed::raft_membership::RaftStatus;
-use crate::orchestrator::ended_well;
+use crate::orchestrator::completed_slots;
 use crate::placement::PlanState;
 use crate::store::Store;
 use crate::views::{
@@ -91,11 +91,7 @@ impl LeaderView<'_> {
             service: service.clone(),
             running: self.observed.serving.running(service.id),
             desired: self.plan.slots_wanted(service, self.store, self.observed),
-            completed: service
-                .spec
-                .mode
-                .is_job()
-                .then(|| ended_well(service, self.store.tasks_of_service(service.id).map(|task| &**task))),
+            completed: service.spec.mode.is_job().then(|| self.completed(service)),
             remarks: self.plan.remarks(service.id).to_vec(),
             together: self.together(service).unwrap_or_default(),
             data: self.data(service),
@@ -104,6 +100,15 @@ impl LeaderView<'_> {
                 EndpointMode::Dnsrr => Vec::new(),
             },
         }
+    }
+
+    /// Completed slots of a job. Like the view of a task, this includes ends that are reported and not yet committed.
+    pub fn completed(&self, service: &Service) -> u32 {
+        let state = |task: &Task| match &task.outcome {
+            Some(outcome) => Some(outcome.state),
+            None => self.observed.tasks.state(task.id),
+        };
+        completed_slots(service, self.store.tasks_of_service(service.id).map(|task| &**task), state)
     }
 
     fn data(&self, service: &Service) -> BTreeMap<u32, DataOwner> {
