@@ -143,6 +143,11 @@ impl<'a> Watching<'a> {
         }
     }
 
+    /// See [`Picture::unhealthy`].
+    pub fn unhealthy(&self) -> Option<String> {
+        self.pictures.iter().find_map(Picture::unhealthy)
+    }
+
     async fn watch(&mut self, number: usize) -> Result<()> {
         let service_id = self.pictures[number].service.id.clone();
         let request = v1::WatchRequest { services: true, tasks: true, nodes: false, service_id };

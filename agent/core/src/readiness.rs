@@ -85,6 +85,12 @@ pub struct Readiness {
     /// Why it is to end although it is wanted.
     given_up: Option<String>,
     results: Vec<Arc<CheckResult>>,
+    /// Failed checks set `unhealthy` instead of `given_up`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    keep_unhealthy: bool,
+    /// Why a container that keeps running is unhealthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unhealthy: Option<String>,
     /// Of the time that it has for its start, what this process has seen pass.
     #[serde(skip)]
     spent: Duration,
@@ -113,6 +119,8 @@ impl Readiness {
             failures: 0,
             given_up: None,
             results: Vec::new(),
+            keep_unhealthy: spec.keep_unhealthy,
+            unhealthy: None,
             spent: Duration::ZERO,
             excused: false,
         })
@@ -142,6 +150,7 @@ impl Readiness {
     pub(crate) fn health(&self) -> Option<HealthState> {
         self.check.as_ref()?;
         Some(match (self.ready_since, &self.given_up) {
+            _ if self.unhealthy.is_some() => HealthState::Unhealthy,
             (None, _) => HealthState::Starting,
             (Some(_), None) => HealthState::Healthy,
             (Some(_), Some(_)) => HealthState::Unhealthy,
@@ -151,7 +160,7 @@ impl Readiness {
     /// What there is to say about it, in a line.
     pub(crate) fn message(&self) -> String {
         let failure = || self.results.last().filter(|last| !last.passed).map(|last| last.reason());
-        match (&self.given_up, &self.check) {
+        match (self.given_up.as_ref().or(self.unhealthy.as_ref()), &self.check) {
             (Some(reason), _) => reason.clone(),
             (None, _) if self.awaits_hook => "its post-start hook runs".to_owned(),
             (None, Some(check)) if self.failures > 0 => {
@@ -181,7 +190,10 @@ impl Readiness {
 
     /// What its failures come to: worth a write to disk when it changes.
     pub(crate) fn verdict(&self) -> (u32, bool) {
-        (self.failures, self.given_up.is_some())
+        // A container that keeps running may fail for days.
+        let retries = self.check.as_ref().map_or(0, |check| check.retries);
+        let failures = if self.keep_unhealthy { self.failures.min(retries) } else { self.failures };
+        (failures, self.given_up.is_some() || self.unhealthy.is_some())
     }
 
     /// Whether a failure that may not be its own is left out. The next one counts in any case.
@@ -194,17 +206,20 @@ impl Readiness {
         self.excused = false;
         let Some(check) = &self.check else { return };
         if result.passed {
-            (self.failures, self.given_up) = (0, None);
+            (self.failures, self.given_up, self.unhealthy) = (0, None, None);
         } else if self.ready_since.is_some() {
             self.failures = self.failures.saturating_add(1);
-            if self.failures >= check.retries {
+            if self.failures >= check.retries && self.keep_unhealthy {
+                self.unhealthy = Some(format!("health check failed: {}", result.reason()));
+            } else if self.failures >= check.retries {
                 self.given_up = Some(format!("unhealthy: {}", result.reason()));
             }
         } else {
             self.spent += result.took;
             let time = check.time_to_start();
             if self.spent >= time {
-                self.given_up = Some(format!("not healthy within {time:?}: {}", result.reason()));
+                let verdict = if self.keep_unhealthy { &mut self.unhealthy } else { &mut self.given_up };
+                *verdict = Some(format!("not healthy within {time:?}: {}", result.reason()));
             }
         }
         if self.results.len() == RESULTS_LIMIT {
@@ -321,6 +336,25 @@ mod tests {
         assert!((100..=105).contains(&now.as_secs()), "{now:?}");
         assert_eq!(readiness.message(), "not healthy within 100s: refused");
         assert_eq!(readiness.health(), Some(HealthState::Starting));
+    }
+
+    #[test]
+    fn keep_unhealthy_reports_failures_and_never_gives_up() {
+        let mut readiness = Readiness { keep_unhealthy: true, ..readiness(check()) };
+        for (is_ready, reason) in
+            [(false, "not healthy within 90s: refused"), (true, "health check failed: refused")]
+        {
+            for _ in 0..200 {
+                readiness.note(tried(false, Duration::ZERO));
+                readiness.pause();
+                assert_eq!(readiness.given_up(), None);
+            }
+            assert_eq!(readiness.ready_since().is_some(), is_ready);
+            assert_eq!((readiness.health(), &*readiness.message()), (Some(HealthState::Unhealthy), reason));
+            readiness.note(tried(true, Duration::ZERO));
+            readiness.set_ready(Timestamp::ZERO);
+            assert_eq!((readiness.health(), &*readiness.message()), (Some(HealthState::Healthy), ""));
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub(crate) mod volumes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{CopyMoment, Departure, NodeId, Timestamp, Volume};
+use swarm_model::{CopyMoment, Departure, DesiredState, NodeId, Task, TaskState, Timestamp, Volume};
 
 use crate::store::Store;
 use facts::NodeFacts;
@@ -63,4 +63,21 @@ impl ObservedState {
         let copies = volume.kept_copies().filter(|(node, _)| self.fleet.session(*node).is_some());
         copies.filter_map(|(node, id)| Some((self.volumes.copy_moment(volume, node, id)?, node))).max()
     }
+}
+
+impl ObservedState {
+    /// Whether the task is wanted, starts and is not healthy yet, and no time limit will stop it.
+    pub fn is_kept_starting(&self, task: &Task, store: &Store) -> bool {
+        self.tasks.state(task.id) == Some(TaskState::Starting)
+            && task.outcome.is_none()
+            && task.desired == DesiredState::Running
+            && task.node.is_some_and(|node| self.fleet.may_serve(node))
+            && keeps_unhealthy(task, store)
+    }
+}
+
+/// Whether the task keeps running when its health check fails.
+pub(crate) fn keeps_unhealthy(task: &Task, store: &Store) -> bool {
+    let spec = store.service_record(task.service).and_then(|record| record.service.task_spec(task.revision));
+    spec.is_some_and(|spec| spec.container.keep_unhealthy)
 }

@@ -72,7 +72,7 @@ pub enum HealthState {
     /// Not healthy yet.
     Starting,
     Healthy,
-    /// It was healthy, and has failed too often since. It is about to be replaced.
+    /// Too many checks failed. The task is replaced unless [`crate::ContainerSpec::keep_unhealthy`] is set.
     Unhealthy,
 }
 

@@ -68,6 +68,7 @@ impl ContainerSpec {
             stop_signal: _,
             stop_grace_period: _,
             health,
+            keep_unhealthy: _,
             post_start,
             pre_stop,
             // A setuid program gains no capability beyond the container's bounding set.

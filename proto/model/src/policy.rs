@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Outcome;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartCondition {
     Any,
@@ -21,6 +23,17 @@ pub struct RestartPolicy {
     pub max_attempts: u64,
     /// Zero counts all attempts since the spec changed.
     pub window: Duration,
+    /// After a run of this length the back-off starts again at `delay`, and exit code 0 does not count as a failure.
+    /// `None`: only after 10 minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backoff_reset: Option<Duration>,
+}
+
+impl RestartPolicy {
+    /// Whether the task that ended this way ran for [`Self::backoff_reset`].
+    pub fn resets_backoff(&self, end: &Outcome) -> bool {
+        self.backoff_reset.zip(end.ran_since).is_some_and(|(limit, since)| end.at.since(since) >= limit)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +72,7 @@ impl Default for RestartPolicy {
             delay: Duration::from_secs(5),
             max_attempts: 0,
             window: Duration::ZERO,
+            backoff_reset: None,
         }
     }
 }

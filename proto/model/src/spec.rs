@@ -134,6 +134,10 @@ pub struct ContainerSpec {
     /// It has its own loopback, and nothing else.
     #[serde(skip_serializing_if = "is_default")]
     pub no_network: bool,
+    /// A failing health check is reported and never stops the container. While its service has no running task, peers on its
+    /// networks reach it before it is healthy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub keep_unhealthy: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

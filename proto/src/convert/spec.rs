@@ -158,7 +158,7 @@ same_fields! {
         cap_add, cap_drop, sysctls, ulimits, stop_signal, stop_grace_period, health, post_start, pre_stop, privileged,
         devices, host_network, host_pid, private_users, new_privileges, seccomp_unconfined, shm_bytes, dns, dns_search, dns_options,
         oom_score_adj, cpu_shares, cpuset_cpus, cpuset_mems, memory_swap_bytes, blkio_weight, open_stdin, files,
-        generic_resources, named_devices, networks, network_of, chosen_addresses, no_network
+        generic_resources, named_devices, networks, network_of, chosen_addresses, no_network, keep_unhealthy
     }
     Ulimit { name, soft, hard }
     Device { path_on_host, path_in_container, permissions }
@@ -288,6 +288,7 @@ fn restart_policy(policy: wire::RestartPolicy) -> Result<model::RestartPolicy, C
         delay: policy.delay_micros.map_or(defaults.delay, Duration::from_micros),
         max_attempts: policy.max_attempts,
         window: Duration::from_micros(policy.window_micros),
+        backoff_reset: Some(Duration::from_micros(policy.backoff_reset_micros)).filter(|it| !it.is_zero()),
     })
 }
 
@@ -304,6 +305,7 @@ impl From<&model::RestartPolicy> for wire::RestartPolicy {
             delay_micros: Some(micros(policy.delay)),
             max_attempts: policy.max_attempts,
             window_micros: micros(policy.window),
+            backoff_reset_micros: policy.backoff_reset.map_or(0, micros),
         }
     }
 }

@@ -12,6 +12,7 @@ mod pre_start;
 mod reference_page;
 mod service;
 mod shared_objects;
+mod single_container;
 mod x_swarm;
 
 pub use build::Build;

@@ -117,6 +117,8 @@ static DEFINITIONS: &[Definition] = &[
         |spec, key| container(spec).labels.remove(key).is_some()),
     switch("init", "Run a minimal init as process 1 of the container",
         |spec, text| { container(spec).init = parse::switch(text)?; Ok(()) }),
+    switch("keep-unhealthy", "Report a failing health check instead of replacing the task",
+        |spec, text| { container(spec).keep_unhealthy = parse::switch(text)?; Ok(()) }),
     switch("tty", "Give the command a terminal, for swarmctl attach",
         |spec, text| { container(spec).tty = parse::switch(text)?; Ok(()) }).short('t'),
     value("stop-signal", "SIGNAL", "Signal that asks the container to stop",

@@ -82,6 +82,9 @@ pub struct TaskFlags {
     /// Time in which attempts are counted
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     restart_window: Option<Duration>,
+    /// Run time after which the restart delay is reset and exit code 0 is no failure, e.g. 10s [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    restart_backoff_reset: Option<Duration>,
     /// What becomes of a task whose node is lost [default: wait with a writable volume or bind mount, else replace]
     #[arg(long, value_enum)]
     on_node_loss: Option<OnNodeLoss>,
@@ -175,6 +178,7 @@ impl TaskFlags {
         set_some(&mut restart.delay_micros, self.restart_delay.map(micros));
         set(&mut restart.max_attempts, self.restart_max_attempts);
         set(&mut restart.window_micros, self.restart_window.map(micros));
+        set(&mut restart.backoff_reset_micros, self.restart_backoff_reset.map(micros));
     }
 
     fn apply_update(&self, policy: &mut v1::UpdatePolicy) {

@@ -191,6 +191,9 @@ impl Picture {
     }
 
     pub fn verdict(&self, goal: Goal, now: Instant) -> Verdict {
+        if let Some(reason) = self.unhealthy().filter(|_| goal != Goal::Removed) {
+            return Verdict::Failed(reason);
+        }
         match goal {
             Goal::Removed if self.removed && self.tasks.is_empty() => Verdict::Reached,
             Goal::Removed => Verdict::Going,
@@ -248,6 +251,20 @@ impl Picture {
             (looping || for_good)
                 .then(|| format!("{}.{} ended {times}, last: {why}", task.service_name, task.slot))
         })
+    }
+
+    /// A new task that did not become healthy in time and keeps running, so that nothing else would end the wait.
+    pub fn unhealthy(&self) -> Option<String> {
+        let is_unhealthy = |task: &&v1::Task| {
+            let health = task.status.as_ref().map(v1::TaskStatus::health);
+            wanted(task)
+                && state(task) == v1::TaskState::Starting
+                && health == Some(v1::HealthState::Unhealthy)
+        };
+        // The update that is being followed is about to replace tasks of earlier revisions.
+        let mut current = self.tasks.values().filter(|task| task.revision == self.service.revision);
+        let task = current.find(is_unhealthy)?;
+        Some(format!("{}.{} is unhealthy and keeps running: {}", task.service_name, task.slot, reason(task)))
     }
 
     /// Nothing moves, and every slot that is missing waits for a node.

@@ -30,6 +30,7 @@ mod registries;
 mod run;
 mod secrets;
 mod sidecars;
+mod single_container;
 mod status;
 mod ui;
 mod up;

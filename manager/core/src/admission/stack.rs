@@ -29,6 +29,9 @@ const MAX_STACKS: usize = 10_000;
 const MAX_SERVICES: usize = 500;
 const MAX_OTHERS: usize = 1_000;
 
+/// The state format of the options that `swarmctl up` sets by default for a service with one replica.
+const CONTAINER_DEFAULTS_FORMAT: u32 = 13;
+
 /// What a stack is to be. The specs are valid by themselves.
 #[derive(Debug, Clone)]
 pub struct StackSpec {
@@ -66,7 +69,10 @@ impl Command for DeployStack {
             let limit = MAX_STACKS as u64;
             return Err(ApiError::TooLarge { what: "the number of stacks", size: limit + 1, limit });
         }
-        let StackSpec { name, services, networks, volumes, files } = spec;
+        let StackSpec { name, mut services, networks, volumes, files } = spec;
+        if admission.store.cluster().is_some_and(|cluster| cluster.format < CONTAINER_DEFAULTS_FORMAT) {
+            services.iter_mut().for_each(drop_container_defaults);
+        }
         let mut trial = Trial::new(admission, name);
         trial.remove_services(&services, |name| keep_removed || keep.iter().any(|kept| kept == name))?;
         let networks = trial.networks(networks)?;
@@ -76,6 +82,14 @@ impl Command for DeployStack {
         let services = trial.services(services, &files)?;
         let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
         trial.end(Ending { dry_run, keep_failed, ..Ending::of(revision) })
+    }
+}
+
+/// While older nodes remain, a stack is deployed as the older version would deploy it instead of being refused.
+fn drop_container_defaults(spec: &mut ServiceSpec) {
+    spec.task.container.keep_unhealthy = false;
+    if spec.task.restart.backoff_reset.take().is_some() {
+        spec.task.restart.delay = swarm_model::RestartPolicy::default().delay;
     }
 }
 

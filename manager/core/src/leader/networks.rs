@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_model::{NodeId, Service, Task, Timestamp};
+use swarm_model::{MAX_BACKENDS, NodeId, Service, Task, Timestamp};
 
 use super::Leader;
 use crate::dispatcher::NETWORKS_FORMAT;
@@ -30,15 +30,21 @@ impl Leader {
     }
 
     pub(super) fn flush_networks(&mut self, store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
-        let (serving, mesh) = (&self.observed.serving, &self.mesh);
+        let (observed, mesh) = (&self.observed, &self.mesh);
         self.networks.flush(
             now,
             store,
             &|network, service| {
-                let tasks = store.tasks_of_service(service).filter(|task| serving.contains(task.id));
+                let tasks = store.tasks_of_service(service).filter(|task| observed.serving.contains(task.id));
                 let backends = tasks.filter_map(|task| Some((task.address?, *task.networks.get(&network)?)));
                 let offered = mesh.offered(backends.collect(), |(own, _)| *own);
-                offered.into_iter().map(|(_, address)| address).collect()
+                if !offered.is_empty() {
+                    return offered.into_iter().map(|(_, address)| address).collect();
+                }
+                // Members of a cluster often become healthy only after they have reached each other.
+                let starting =
+                    store.tasks_of_service(service).filter(|task| observed.is_kept_starting(task, store));
+                starting.filter_map(|task| task.networks.get(&network).copied()).take(MAX_BACKENDS).collect()
             },
             effects,
         );

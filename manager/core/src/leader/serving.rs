@@ -4,6 +4,7 @@
 use swarm_model::{DesiredState, NodeId, NodeState, TaskId, TaskState};
 
 use super::Leader;
+use crate::observed::keeps_unhealthy;
 use crate::store::Store;
 use crate::watch::Watch;
 
@@ -52,6 +53,9 @@ impl Leader {
         if let Some(task) = store.task(id).filter(|_| changed) {
             self.note_in_networks(task);
             self.wake_waiting(task.service, store);
+        } else if let Some(task) = store.task(id).filter(|task| keeps_unhealthy(task, store)) {
+            // Peers may reach it before it serves.
+            self.note_in_networks(task);
         }
     }
 }

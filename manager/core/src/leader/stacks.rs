@@ -26,6 +26,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(10 * 60);
 /// A new service whose tasks end so often in a row is broken: with the usual delays that shows after 75 s.
 const MAX_RESTARTS: u32 = 4;
+/// The same for a policy with a back-off reset, whose delays start at 100 ms: that shows after 51 s. Applications often
+/// crash until their database is up.
+const MAX_FAST_RESTARTS: u32 = 9;
 
 /// What is to be done about a stack.
 pub(crate) enum StackStep {
@@ -215,7 +218,8 @@ impl Leader {
                     let works = self.observed.tasks.state(task.id) == Some(TaskState::Running);
                     let is_late = task.desired == DesiredState::Running && is_overdue(task.desired_since);
                     is_done = false;
-                    is_stuck |= is_late && !(works && service.spec.mode.is_job());
+                    let is_kept = self.observed.is_kept_starting(task, store);
+                    is_stuck |= is_late && !is_kept && !(works && service.spec.mode.is_job());
                 }
                 Progress::Failed(reason) => return Progress::Failed(format!("slot {slot}: {reason}")),
             }
@@ -243,6 +247,8 @@ impl Leader {
         let Some(outcome) = &task.outcome else {
             let observed = self.observed.tasks.get(task.id);
             let runs = observed.filter(|observed| observed.status.state == TaskState::Running);
+            let max_restarts =
+                service.spec.task.restart.backoff_reset.map_or(MAX_RESTARTS, |_| MAX_FAST_RESTARTS);
             return match runs {
                 // A long one does not hold the deployment open: what fails hours later is no fault of it.
                 Some(runs) if service.spec.mode.is_job() && now.since(runs.since) < DEADLINE => {
@@ -250,7 +256,7 @@ impl Leader {
                 }
                 Some(_) if service.spec.mode.is_job() => Progress::Done,
                 Some(runs) if runs.since + service.spec.update.monitor <= now => Progress::Done,
-                None if task.restarts >= MAX_RESTARTS && self.has_reported(task) => {
+                None if task.restarts >= max_restarts && self.has_reported(task) => {
                     let ended =
                         store.tasks_of_slot(service.id, task.slot).filter_map(|it| it.outcome.as_ref());
                     let last = ended.max_by_key(|outcome| outcome.at).map(reason);

@@ -16,6 +16,8 @@ pub(crate) struct Observed {
     pub since: Timestamp,
     /// When it began to run: as its agent says, else when this leader first saw it.
     pub running_since: Option<Timestamp>,
+    /// When its health state last changed, by the leader's clock.
+    pub health_since: Timestamp,
 }
 
 /// What a report changed.
@@ -57,13 +59,16 @@ impl Observations {
         let running_since = ran.or(runs.then_some(Duration::ZERO)).map(|ran| now - ran);
         let since = running_since.filter(|_| runs).unwrap_or(now);
         let Some(known) = self.tasks.get_mut(&task) else {
-            self.tasks.insert(task, Observed { status, since, running_since });
+            self.tasks.insert(task, Observed { status, since, running_since, health_since: now });
             return Seen::Rose;
         };
         if status.state < known.status.state || status == known.status || known.status.state.is_final() {
             return Seen::Stale;
         }
         let rose = status.state > known.status.state;
+        if status.health != known.status.health {
+            known.health_since = now;
+        }
         known.status = status;
         if !rose {
             return Seen::Detail;

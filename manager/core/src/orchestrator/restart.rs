@@ -113,13 +113,18 @@ fn after_own_end(
     if !wanted {
         return Verdict::Ended;
     }
-    let healthy = outcome.ran_since.is_some_and(|since| outcome.at.since(since) >= HEALTHY);
+    let healthy = outcome.ran_since.is_some_and(|since| outcome.at.since(since) >= HEALTHY)
+        || (outcome.state == TaskState::Complete && policy.resets_backoff(outcome));
     let made = restarts_made(policy, attempts, restarts);
     if policy.max_attempts > 0 && made >= policy.max_attempts {
         return Verdict::Exhausted { restarts: made };
     }
     let before = if healthy { 0 } else { restarts };
-    let not_before = outcome.at + delay(policy.delay, before, last.id);
+    // A crash after a long run shortens the delay but still counts, so that `status` reports repeated crashes.
+    let ends = attempts.iter().rev().filter_map(Attempt::own_end);
+    let since_reset = (0..before).zip(ends).find(|(_, end)| policy.resets_backoff(end));
+    let doublings = since_reset.map_or(before, |(count, _)| count);
+    let not_before = outcome.at + delay(policy.delay, doublings, last.id);
     Verdict::Restart { restarts: before.saturating_add(1), not_before: Some(not_before) }
 }
 

@@ -133,6 +133,7 @@ impl Problems {
             Why::Awaits { other, .. } => view.store.service_called(other).is_none(),
             Why::OutOfMemory { .. }
             | Why::Failed(_)
+            | Why::Unhealthy(_)
             | Why::Refused { .. }
             | Why::NoPlace(_)
             | Why::NodeDown

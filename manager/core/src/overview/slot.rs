@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    DesiredState, NodeId, NodeState, Outcome, RestartCondition, Service, Task, TaskState, Timestamp,
-    UpdateState, legacy_text,
+    DesiredState, HealthState, NodeId, NodeState, Outcome, RestartCondition, Service, Task, TaskState,
+    Timestamp, UpdateState, legacy_text,
 };
 
 use super::view::SlotState;
@@ -29,6 +29,8 @@ pub(super) enum Why {
     },
     /// It ended though it was to run on.
     Failed(String),
+    /// Its health check fails, and it keeps running.
+    Unhealthy(String),
     /// Its node could not prepare it.
     Refused {
         reason: String,
@@ -128,6 +130,9 @@ impl<'a> Judge<'a> {
     }
 
     fn serving(&mut self, task: &Task, tasks: &[&Arc<Task>]) -> Verdict {
+        if let Some(found) = self.unhealthy(task) {
+            return (SlotState::Bad, Some(found));
+        }
         if task.restarts < 2 && self.updated.is_none() {
             return (SlotState::Runs, None);
         }
@@ -152,6 +157,15 @@ impl<'a> Judge<'a> {
             Some(true) => SlotState::Watched,
         };
         (state, None)
+    }
+
+    /// Only a task that nothing replaces is reported. Any other one is reported when it has been stopped.
+    fn unhealthy(&self, task: &Task) -> Option<Found> {
+        self.service.task_spec(task.revision).filter(|spec| spec.container.keep_unhealthy)?;
+        let observed = self.view.observed.tasks.get(task.id)?;
+        let why = Why::Unhealthy(wording::brief(&observed.status.message));
+        (observed.status.health == Some(HealthState::Unhealthy))
+            .then(|| Found::new(why, observed.health_since))
     }
 
     /// `None`: no update goes on.
@@ -197,6 +211,7 @@ impl<'a> Judge<'a> {
                 reason: wording::brief(&end.reason),
                 denied_registry: legacy_text::denied_registry(&end.reason).map(str::to_owned),
             }),
+            TaskState::Complete if self.service.spec.task.restart.resets_backoff(end) => None,
             TaskState::Complete if runs_on && !self.service.spec.mode.is_job() => {
                 Some(Why::Failed("exit code 0".to_owned()))
             }
@@ -252,7 +267,7 @@ impl<'a> Judge<'a> {
             NodeState::Ready if !fleet.has_reported(node) => return (SlotState::Waits, None),
             NodeState::Ready => {}
         }
-        if let Some(found) = self.failure(tasks, task.revision) {
+        if let Some(found) = self.unhealthy(task).or_else(|| self.failure(tasks, task.revision)) {
             return (SlotState::Bad, Some(found));
         }
         if let Some(Remark::WaitsForOther { other, .. }) = self.remarks.get(&task.slot) {

@@ -43,6 +43,7 @@ impl Trouble {
                 format!("{who} {} killed{again}: out of memory ({limit}){end}", form("is", "are"))
             }
             Why::Failed(reason) => format!("{who} {}{again}: {reason}{end}", form("fails", "fail")),
+            Why::Unhealthy(reason) => format!("{who} {} running but unhealthy: {reason}", form("is", "are")),
             Why::Refused { reason, .. } => format!("{who} cannot start: {reason}{end}"),
             Why::NoPlace(reason) => format!("{who} {} not run: {}", form("does", "do"), reason.why),
             Why::NodeDown => format!("{who} {} with it", form("is missing", "are missing")),
@@ -61,6 +62,7 @@ impl Trouble {
         let comes_of_update = match &self.found.why {
             Why::OutOfMemory { .. }
             | Why::Failed(_)
+            | Why::Unhealthy(_)
             | Why::Refused { .. }
             | Why::Late(_)
             | Why::Paused(_) => true,
@@ -84,7 +86,7 @@ impl Trouble {
                 return commands.into_iter().map(Remedy::anywhere).chain([again]).collect();
             }
             Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
-            Why::Failed(_) | Why::NodeDown | Why::Late(_) => {}
+            Why::Failed(_) | Why::Unhealthy(_) | Why::NodeDown | Why::Late(_) => {}
         }
         let leads_nowhere = commands.is_empty() && self.found.why != Why::NodeDown;
         commands.extend(leads_nowhere.then(|| format!("swarmctl explain service {name}")));

@@ -31,6 +31,7 @@
 //! - 11: backups pause when data is given up; a volume is taken up where it is when its owner has nothing; tasks without data own none;
 //!   subnets that the cluster chooses hold no node.
 //! - 12: the PROXY protocol.
+//! - 13: unhealthy containers that keep running; the run time that resets the restart back-off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -292,7 +293,8 @@ structs! {
         #[since(8, "--network NAME")] networks,
         #[since(10, "--network service:NAME")] network_of,
         #[since(10, "--network ip=…")] chosen_addresses,
-        #[since(10, "--network none")] no_network
+        #[since(10, "--network none")] no_network,
+        #[since(13, "--keep-unhealthy")] keep_unhealthy
     }
     ChosenAddress { ipv4, ipv6 }
     Device { path_on_host, path_in_container, permissions }
@@ -303,7 +305,7 @@ structs! {
     Ulimit { name, soft, hard }
     Limits { cpu_nanos, memory_bytes, pids, #[since(3, "--limit-disk")] disk_bytes }
     Resources { cpu_nanos, memory_bytes }
-    RestartPolicy { condition, delay, max_attempts, window }
+    RestartPolicy { condition, delay, max_attempts, window, #[since(13, "--restart-backoff-reset")] backoff_reset }
     Placement {
         constraints, preferences, max_replicas_per_node, platforms,
         #[since(5, "--device by name")] devices

@@ -17,6 +17,7 @@ mod members;
 mod networks;
 mod overview;
 mod recovery;
+mod restarts;
 mod scheduler;
 mod sim;
 mod spread;

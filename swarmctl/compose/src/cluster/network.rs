@@ -108,7 +108,15 @@ pub fn is_loopback(address: &Node) -> bool {
         .is_some_and(|address: IpAddr| address.is_loopback())
 }
 
+/// Docker accepts any host name, e.g. `git.example:8929`. Only a valid DNS name also becomes a network alias.
+pub fn is_dns_name(hostname: &str) -> bool {
+    hostname.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
 pub fn publish(it: &mut Draft, node: &Node) -> Result<(), Error> {
+    if it.container().host_network {
+        return Ok(());
+    }
     let address: Option<IpAddr> = node.text_of("host_ip").parse().ok();
     match address {
         Some(address) if address.is_loopback() => return Ok(()),

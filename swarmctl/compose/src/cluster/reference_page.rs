@@ -26,6 +26,7 @@ What is different from one machine:
 - **Names.** Without `name:` at the top of a file, or `-p NAME`, an application is called like its directory. Such a stack belongs to the file and the machine that it was
   first deployed from: another one of that name is refused, so that no application gets the data of another. Where several people or machines deploy one, write `name:`.
 - **Images** with `build:` are built by the cluster, and steps that did not change cost nothing.
+- **A service with one replica** gets [the defaults of a Compose container](stacks.md#services-with-one-replica).
 - **A service without `restart:`** is started again if it fails, and not if it has done its work.
 - **If a service fails**, the whole application goes back to what ran before; with `--keep-failed` only that service does. A job of both
   versions that has ended well, or is at its first try, stays as it is. Where the newer version's failed, or it had none, the older one runs again: write migrations that can.
@@ -52,6 +53,8 @@ x-swarm:
     80/tcp: {traffic: local-only, proxy_protocol: v2}
   # Connections of one client go to the same task.
   session_affinity: client-ip
+  # Report a failing health check instead of replacing the task.
+  keep_unhealthy: true
 ```
 
 This page is written from the code (`swarmctl/compose/src/cluster`), by `RENEW=1 cargo test -p swarm-compose reference`.

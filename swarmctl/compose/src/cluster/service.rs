@@ -131,7 +131,7 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("secrets", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Secret, file)); Ok(()) }),
     // Its networks.
     but("host, bridge, none, service:NAME, and container:NAME of a service here, whose tasks it is beside then; anything else is refused", honoured("network_mode", network::mode)),
-    honoured("hostname", |it, node| { it.container().hostname = Some(text(node)); it.names.insert(text(node)); Ok(()) }),
+    honoured("hostname", |it, node| { it.container().hostname = Some(text(node)); it.names.extend(Some(text(node)).filter(|name| network::is_dns_name(name))); Ok(()) }),
     near("domainname", "it is part of the host name", |it, node| {
         let host = it.container().hostname.take().unwrap_or_else(|| it.name.clone());
         it.container().hostname = Some(format!("{host}.{}", text(node)));
@@ -153,6 +153,7 @@ pub static LINES: &[Line<Draft>] = &[
     nothing_to_do("expose"),
     but("a certain address is refused", near("ports.*.host_ip", "what is published for the machine itself alone is not published: services reach it by name", |_, node| Ok(network::is_loopback(node)))),
     honoured("ports", |it, node| node.list().iter().try_for_each(|port| network::publish(it, port))),
+    near("ports.*", "with the host's network, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
     but("host-gateway is refused: nodes differ", honoured("extra_hosts", |it, node| { it.container().hosts = network::hosts(node)?; Ok(()) })),
     honoured("dns", |it, node| { it.container().dns = texts(node); Ok(()) }),
     honoured("dns_search", |it, node| { it.container().dns_search = texts(node); Ok(()) }),
@@ -175,7 +176,7 @@ pub static LINES: &[Line<Draft>] = &[
         Ok(())
     }),
     values("deploy.update_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.member.spec.update.failure_action = action(node); Ok(()) }),
-    but("without `order`, a new task starts before the old one stops, unless it has data or host ports", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
+    but("without `order`, a new task starts before the old one stops, unless the service has data, host ports, or one replica and no published port", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
     values("deploy.rollback_config.failure_action", &["pause", "continue"], |it, node| { it.member.spec.rollback.failure_action = action(node); Ok(()) }),
     honoured("deploy.rollback_config", |it, node| update(&mut it.member.spec.rollback, node)),
     values("deploy.restart_policy.condition", &["any", "on-failure", "none"], |it, node| {

@@ -18,11 +18,21 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
                 one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
             }
-            _ => Err(node.error("is not known").advice("there are schedule, ports and session_affinity")),
+            "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
+            _ => Err(node
+                .error("is not known")
+                .advice("there are schedule, ports, session_affinity and keep_unhealthy")),
         };
         set.map_err(|error| error.within(key))?;
     }
     Ok(())
+}
+
+fn switch(node: &Node) -> Result<bool, Error> {
+    match node.value {
+        Value::Bool(value) => Ok(value),
+        _ => one_of(node, &[("true", true), ("false", false)]),
+    }
 }
 
 fn schedule(node: &Node) -> Result<Schedule, Error> {

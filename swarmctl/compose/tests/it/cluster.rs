@@ -302,7 +302,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports and session_affinity",
+        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports, session_affinity and keep_unhealthy",
     );
     check_refused(
         "x-swarm: {ports: {80/tcp: {}}}",
@@ -315,5 +315,46 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     check_refused(
         "mem_limit: 1k",
         "compose.yaml:2:3: services.web cannot be: limit-memory: is less than 4 MiB: change that part of it",
+    );
+}
+
+#[test]
+fn one_replica_gets_the_defaults_of_a_container_unless_the_file_says_otherwise() {
+    use swarm_model::UpdateOrder::{StartFirst, StopFirst};
+    let container = (true, 100, Some(10), Some(StopFirst));
+    for (service, expected) in [
+        ("init: true", container),
+        ("restart: always, deploy: {replicas: 1, resources: {limits: {memory: 1g}}}", container),
+        ("ports: ['80:80']", (true, 100, Some(10), None)),
+        ("x-swarm: {keep_unhealthy: false}", (false, 100, Some(10), Some(StopFirst))),
+        ("deploy: {update_config: {order: start-first}}", (false, 100, Some(10), Some(StartFirst))),
+        ("deploy: {restart_policy: {delay: 2s}}", (false, 2_000, None, Some(StopFirst))),
+        ("deploy: {replicas: 2}", (false, 5_000, None, None)),
+        ("deploy: {replicas: 2}, x-swarm: {keep_unhealthy: true}", (true, 5_000, None, None)),
+        ("deploy: {mode: global}", (false, 5_000, None, None)),
+    ] {
+        let spec = stack(service).unwrap().services["web"].spec.clone();
+        let restart = &spec.task.restart;
+        let reset = restart.backoff_reset.map(|time| time.as_secs());
+        let found = (spec.task.container.keep_unhealthy, restart.delay.as_millis(), reset, spec.update.order);
+        assert_eq!(found, expected, "{service}");
+    }
+}
+
+#[test]
+fn ports_are_discarded_with_a_note_on_the_host_network() {
+    let stack = stack("network_mode: host, ports: ['8080:8080']").unwrap();
+    assert_eq!(stack.services["web"].spec.ports, []);
+    assert!(stack.notes.iter().any(|note| note.text.contains("ports are discarded")), "{:?}", stack.notes);
+}
+
+#[test]
+fn a_hostname_that_is_no_dns_name_is_accepted_without_an_alias() {
+    check(
+        "hostname: 'git.example:8929'",
+        &[
+            ("/task/container/hostname", r#""git.example:8929""#),
+            ("/task/container/networks/app_default", r#"["web"]"#),
+        ],
     );
 }

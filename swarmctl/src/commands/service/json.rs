@@ -155,6 +155,8 @@ pub fn task_object(task: &v1::TaskSpec) -> Value {
             "Delay": nanos(restart.delay_micros.unwrap_or(0)),
             "MaxAttempts": restart.max_attempts,
             "Window": nanos(restart.window_micros),
+            "BackoffReset": nanos(restart.backoff_reset_micros),
+            "KeepUnhealthy": task.container.as_ref().is_some_and(|container| container.keep_unhealthy),
         },
         "Placement": {
             "Constraints": placement.constraints,

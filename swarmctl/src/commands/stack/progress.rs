@@ -90,7 +90,15 @@ async fn settle(
         }
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {
-            State::Deploying | State::RollingBack => {}
+            State::Deploying | State::RollingBack => {
+                if let Some(reason) = watching.unhealthy() {
+                    let what =
+                        format!("{name} is not healthy; the deployment continues if the health check passes");
+                    return Err(Failure::failed(what)
+                        .why(reason)
+                        .next(format!("swarmctl stack logs {name}")));
+                }
+            }
             State::Done => {
                 watching.finish();
                 return Ok(stack);

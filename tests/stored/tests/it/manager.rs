@@ -135,7 +135,7 @@ async fn stored_directory_starts_a_manager() {
         let credentials =
             Credentials::load_wrapped(&recording.path("manager/node.pem"), unwrap).unwrap().unwrap();
         let manager = Manager::open(config(&recording, DIRECTORY), &credentials, keyring).await.unwrap();
-        meaning::check(manager.engine()).await;
+        meaning::check(manager.engine(), recording.format).await;
 
         let image = manager.engine().query(GetImage("docker.io/library/app:1".to_owned())).await.unwrap();
         manager.stop().await;
@@ -151,7 +151,7 @@ async fn stored_backups_restore_a_cluster() {
         for (name, key) in [("plain.backup", None), ("locked.backup", Some(unlock_key(&recording)))] {
             let config = config(&recording, &format!("{name}.restored"));
             let (manager, _) = Manager::restore(config, read_backup(&recording, name, key)).await.unwrap();
-            meaning::check(manager.engine()).await;
+            meaning::check(manager.engine(), recording.format).await;
             manager.stop().await;
         }
     }

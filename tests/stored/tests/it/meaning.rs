@@ -19,7 +19,7 @@ const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-pub async fn check(engine: &Engine) {
+pub async fn check(engine: &Engine, format: u32) {
     check_cluster(engine).await;
     // Objects named "before-…" are in the checkpoint; those named "after-…" are in the log only.
     for (prefix, number) in [("before", 11), ("after", 12)] {
@@ -27,7 +27,8 @@ pub async fn check(engine: &Engine) {
         check_other_objects(engine, prefix, number).await;
         let service = engine.query(GetService(format!("{prefix}-options"))).await.unwrap().service;
         assert_eq!(service.revisions[&1].task.container.env, ["A=1"]);
-        check_service(&service.spec, prefix, number);
+        check_service(&service.spec, prefix, number, format);
+        assert_eq!(service.spec.task.container.keep_unhealthy, format >= 13);
         check_container(&service.spec.task.container);
         check_mounts(&service.spec.task.container, prefix);
     }
@@ -101,7 +102,7 @@ async fn check_other_objects(engine: &Engine, prefix: &str, number: u16) {
     assert!(service("removed").await.is_err());
 }
 
-fn check_service(spec: &ServiceSpec, prefix: &str, number: u16) {
+fn check_service(spec: &ServiceSpec, prefix: &str, number: u16, format: u32) {
     assert_eq!(
         (spec.mode, spec.on_node_loss),
         (ServiceMode::Replicated { replicas: 2 }, Some(OnNodeLoss::Wait))
@@ -141,7 +142,13 @@ fn check_service(spec: &ServiceSpec, prefix: &str, number: u16) {
     let condition = RestartCondition::OnFailure;
     assert_eq!(
         task.restart,
-        RestartPolicy { condition, delay: seconds(7), max_attempts: 4, window: seconds(90) }
+        RestartPolicy {
+            condition,
+            delay: seconds(7),
+            max_attempts: 4,
+            window: seconds(90),
+            backoff_reset: (format >= 13).then_some(seconds(16))
+        }
     );
     let constraints: Vec<String> = task.placement.constraints.iter().map(ToString::to_string).collect();
     assert_eq!(constraints.concat().replace(' ', ""), "node.labels.never==trueengine.labels.disk!=slow");

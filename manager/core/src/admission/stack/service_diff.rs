@@ -188,6 +188,7 @@ impl Fields {
         if let Some(health) = &it.health {
             self.health(health);
         }
+        self.debug("keep-unhealthy", &it.keep_unhealthy);
         self.debug("post-start", &it.post_start);
         self.debug("pre-stop", &it.pre_stop);
         self.debug("workdir", &it.workdir);
@@ -244,6 +245,7 @@ impl Fields {
         self.put("restart-delay", format!("{:?}", it.delay));
         self.debug("restart-max-attempts", &it.max_attempts);
         self.debug("restart-window", &it.window);
+        self.debug("restart-backoff-reset", &it.backoff_reset);
     }
 
     fn resources(&mut self, it: &Resources) {

@@ -1,0 +1,41 @@
+//! The restart back-off of a policy with `backoff_reset`.
+
+use std::time::Duration;
+
+use crate::lifecycle::create;
+use crate::sim::{World, specs};
+
+/// Ends the task after each run of `(seconds, exit code)`. Returns the successors' delays in whole seconds, and the last
+/// successor's count of restarts in a row.
+fn restarts(runs: &[(u64, i32)]) -> (Vec<u64>, u32) {
+    let mut world = World::with_agents(91, 1, 1);
+    let mut spec = specs::service("worker", 1);
+    spec.task.restart.delay = Duration::from_secs(1);
+    spec.task.restart.backoff_reset = Some(Duration::from_secs(10));
+    create(&mut world, &spec);
+    world.wait_running("worker", 1);
+    let mut delays = Vec::new();
+    for (seconds, exit_code) in runs {
+        world.run_for(Duration::from_secs(*seconds));
+        let task = world.running("worker").remove(0).task;
+        let agent = world.agents.iter_mut().find(|agent| Some(agent.node) == task.node);
+        agent.expect("the task has a node").end(task.id, *exit_code);
+        let is_replaced = |world: &mut World| world.running("worker").iter().any(|it| it.task.id != task.id);
+        world.run_until("the successor runs", is_replaced);
+        let ended = world.tasks("worker").into_iter().find(|it| it.task.id == task.id).expect("it is kept");
+        let start = world.running("worker")[0].task.not_before.expect("the successor was delayed");
+        delays.push(start.since(ended.status.at).as_secs());
+    }
+    (delays, world.running("worker")[0].task.restarts)
+}
+
+#[test]
+fn a_crash_after_a_long_run_resets_the_delay_and_still_counts() {
+    assert_eq!(restarts(&[(1, 1), (1, 1), (1, 1), (11, 1), (1, 1)]), (vec![1, 2, 4, 1, 2], 5));
+}
+
+#[test]
+fn exit_code_0_after_a_long_run_is_not_a_crash() {
+    assert_eq!(restarts(&[(11, 0), (11, 0), (11, 0)]), (vec![1, 1, 1], 1));
+    assert_eq!(restarts(&[(1, 0), (1, 0)]), (vec![1, 2], 2));
+}

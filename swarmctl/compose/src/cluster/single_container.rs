@@ -1,0 +1,35 @@
+//! Defaults that make a service with one replica behave like a Compose container. Explicit settings win.
+
+use std::time::Duration;
+
+use swarm_model::{ServiceMode, ServiceSpec, UpdateOrder};
+
+use crate::yaml_node::Node;
+
+/// Docker's first restart delay.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+/// Docker resets the restart delay after a run of this length.
+const BACKOFF_RESET: Duration = Duration::from_secs(10);
+
+/// `node` is the service in the Compose file, and `spec` has all of its keys applied.
+pub fn apply(node: &Node, spec: &mut ServiceSpec) {
+    if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
+        return;
+    }
+    let deploy = |key| node.get("deploy").and_then(|deploy| deploy.get(key));
+    let restart_policy = deploy("restart_policy");
+    if restart_policy.is_none() {
+        spec.task.restart.delay = RESTART_DELAY;
+        spec.task.restart.backoff_reset = Some(BACKOFF_RESET);
+    }
+    // Both Swarm policies rely on unhealthy tasks being stopped.
+    let is_swarm_service = restart_policy.is_some() || deploy("update_config").is_some();
+    if node.get("x-swarm").and_then(|ours| ours.get("keep_unhealthy")).is_none() {
+        spec.task.container.keep_unhealthy = !is_swarm_service;
+    }
+    // A scheduler or queue worker must not run twice. A published port needs the overlap to keep answering.
+    if spec.ports.is_empty() && spec.carrier().is_none() {
+        spec.update.order.get_or_insert(UpdateOrder::StopFirst);
+        spec.rollback.order.get_or_insert(UpdateOrder::StopFirst);
+    }
+}

@@ -1,0 +1,96 @@
+//! A Compose service with one replica behaves like a Compose container: health checks, updates and restarts.
+
+use std::fs;
+
+use swarm_tests::e2e::{Cluster, Output, busybox_image, eventually};
+
+fn cluster() -> Cluster {
+    let cluster = Cluster::start(2);
+    let image = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    cluster
+}
+
+/// Deploys the stack `app`. Every service runs busybox under an init process.
+fn up(cluster: &Cluster, services: &[(&str, &str)]) -> Output {
+    let lines =
+        services.iter().map(|(name, keys)| format!("  {name}: {{image: 'busybox:1', init: true, {keys}}}\n"));
+    let path = cluster.directory().join("compose.yaml");
+    fs::write(&path, format!("name: app\nservices:\n{}", lines.collect::<String>()))
+        .expect("the file is written");
+    cluster.ctl(&["up", "-f", &path.display().to_string()])
+}
+
+fn up_ok(cluster: &Cluster, services: &[(&str, &str)]) {
+    let output = up(cluster, services);
+    assert_eq!(output.code, 0, "{output:?}");
+}
+
+fn wait_for_status(cluster: &Cluster, code: i32, text: &str) {
+    eventually("status has the expected result", || {
+        let status = cluster.ctl(&["status"]);
+        if status.code == code && status.stdout.contains(text) { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+}
+
+const SERVER: &str =
+    "command: [sh, -c, 'mkdir -p /site; echo ok > /site/index.html; exec httpd -f -h /site']";
+
+#[test]
+fn an_unhealthy_container_is_reported_and_keeps_serving() {
+    let cluster = cluster();
+    let web = format!("{SERVER}, healthcheck: {{test: 'test -e /well', interval: 200ms, retries: 2}}");
+    let first = up(&cluster, &[("web", &web), ("client", "command: sleep 1d")]);
+    assert!(
+        first.code == 1 && first.stderr.contains("app_web.1 is unhealthy and keeps running"),
+        "{first:?}"
+    );
+    let task = cluster.tasks("app_web").remove(0).id;
+    for _ in 0..2 {
+        wait_for_status(&cluster, 1, "running but unhealthy");
+        eventually("a peer reaches the unhealthy container", || {
+            let page = cluster.ctl(&["exec", "app_client", "busybox", "wget", "-qO-", "http://web/"]);
+            if page.stdout == "ok\n" { Ok(()) } else { Err(format!("{page:?}")) }
+        });
+        cluster.ctl_ok(&["exec", &task, "touch", "/well"]);
+        wait_for_status(&cluster, 0, "");
+        cluster.wait_running("app_web", 1);
+        cluster.ctl_ok(&["exec", &task, "busybox", "rm", "/well"]);
+    }
+    let tasks: Vec<String> = cluster.tasks("app_web").into_iter().map(|task| task.id).collect();
+    assert_eq!(tasks, [task]);
+    cluster.finish();
+}
+
+#[test]
+fn health_checks_reach_peers_and_their_own_service_before_they_are_healthy() {
+    let cluster = cluster();
+    let asks = |name: &str| {
+        format!(
+            "{SERVER}, healthcheck: {{test: 'wget -qO- http://{name}/', interval: 2s, timeout: 2s, retries: 15}}"
+        )
+    };
+    up_ok(&cluster, &[("a", &asks("b")), ("b", &asks("a")), ("own", &asks("own"))]);
+    cluster.finish();
+}
+
+#[test]
+fn a_singleton_stops_before_its_successor_starts() {
+    let cluster = cluster();
+    let witness = "command: [busybox, httpd, -f, -vv, -h, /]";
+    for version in [1, 2] {
+        let script = format!(
+            "say() {{ wget -qO- http://witness/$${{1}}{version} 2>&1 | grep -q 404; }}; \
+             trap ''sleep 1; say stop; exit'' TERM; until say start; do sleep 0.1; done; while :; do sleep 0.1; done"
+        );
+        let bot = format!("depends_on: [witness], command: [sh, -c, '{script}']");
+        up_ok(&cluster, &[("witness", witness), ("bot", &bot)]);
+    }
+    eventually("the witness saw no overlap", || {
+        let logs = cluster.ctl(&["service", "logs", "--raw", "app_witness"]);
+        let text = logs.stdout + &logs.stderr;
+        let seen: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once("url:/")?.1)).collect();
+        if seen == ["start1", "stop1", "start2"] { Ok(()) } else { Err(text.clone()) }
+    });
+    cluster.finish();
+}
