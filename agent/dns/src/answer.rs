@@ -34,8 +34,9 @@ pub enum Reply {
     Nothing,
 }
 
-/// `question`: the message as it came.
-pub fn reply(zones: &[Arc<Zone>], question: &[u8]) -> Reply {
+/// `question`: the message as it came. A name that the caller's `stack` has is answered from that stack alone, even if
+/// no task is running behind it.
+pub fn reply(zones: &[Arc<Zone>], stack: Option<&str>, question: &[u8]) -> Reply {
     let Ok(question) = Message::from_vec(question) else { return Reply::Nothing };
     if question.metadata.message_type != MessageType::Query {
         return Reply::Nothing;
@@ -49,7 +50,8 @@ pub fn reply(zones: &[Arc<Zone>], question: &[u8]) -> Reply {
     if query.query_class() != DNSClass::IN {
         return Reply::Unknown(question);
     }
-    match records(zones, query) {
+    let own: Vec<_> = zones.iter().filter_map(|zone| zone.of_stack(stack?)).collect();
+    match records(&own, query).or_else(|| records(zones, query)) {
         Some(mut records) => {
             records.shuffle(&mut rand::rng());
             let mut answer = refusal(&question, ResponseCode::NoError);

@@ -1,5 +1,6 @@
 //! Questions that no network answers go to other name servers.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,6 +14,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use swarm_network::{datagrams_within, socket_within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::Names;
@@ -21,9 +23,14 @@ use crate::cache::LARGEST;
 
 /// Where name servers answer.
 pub const PORT: u16 = 53;
-/// As resolvers have it. All of them are asked within the 5 s after which an asker begins anew.
+/// The limit of glibc and musl.
 const MOST_SERVERS: usize = 3;
-const ANSWER_LIMIT: Duration = Duration::from_millis(1600);
+/// Time for each upstream server to answer. Docker's value; resolvers wait 5 s.
+const UPSTREAM_LIMIT: Duration = Duration::from_secs(4);
+/// After this time without an answer, the next server is queried too.
+const FALLBACK_DELAY: Duration = Duration::from_secs(1);
+/// Time for this node's own DNS server to answer.
+const LOCAL_LIMIT: Duration = Duration::from_millis(1600);
 /// Largest datagram that a name server sends, by what askers allow.
 const DATAGRAM_BYTES: usize = 4096;
 /// Where a node's name servers are: its own list, and that of the servers that its own loopback resolver asks.
@@ -96,7 +103,7 @@ fn listed(text: &str) -> impl Iterator<Item = IpAddr> {
 }
 
 impl Names {
-    /// Asks one server after the other; `None`: none has answered. The answer's number is the question's.
+    /// Asks the upstream servers; `None`: none has answered. The answer's number is the question's.
     pub(crate) async fn forward(
         &self,
         upstream: &Upstream,
@@ -110,26 +117,61 @@ impl Names {
             known.metadata.id = u16::from_be_bytes([number[0], number[1]]);
             return known.to_vec().ok();
         }
-        let mut last = None;
-        for server in upstream.servers() {
-            let exchange = async {
-                match transport {
-                    Transport::Udp => by_datagram(upstream, server, question).await,
-                    Transport::Tcp => by_stream(upstream, server, question).await,
-                }
-            };
-            let Ok(Ok((mut bytes, answer))) = timeout(ANSWER_LIMIT, exchange).await else { continue };
-            bytes[..2].copy_from_slice(number);
-            // Another one may know better.
-            if !matches!(answer.metadata.response_code, ResponseCode::ServFail | ResponseCode::Refused) {
-                if is_shared && bytes.len() <= LARGEST {
-                    self.cache.keep(question, &answer);
-                }
-                return Some(bytes);
-            }
-            last = Some(bytes);
+        let (mut bytes, answer) = ask_servers(upstream, question, transport).await?;
+        bytes[..2].copy_from_slice(number);
+        if is_shared && !is_failure(&answer) && bytes.len() <= LARGEST {
+            self.cache.keep(question, &answer);
         }
-        last
+        Some(bytes)
+    }
+}
+
+fn is_failure(answer: &Message) -> bool {
+    matches!(answer.metadata.response_code, ResponseCode::ServFail | ResponseCode::Refused)
+}
+
+/// Queries the servers in order, with overlap, so that a dead server does not use up the resolver's timeout. NXDOMAIN
+/// counts only once the earlier servers have failed: a slow private server may know a name that its fallback does not.
+async fn ask_servers(
+    upstream: &Upstream,
+    question: &[u8],
+    transport: Transport,
+) -> Option<(Vec<u8>, Message)> {
+    let mut servers = upstream.servers().into_iter().enumerate();
+    let (mut exchanges, mut waiting) = (JoinSet::new(), BTreeSet::new());
+    let (mut not_found, mut failure) = (None, None);
+    loop {
+        if let Some((rank, server)) = servers.next().filter(|_| not_found.is_none()) {
+            let (upstream, question) = (upstream.clone(), question.to_vec());
+            waiting.insert(rank);
+            exchanges.spawn(async move { (rank, exchange(&upstream, server, &question, transport).await) });
+        }
+        let Ok(finished) = timeout(FALLBACK_DELAY, exchanges.join_next()).await else { continue };
+        let Some(Ok((rank, result))) = finished else { return failure };
+        waiting.remove(&rank);
+        match result {
+            Ok(reply) if is_failure(&reply.1) => failure = Some(reply),
+            Ok(reply) if reply.1.metadata.response_code != ResponseCode::NXDomain => return Some(reply),
+            Ok(reply) if not_found.as_ref().is_none_or(|(other, _)| rank < *other) => {
+                not_found = Some((rank, reply));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        if let Some((_, reply)) = not_found.take_if(|(rank, _)| waiting.range(..*rank).next().is_none()) {
+            return Some(reply);
+        }
+    }
+}
+
+async fn exchange(
+    upstream: &Upstream,
+    server: SocketAddr,
+    question: &[u8],
+    transport: Transport,
+) -> io::Result<(Vec<u8>, Message)> {
+    match transport {
+        Transport::Udp => timeout(UPSTREAM_LIMIT, by_datagram(upstream, server, question)).await?,
+        Transport::Tcp => timeout(UPSTREAM_LIMIT, by_stream(upstream, server, question)).await?,
     }
 }
 
@@ -175,7 +217,7 @@ pub async fn look_up(netns: Arc<OwnedFd>, name: &str) -> io::Result<Vec<Ipv4Addr
     let question = question.to_vec().map_err(io::Error::other)?;
     let upstream = Upstream::Given { servers: Vec::new(), netns };
     let server = (Ipv4Addr::new(127, 0, 0, 11), PORT).into();
-    let (_, answer) = timeout(ANSWER_LIMIT, by_datagram(&upstream, server, &question)).await??;
+    let (_, answer) = timeout(LOCAL_LIMIT, by_datagram(&upstream, server, &question)).await??;
     let address = |record: &Record| match record.data {
         RData::A(A(address)) => Some(address),
         _ => None,

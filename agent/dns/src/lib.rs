@@ -9,6 +9,7 @@
 mod answer;
 mod cache;
 mod forward;
+mod search;
 mod server;
 mod zone;
 
@@ -21,6 +22,7 @@ use tokio::sync::Semaphore;
 
 use cache::Cache;
 pub use forward::{PORT, Upstream, look_up};
+pub use search::SearchDomains;
 pub use server::{Answering, Asker};
 use zone::Zone;
 

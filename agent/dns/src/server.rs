@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::answer::{Reply, Transport, encode, refusal, reply};
-use crate::{Names, Upstream};
+use crate::{Names, SearchDomains, Upstream};
 
 /// A question is a name of at most 255 bytes and some options.
 const QUESTION_BYTES: usize = 1024;
@@ -34,9 +34,13 @@ const ERROR_PAUSE: Duration = Duration::from_millis(10);
 pub struct Asker {
     /// The first that knows a name answers.
     pub networks: Vec<NetworkId>,
+    /// The task's stack. Its names take precedence on all networks.
+    pub stack: Option<String>,
     pub upstream: Upstream,
     /// Names without a dot may be somebody else's too. Not where the task's resolver appends domains to them first.
     pub forwards_short_names: bool,
+    /// Tried for the short names that are forwarded.
+    pub search: SearchDomains,
 }
 
 /// Answers a task for as long as it is kept. Whoever else has the sockets keeps the questions that come afterwards.
@@ -144,7 +148,7 @@ impl Desk {
 
     fn known(&self, question: &[u8], transport: Transport) -> Known {
         let zones = self.names.zones(&self.asker.networks);
-        match reply(&zones, question) {
+        match reply(&zones, self.asker.stack.as_deref(), question) {
             Reply::Nothing => Known::Nothing,
             Reply::Answer { question, answer } => {
                 encode(&answer, &question, transport).map_or(Known::Nothing, Known::Answer)
@@ -167,8 +171,9 @@ impl Desk {
     async fn forward(&self, message: &Message, question: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let permits = (self.forwarded.try_acquire(), self.names.forwarded.try_acquire());
         let has_few = FORWARDED_AT_ONCE - self.forwarded.available_permits() <= FORWARDED_ALWAYS;
+        let Asker { upstream, search, .. } = &self.asker;
         let answer = match permits.0.is_ok() && (has_few || permits.1.is_ok()) {
-            true => self.names.forward(&self.asker.upstream, question, transport).await,
+            true => self.names.search(upstream, search, message, question, transport).await,
             false => None,
         };
         drop(permits);

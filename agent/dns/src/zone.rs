@@ -1,10 +1,10 @@
 //! The names of one network.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use swarm_model::{NetworkTable, ServiceId, from_ipv6, in_ipv6};
+use swarm_model::{NetworkService, NetworkTable, ServiceId, from_ipv6, in_ipv6};
 
 /// Before a service's name: the addresses of its tasks instead of its own.
 const TASKS: &str = "tasks";
@@ -15,16 +15,41 @@ pub struct Zone {
     table: Arc<NetworkTable>,
     network: String,
     addresses: HashMap<String, Vec<Ipv4Addr>>,
-    /// By their names and aliases; of several that share one, the last.
+    /// By their names and aliases; of several that share one, the last in name order.
     services: HashMap<String, ServiceId>,
     /// By what containers call themselves: members of a cluster tell each other that.
     hosts: HashMap<String, Vec<Ipv4Addr>>,
     owners: HashMap<Ipv4Addr, String>,
+    /// For each stack, an index of only that stack's services and tasks.
+    stacks: HashMap<String, Arc<Zone>>,
+}
+
+/// The stacks that a service can belong to. The service `db` of the stack `shop` is named `shop_db` and has the alias
+/// `db`. A prefix test would not do: it cannot tell the stack `shop` from the stack `shop_test`.
+fn stacks_of(service: &NetworkService) -> impl Iterator<Item = &str> {
+    service.aliases.iter().filter_map(|alias| service.name.strip_suffix(alias.as_str())?.strip_suffix('_'))
 }
 
 impl Zone {
     pub fn new(table: &Arc<NetworkTable>) -> Self {
-        let (addresses, services, hosts, owners) = Default::default();
+        let mut members: HashMap<&str, BTreeSet<ServiceId>> = HashMap::new();
+        for (id, service) in &table.services {
+            for stack in stacks_of(service) {
+                members.entry(stack).or_default().insert(*id);
+            }
+        }
+        let index = |ids: &BTreeSet<ServiceId>| Arc::new(Self::index(table, |id| ids.contains(id)));
+        let stacks = members.iter().map(|(stack, ids)| ((*stack).to_owned(), index(ids))).collect();
+        Self { stacks, ..Self::index(table, |_| true) }
+    }
+
+    /// The part of this zone that belongs to `stack`.
+    pub fn of_stack(&self, stack: &str) -> Option<Arc<Self>> {
+        self.stacks.get(stack).cloned()
+    }
+
+    fn index(table: &Arc<NetworkTable>, includes: impl Fn(&ServiceId) -> bool) -> Self {
+        let (addresses, services, hosts, owners, stacks) = Default::default();
         let mut zone = Self {
             table: Arc::clone(table),
             network: table.name.to_lowercase(),
@@ -32,15 +57,18 @@ impl Zone {
             services,
             hosts,
             owners,
+            stacks,
         };
-        for (&address, endpoint) in &table.endpoints {
+        for (&address, endpoint) in table.endpoints.iter().filter(|(_, it)| includes(&it.service)) {
             zone.add(&endpoint.name, [address]);
             zone.owners.insert(address, endpoint.name.to_lowercase());
             if !["", "localhost"].contains(&&*endpoint.hostname) {
                 zone.hosts.entry(endpoint.hostname.to_lowercase()).or_default().push(address);
             }
         }
-        for (id, service) in &table.services {
+        let mut services: Vec<_> = table.services.iter().filter(|(id, _)| includes(id)).collect();
+        services.sort_by_key(|(_, service)| &service.name);
+        for (id, service) in services {
             let tasks = || service.backends.iter().copied();
             for name in service.aliases.iter().chain([&service.name]) {
                 match service.address {

@@ -53,7 +53,7 @@ fn question(name: &str, kind: RecordType) -> Message {
 fn check(name: &str, kind: RecordType, expect: &[&str]) {
     let zones = [Arc::new(Zone::new(&Arc::new(table())))];
     let asked = question(name, kind);
-    let found = match reply(&zones, &asked.to_vec().unwrap()) {
+    let found = match reply(&zones, None, &asked.to_vec().unwrap()) {
         Reply::Answer { answer, .. } => {
             assert_eq!(answer.metadata.id, asked.metadata.id);
             let mut found: Vec<_> = answer.answers.iter().map(|record| record.data.to_string()).collect();
@@ -108,7 +108,7 @@ fn where_there_are_ipv6_addresses_they_go_by_the_same_names() {
     let table = Arc::new(NetworkTable { ipv6_subnet: None, ..table() });
     let zones = [Arc::new(Zone::new(&table))];
     let asked = question("web.", RecordType::AAAA).to_vec().unwrap();
-    assert!(matches!(reply(&zones, &asked), Reply::Answer { answer, .. } if answer.answers.is_empty()));
+    assert!(matches!(reply(&zones, None, &asked), Reply::Answer { answer, .. } if answer.answers.is_empty()));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn what_does_not_fit_a_datagram_is_left_out_and_said() {
 #[test]
 fn noise_is_not_answered() {
     for noise in [&b""[..], b"x", &[0; 12], &[0xff; 40]] {
-        assert!(!matches!(reply(&[], noise), Reply::Unknown(_)), "{noise:?}");
+        assert!(!matches!(reply(&[], None, noise), Reply::Unknown(_)), "{noise:?}");
     }
 }
 
@@ -158,4 +158,66 @@ fn a_service_that_comes_to_a_network_is_found_where_its_tasks_are() {
     assert_eq!(found(web), Ipv4Addr::new(10, 128, 0, 2));
     assert_eq!(found(ServiceId::from_u128(9)), vip, "another service of that name is not taken for it");
     check("web", RecordType::SRV, &[]);
+}
+
+/// A network with the service `db` of each stack. Each service has one task, at the given last address byte.
+fn shared(stacks: &[(&str, u8)], edit: impl Fn(&mut NetworkTable)) -> Arc<Zone> {
+    let mut table = NetworkTable { endpoints: BTreeMap::new(), services: BTreeMap::new(), ..table() };
+    for &(stack, last) in stacks {
+        let (service, address) = (ServiceId::from_u128(last.into()), Ipv4Addr::new(10, 128, 0, last));
+        let endpoint =
+            Endpoint { node: 1, service, name: format!("{stack}_db.1"), hostname: "pg".to_owned() };
+        table.endpoints.insert(address, endpoint);
+        let row = NetworkService {
+            name: format!("{stack}_db"),
+            aliases: ["db".to_owned()].into(),
+            address: None,
+            backends: [address].into(),
+            affinity: swarm_model::SessionAffinity::None,
+        };
+        table.services.insert(service, row);
+    }
+    edit(&mut table);
+    Arc::new(Zone::new(&Arc::new(table)))
+}
+
+fn resolve(zones: &[Arc<Zone>], stack: Option<&str>, name: &str, kind: RecordType) -> Vec<String> {
+    let Reply::Answer { answer, .. } = reply(zones, stack, &question(name, kind).to_vec().unwrap()) else {
+        panic!("{name} is not answered locally");
+    };
+    let mut found: Vec<_> = answer.answers.iter().map(|record| record.data.to_string()).collect();
+    found.sort();
+    found
+}
+
+#[test]
+fn names_resolve_in_the_callers_stack_first() {
+    let zones = [shared(&[("shop", 1), ("shop_test", 2)], |_| {})];
+    for name in ["db.", "DB.app.", "tasks.db.", "pg."] {
+        assert_eq!(resolve(&zones, Some("shop"), name, RecordType::A), ["10.128.0.1"], "{name}");
+        assert_eq!(resolve(&zones, Some("shop_test"), name, RecordType::A), ["10.128.0.2"], "{name}");
+        for stack in [None, Some("proxy")] {
+            assert_eq!(resolve(&zones, stack, name, RecordType::A), ["10.128.0.1", "10.128.0.2"], "{name}");
+        }
+    }
+    assert_eq!(resolve(&zones, Some("shop"), "_80._tcp.db.", RecordType::SRV), ["0 0 80 shop_db.1.app"]);
+    assert_eq!(resolve(&zones, Some("shop"), "shop_test_db.", RecordType::A), ["10.128.0.2"]);
+}
+
+#[test]
+fn the_own_stack_wins_over_an_earlier_network() {
+    let zones = [shared(&[("test", 2)], |_| {}), shared(&[("live", 1)], |_| {})];
+    assert_eq!(resolve(&zones, Some("live"), "db.", RecordType::A), ["10.128.0.1"]);
+}
+
+#[test]
+fn an_own_service_without_tasks_does_not_fall_through_to_another_stack() {
+    let stop = |table: &mut NetworkTable| {
+        table.endpoints.remove(&Ipv4Addr::new(10, 128, 0, 1));
+        table.services.get_mut(&ServiceId::from_u128(1)).unwrap().backends.clear();
+    };
+    let zones = [shared(&[("live", 1), ("test", 2)], stop)];
+    for name in ["db.", "tasks.db."] {
+        assert_eq!(resolve(&zones, Some("live"), name, RecordType::A), [""; 0], "{name}");
+    }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use swarm_dns::{Answering, Asker, Names, Upstream};
+use swarm_dns::{Answering, Asker, Names, SearchDomains, Upstream};
 use swarm_model::{Endpoint, NetworkId, NetworkTable, ServiceId};
 use swarm_network::NameSockets;
 
@@ -55,12 +55,19 @@ impl Desk {
     }
 
     fn answer(&self, upstream: Upstream) -> Answering {
+        self.answer_with_search(upstream, "")
+    }
+
+    fn answer_with_search(&self, upstream: Upstream, resolv_conf: &str) -> Answering {
         let sockets = NameSockets {
             udp: self.sockets.udp.try_clone().unwrap(),
             tcp: self.sockets.tcp.try_clone().unwrap(),
         };
         let networks = vec![NetworkId::from_u128(1)];
-        self.names.answer(sockets, Asker { networks, upstream, forwards_short_names: false }).unwrap()
+        let search = SearchDomains::from_resolv_conf(resolv_conf);
+        let asker =
+            Asker { networks, stack: None, upstream, forwards_short_names: !resolv_conf.is_empty(), search };
+        self.names.answer(sockets, asker).unwrap()
     }
 }
 
@@ -146,4 +153,38 @@ async fn questions_wait_while_nobody_answers() {
     let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
     stream.read_exact(&mut answer).unwrap();
     assert_eq!(address(&Message::from_vec(&answer).unwrap()), "10.128.0.2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_name_is_asked_elsewhere_with_each_search_domain() {
+    let (elsewhere, desk) = (Desk::new(&["x", "files.corp.test", "web.corp.test"]), Desk::new(&["web"]));
+    let _other = elsewhere.answer(Upstream::Nobody);
+    let _answering = desk.answer_with_search(given(&[elsewhere.address]), "search other.test corp.test");
+    let answer = ask(desk.address, "files.");
+    let records: Vec<_> = answer.answers.iter().map(|it| format!("{} {}", it.name, it.data)).collect();
+    assert_eq!(records, ["files. files.corp.test.", "files.corp.test. 10.128.0.3"]);
+    assert_eq!(address(&ask(desk.address, "web.")), "10.128.0.2", "the network's own name wins");
+    assert_eq!(address(&ask(desk.address, "x.")), "10.128.0.2", "the bare name is tried last");
+    assert_eq!(ask(desk.address, "missing.").metadata.response_code, ResponseCode::NXDomain);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_is_asked_elsewhere_waits_for_a_slow_first_server() {
+    let (slow, fallback, desk) = (Desk::new(&["files.corp.test"]), Desk::new(&[]), Desk::new(&[]));
+    let _fallback = fallback.answer(Upstream::Nobody);
+    let _answering = desk.answer(given(&[slow.address, fallback.address]));
+    let asked = begin(desk.address, "files.corp.test.");
+    tokio::time::sleep(Duration::from_millis(2200)).await;
+    let _slow = slow.answer(Upstream::Nobody);
+    assert_eq!(address(&end(&asked)), "10.128.0.2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_is_asked_elsewhere_when_the_first_servers_are_silent() {
+    let (silent, fallback, desk) = (Desk::new(&[]), Desk::new(&["example.org"]), Desk::new(&[]));
+    let _fallback = fallback.answer(Upstream::Nobody);
+    let _answering = desk.answer(given(&[silent.address, silent.address, fallback.address]));
+    let asked = begin(desk.address, "example.org.");
+    asked.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    assert_eq!(address(&end(&asked)), "10.128.0.2");
 }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_agent_core::{Event, Networks};
-use swarm_dns::{Answering, Asker, Names, PORT, Upstream};
-use swarm_model::{Assignment, NetworkId, NetworkTable, SessionAffinity, TaskId};
+use swarm_dns::{Answering, Asker, Names, PORT, SearchDomains, Upstream};
+use swarm_model::{Assignment, NetworkId, NetworkTable, SessionAffinity, Stack, TaskId};
 use swarm_network::{NameSockets, NodeNetwork, Overlay};
 use swarm_runtime::Container;
 
 use super::{Local, answer_blocking, encryption, name};
-use crate::container::has_ndots;
+use crate::container::{has_ndots, resolv_conf};
 use crate::error_text::chain;
 
 /// As they are in the kernel, with their names.
@@ -151,10 +151,15 @@ fn join_all(
 ) -> Result<Vec<OwnedFd>, String> {
     let name = name(assignment);
     let (mut namespaces, mut is_internal) = (Vec::new(), true);
+    let mut tables = Vec::new();
     for (id, place) in &assignment.networks {
-        let table = programmed(node, network, *id)?;
+        tables.push((*id, place, programmed(node, network, *id)?));
+    }
+    // IDs are random, so names decide the order of interfaces and of DNS lookups.
+    tables.sort_by(|(.., left), (.., right)| left.name.cmp(&right.name));
+    for (_, place, table) in &tables {
         let joined = network.join(&name, table.number, place.address);
-        namespaces.push(joined.map_err(|error| failed(&table, &error))?);
+        namespaces.push(joined.map_err(|error| failed(table, &error))?);
         is_internal &= table.internal;
     }
     if is_internal {
@@ -173,8 +178,13 @@ fn join_all(
             netns: Arc::new(network.namespace(&name).map_err(|error| chain(&error))?),
         },
     };
-    let networks = assignment.networks.keys().copied().collect();
-    let asker = Asker { networks, upstream, forwards_short_names: !has_ndots(spec) };
+    let asker = Asker {
+        networks: tables.iter().map(|(id, ..)| *id).collect(),
+        stack: assignment.service_labels.get(Stack::LABEL).cloned(),
+        upstream,
+        forwards_short_names: !has_ndots(spec),
+        search: SearchDomains::from_resolv_conf(&resolv_conf(spec)),
+    };
     let answering = node.networks.names.answer(sockets, asker).map_err(|error| error.to_string())?;
     node.with_task(assignment.task, |local| {
         local.membership = Some(Membership::Joined { _answering: answering })

@@ -1,0 +1,94 @@
+//! Applies search domains on behalf of a task.
+//!
+//! Tasks get `ndots:0`, so that a service name is never shadowed by a host in a search domain. With that option, musl
+//! ignores search domains. The server therefore tries them for single-label names that no network knows.
+
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+
+use crate::answer::{Transport, encode, refusal};
+use crate::{Names, Upstream};
+
+/// The traditional limit of resolvers.
+const MAX_DOMAINS: usize = 6;
+
+/// The search domains of a task.
+#[derive(Debug, Clone, Default)]
+pub struct SearchDomains(Vec<Name>);
+
+impl SearchDomains {
+    /// Reads the last `search` or `domain` line of a `resolv.conf`, as resolvers do.
+    pub fn from_resolv_conf(text: &str) -> Self {
+        let mut lines = text.lines().rev().map(str::split_whitespace);
+        let words = lines.find_map(|mut words| matches!(words.next()?, "search" | "domain").then_some(words));
+        let domains = words.into_iter().flatten().filter_map(|word| Name::from_ascii(word).ok());
+        Self(domains.filter(|domain| domain.num_labels() > 0).take(MAX_DOMAINS).collect())
+    }
+
+    /// The queries to try before `query` itself. Only address queries for a single label have any.
+    fn expand(&self, query: &Query) -> Vec<Query> {
+        let (name, kind) = (query.name(), query.query_type());
+        if name.num_labels() != 1 || !matches!(kind, RecordType::A | RecordType::AAAA) {
+            return Vec::new();
+        }
+        let names = self.0.iter().filter_map(|domain| name.clone().append_domain(domain).ok());
+        names.map(|name| Query::query(name, kind)).collect()
+    }
+}
+
+impl Names {
+    /// Forwards a query, trying the search domains first. `None`: no server answered.
+    pub(crate) async fn search(
+        &self,
+        upstream: &Upstream,
+        domains: &SearchDomains,
+        message: &Message,
+        question: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        for query in domains.expand(message.queries.first()?) {
+            let mut expanded = message.clone();
+            expanded.queries = vec![query.clone()];
+            let found = self.forward(upstream, &expanded.to_vec().ok()?, transport).await?;
+            let found = Message::from_vec(&found).ok()?;
+            if found.metadata.response_code == ResponseCode::NoError {
+                return encode(&alias_answer(message, query.name(), found)?, message, transport);
+            }
+        }
+        self.forward(upstream, question, transport).await
+    }
+}
+
+/// Answers `question` with a CNAME to `target`, followed by the records found for `target`.
+fn alias_answer(question: &Message, target: &Name, found: Message) -> Option<Message> {
+    let mut answer = refusal(question, ResponseCode::NoError);
+    answer.metadata.truncation = found.metadata.truncation;
+    if !found.answers.is_empty() {
+        let name = question.queries.first()?.name().clone();
+        // TTL 0: a service may take this name at any time.
+        answer.add_answer(Record::from_rdata(name, 0, RData::CNAME(CNAME(target.clone()))));
+        answer.add_answers(found.answers);
+    }
+    Some(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expand(resolv_conf: &str, name: &str, kind: RecordType) -> Vec<String> {
+        let query = Query::query(Name::from_ascii(name).unwrap(), kind);
+        let queries = SearchDomains::from_resolv_conf(resolv_conf).expand(&query);
+        queries.iter().map(|query| query.name().to_ascii()).collect()
+    }
+
+    #[test]
+    fn only_single_label_address_queries_are_expanded() {
+        let text = "domain old.test\nsearch a.test . b.test.\n# search c.test\n";
+        assert_eq!(expand(text, "files.", RecordType::AAAA), ["files.a.test.", "files.b.test."]);
+        assert_eq!(expand(text, "files.example.", RecordType::A), [""; 0]);
+        assert_eq!(expand(text, "org.", RecordType::NS), [""; 0]);
+        assert_eq!(expand("nameserver 10.0.0.2\n", "files.", RecordType::A), [""; 0]);
+    }
+}
