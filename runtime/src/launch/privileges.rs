@@ -34,6 +34,7 @@ pub fn take_on(
     limit(&process.limits).map_err(|error| Failure::setup("set the resource limits", &error))?;
     let failed = |error: io::Error| Failure::setup("become the container's user", &error);
     let (owner, _) = owner_outside(users, (user.uid, user.gid)).map_err(failed)?;
+    files.allow_reopening();
     files.give_to(owner).map_err(failed)?;
     if let Some(profile) = &process.apparmor_profile {
         confine(profile).map_err(|error| Failure::setup("set the AppArmor profile", &error))?;

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::{FileType, FsWord, Gid, OFlags, Uid, fchown, fstatfs};
+use rustix::fs::{FileType, FsWord, Gid, Mode, OFlags, Uid, fchmod, fchown, fstatfs};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use rustix::process::{ioctl_tiocsctty, setsid};
@@ -19,6 +19,9 @@ use crate::sys;
 
 /// `DEVPTS_SUPER_MAGIC`.
 const TERMINALS: FsWord = 0x1cd1;
+
+/// `PIPEFS_MAGIC`.
+const PIPES: FsWord = 0x5049_5045;
 
 const CONSOLE: &str = "/dev/console";
 
@@ -66,6 +69,20 @@ impl StandardFiles {
             Err(Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(()),
             other => Ok(other?),
         })
+    }
+
+    /// Lets a process reopen `/dev/stdout` and `/dev/stderr` after it has changed its user. An anonymous pipe is reachable
+    /// only through `/proc/PID/fd`, which has its own access check. Files that an OCI caller passed keep their mode.
+    pub fn allow_reopening(&self) {
+        for file in &self.files[1..] {
+            let mode = match fstatfs(file) {
+                Ok(it) if it.f_type == PIPES => 0o666,
+                Ok(it) if it.f_type == TERMINALS && self.terminal => 0o622,
+                Ok(_) | Err(_) => continue,
+            };
+            // On failure, the inherited descriptor still works.
+            let _ = fchmod(file, Mode::from_raw_mode(mode));
+        }
     }
 
     /// Shows the terminal as `/dev/console`, as some programs expect.
