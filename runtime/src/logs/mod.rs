@@ -7,6 +7,7 @@
 
 mod format;
 mod reader;
+mod unfinished;
 mod writer;
 
 use std::path::{Path, PathBuf};

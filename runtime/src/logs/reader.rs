@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use jiff::Timestamp;
 
+use super::unfinished::{self, Shown};
 use super::{Entry, file_path, format};
 
 /// Bytes of log files that one call of [`Reader::read_batch`] looks at, at most.
@@ -47,6 +48,11 @@ pub struct Reader {
     files: VecDeque<Source>,
     /// The beginning of a line whose end was not there yet, of the first file.
     rest: Vec<u8>,
+    /// With `until_now`: the unfinished lines at the start, returned last.
+    last: Vec<Entry>,
+    shown: Shown,
+    /// Time of the newest entry returned.
+    newest: Timestamp,
 }
 
 #[derive(Debug)]
@@ -60,7 +66,16 @@ struct Source {
 
 impl Reader {
     pub(crate) fn new(directory: PathBuf, options: ReadOptions) -> Self {
-        Self { directory, options, started: false, files: VecDeque::new(), rest: Vec::new() }
+        Self {
+            directory,
+            options,
+            started: false,
+            files: VecDeque::new(),
+            rest: Vec::new(),
+            last: Vec::new(),
+            shown: Shown::default(),
+            newest: Timestamp::MIN,
+        }
     }
 
     /// The next entries, or none at the end of what has been written so far. To follow, call
@@ -74,20 +89,41 @@ impl Reader {
 
     fn read(&mut self) -> io::Result<Vec<Entry>> {
         if !self.started {
-            self.files = self.newer_than(None)?;
-            self.started = !self.files.is_empty();
-            if self.options.until_now {
-                for source in &mut self.files {
-                    source.end = source.file.metadata()?.len();
-                }
-            }
-            if let Some(lines) = self.options.tail {
-                self.skip_to_tail(lines)?;
-            }
+            self.start()?;
         }
+        let previews = if self.options.until_now { None } else { Some(unfinished::load(&self.directory)) };
         let mut entries = Vec::new();
         while entries.is_empty() && (self.fill(&mut entries)? || self.advance()?) {}
+        if entries.is_empty() {
+            let previews = previews.unwrap_or_else(|| std::mem::take(&mut self.last));
+            let is_recent = |entry: &Entry| self.options.since.is_none_or(|since| entry.time >= since);
+            // An unfinished line comes last, so its time must not be before that of the other stream's lines.
+            let previews = previews.into_iter().filter(is_recent);
+            let previews = previews.map(|entry| Entry { time: entry.time.max(self.newest), ..entry });
+            entries.extend(previews.filter_map(|entry| self.shown.preview(entry)));
+        } else {
+            entries.iter_mut().for_each(|entry| self.shown.complete(entry));
+        }
+        self.newest = entries.last().map_or(self.newest, |entry| entry.time);
         Ok(entries)
+    }
+
+    fn start(&mut self) -> io::Result<()> {
+        self.files = self.newer_than(None)?;
+        if self.options.until_now {
+            for source in &mut self.files {
+                source.end = source.file.metadata()?.len();
+            }
+        }
+        self.last = unfinished::load(&self.directory);
+        self.started = !self.files.is_empty() || !self.last.is_empty();
+        if let Some(lines) = self.options.tail {
+            // Unfinished lines are the newest lines of the tail.
+            let surplus = self.last.len().saturating_sub(usize::try_from(lines).unwrap_or(usize::MAX));
+            self.last.drain(..surplus);
+            self.skip_to_tail(lines - self.last.len() as u64)?;
+        }
+        Ok(())
     }
 
     /// Reads once from the first file; `false` at its end.

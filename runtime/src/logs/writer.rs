@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 
 use super::format::Prefix;
-use super::{ENTRY_LIMIT_BYTES, Stream, file_path};
+use super::{ENTRY_LIMIT_BYTES, Stream, file_path, unfinished};
 use crate::logs::LogLimits;
 
 /// Lines that are collected before they are written. A chunk of nothing but newlines grows
@@ -30,6 +30,8 @@ pub struct Writer {
     stderr: Vec<u8>,
     /// Lines of the current call, before they are written at once.
     out: Vec<u8>,
+    /// Per stream, the length of the stored preview of its unfinished line.
+    previewed: [Option<usize>; 2],
 }
 
 impl Writer {
@@ -42,12 +44,14 @@ impl Writer {
             stdout: Vec::new(),
             stderr: Vec::new(),
             out: Vec::new(),
+            // An earlier shim may have left previews.
+            previewed: [Some(0); 2],
         }
     }
 
     /// Takes bytes as the container wrote them.
     pub fn write(&mut self, stream: Stream, mut bytes: &[u8], now: Timestamp) -> io::Result<()> {
-        let Self { stdout, stderr, out, .. } = self;
+        let Self { stdout, stderr, out, previewed, directory, .. } = self;
         let pending = match stream {
             Stream::Stdout => stdout,
             Stream::Stderr => stderr,
@@ -64,6 +68,9 @@ impl Writer {
                     break;
                 }
             };
+            if previewed[stream as usize].take().is_some() {
+                unfinished::remove(directory, stream);
+            }
             if pending.is_empty() {
                 prefix.append(out, partial, text);
             } else {
@@ -86,10 +93,31 @@ impl Writer {
         self.flush()
     }
 
+    /// Whether an unfinished line has bytes that readers cannot see yet.
+    pub fn needs_preview(&self) -> bool {
+        let mut streams = [&self.stdout, &self.stderr].into_iter().zip(self.previewed);
+        streams.any(|(pending, previewed)| pending.len() > previewed.unwrap_or(0))
+    }
+
+    /// Makes unfinished lines visible to readers. After a failure, only more output causes another attempt.
+    pub fn preview(&mut self, now: Timestamp) -> io::Result<()> {
+        let mut result = Ok(());
+        for (stream, pending) in [(Stream::Stdout, &self.stdout), (Stream::Stderr, &self.stderr)] {
+            if pending.len() > self.previewed[stream as usize].unwrap_or(0) {
+                self.previewed[stream as usize] = Some(pending.len());
+                let created = self.create_directory();
+                result = result
+                    .and(created.and_then(|()| unfinished::store(&self.directory, stream, pending, now)));
+            }
+        }
+        result
+    }
+
     /// Writes a last line that has no newline.
     pub fn finish(&mut self, now: Timestamp) -> io::Result<()> {
         for (stream, pending) in [(Stream::Stdout, &mut self.stdout), (Stream::Stderr, &mut self.stderr)] {
             if !pending.is_empty() {
+                unfinished::remove(&self.directory, stream);
                 Prefix::new(now, stream).append(&mut self.out, false, pending);
                 pending.clear();
             }
@@ -127,8 +155,12 @@ impl Writer {
 
     /// Many containers never write a word, so the directory too is made only now.
     fn open(&self) -> io::Result<File> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        self.create_directory()?;
         OpenOptions::new().append(true).create(true).mode(0o600).open(file_path(&self.directory, 0))
+    }
+
+    fn create_directory(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)
     }
 
     fn rotate(&mut self) -> io::Result<()> {

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::process::{Pid, WaitOptions, WaitStatus, wait};
 
@@ -24,6 +25,8 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// Times that a full pipe is read after the container has ended. What is in it is 64 KiB; more
 /// comes only from a process outside of the container that was handed the pipe.
 const DRAIN_CHUNKS: usize = 64;
+/// Time until readers see an unfinished line, and the shortest time between two updates of its preview.
+const PREVIEW_DELAY: Duration = Duration::from_secs(1);
 /// In its log, where whoever wonders about the gap looks.
 const STANDS_STILL: &str = "swarm: this task is frozen: no majority of the managers has renewed its lease, and another one may write to its storage";
 const GOES_ON: &str = "swarm: this task has its lease again, and goes on";
@@ -135,6 +138,7 @@ impl Watch {
                 }
             }
             self.sessions.tidy();
+            self.output.preview_when_due();
             if self.sessions.lacks_lease() != lacked_lease {
                 let _ =
                     self.output.log.note(if lacked_lease { GOES_ON } else { STANDS_STILL }, Timestamp::now());
@@ -158,7 +162,8 @@ impl Watch {
             .chain(of_sessions)
             .map(|(source, file)| (source, PollFd::from_borrowed_fd(file, PollFlags::IN)))
             .unzip();
-        match poll(&mut files, None) {
+        let left = self.output.preview_at.map(|at| at.saturating_duration_since(Instant::now()));
+        match poll(&mut files, left.and_then(|left| Timespec::try_from(left).ok()).as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -191,6 +196,8 @@ struct Output {
     _inner: Option<OwnedFd>,
     log: Writer,
     chunk: Vec<u8>,
+    /// When unfinished lines are next made visible.
+    preview_at: Option<Instant>,
 }
 
 impl Output {
@@ -206,7 +213,8 @@ impl Output {
             // Reading follows polling, so a pipe that stays blocking is read all the same.
             let _ = ioctl_fionbio(pipe, true);
         }
-        let output = Self { stdout: Some(stdout), stderr, _inner: inner, log, chunk: Vec::new() };
+        let output =
+            Self { stdout: Some(stdout), stderr, _inner: inner, log, chunk: Vec::new(), preview_at: None };
         Ok((output, stdin, terminal))
     }
 
@@ -231,6 +239,18 @@ impl Output {
             Err(_) => *pipe = None,
         }
         false
+    }
+
+    fn preview_when_due(&mut self) {
+        if !self.log.needs_preview() {
+            self.preview_at = None;
+            return;
+        }
+        let now = Instant::now();
+        if *self.preview_at.get_or_insert(now + PREVIEW_DELAY) <= now {
+            self.preview_at = None;
+            let _ = self.log.preview(Timestamp::now());
+        }
     }
 
     /// Takes what is left in the pipes.

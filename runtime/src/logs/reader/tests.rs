@@ -158,3 +158,39 @@ fn the_tail_of_a_flood_ends_where_it_began() {
     seen.extend(reader.read_batch().unwrap().into_iter().map(|entry| entry.bytes));
     assert_eq!(seen, [b"two".to_vec(), b"three".to_vec()]);
 }
+
+#[test]
+fn an_unfinished_line_is_visible_and_later_whole() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = writer(&directory, 1 << 20, 3);
+    let read = |tail| drain(&mut reader(&directory, ReadOptions { tail, until_now: true, since: None }));
+    log.write(Stream::Stdout, b"migrating... ", at(0)).unwrap();
+    assert!(log.needs_preview());
+    log.preview(at(1)).unwrap();
+    assert!(!log.needs_preview());
+    assert_eq!(read(None), ["migrating... "]);
+    log.write(Stream::Stderr, b"warning\n", at(2)).unwrap();
+    assert_eq!(read(None), ["warning", "migrating... "]);
+    assert_eq!(read(Some(1)), ["migrating... "]);
+    assert_eq!(read(Some(0)), [""; 0]);
+    log.write(Stream::Stdout, b"done\n", at(3)).unwrap();
+    assert_eq!(read(None), ["warning", "migrating... done"]);
+    assert_eq!(read(Some(1)), ["migrating... done"]);
+}
+
+#[test]
+fn a_follower_gets_each_byte_of_an_unfinished_line_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = writer(&directory, 1 << 20, 3);
+    let mut follower = reader(&directory, ReadOptions::default());
+    let steps: [(&str, &[&str]); 5] =
+        [("a", &["a"]), ("", &[]), ("b", &["b"]), ("c\nab\nab", &["c", "ab", "ab"]), ("\nz", &["", "z"])];
+    for (written, expect) in steps {
+        log.write(Stream::Stdout, written.as_bytes(), at(0)).unwrap();
+        log.preview(at(0)).unwrap();
+        assert_eq!(drain(&mut follower), expect, "after {written:?}");
+    }
+    log.finish(at(1)).unwrap();
+    assert_eq!(drain(&mut follower), [""]);
+    assert_eq!(drain(&mut reader(&directory, ReadOptions::default())), ["abc", "ab", "ab", "z"]);
+}

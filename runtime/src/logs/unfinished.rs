@@ -1,0 +1,78 @@
+//! Lines that the container has begun but not ended.
+//!
+//! The log files get a line only when it is complete. Until then, a preview of the line is in a separate file per stream,
+//! as one `P` entry. The writer removes the preview before it appends the line. A reader that loads a preview and then
+//! finds no new entries therefore knows that the preview is the start of the stream's next entry.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+use super::format::{self, Prefix};
+use super::{Entry, Stream};
+
+fn path(directory: &Path, stream: Stream) -> PathBuf {
+    directory.join(match stream {
+        Stream::Stdout => "unfinished.stdout",
+        Stream::Stderr => "unfinished.stderr",
+    })
+}
+
+/// Replaces the preview of a stream atomically.
+pub fn store(directory: &Path, stream: Stream, text: &[u8], now: Timestamp) -> io::Result<()> {
+    let mut line = Vec::new();
+    Prefix::new(now, stream).append(&mut line, true, text);
+    let temporary = directory.join("unfinished.new");
+    OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary)?
+        .write_all(&line)?;
+    fs::rename(temporary, path(directory, stream))
+}
+
+pub fn remove(directory: &Path, stream: Stream) {
+    // If this fails, the line's start is shown twice. The line itself must still be logged.
+    let _ = fs::remove_file(path(directory, stream));
+}
+
+/// The previews of both streams, oldest first. An unreadable preview is skipped.
+pub fn load(directory: &Path) -> Vec<Entry> {
+    let load = |stream| {
+        let mut line = Vec::new();
+        let file = File::open(path(directory, stream)).ok()?;
+        file.take(format::LINE_LIMIT_BYTES as u64).read_to_end(&mut line).ok()?;
+        format::parse(line.strip_suffix(b"\n")?)
+    };
+    let mut previews: Vec<_> = [Stream::Stdout, Stream::Stderr].into_iter().filter_map(load).collect();
+    previews.sort_by_key(|entry| entry.time);
+    previews
+}
+
+/// The previews that a reader has returned. A follower gets each byte once.
+#[derive(Debug, Default)]
+pub struct Shown([Vec<u8>; 2]);
+
+impl Shown {
+    /// Cuts a preview down to its new bytes; `None` if there are none.
+    pub fn preview(&mut self, mut entry: Entry) -> Option<Entry> {
+        let whole = entry.bytes.clone();
+        self.complete(&mut entry);
+        self.0[entry.stream as usize] = whole;
+        (!entry.bytes.is_empty()).then_some(entry)
+    }
+
+    /// Removes the start of an entry if a preview has shown it.
+    pub fn complete(&mut self, entry: &mut Entry) {
+        let shown = &mut self.0[entry.stream as usize];
+        if entry.bytes.starts_with(shown) {
+            entry.bytes.drain(..shown.len());
+            shown.clear();
+        }
+    }
+}
