@@ -7,6 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::{Cgroup, CgroupError, Controller, read_text, write_file};
@@ -18,6 +19,8 @@ const EMPTY_WAIT: Duration = Duration::from_secs(10);
 const EMPTY_POLL: Duration = Duration::from_millis(2);
 /// Looks at a session that is being killed, as long as each finds something new.
 const SESSION_ROUNDS: usize = 100;
+/// Time for a session's leader to reap the killed members and exit.
+const LEADER_WAIT: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
 /// Directories below a cgroup that are removed with it. A container can make some only where it was
 /// given the right to mount.
 const DEPTH_LIMIT: u32 = 32;
@@ -56,9 +59,19 @@ impl Cgroup {
     }
 
     /// Kills the members of a session, by its leader's number: all that a command has started, but for those that began
-    /// another one on purpose, as daemons do.
+    /// another one on purpose, as daemons do. The leader is killed last, because it reaps the others.
     pub fn kill_session(&self, leader: i32) {
-        let mut killed = HashSet::new();
+        if let Some(pid) = Pid::from_raw(leader)
+            && let Ok(process) = pidfd_open(pid, PidfdFlags::empty())
+        {
+            self.kill_session_except(leader, Some(pid));
+            let _ = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&LEADER_WAIT));
+        }
+        self.kill_session_except(leader, None);
+    }
+
+    fn kill_session_except(&self, leader: i32, spared: Option<Pid>) {
+        let mut killed: HashSet<Pid> = spared.into_iter().collect();
         // Who is about to be killed may still start others.
         for _ in 0..SESSION_ROUNDS {
             let members = self.members().unwrap_or_default();

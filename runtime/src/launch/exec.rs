@@ -8,7 +8,7 @@
 //! Whatever is looked up in the container is looked up by the helper: a file system that hangs holds nobody else.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
@@ -18,7 +18,7 @@ use super::command::Command;
 use super::rootfs::RootFs;
 use super::standard_files::{StandardFiles, Wanted, begin_session};
 use super::user_namespace::UserNamespace;
-use super::{Report, privileges, profile, refuse, set_oom_score, user};
+use super::{Report, privileges, profile, refuse, set_oom_score, subreaper, user};
 use crate::cgroup::Cgroup;
 use crate::failure::Failure;
 use crate::fd_passing;
@@ -35,6 +35,8 @@ pub struct Parts {
     pub standard: Wanted,
     /// What is read where there is nothing to read.
     pub nothing: OwnedFd,
+    /// Run the command under a subreaper, so that it leaves no zombies.
+    pub reaps_orphans: bool,
 }
 
 /// All that the command needs but a process.
@@ -49,6 +51,10 @@ const TERMINAL_KIND: &str = "TERM=xterm";
 /// Makes a process in this container that becomes the command. `report` is where [`Report`]s go: its last copy closes when
 /// the command runs.
 pub fn run(cgroup: &Cgroup, process: &Process, parts: Parts, report: OwnedFd) -> ! {
+    let reaps_orphans = parts.reaps_orphans;
+    if reaps_orphans {
+        let _ = sys::set_title(subreaper::TITLE.to_bytes());
+    }
     let Prepared { command, files } = match prepare(cgroup, process, parts, &report) {
         Ok(prepared) => prepared,
         Err(failure) => refuse(&report, failure),
@@ -63,7 +69,9 @@ pub fn run(cgroup: &Cgroup, process: &Process, parts: Parts, report: OwnedFd) ->
         Ok(Fork::Child) => {
             wait_for_word(&report);
             let filter = if process.is_filtered_last() { process.filter.install() } else { Ok(()) };
-            match begin_session(process.terminal).and(filter) {
+            let reap =
+                |()| if reaps_orphans { subreaper::continue_in_child(report.as_raw_fd()) } else { Ok(()) };
+            match begin_session(process.terminal).and(filter).and_then(reap) {
                 Ok(()) => refuse(&report, command.execute()),
                 Err(error) => refuse(&report, Failure::setup("begin a session", &error)),
             }
@@ -88,7 +96,7 @@ pub fn process_of(spec: &ContainerSpec, exec: &ExecSpec) -> Result<Process, Fail
 }
 
 fn prepare(cgroup: &Cgroup, process: &Process, parts: Parts, report: &OwnedFd) -> Result<Prepared, Failure> {
-    let Parts { init, users, standard, nothing } = parts;
+    let Parts { init, users, standard, nothing, reaps_orphans: _ } = parts;
     set_oom_score(process)?;
     enter(cgroup, init)?;
     let root = RootFs::of_this_process()?;

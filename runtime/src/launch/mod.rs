@@ -21,6 +21,7 @@ mod reaper;
 pub(crate) mod rootfs;
 pub(crate) mod seccomp;
 pub(crate) mod standard_files;
+mod subreaper;
 mod user;
 pub(crate) mod user_namespace;
 pub(crate) mod wait_for_start;

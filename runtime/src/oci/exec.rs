@@ -57,6 +57,7 @@ impl Containers {
         let failed = || Error::io("start the command");
         let has_users = config.linux.namespaces.iter().any(|namespace| namespace.kind == "user");
         let parts = exec::Parts {
+            reaps_orphans: false,
             init: init.open().map_err(failed())?.ok_or_else(not_running)?,
             users: has_users.then(|| UserNamespace::of_process(init.pid)).transpose().map_err(failed())?,
             standard: standard_files(Some(process)).map_err(failed())?,

@@ -85,7 +85,8 @@ impl Exec {
                     Ok(users) => users,
                     Err(error) => refuse(&report_end, Failure::setup("find the container's users", &error)),
                 };
-                let parts = exec::Parts { init, users, standard, nothing };
+                let reaps_orphans = matches!(work, Work::Command(ExecSpec { cares: true, .. }));
+                let parts = exec::Parts { init, users, standard, nothing, reaps_orphans };
                 match work {
                     Work::Command(command) => match exec::process_of(&launch.spec, command) {
                         Ok(process) => exec::run(&launch.cgroup, &process, parts, report_end),
