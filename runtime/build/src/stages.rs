@@ -138,6 +138,7 @@ impl Build<'_> {
         let (own, context) = self.request.contexts.iter().find(|(own, _)| short(own) == short(name))?;
         Some(match context {
             Context::Directory => Origin::Directory(own.clone()),
+            Context::Image(image) if image == "scratch" => Origin::Scratch,
             Context::Image(image) => Origin::Image(image.clone()),
         })
     }

@@ -74,6 +74,16 @@ fn contexts_stand_in_for_stages_and_images() {
 }
 
 #[test]
+fn a_scratch_context_is_the_empty_image() {
+    let mut request = request("FROM base\nCOPY --from=base / /\n");
+    request.contexts = BTreeMap::from([("base".to_owned(), Context::Image("scratch".to_owned()))]);
+    assert_eq!(needs(&request, &[]), [""; 0]);
+    let plan = planned(&request).unwrap();
+    let Operation::Copy(copy) = &plan.steps[0].operation else { panic!() };
+    assert_eq!((&plan.steps[0].base, &copy.from), (&Source::Scratch, &CopyFrom::Source(Source::Scratch)));
+}
+
+#[test]
 fn names_that_mean_nothing_are_refused() {
     for (dockerfile, reason) in [
         ("FROM a\nCOPY --from=late /x /\nFROM b AS late\n", "line 2: cannot copy from stage \"late\""),
