@@ -1,18 +1,20 @@
 //! Who `docker login` is logged in as on this machine: its configuration, and the credential helpers that this names.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
+use swarm_compose::text_file;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::failure::{Failure, Result};
 
+const MAX_CONFIG_BYTES: usize = 4 << 20;
 /// A helper may ask its user for a password of its own.
 const HELPER_LIMIT: Duration = Duration::from_secs(60);
 /// What a helper answers as the user where there is a token that only Docker can use.
@@ -53,14 +55,9 @@ struct Auth {
 /// Its configuration cannot be read, or its helper fails.
 pub async fn find(registry: &str) -> Result<Option<Login>> {
     let Some(path) = path() else { return Ok(None) };
-    let unreadable =
-        |why: String| Failure::failed(format!("cannot read {}", path.display())).why(why).next(ASK);
-    let text = match std::fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(unreadable(error.to_string())),
-    };
-    let config: Config = serde_json::from_slice(&text).map_err(|error| unreadable(error.to_string()))?;
+    let config = Config::read(&path).map_err(|error| {
+        Failure::failed(format!("cannot read {}", path.display())).why(error.to_string()).next(ASK)
+    })?;
     let source = path.display().to_string();
     if let Some(helper) = config.helper(registry) {
         return ask(helper, registry).await;
@@ -81,6 +78,15 @@ fn path() -> Option<PathBuf> {
 }
 
 impl Config {
+    /// Like Docker, this treats a missing or empty file as a configuration without logins.
+    fn read(path: &Path) -> std::io::Result<Self> {
+        let text = match std::fs::File::open(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            file => text_file::read_strict(file?, MAX_CONFIG_BYTES)?,
+        };
+        if text.trim().is_empty() { Ok(Self::default()) } else { Ok(serde_json::from_str(&text)?) }
+    }
+
     fn helper(&self, registry: &str) -> Option<&str> {
         let own = self.cred_helpers.iter().find(|(key, _)| is_of(key, registry));
         let helper = own.map_or(self.creds_store.as_str(), |(_, helper)| helper);
@@ -160,6 +166,18 @@ fn only_docker(registry: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_configuration_may_be_missing_empty_or_utf16() {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("config.json");
+        assert_eq!(Config::read(&path).unwrap().helper("example.com"), None);
+        std::fs::write(&path, "").unwrap();
+        assert_eq!(Config::read(&path).unwrap().helper("example.com"), None);
+        let text = "\u{feff}{\"credsStore\": \"pass\"}\r\n";
+        std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+        assert_eq!(Config::read(&path).unwrap().helper("example.com"), Some("pass"));
+    }
 
     #[test]
     fn dockers_configuration_is_understood() {

@@ -8,6 +8,7 @@ mod port;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use swarm_compose::{raw_env_file, text_file};
 use swarm_model::{Demand, device_name};
 use swarm_proto::v1;
 
@@ -17,7 +18,7 @@ pub use mount::mount;
 pub use port::ports;
 
 /// Lines of an environment file that are read at the most.
-const MAX_ENV_FILE_BYTES: u64 = 1 << 20;
+const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 /// What was probably meant.
 pub fn similar<'a>(text: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     const MAX_DISTANCE: usize = 2;
@@ -181,16 +182,15 @@ pub fn env(text: &str) -> Result<Option<String>, String> {
 
 /// An environment file: `KEY=VALUE` lines, `#` comments.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
-    let size = std::fs::metadata(path).map_err(|error| format!("{path}: {error}"))?.len();
-    if size > MAX_ENV_FILE_BYTES {
-        return Err(format!("{path}: larger than 1 MiB"));
-    }
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
-    text.lines()
-        .map(str::trim_start)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        .filter_map(|line| env(line).map_err(|error| format!("{path}: {error}")).transpose())
-        .collect()
+    let text = std::fs::File::open(path).and_then(|file| text_file::read(file, MAX_ENV_FILE_BYTES));
+    let text = text.map_err(|error| format!("{path}: {error}"))?;
+    let variables = raw_env_file::parse(path, &text, &|name| std::env::var(name).ok()).map_err(|error| {
+        match &error.advice {
+            Some(advice) => format!("{error}; {advice}"),
+            None => error.to_string(),
+        }
+    })?;
+    Ok(variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
 /// `nofile=1024:2048` or `nofile=1024`.

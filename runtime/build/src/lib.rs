@@ -51,6 +51,7 @@ pub use copy::{Copy, CopyFrom, InlineFile};
 pub use global_arguments::unused;
 pub use ignore::Ignore;
 pub use mount::{Mount, MountKind, Sharing};
+pub use parse::instruction_with;
 pub use path_pattern::Pattern;
 pub use plan::plan;
 pub use run::Run;

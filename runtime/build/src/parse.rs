@@ -72,6 +72,17 @@ pub(crate) fn parse(text: &str) -> Result<Dockerfile, Error> {
     Ok(Dockerfile { instructions, escape })
 }
 
+/// The first line of the first instruction that contains `character`. Here-documents count, and comments do not.
+///
+/// Returns `None` for a Dockerfile that does not parse, because planning the build reports that error.
+pub fn instruction_with(text: &str, character: char) -> Option<u32> {
+    let contains = |instruction: &&Instruction| {
+        instruction.text.contains(character)
+            || instruction.heredocs.iter().any(|heredoc| heredoc.content.contains(character))
+    };
+    parse(text).ok()?.instructions.iter().find(contains).map(|instruction| instruction.line)
+}
+
 /// Directives are comments before everything else, `# NAME=VALUE`. `syntax` and `check` are for other builders.
 fn escape_directive(text: &str) -> Result<char, Error> {
     let mut escape = None;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::{Filler, Variables};
+use crate::text_file::INVALID;
 use crate::yaml_node::Place;
 
 /// Adds what a file says to `variables`. What it names without a value, and what its values name, is looked up first, then among
@@ -16,7 +17,6 @@ pub fn read(
     budget: &Budget,
     variables: &mut Variables,
 ) -> Result<(), Error> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut rest = text;
     loop {
         let statement = statement(rest);
@@ -54,6 +54,9 @@ fn assignment<'t>(
     let text = exported.map_or(text, |after| after.trim_start_matches(is_blank));
     let end = text.find(['=', ':', '\n']).unwrap_or(text.len());
     let name = text[..end].trim_end();
+    if name.contains(INVALID) {
+        return Err(Error::invalid_utf8());
+    }
     let is_part = |part: char| part.is_alphanumeric() || "_.-[]".contains(part);
     if !name.chars().all(is_part) {
         return Err(Error::new(format!("{name:?} is no name of a variable")).advice("write NAME=VALUE"));
@@ -66,6 +69,9 @@ fn assignment<'t>(
         return Ok(after);
     }
     let (value, expands, rest) = value(after.trim_start_matches(is_blank))?;
+    if value.contains(INVALID) {
+        return Err(Error::invalid_utf8());
+    }
     let value = if expands {
         let lookup = |name: &str| lookup(name).or_else(|| variables.get(name).cloned());
         Filler { lookup: &lookup, unset: &|_| {}, budget }.fill(&value)?

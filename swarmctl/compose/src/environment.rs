@@ -1,11 +1,11 @@
 //! Variables and labels that services have from files.
 
-use crate::dotenv;
 use crate::error::Error;
 use crate::interpolate::Variables;
-use crate::load::Loader;
+use crate::load::{Loader, Text};
 use crate::project::Project;
 use crate::yaml_node::{Map, Node, Value};
+use crate::{dotenv, raw_env_file};
 
 /// Puts what `env_file` and `label_file` name in place of them.
 pub fn add_files(project: &mut Project, loader: &Loader<'_>) -> Result<(), Error> {
@@ -27,22 +27,21 @@ fn env_files(service: &mut Node, variables: &Variables, loader: &Loader<'_>) -> 
     let mut read = Variables::new();
     for file in files.list() {
         let path = file.text_of("path");
-        if !file.is_true("required")
-            && matches!(loader.files.read(path), Err(error) if error.kind() == std::io::ErrorKind::NotFound)
-        {
-            continue;
-        }
+        let at = |error: Error| error.at(&file.place).within("env_file");
+        let found =
+            if file.is_true("required") { loader.read(path).map(Some) } else { loader.read_optional(path) };
+        let Some(Text { text, .. }) = found.map_err(at)? else { continue };
         let own = service.get("environment");
         let lookup = |name: &str| {
             variables.get(name).map(String::as_str).or_else(|| own?.get(name)?.text()).map(str::to_owned)
         };
-        let at = |error: Error| error.at(&file.place).within("env_file");
-        let format = file.text_of("format");
-        if !format.is_empty() && format != "raw" {
-            return Err(at(Error::new(format!("has the format {format:?}")).advice("leave format out")));
+        match file.text_of("format") {
+            "" => dotenv::read(loader.shown(path), &text, &lookup, &loader.budget, &mut read).map_err(at)?,
+            "raw" => read.extend(raw_env_file::parse(loader.shown(path), &text, &lookup).map_err(at)?),
+            format => {
+                return Err(at(Error::new(format!("has the format {format:?}")).advice("leave format out")));
+            }
         }
-        let text = loader.read(path).map_err(at)?.text;
-        dotenv::read(loader.shown(path), &text, &lookup, &loader.budget, &mut read).map_err(at)?;
     }
     add(service, "environment", read);
     Ok(())

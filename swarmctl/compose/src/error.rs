@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::text_file;
 use crate::yaml_node::Place;
 
 /// For whoever wrote the files.
@@ -19,6 +20,11 @@ pub struct Error {
 impl Error {
     pub fn new(reason: impl Into<String>) -> Self {
         Self { place: None, keys: Vec::new(), reason: reason.into(), advice: None }
+    }
+
+    /// The error for [`text_file::INVALID`] outside a comment.
+    pub(crate) fn invalid_utf8() -> Self {
+        Self::new(text_file::INVALID_CAUSE).advice(text_file::FIX)
     }
 
     pub fn at(mut self, place: &Place) -> Self {

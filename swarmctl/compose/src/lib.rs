@@ -13,7 +13,9 @@ mod yaml_node;
 mod dotenv;
 mod interpolate;
 mod load;
+pub mod raw_env_file;
 mod scalar;
+pub mod text_file;
 mod yaml;
 
 // What it means.
@@ -43,8 +45,10 @@ pub use yaml_node::{Map, Node, Place, Replaces, Value};
 
 /// Where files are read. Paths are absolute, but for `-`, which is the standard input.
 pub trait Files {
+    /// Returns the whole file, as [`text_file::read`] decodes it.
+    ///
     /// # Errors
-    /// As of the file system; a file of more than [`MAX_FILE`] bytes need not be read.
+    /// The file cannot be read or decoded, or is larger than [`MAX_FILE`] bytes.
     fn read(&self, path: &str) -> std::io::Result<String>;
 
     /// The path without links.

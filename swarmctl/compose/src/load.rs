@@ -44,12 +44,23 @@ struct Source<'a> {
 impl<'a> Loader<'a> {
     pub fn read(&self, path: &str) -> Result<Text, Error> {
         self.budget.file()?;
-        let text = self.files.read(path).map_err(|error| {
-            let missing = error.kind() == io::ErrorKind::NotFound;
-            let why = if missing { "there is no such file".to_owned() } else { error.to_string() };
-            Error::new(format!("cannot read {}: {why}", self.shown(path)))
-        })?;
+        let text = self.files.read(path).map_err(|error| self.unreadable(path, &error))?;
         Ok(Text { path: path.to_owned(), text })
+    }
+
+    /// Returns `None` if the file does not exist. Any other failure is an error.
+    pub fn read_optional(&self, path: &str) -> Result<Option<Text>, Error> {
+        match self.files.read(path) {
+            Ok(text) => self.budget.file().map(|()| Some(Text { path: path.to_owned(), text })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(self.unreadable(path, &error)),
+        }
+    }
+
+    fn unreadable(&self, path: &str, error: &io::Error) -> Error {
+        let missing = error.kind() == io::ErrorKind::NotFound;
+        let why = if missing { "there is no such file".to_owned() } else { error.to_string() };
+        Error::new(format!("cannot read {}: {why}", self.shown(path)))
     }
 
     pub fn shown<'p>(&self, path: &'p str) -> &'p str {
@@ -126,11 +137,14 @@ impl<'a> Loader<'a> {
             map.insert("services".to_owned(), services);
         }
         if let Some(includes) = map.remove("include") {
-            if including.len() == MAX_CHAIN || including.contains(&path) {
+            if including.contains(&path) {
                 let chain: Vec<_> = including.iter().chain([&path]).map(|path| self.shown(path)).collect();
                 return Err(includes
                     .error(format!("closes a circle: {}", chain.join(" includes ")))
                     .within("include"));
+            }
+            if including.len() == MAX_CHAIN {
+                return Err(too_deep(&includes).within("include"));
             }
             let including = [including, &[path]].concat();
             for include in includes.list() {
@@ -170,12 +184,15 @@ impl<'a> Loader<'a> {
             return Ok(service);
         };
         let link = (source.path.to_owned(), name.to_owned());
-        if chain.len() == MAX_CHAIN || chain.contains(&link) {
+        if chain.contains(&link) {
             let chain: Vec<_> = chain.iter().chain([&link]).map(|(_, name)| name.as_str()).collect();
             return Err(extends
                 .error(format!("closes a circle: {}", chain.join(" extends ")))
                 .within("extends")
                 .within(name));
+        }
+        if chain.len() == MAX_CHAIN {
+            return Err(too_deep(&extends).within("extends").within(name));
         }
         chain.push(link);
         let mut base = self.extended(source, &extends, chain).map_err(|error| error.at(&extends.place))?;
@@ -222,10 +239,15 @@ impl<'a> Loader<'a> {
         self.load(&files, &scope, including)
     }
 
-    /// The `.env` of a directory, if there is one.
+    /// The path of a directory's `.env` file, if the file exists. An unreadable file counts, so that reading it fails.
+    /// Like Compose, this ignores a directory named `.env`, which is usually a Python virtual environment.
     pub fn default_variables(&self, directory: &str) -> Option<String> {
+        use io::ErrorKind::{IsADirectory, NotADirectory, NotFound};
         let path = paths::clean(&format!("{directory}/.env"));
-        self.files.read(&path).is_ok().then_some(path)
+        match self.files.read(&path).map_err(|error| error.kind()) {
+            Err(NotFound | NotADirectory | IsADirectory) => None,
+            Ok(_) | Err(_) => Some(path),
+        }
     }
 }
 
@@ -243,6 +265,10 @@ fn fill(node: &mut Node, filler: &Filler<'_>) -> Result<(), Error> {
         _ => {}
     }
     Ok(())
+}
+
+fn too_deep(link: &Node) -> Error {
+    link.error(format!("is nested more than {MAX_CHAIN} levels deep")).advice("shorten the chain")
 }
 
 /// Compose would fetch what lies elsewhere.

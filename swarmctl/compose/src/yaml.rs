@@ -1,14 +1,16 @@
 //! From the text of a file to its documents: aliases and merge keys become what they stand for, `!reset` and `!override` are kept as marks.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use granit_parser::{Event, Marker, Parser, ScalarStyle, StrInput, Tag};
+use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, StrInput, Tag};
 
 use crate::budget::{Budget, MAX_DEPTH, MAX_FILE};
 use crate::error::Error;
 use crate::scalar::resolve;
+use crate::text_file::INVALID;
 use crate::yaml_node::{Map, Node, Place, Replaces, Value};
 
 /// Texts count for more than one node where they are long.
@@ -18,14 +20,8 @@ pub fn documents(text: &str, file: &Arc<str>, budget: &Budget) -> Result<Vec<Nod
     if text.len() > MAX_FILE {
         return Err(Error::new(format!("{file} has more than {MAX_FILE} bytes")));
     }
-    let options = granit_parser::options! {
-        emit_comments: false,
-        block_scalar_eof_without_line_feed: true,
-        flow_nesting_limit: MAX_DEPTH,
-        block_nesting_limit: MAX_DEPTH,
-    };
-    let events = Parser::new_from_str_with_options(text, options);
-    let mut reader = Reader { events, file, budget, anchors: BTreeMap::new() };
+    let text = separate_comments(text, budget);
+    let mut reader = Reader { events: parser(&text), file, budget, anchors: BTreeMap::new() };
     let mut documents = Vec::new();
     loop {
         match reader.next()? {
@@ -38,6 +34,41 @@ pub fn documents(text: &str, file: &Arc<str>, budget: &Budget) -> Result<Vec<Nod
             _ => {}
         }
     }
+}
+
+fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    let options = granit_parser::options! {
+        emit_comments: false,
+        block_scalar_eof_without_line_feed: true,
+        flow_nesting_limit: MAX_DEPTH,
+        block_nesting_limit: MAX_DEPTH,
+    };
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// Inserts the space that YAML requires before a comment and Compose does not, e.g. in `"root"# why`.
+///
+/// Only the parser can tell such a comment from a `#` in a scalar, so each one costs a pass. When the budget is used
+/// up, the remaining comments are left for the caller to report as syntax errors.
+fn separate_comments<'t>(text: &'t str, budget: &Budget) -> Cow<'t, str> {
+    let mut text = Cow::Borrowed(text);
+    while let Some(offset) = unseparated_comment(&text)
+        && budget.text(text.len()).is_ok()
+    {
+        text.to_mut().insert(offset, ' ');
+    }
+    text
+}
+
+/// The byte offset of the first comment that lacks a space before it.
+fn unseparated_comment(text: &str) -> Option<usize> {
+    let is_candidate = |pair: &[u8]| pair[1] == b'#' && pair[0] != b'#' && !pair[0].is_ascii_whitespace();
+    if !text.as_bytes().windows(2).any(is_candidate) {
+        return None;
+    }
+    let error = parser(text).find_map(Result::err)?;
+    let (offset, character) = text.char_indices().nth(error.marker().index())?;
+    (matches!(error.kind(), ErrorKind::CommentNotSeparated) && character == '#').then_some(offset)
 }
 
 struct Reader<'a> {
@@ -57,6 +88,9 @@ struct Anchored {
 impl<'a> Reader<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Place), Error> {
         match self.events.next() {
+            Some(Ok((Event::Scalar(text, ..), span))) if text.contains(INVALID) => {
+                Err(Error::invalid_utf8().at(&self.place(&span.start)))
+            }
             Some(Ok((event, span))) => Ok((event, self.place(&span.start))),
             Some(Err(error)) => {
                 let place = self.place(error.marker());
@@ -248,6 +282,21 @@ mod tests {
         check("a: 1\nb:\n  1: 2", "f:3:3: is a key, but no text");
         check("a: 1\nb: 1\na: 2", "f:3:1: \"a\" is given twice, first in line 1");
         check("a: [", "f:1:4: is no YAML: unclosed bracket '['");
+    }
+
+    #[test]
+    fn a_comment_needs_no_space_after_a_quote_or_bracket() {
+        check("a: \"é\"# why\nb: 'c'#why\nd: [e]# why\nf: {g: h}# why", "{a: é, b: c, d: [e], f: {g: h}}");
+        check("a: [# why\n  b,# why\n  c]\nd: |-# why\n  e\n", "{a: [b, c], d: e}");
+        check("a: b\"#c\nd: '\"#e'# why\nf: |-\n  \"g\"#h\n", "{a: b\"#c, d: \"#e, f: \"g\"#h}");
+    }
+
+    #[test]
+    fn separating_comments_stops_when_the_budget_is_used_up() {
+        let budget = Budget::default();
+        budget.text(usize::MAX).unwrap_err();
+        let error = documents("a: 'b'# why", &Arc::from("f"), &budget).unwrap_err();
+        assert!(error.to_string().starts_with("f:1:7: is no YAML: comments must be separated"), "{error}");
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! `secret` and `config`: `create|ls|inspect|update|rm`.
 
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
+use swarm_compose::text_file::read_bytes;
 use swarm_proto::v1;
 
 use super::{each, print_objects, service};
@@ -15,7 +16,7 @@ use crate::failure::{Failure, Result};
 use crate::output::{ANY, Row, ago, filter, joined, print, rfc3339, short};
 
 /// More than may be in either: the managers say how much that is.
-const MAX_BYTES: u64 = 2 << 20;
+const MAX_BYTES: usize = 2 << 20;
 
 pub async fn run(client: &Client, kind: v1::FileKind, command: FileCommand) -> Result<()> {
     match command {
@@ -64,17 +65,14 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     let failed = |error: std::io::Error| {
         Failure::failed(format!("cannot read {}", path.display())).why(error.to_string())
     };
-    let mut content = Vec::new();
     if path == Path::new("-") {
         if std::io::stdin().is_terminal() {
             eprintln!("reading standard input; end it with Ctrl-D");
         }
-        std::io::stdin().lock().take(MAX_BYTES).read_to_end(&mut content).map_err(failed)?;
+        read_bytes(std::io::stdin(), MAX_BYTES).map_err(failed)
     } else {
-        let file = std::fs::File::open(path).map_err(failed)?;
-        file.take(MAX_BYTES).read_to_end(&mut content).map_err(failed)?;
+        std::fs::File::open(path).and_then(|file| read_bytes(file, MAX_BYTES)).map_err(failed)
     }
-    Ok(content)
 }
 
 async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait: &WaitArgs) -> Result<()> {

@@ -1,7 +1,8 @@
 //! `registry login|logout|ls|update`.
 
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 
+use swarm_compose::text_file;
 use swarm_proto::v1;
 use swarm_proto::v1::update_registry_request::{Credentials, Mirrors};
 
@@ -13,7 +14,7 @@ use crate::output::{ANY, Row, ago, filter, print, rfc3339, until};
 use crate::prompt::{self, Echo};
 
 /// Of certificates and passwords: what managers keep at the most.
-const MAX_BYTES: u64 = 500 << 10;
+const MAX_BYTES: usize = 500 << 10;
 
 pub async fn run(client: &Client, command: RegistryCommand) -> Result<()> {
     match command {
@@ -95,8 +96,8 @@ async fn typed(registry: &str, username: Option<String>) -> Result<Credentials> 
 
 /// Without the line break at its end, as Docker does it.
 fn from_stdin() -> Result<String> {
-    let mut password = String::new();
-    std::io::stdin().lock().take(MAX_BYTES).read_to_string(&mut password)?;
+    let password = text_file::read_strict(std::io::stdin(), MAX_BYTES)
+        .map_err(|error| Failure::failed("cannot read the password from stdin").why(error.to_string()))?;
     match password.trim_end_matches(['\r', '\n']) {
         "" => Err(Failure::usage("standard input holds no password")),
         password => Ok(password.to_owned()),
@@ -111,9 +112,7 @@ fn said(name: String, RegistryArgs { ca, plain_http }: RegistryArgs) -> Result<v
         Some(path) => {
             let unreadable =
                 |error: std::io::Error| Failure::failed(format!("cannot read {path}")).why(error.to_string());
-            let mut text = String::new();
-            let file = std::fs::File::open(path).map_err(unreadable)?;
-            file.take(MAX_BYTES).read_to_string(&mut text).map_err(unreadable)?;
+            let text = read_pem(path).map_err(unreadable)?;
             if !text.contains("-----BEGIN CERTIFICATE-----") {
                 return Err(Failure::failed(format!("{path} holds no certificate"))
                     .next("give a file in PEM: it has a line -----BEGIN CERTIFICATE-----"));
@@ -122,6 +121,17 @@ fn said(name: String, RegistryArgs { ca, plain_http }: RegistryArgs) -> Result<v
         }
     };
     Ok(v1::UpdateRegistryRequest { name, plain_http, certificates, ..Default::default() })
+}
+
+/// Text outside the `BEGIN` and `END` lines is a comment (RFC 7468).
+fn read_pem(path: &str) -> std::io::Result<String> {
+    let text = text_file::read(std::fs::File::open(path)?, MAX_BYTES)?;
+    let mut in_block = false;
+    text_file::check_lines(&text, |line| {
+        in_block = line.starts_with("-----BEGIN") || (in_block && !line.starts_with("-----END"));
+        !in_block
+    })?;
+    Ok(text.replace(text_file::INVALID, "\u{fffd}"))
 }
 
 async fn all(client: &Client) -> Result<Vec<v1::Registry>> {
@@ -163,4 +173,22 @@ fn row(registry: &v1::Registry) -> Row {
         .column("MIRRORS", "Mirrors", registry.mirrors.join(", "))
         .field("EndsAt", rfc3339(registry.expires_at))
         .field("UpdatedAt", rfc3339(updated))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pem_files_may_have_invalid_utf8_only_outside_blocks() {
+        let read = |content: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, content).unwrap();
+            read_pem(file.path().to_str().unwrap()).map_err(|error| error.to_string())
+        };
+        let text = read(b"\xe9\r\n-----BEGIN X-----\r\nAA\r\n-----END X-----\r\n\xe9").unwrap();
+        assert_eq!(text, "\u{fffd}\n-----BEGIN X-----\nAA\n-----END X-----\n\u{fffd}");
+        let error = read(b"-----BEGIN X-----\nA\xe9\n-----END X-----\n").unwrap_err();
+        assert!(error.starts_with("line 2 contains bytes that are not valid UTF-8"), "{error}");
+    }
 }

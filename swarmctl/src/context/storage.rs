@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use swarm_compose::text_file;
 use swarm_pki::OperatorCredentials;
 
 use super::{Entry, LOCAL, Remote, Target, socket};
@@ -13,7 +14,7 @@ use crate::parse::similar;
 
 const CURRENT: &str = "current";
 /// A context's files have a few KiB.
-const MAX_FILE_BYTES: u64 = 64 << 10;
+const MAX_FILE_BYTES: usize = 64 << 10;
 
 /// The folder of the contexts.
 #[derive(Debug)]
@@ -191,11 +192,8 @@ pub fn check_name(name: &str) -> Result<()> {
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    let mut text = String::new();
-    let read = fs::File::open(path)
-        .and_then(|file| io::Read::read_to_string(&mut io::Read::take(file, MAX_FILE_BYTES), &mut text));
-    match read {
-        Ok(_) => Ok(Some(text)),
+    match fs::File::open(path).and_then(|file| text_file::read_strict(file, MAX_FILE_BYTES)) {
+        Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Failure::failed(format!("cannot read {}", path.display())).why(error.to_string())),
     }

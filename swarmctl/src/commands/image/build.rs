@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use swarm_archive::Mark;
+use swarm_compose::text_file::read_bytes;
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter, Window};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -276,9 +277,11 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
     let mut read = BTreeMap::new();
     for BuildSecret { id, source } in secrets {
         let value = match source {
-            SecretSource::File(path) => std::fs::read(&path).map_err(|error| {
-                Failure::failed(format!("secret {id}: {}", path.display())).why(error.to_string())
-            })?,
+            SecretSource::File(path) => std::fs::File::open(&path)
+                .and_then(|file| read_bytes(file, MAX_SECRET_BYTES))
+                .map_err(|error| {
+                    Failure::failed(format!("secret {id}: {}", path.display())).why(error.to_string())
+                })?,
             SecretSource::Text(text) => text.into_bytes(),
             SecretSource::Variable(name) => match std::env::var_os(&name) {
                 Some(value) => value.into_encoded_bytes(),

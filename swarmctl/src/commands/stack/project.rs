@@ -1,10 +1,10 @@
 //! Compose files, read here; and `stack config`, which shows what they come to.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::Path;
 
-use swarm_compose::{Form, MAX_FILE, Node, Project, Request};
+use swarm_compose::{Form, MAX_FILE, Node, Project, Request, text_file};
 
 use crate::cli::{ConfigArgs, ModelFormat, PartArgs, ProjectArgs};
 use crate::failure::{Failure, Result};
@@ -93,14 +93,10 @@ struct Disk;
 
 impl swarm_compose::Files for Disk {
     fn read(&self, path: &str) -> io::Result<String> {
-        // One byte more tells that it is too long.
-        let limit = MAX_FILE as u64 + 1;
-        let mut text = String::new();
         match path {
-            "-" => io::stdin().take(limit).read_to_string(&mut text)?,
-            path => File::open(path)?.take(limit).read_to_string(&mut text)?,
-        };
-        Ok(text)
+            "-" => text_file::read(io::stdin(), MAX_FILE),
+            path => text_file::read(File::open(path)?, MAX_FILE),
+        }
     }
 
     fn follow(&self, path: &str) -> String {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_archive::{Choice, Listing};
 use swarm_build::Ignore;
+use swarm_compose::text_file;
 use tempfile::TempDir;
 
 use super::git;
@@ -13,7 +14,7 @@ use crate::context::Files;
 use crate::failure::{Failure, Result};
 
 /// Of a Dockerfile, and of the rules.
-const MAX_TEXT_BYTES: u64 = 1 << 20;
+const MAX_TEXT_BYTES: usize = 1 << 20;
 const STDIN: &str = "-";
 
 pub struct Source {
@@ -62,14 +63,14 @@ impl Source {
                 .next("swarmctl image build -t NAME . builds from the current one"));
         }
         let dockerfile = if file == Path::new(STDIN) {
-            text(io::stdin().lock(), Path::new("standard input"))?
+            read_dockerfile(io::stdin().lock(), Path::new("standard input"))?
         } else {
             let opened = std::fs::File::open(file).map_err(|error| {
                 let failure =
                     Failure::failed(format!("cannot read {}", file.display())).why(error.to_string());
                 failure.next("-f FILE names another Dockerfile")
             })?;
-            text(opened, file)?
+            read_dockerfile(opened, file)?
         };
         let mut rules = directories.iter().map(|directory| ignored(directory)).collect::<Result<Vec<_>>>()?;
         // Rules beside the Dockerfile, which may be one of several, go before those of the directory.
@@ -129,18 +130,22 @@ fn rules_in(path: &Path) -> Result<Option<Ignore>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map_err(|error| unreadable(path, &error))?,
     };
-    let rules = Ignore::parse(&text(file, path)?);
+    let text = text_file::read(file, MAX_TEXT_BYTES).map_err(|error| unreadable(path, &error))?;
+    text_file::check_lines(&text, |line| line.trim_start().starts_with('#'))
+        .map_err(|error| unreadable(path, &error))?;
+    let rules = Ignore::parse(&text);
     rules.map(Some).map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
 }
 
-fn text(from: impl Read, path: &Path) -> Result<String> {
-    let mut text = Vec::new();
-    from.take(MAX_TEXT_BYTES + 1).read_to_end(&mut text).map_err(|error| unreadable(path, &error))?;
-    if text.len() as u64 > MAX_TEXT_BYTES {
-        return Err(Failure::failed(format!("{} has more than 1 MiB", path.display())));
+fn read_dockerfile(source: impl Read, path: &Path) -> Result<String> {
+    let text = text_file::read(source, MAX_TEXT_BYTES).map_err(|error| unreadable(path, &error))?;
+    if let Some(first_line) = swarm_build::instruction_with(&text, text_file::INVALID) {
+        let mut lines = text.lines().zip(1..).skip_while(|(_, number)| *number < first_line);
+        let invalid = lines.find(|(line, _)| line.contains(text_file::INVALID));
+        let line = invalid.map_or(first_line, |(_, number)| number);
+        return Err(unreadable(path, &text_file::invalid_utf8(line as usize)));
     }
-    // Comments are written in all encodings.
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    Ok(text.replace(text_file::INVALID, "\u{fffd}"))
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

@@ -1,0 +1,193 @@
+//! Reads the text files that users write: Compose files, environment files, Dockerfiles and others.
+//!
+//! The result has LF line endings and no byte order mark (BOM). A file is never truncated, and its encoding is never
+//! guessed: it is UTF-8 unless a BOM declares UTF-16 or UTF-32. Errors do not name the file, so the caller must.
+
+use std::io::{self, Read};
+
+/// Replaces each invalid UTF-8 sequence. Only a format's parser can tell whether the sequence is in a comment, so each
+/// parser must reject this character elsewhere. It is a noncharacter, which Unicode reserves for such internal use.
+pub const INVALID: char = '\u{fdd0}';
+
+/// The cause and the fix for [`INVALID`] outside a comment.
+pub(crate) const INVALID_CAUSE: &str = "contains bytes that are not valid UTF-8";
+pub(crate) const FIX: &str = "save the file as UTF-8";
+
+const BOM: char = '\u{feff}';
+
+/// Reads all of `source` without decoding it.
+///
+/// # Errors
+/// Reading fails, or `source` has more than `max_bytes`.
+pub fn read_bytes(source: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(max_bytes as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > max_bytes {
+        let limit = match max_bytes >> 10 {
+            kib if kib % 1024 == 0 => format!("{} MiB", kib >> 10),
+            kib => format!("{kib} KiB"),
+        };
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the file is larger than {limit}")));
+    }
+    Ok(bytes)
+}
+
+/// Reads a file in a format that has comments. The result may contain [`INVALID`].
+///
+/// # Errors
+/// Those of [`read_bytes`]; the file contains NUL, or invalid UTF-16 or UTF-32.
+pub fn read(source: impl Read, max_bytes: usize) -> io::Result<String> {
+    let text = normalize(&decode(&read_bytes(source, max_bytes)?)?);
+    match text.find('\0') {
+        Some(offset) => Err(error_after(
+            &text[..offset],
+            "contains a NUL byte, so the file is binary or has UTF-16 text without a byte order mark",
+        )),
+        None => Ok(text),
+    }
+}
+
+/// Reads a file in a format that has no comments.
+///
+/// # Errors
+/// Those of [`read`]; the file contains invalid UTF-8.
+pub fn read_strict(source: impl Read, max_bytes: usize) -> io::Result<String> {
+    let text = read(source, max_bytes)?;
+    check_lines(&text, |_| false)?;
+    Ok(text)
+}
+
+/// Checks the result of [`read`] for a format whose comments are whole lines. `is_comment` sees every line in order.
+///
+/// # Errors
+/// A line that is not a comment contains [`INVALID`].
+pub fn check_lines(text: &str, mut is_comment: impl FnMut(&str) -> bool) -> io::Result<()> {
+    match text.lines().position(|line| !is_comment(line) && line.contains(INVALID)) {
+        Some(index) => Err(invalid_utf8(index + 1)),
+        None => Ok(()),
+    }
+}
+
+/// The error for [`INVALID`] outside a comment. Lines count from 1.
+pub fn invalid_utf8(line: usize) -> io::Error {
+    error_at(line, INVALID_CAUSE)
+}
+
+fn decode(bytes: &[u8]) -> io::Result<String> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes),
+        [0, 0, 0xfe, 0xff, rest @ ..] => decode_utf32(rest, u32::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        _ => Ok(decode_utf8(bytes)),
+    }
+}
+
+fn decode_utf8(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        if !chunk.invalid().is_empty() {
+            text.push(INVALID);
+        }
+    }
+    text
+}
+
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (units, remainder) = bytes.as_chunks();
+    let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
+    let is_complete = remainder.is_empty() && !ends_with_ascii_line(bytes);
+    collect(characters, is_complete, "UTF-16")
+}
+
+/// Detects `echo A=1 >> FILE` on a UTF-16 file. Pairs of ASCII bytes are valid UTF-16, so decoding alone does not fail.
+fn ends_with_ascii_line(bytes: &[u8]) -> bool {
+    let tail = bytes.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+    tail.len() > 2
+        && tail.ends_with(b"\n")
+        && tail.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
+}
+
+fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> io::Result<String> {
+    let (units, remainder) = bytes.as_chunks();
+    collect(units.iter().copied().map(unit).map(char::from_u32), remainder.is_empty(), "UTF-32")
+}
+
+fn collect(
+    characters: impl Iterator<Item = Option<char>>,
+    is_complete: bool,
+    encoding: &str,
+) -> io::Result<String> {
+    let invalid = |before: &str| {
+        error_after(before, &format!("is not valid {encoding}, which the file's byte order mark declares"))
+    };
+    let mut text = String::new();
+    for character in characters {
+        text.push(character.ok_or_else(|| invalid(&text))?);
+    }
+    if is_complete { Ok(text) } else { Err(invalid(&text)) }
+}
+
+/// Converts line endings to LF, and removes the BOM from every line because concatenated files have several.
+fn normalize(text: &str) -> String {
+    // A lone CR is data, e.g. in `sed 's/<CR>//'`, unless the file has no other line separator.
+    let uses_cr = !text.trim_end().contains('\n');
+    let text = text.replace("\r\n", "\n");
+    let text = if uses_cr { text.replace('\r', "\n") } else { text };
+    text.split_inclusive('\n').map(|line| line.trim_start_matches(BOM)).collect()
+}
+
+fn error_after(before: &str, cause: &str) -> io::Error {
+    error_at(before.matches('\n').count() + 1, cause)
+}
+
+fn error_at(line: usize, cause: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("line {line} {cause}; {FIX}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(bytes: &[u8], expected: &str) {
+        assert_eq!(read_strict(bytes, 1024).unwrap(), expected);
+    }
+
+    fn check_error(bytes: &[u8], expected: &str) {
+        let error = read_strict(bytes, 1024).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
+
+    #[test]
+    fn line_endings_become_lf() {
+        check(b"a\r\nb\nc\r\n", "a\nb\nc\n");
+        check(b"a\rb\r", "a\nb\n");
+        check(b"a\rb\nc\n", "a\rb\nc\n");
+    }
+
+    #[test]
+    fn byte_order_marks_are_removed() {
+        check("\u{feff}a\n\u{feff}b\n".as_bytes(), "a\nb\n");
+        check(b"\xff\xfe", "");
+        check(b"", "");
+    }
+
+    #[test]
+    fn undecodable_input_is_reported_with_its_line() {
+        check_error(b"a\ncaf\xe9\n", "line 2 contains bytes that are not valid UTF-8");
+        check_error(b"a\nb\0\n\0", "line 2 contains a NUL byte");
+        check_error(b"\xff\xfea\0\n\0b", "line 2 is not valid UTF-16");
+        check_error(b"\xff\xfea\0\n\0\x00\xd8a\0", "line 2 is not valid UTF-16");
+        check_error(b"\xff\xfea\0\n\0A=1\n", "line 2 is not valid UTF-16");
+        check_error(b"\xff\xfe\0\0\0\0\x11\0", "line 1 is not valid UTF-32");
+    }
+
+    #[test]
+    fn the_size_limit_is_inclusive_and_ends_endless_input() {
+        assert_eq!(read_bytes(&[0xff; 1024][..], 1024).unwrap(), [0xff; 1024]);
+        check_error(&[b'a'; 1025], "the file is larger than 1 KiB");
+        let error = read_bytes(io::repeat(0), 1 << 20).unwrap_err();
+        assert_eq!(error.to_string(), "the file is larger than 1 MiB");
+    }
+}
