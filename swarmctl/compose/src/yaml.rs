@@ -21,7 +21,7 @@ pub fn documents(text: &str, file: &Arc<str>, budget: &Budget) -> Result<Vec<Nod
         return Err(Error::new(format!("{file} has more than {MAX_FILE} bytes")));
     }
     let text = separate_comments(text, budget);
-    let mut reader = Reader { events: parser(&text), file, budget, anchors: BTreeMap::new() };
+    let mut reader = Reader { events: parser(&text), text: &text, file, budget, anchors: BTreeMap::new() };
     let mut documents = Vec::new();
     loop {
         match reader.next()? {
@@ -71,8 +71,17 @@ fn unseparated_comment(text: &str) -> Option<usize> {
     (matches!(error.kind(), ErrorKind::CommentNotSeparated) && character == '#').then_some(offset)
 }
 
+/// Names a no-break space in the line of a syntax error or in the line before it. Text that is copied from web pages
+/// often has this character, and editors show it as a space.
+fn no_break_space(text: &str, error_line: usize) -> Option<String> {
+    let mut lines = text.lines().zip(1_usize..).take(error_line).skip(error_line.saturating_sub(2));
+    let (_, line) = lines.find(|(line, _)| line.contains('\u{a0}'))?;
+    Some(format!("; line {line} contains a no-break space (U+00A0), which is not a space in YAML"))
+}
+
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
+    text: &'a str,
     file: &'a Arc<str>,
     budget: &'a Budget,
     /// Those that are whole: none can be part of itself.
@@ -94,7 +103,8 @@ impl<'a> Reader<'a> {
             Some(Ok((event, span))) => Ok((event, self.place(&span.start))),
             Some(Err(error)) => {
                 let place = self.place(error.marker());
-                Err(Error::new(format!("is no YAML: {}", error.kind())).at(&place))
+                let hint = no_break_space(self.text, error.marker().line()).unwrap_or_default();
+                Err(Error::new(format!("is no YAML: {}{hint}", error.kind())).at(&place))
             }
             None => Ok((Event::StreamEnd, Place { file: self.file.clone(), line: 0, column: 0 })),
         }
@@ -289,6 +299,13 @@ mod tests {
         check("a: \"é\"# why\nb: 'c'#why\nd: [e]# why\nf: {g: h}# why", "{a: é, b: c, d: [e], f: {g: h}}");
         check("a: [# why\n  b,# why\n  c]\nd: |-# why\n  e\n", "{a: [b, c], d: e}");
         check("a: b\"#c\nd: '\"#e'# why\nf: |-\n  \"g\"#h\n", "{a: b\"#c, d: \"#e, f: \"g\"#h}");
+    }
+
+    #[test]
+    fn a_syntax_error_names_a_nearby_no_break_space() {
+        let error = documents("a:\n  b:\u{a0}c\n  d: e\n", &Arc::from("f"), &Budget::default()).unwrap_err();
+        assert!(error.reason.contains("; line 2 contains a no-break space (U+00A0)"), "{error}");
+        check("a: b\u{a0}c", "{a: b\u{a0}c}");
     }
 
     #[test]
