@@ -7,6 +7,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
+use swarm_compose::text_file;
 use swarm_proto::backup::{BackupError, Reader};
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
@@ -73,12 +74,15 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<&Path>) -> Re
     Ok(())
 }
 
+/// A key has about 50 characters.
+const MAX_KEY_FILE_BYTES: usize = 64 << 10;
+
 /// As the managers' unlock keys are.
 fn backup_key(path: &Path) -> Result<String> {
     let failed = |error: std::io::Error| {
         Failure::failed(format!("cannot use the key file {}", path.display())).why(error.to_string())
     };
-    match std::fs::read_to_string(path) {
+    match File::open(path).and_then(|file| text_file::read_strict(file, MAX_KEY_FILE_BYTES)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let key = format!("SWMKEY-1-{}", BASE64_STANDARD_NO_PAD.encode(rand::random::<[u8; 32]>()));
             let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);

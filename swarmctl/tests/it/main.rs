@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod exit_codes;
+mod text_files;
 mod top;
 
 use std::fs;

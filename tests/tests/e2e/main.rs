@@ -34,6 +34,7 @@ mod sidecars;
 mod single_container;
 mod stack_names;
 mod status;
+mod text_files;
 mod ui;
 mod up;
 mod volumes;

@@ -200,6 +200,8 @@ impl<R: Read> Unpacker<R> {
         let Some((parent, name)) = path.split() else {
             return match entry.kind {
                 EntryKind::Directory => self.tree.root().map(Place::Directory),
+                // Docker's `ADD` skips such an entry, e.g. a file with an empty name.
+                _ if self.directories.is_some() => Ok(Place::Done),
                 _ => Err(Failure::Refused("would replace the root directory".into())),
             };
         };

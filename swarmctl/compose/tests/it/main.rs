@@ -13,7 +13,7 @@ struct Disk;
 
 impl swarm_compose::Files for Disk {
     fn read(&self, path: &str) -> io::Result<String> {
-        std::fs::read_to_string(path)
+        swarm_compose::text_file::read(std::fs::File::open(path)?, swarm_compose::MAX_FILE)
     }
 
     fn follow(&self, path: &str) -> String {
