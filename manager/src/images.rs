@@ -4,6 +4,7 @@
 //! are removed; what is being brought in is protected by a lock until it has its name.
 
 mod by_id;
+mod declared_volumes;
 mod error;
 mod export;
 mod garbage;
@@ -84,6 +85,8 @@ struct Shared {
     spread: std::sync::Mutex<Spread>,
     /// What the last blobs consist of that nodes have asked about, the newest last.
     frames: Mutex<Vec<(Digest, Bytes)>>,
+    /// Cache of `VOLUME` paths by image digest.
+    declared_volumes: std::sync::Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Images {
@@ -111,6 +114,7 @@ impl Images {
             named: Notify::new(),
             spread: std::sync::Mutex::default(),
             frames: Mutex::default(),
+            declared_volumes: std::sync::Mutex::default(),
         })))
     }
 

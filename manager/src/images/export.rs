@@ -158,7 +158,7 @@ impl Images {
     }
 
     /// Does something with an image, on a thread of its own, once all is here that any manager has of it.
-    async fn with_all<T: Send + 'static>(
+    pub(super) async fn with_all<T: Send + 'static>(
         &self,
         digest: &str,
         act: impl FnOnce(&ContentStore, &Descriptor) -> Result<T, ImageError> + Send + 'static,

@@ -16,9 +16,13 @@ const PARALLEL: usize = 16;
 /// Something of the stack may change while it is deployed: what a removal left goes, or a service follows its tag.
 const TRIES: usize = 4;
 
+/// A service's `VOLUME` paths, or the reason why they are unknown.
+type DeclaredVolumes = Result<Vec<String>, String>;
+
 impl Operations {
     /// An image that a service has already stays what it was resolved to, unless `ask` says that registries are to be asked again.
-    /// `asks` has for each service of the spec whether its image is to be looked for at all.
+    /// `asks` has for each service of the spec whether its image is to be looked for at all. Also returns the resolved image of
+    /// each service.
     ///
     /// # Errors
     /// Nobody has an image, or the core refuses. Nothing was changed.
@@ -28,7 +32,7 @@ impl Operations {
         mut deploy: DeployStack,
         asks: Vec<AskRegistry>,
         ask: AskRegistry,
-    ) -> Result<DeploymentView, OperationError> {
+    ) -> Result<(DeploymentView, Vec<(String, ImageRef)>), OperationError> {
         let current = match self.query(GetStack(deploy.spec.name.clone())).await {
             Ok(view) => view.services,
             Err(OperationError::Api(ApiError::NotFound { .. })) => Vec::new(),
@@ -54,9 +58,26 @@ impl Operations {
         warnings.extend(
             images.iter().zip(&deploy.spec.services).filter_map(|(asked, spec)| about_image(asked, spec)),
         );
+        let services = deploy.spec.services.iter();
+        let images = services.map(|spec| (spec.name.clone(), spec.task.container.image.clone())).collect();
         let mut view = self.deploy_as_it_is(by, deploy).await?;
         view.warnings.extend(warnings);
-        Ok(view)
+        Ok((view, images))
+    }
+
+    /// Reads the `VOLUME` paths of each service's image.
+    pub async fn image_volumes(&self, images: Vec<(String, ImageRef)>) -> Vec<(String, DeclaredVolumes)> {
+        let lookups = images.into_iter().map(|(service, image)| self.volumes_of_image(service, image));
+        stream::iter(lookups).buffered(PARALLEL).collect().await
+    }
+
+    async fn volumes_of_image(&self, service: String, image: ImageRef) -> (String, DeclaredVolumes) {
+        let paths = match self.images.declared_volumes(&image).await {
+            Ok(Some(paths)) => Ok(paths),
+            Ok(None) => Err("the image was not resolved to a digest".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        (service, paths)
     }
 
     /// What nobody made for a certain version is made for the one that there is.

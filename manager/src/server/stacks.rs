@@ -1,5 +1,7 @@
 //! Stacks.
 
+use std::collections::BTreeMap;
+
 use swarm_manager_core::api::{
     ChangeAct, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks, RemoveStack, RollbackStack,
     StackChange, StackSpec, StackView,
@@ -44,7 +46,13 @@ impl Stacks for Operations {
             keep_failed: request.keep_failed,
         };
         let ask = if request.ask_registries { AskRegistry::Yes } else { AskRegistry::No };
-        Ok(Response::new(deployment(self.deploy_stack(by, deploy, asks, ask).await?)))
+        let (view, images) = self.deploy_stack(by, deploy, asks, ask).await?;
+        let mut response = deployment(view);
+        if request.list_image_volumes {
+            response.image_volumes =
+                self.image_volumes(images).await.into_iter().map(image_volumes).collect();
+        }
+        Ok(Response::new(response))
     }
 
     async fn list(&self, _: Request<v1::ListStacksRequest>) -> Reply<v1::ListStacksResponse> {
@@ -86,7 +94,16 @@ fn deployment(view: DeploymentView) -> v1::DeployStackResponse {
         stack: view.stack.as_ref().map(stack),
         changes: view.changes.into_iter().map(change).collect(),
         warnings: view.warnings,
+        image_volumes: BTreeMap::new(),
     }
+}
+
+fn image_volumes((service, paths): (String, Result<Vec<String>, String>)) -> (String, v1::ImageVolumes) {
+    let volumes = match paths {
+        Ok(paths) => v1::ImageVolumes { paths, error: String::new() },
+        Err(error) => v1::ImageVolumes { paths: Vec::new(), error },
+    };
+    (service, volumes)
 }
 
 fn change(change: StackChange) -> v1::Change {

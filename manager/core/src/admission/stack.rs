@@ -15,7 +15,7 @@ use swarm_model::{
 };
 
 use super::file::CreateFile;
-use super::volume::RemoveVolume;
+use super::volume::{ANONYMOUS_LABEL, RemoveVolume};
 use super::{Admission, Command, Decision};
 use crate::store::{Store, stack_of};
 use crate::views::{ApiError, ChangeAct, DeploymentView, Kind, StackChange, lookup};
@@ -153,7 +153,8 @@ impl Trial<'_, '_> {
         let goes = |labels: &BTreeMap<String, String>| {
             stack_of(labels) == Some(self.stack.as_str()) && !labels.contains_key(Stack::PATH_LABEL)
         };
-        let volumes = self.store.volumes().filter(|it| !it.removed && goes(&it.labels) && is_named(&it.name));
+        let volumes = self.store.volumes().filter(|it| !it.removed && goes(&it.labels));
+        let volumes = volumes.filter(|it| is_named(&it.name) || it.labels.contains_key(ANONYMOUS_LABEL));
         let names: Vec<String> = volumes.map(|volume| volume.name.clone()).collect();
         for name in names {
             self.admit(RemoveVolume(name.clone()))?;

@@ -15,6 +15,9 @@ pub use crate::store::VolumeVisit;
 use crate::store::{Action, Home};
 use crate::views::{ApiError, VolumeView, lookup};
 
+/// Marks a volume that `swarmctl up` created for an anonymous volume. The value is the service's name.
+pub(super) const ANONYMOUS_LABEL: &str = "swarm.anonymous";
+
 /// Labels of a volume, and the bytes of all of them.
 const MAX_LABELS: usize = 256;
 const MAX_LABEL_BYTES: usize = 64 << 10;
@@ -270,6 +273,7 @@ impl Admission<'_> {
         spec: &ServiceSpec,
         current: Option<&Service>,
     ) -> Result<(), ApiError> {
+        self.check_anonymous_volumes(spec)?;
         let (mounts, on_node_loss) = (&spec.task.container.mounts, spec.on_node_loss);
         let before = current.map(|service| &service.spec);
         if before.is_some_and(|it| (&it.task.container.mounts, it.on_node_loss) == (mounts, on_node_loss)) {
@@ -328,6 +332,19 @@ impl Admission<'_> {
                 }
             }
             Home::Anywhere | Home::Moving => Ok(()),
+        }
+    }
+
+    /// Replicas must not share the volume that stands for an anonymous volume of their service.
+    fn check_anonymous_volumes(&self, spec: &ServiceSpec) -> Result<(), ApiError> {
+        let is_own = |volume: &&Arc<Volume>| volume.labels.get(ANONYMOUS_LABEL) == Some(&spec.name);
+        match self.store.single_volumes(spec).find(is_own) {
+            Some(volume) if self.tasks_at_once(spec) > 1 => Err(ApiError::FailedPrecondition(format!(
+                "cannot scale service {}: its replicas would share the anonymous volume {}. Set deploy.replicas in the \
+                 Compose file, or run: swarmctl up --scale SERVICE=N",
+                spec.name, volume.name
+            ))),
+            Some(_) | None => Ok(()),
         }
     }
 
