@@ -195,6 +195,11 @@ impl Registry {
         pull::digest(&self.shared, reference).await
     }
 
+    /// Downloads the image's configuration without its layers. In an index, this platform is preferred.
+    pub async fn config(&self, reference: &Reference) -> Result<crate::ImageConfig, RegistryError> {
+        pull::config(&self.shared, reference).await
+    }
+
     /// Pulls the image for `platform` into `store`: what is there already is not fetched again.
     ///
     /// `progress` is called from within; it must not block. Dropping the future stops the pull.

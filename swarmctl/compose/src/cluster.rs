@@ -2,10 +2,12 @@
 //!
 //! Each key of the specification has a line that says what becomes of it; `docs/compose.md` is written from the same lines.
 
+mod anonymous_volumes;
 mod build;
 mod draft;
 mod key_support;
 mod local_files;
+mod local_tree;
 mod mounts;
 mod network;
 mod pre_start;
@@ -13,8 +15,10 @@ mod reference_page;
 mod service;
 mod shared_objects;
 mod single_container;
+mod volumes_from;
 mod x_swarm;
 
+pub use anonymous_volumes::ANONYMOUS_LABEL;
 pub use build::Build;
 pub use reference_page::reference;
 
@@ -27,6 +31,8 @@ use crate::error::Error;
 use crate::project::Project;
 use crate::yaml_node::Place;
 use draft::Draft;
+use local_tree::LocalTree;
+use volumes_from::MountSources;
 
 /// All that belongs to an application. The names are the cluster's, with the application's in front.
 #[derive(Debug, Clone, Default)]
@@ -41,6 +47,8 @@ pub struct Stack {
     pub inactive: Vec<String>,
     /// What is done in another way than on one machine.
     pub notes: Vec<Note>,
+    /// By the service's name in the files. Input of [`Self::resolve_volumes`].
+    mount_sources: BTreeMap<String, MountSources>,
 }
 
 #[derive(Debug, Clone)]
@@ -57,6 +65,8 @@ pub struct Volume {
     pub labels: BTreeMap<String, String>,
     /// A directory or file of the machine where the command is typed: what the volume begins with.
     pub begins_with: Option<String>,
+    /// Mounted subdirectories of `begins_with` that do not exist yet. The volume must have them.
+    pub missing_directories: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,17 +114,51 @@ pub struct Permissions {
     pub is_private: bool,
 }
 
+/// The project directory and the cluster's volumes, as far as the translation depends on them.
+pub trait Surroundings {
+    /// Classifies a path that is relative in the files. `is_written`: a service may write there.
+    fn look(&self, path: &str, is_written: bool) -> Local;
+
+    /// The files of a directory that version control tracks and that shows no sign of being written to.
+    fn tracked(&self, _path: &str) -> Option<Local> {
+        None
+    }
+
+    /// Whether the directory is small enough for later edits to be copied to its volume.
+    fn can_sync(&self, _path: &str) -> bool {
+        true
+    }
+
+    /// The cluster's volume of this name.
+    fn volume(&self, _name: &str) -> Option<ExistingVolume> {
+        None
+    }
+}
+
+/// A cluster without volumes, and a project without version control.
+impl<F: Fn(&str, bool) -> Local> Surroundings for F {
+    fn look(&self, path: &str, is_written: bool) -> Local {
+        self(path, is_written)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ExistingVolume {
+    pub is_mounted: bool,
+    /// Edits of its project directory are copied to it.
+    pub receives_edits: bool,
+}
+
 impl Stack {
-    /// `look` tells what lies at a path that is relative in the files, and whether a service may write there.
+    /// Translates a project. [`Self::resolve_volumes`] completes the mounts.
     ///
     /// # Errors
     /// The application has something that no cluster can do, with what to write instead.
-    pub fn new(project: &Project, look: &dyn Fn(&str, bool) -> Local) -> Result<Self, Error> {
+    pub fn new(project: &Project, around: &dyn Surroundings) -> Result<Self, Error> {
         let inactive = project.disabled.keys().map(|name| format!("{}_{name}", project.name)).collect();
         let mut stack = Self { inactive, ..Self::default() };
         let shared = Rc::new(shared_objects::read(project, &mut stack)?);
-        let written = local_files::written(project);
-        let look = |path: &str| look(path, written.contains(path));
+        let tree = LocalTree::new(project, around);
         for (name, node) in project.entries("services") {
             let within = |error: Error| error.within(name).within("services");
             let mut draft = Draft::new(name, node, &shared);
@@ -127,7 +171,11 @@ impl Stack {
             if let Some(ours) = node.get("x-swarm") {
                 x_swarm::apply(ours, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
             }
-            local_files::mount(&mut draft, &mut stack, project, &look);
+            let uploaded = local_files::mount(&mut draft, &mut stack, project, &tree);
+            let volumes_from = volumes_from::read(node, &shared).map_err(within)?;
+            stack
+                .mount_sources
+                .insert(name.clone(), MountSources { node: node.clone(), uploaded, volumes_from });
             let mut member = draft.finish(node).map_err(within)?;
             for (step, job) in pre_start::steps(name, node, &mut member) {
                 if project.entries("services").any(|(other, _)| *other == step) {
@@ -139,6 +187,7 @@ impl Stack {
             }
             stack.services.insert(name.clone(), member);
         }
+        volumes_from::check(&stack)?;
         network::share(&mut stack);
         network::name_links(project, &mut stack);
         stack.drop_unused_files();

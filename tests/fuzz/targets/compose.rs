@@ -28,7 +28,7 @@ fuzz_target!(|input: &str| {
     let Ok(project) = read(files) else { return };
     project.print(Form::Json).expect("it can be printed as JSON");
     // A cluster may refuse it, but not break.
-    drop(Stack::new(&project, &|_, _| Local::Nothing));
+    drop(Stack::new(&project, &|_: &str, _: bool| Local::Nothing));
     let printed = print(&project);
     let Some(again) = read_again(&printed) else { return };
     let (once, twice) = (print(&again), read_again(&print(&again)).map(|project| print(&project)));

@@ -33,6 +33,7 @@ mod secrets;
 mod sidecars;
 mod single_container;
 mod stack_names;
+mod stack_volumes;
 mod status;
 mod text_files;
 mod ui;

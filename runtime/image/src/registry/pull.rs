@@ -28,6 +28,10 @@ pub(super) async fn digest(shared: &Shared, reference: &Reference) -> Result<Dig
     shared.ask_any(reference, |source| async move { source.digest().await }.boxed()).await
 }
 
+pub(super) async fn config(shared: &Shared, reference: &Reference) -> Result<ImageConfig, RegistryError> {
+    shared.ask_any(reference, |source| async move { source.any_config().await }.boxed()).await
+}
+
 pub(super) async fn pull(
     shared: &Shared,
     reference: &Reference,
@@ -60,7 +64,7 @@ impl Source<'_> {
         let (target, bytes) = self.target().await?;
         let platforms = match self.image(Document::parse(&bytes, &target))? {
             Document::Index(entries) => manifest::offered(&entries),
-            Document::Manifest(manifest) => vec![self.config_platform(&manifest.config).await?],
+            Document::Manifest(manifest) => vec![self.config(&manifest.config).await?.platform],
         };
         Ok(Resolved { target, platforms })
     }
@@ -142,18 +146,41 @@ impl Source<'_> {
         }
     }
 
-    async fn config_platform(&self, config: &Descriptor) -> Result<Platform, RegistryError> {
-        self.image(manifest::check_document_size(config))?;
-        let response = self.get(&format!("blobs/{}", config.digest), "*/*").await?;
-        let body = http::body(response, config.size, self.http_client().timeouts()).await;
+    async fn any_config(&self) -> Result<ImageConfig, RegistryError> {
+        let (mut target, mut bytes) = self.target().await?;
+        for _ in 0..MAX_ROUNDS {
+            target = match self.image(Document::parse(&bytes, &target))? {
+                Document::Manifest(manifest) => return self.config(&manifest.config).await,
+                Document::Index(entries) => {
+                    let here = Platform::current();
+                    let images = entries.into_iter().filter(manifest::IndexEntry::is_image);
+                    let image = images.min_by_key(|entry| entry.preference(&here).is_none());
+                    image.ok_or_else(|| self.bad_answer("its index has no image".into()))?.descriptor
+                }
+            };
+            bytes = self.document("manifests", &target, &target.media_type).await?;
+        }
+        Err(self.bad_answer("its documents lead to no image".into()))
+    }
+
+    /// Downloads a manifest or configuration and verifies its digest.
+    async fn document(&self, kind: &str, blob: &Descriptor, accept: &str) -> Result<Vec<u8>, RegistryError> {
+        self.image(manifest::check_document_size(blob))?;
+        let response = self.get(&format!("{kind}/{}", blob.digest), accept).await?;
+        let body = http::body(response, blob.size, self.http_client().timeouts()).await;
         let bytes = body.map_err(|error| self.http(error))?;
-        let (expected, actual) = (config.digest, Digest::of(&bytes));
+        let (expected, actual) = (blob.digest, Digest::of(&bytes));
         if expected != actual {
             return Err(self.blob(IngestError::WrongDigest { expected, actual }));
         }
+        Ok(bytes)
+    }
+
+    async fn config(&self, config: &Descriptor) -> Result<ImageConfig, RegistryError> {
+        let bytes = self.document("blobs", config, "*/*").await?;
         let malformed =
             |source| ManifestError::Malformed { what: "configuration", digest: config.digest, source };
-        self.image(ImageConfig::parse(&bytes).map(|config| config.platform).map_err(malformed))
+        self.image(ImageConfig::parse(&bytes).map_err(malformed))
     }
 
     async fn fetch(

@@ -124,6 +124,8 @@ async fn an_index_leads_to_this_platform() {
     let resolved = f.registry.resolve(&f.server.reference(":multi")).await.unwrap();
     assert_eq!(resolved.target.digest, Digest::of(&index), "the index, so that each node takes its own");
     assert_eq!(resolved.platforms.len(), 2);
+    let config = f.registry.config(&f.server.reference(":multi")).await.unwrap();
+    assert_eq!(config.platform.architecture, here.architecture);
     f.pull(":multi").await.unwrap();
 
     let nothing = Platform::linux("riscv64", "");

@@ -33,8 +33,6 @@ pub struct LocalMount {
     pub source: String,
     pub target: String,
     pub read_only: bool,
-    /// The files say `~`.
-    pub is_home: bool,
     pub place: Place,
 }
 

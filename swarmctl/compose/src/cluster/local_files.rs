@@ -2,12 +2,13 @@
 //!
 //! Nothing that a service writes may get lost: nobody can write to content.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use swarm_model::{FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, volume_name};
 
 use super::draft::{Draft, LocalMount};
-use super::{Content, File, Local, Note, Permissions, Stack, Volume};
+use super::local_tree::{Entry, LocalTree};
+use super::{Content, File, Local, Note, Permissions, Stack, volumes_from};
 use crate::paths;
 use crate::project::Project;
 
@@ -18,81 +19,126 @@ const READ_ONLY: &str =
     "sent along with each deployment, and read-only: for a service that writes there, mount its directory";
 const TRACKED: &str = "tracked by git, so sent along with each deployment, and read-only: for a service that writes there, put a file \
                        .gitkeep into it";
+const SEPARATE: &str =
+    "stored separately from the mounted directory that contains it: writes to one do not appear in the other";
 
-/// Paths that some service may write to.
-pub fn written(project: &Project) -> BTreeSet<String> {
-    let volumes = project
-        .entries("services")
-        .chain(&project.disabled)
-        .flat_map(|(_, service)| service.get("volumes").into_iter().flat_map(crate::Node::list));
-    let written = volumes.filter(|mount| mount.is_true("#local") && !mount.is_true("read_only"));
-    written.map(|mount| mount.text_of("source").to_owned()).collect()
-}
-
-pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, look: &dyn Fn(&str) -> Local) {
-    let targets = targets(draft);
+/// Adds the service's mounts of project paths. Returns the targets of those that are uploaded.
+pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &LocalTree) -> Vec<String> {
+    let mut targets = volumes_from::targets(draft.container());
+    targets.extend(draft.local.iter().map(|local| local.target.clone()));
+    let mut uploaded = Vec::new();
     for local in std::mem::take(&mut draft.local) {
-        let path = path_in_files(project, &local);
-        let name = name(&project.name, &path);
-        let LocalMount { source, target, read_only, place, .. } = local;
-        let shown = shown(&path);
-        let mut volume = |stack: &mut Stack, begins_with, subpath| {
-            let kind = MountKind::Volume { name: name.clone(), no_copy: false, subpath };
-            draft.container().mounts.push(Mount { kind, target: target.clone(), read_only });
-            let labels = [(swarm_model::Stack::PATH_LABEL.to_owned(), shown.clone())].into();
-            stack.volumes.insert(name.clone(), Volume { labels, begins_with });
-        };
-        let text = match look(&source) {
-            Local::File(permissions) => {
-                give(draft, stack, Given { name, source, target, permissions });
-                if read_only { SENT.to_owned() } else { READ_ONLY.to_owned() }
+        let Some(entry) = tree.get(&local.source) else { continue };
+        let text = match (&entry.local, &entry.outer) {
+            (Local::File(permissions), None) => {
+                let (source, target) = (local.source.clone(), local.target.clone());
+                let name = name(&project.name, &entry.path);
+                uploaded.push(target.clone());
+                give(draft, stack, Given { name, source, target, permissions: *permissions });
+                if local.read_only { SENT.to_owned() } else { READ_ONLY.to_owned() }
             }
-            Local::Files(files) => {
+            (Local::Files(files), None) => {
+                uploaded.push(local.target.clone());
                 // What the image has there is hidden, as it would be by the directory.
                 let kind = MountKind::Tmpfs { size_bytes: None, mode: Some(0o755) };
-                draft.container().mounts.push(Mount { kind, target: target.clone(), read_only: true });
-                let deeper = || targets.iter().filter(|other| **other != target && is_within(other, &target));
-                let is_hidden =
-                    |below: &str| deeper().any(|other| is_within(&format!("{target}/{below}"), other));
-                for (below, permissions) in files.into_iter().filter(|(below, _)| !is_hidden(below)) {
-                    let name = self::name(&project.name, format!("{path}/{below}").trim_start_matches('/'));
-                    let (source, target) = (format!("{source}/{below}"), format!("{target}/{below}"));
-                    give(draft, stack, Given { name, source, target, permissions });
+                draft.container().mounts.push(Mount { kind, target: local.target.clone(), read_only: true });
+                let deeper =
+                    targets.iter().filter(|other| **other != local.target && is_within(other, &local.target));
+                let mut hidden: Vec<String> = deeper.cloned().collect();
+                mount_volumes_below(draft, stack, project, tree, &local, &mut hidden);
+                for (below, permissions) in files {
+                    let (source, target) =
+                        (format!("{}/{below}", local.source), format!("{}/{below}", local.target));
+                    if !hidden.iter().any(|other| is_within(&target, other)) {
+                        let name =
+                            name(&project.name, format!("{}/{below}", entry.path).trim_start_matches('/'));
+                        give(draft, stack, Given { name, source, target, permissions: *permissions });
+                    }
                 }
-                if read_only { SENT.to_owned() } else { TRACKED.to_owned() }
+                if local.read_only { SENT.to_owned() } else { TRACKED.to_owned() }
             }
-            Local::Data { why } => {
-                volume(stack, Some(source), String::new());
-                format!("the volume {name} from now on, which begins with what is in it{why}")
-            }
-            Local::DataFile { why } => {
-                volume(stack, Some(source.clone()), paths::name(&source).to_owned());
-                format!("{why}: it is in the volume {name} from now on")
-            }
-            Local::Nothing => {
-                volume(stack, None, String::new());
-                format!("not there: it is the volume {name}")
+            _ => {
+                let (kind, text) = volume(stack, project, &local.source, entry, local.read_only);
+                draft.container().mounts.push(Mount {
+                    kind,
+                    target: local.target,
+                    read_only: local.read_only,
+                });
+                text
             }
         };
-        stack.notes.push(Note { place, key: shown, text });
+        for text in [text].into_iter().chain(entry.is_separate.then(|| SEPARATE.to_owned())) {
+            stack.notes.push(Note { place: local.place.clone(), key: shown(&entry.path), text });
+        }
+    }
+    uploaded
+}
+
+/// Mounts the volumes inside an uploaded directory at their places in it, and adds these places to `hidden`.
+fn mount_volumes_below(
+    draft: &mut Draft,
+    stack: &mut Stack,
+    project: &Project,
+    tree: &LocalTree,
+    directory: &LocalMount,
+    hidden: &mut Vec<String>,
+) {
+    // A global service cannot mount a volume that exists on one node.
+    if draft.member.spec.mode.is_global() {
+        return;
+    }
+    for (source, below) in tree.volumes_below(&directory.source) {
+        let target = format!("{}/{below}", directory.target.trim_end_matches('/'));
+        let Some(entry) = tree.get(source) else { continue };
+        if !hidden.iter().any(|other| is_within(&target, other)) {
+            let (kind, _) = volume(stack, project, source, entry, directory.read_only);
+            draft.container().mounts.push(Mount {
+                kind,
+                target: target.clone(),
+                read_only: directory.read_only,
+            });
+            hidden.push(target);
+        }
     }
 }
 
-/// Of all that is mounted. What lies deeper hides what a directory has in its place.
-fn targets(draft: &mut Draft) -> Vec<String> {
-    let mut targets: Vec<String> = draft.local.iter().map(|local| local.target.clone()).collect();
-    let container = draft.container();
-    targets.extend(container.mounts.iter().map(|mount| mount.target.clone()));
-    for usage in &container.files {
-        if let FileTarget::Path { path, .. } = &usage.target {
-            targets.push(path.clone());
+/// Adds the volume that stores a path to the stack. Returns its mount and the text of a note.
+fn volume(
+    stack: &mut Stack,
+    project: &Project,
+    source: &str,
+    entry: &Entry,
+    read_only: bool,
+) -> (MountKind, String) {
+    let path = entry.outer.as_ref().map_or(&entry.path, |outer| &outer.path);
+    let name = name(&project.name, path);
+    let volume = stack.volumes.entry(name.clone()).or_default();
+    volume.labels.insert(swarm_model::Stack::PATH_LABEL.to_owned(), shown(path));
+    let (subpath, text) = match (&entry.local, &entry.outer) {
+        (local, Some(outer)) => {
+            volume.begins_with = Some(outer.source.clone());
+            volume.missing_directories.extend((*local == Local::Nothing).then(|| outer.subpath.clone()));
+            (outer.subpath.clone(), format!("stored in the volume {name}, as part of {}", shown(path)))
         }
-    }
-    targets
+        (Local::Data { why }, None) => {
+            volume.begins_with = Some(source.to_owned());
+            (String::new(), format!("the volume {name} from now on, which begins with what is in it{why}"))
+        }
+        (Local::DataFile { why }, None) => {
+            volume.begins_with = Some(source.to_owned());
+            (paths::name(source).to_owned(), format!("{why}: it is in the volume {name} from now on"))
+        }
+        (Local::Nothing | Local::File(_) | Local::Files(_), None) => {
+            (String::new(), format!("not there: it is the volume {name}"))
+        }
+    };
+    // A reader's image must not fill a directory of another service.
+    let no_copy = read_only && entry.outer.is_some();
+    (MountKind::Volume { name, no_copy, subpath }, text)
 }
 
 /// Or is it.
-fn is_within(path: &str, directory: &str) -> bool {
+pub fn is_within(path: &str, directory: &str) -> bool {
     let parts = |path| str::split(path, '/').filter(|part| !part.is_empty()).collect::<Vec<_>>();
     parts(path).starts_with(&parts(directory))
 }
@@ -118,13 +164,13 @@ fn give(draft: &mut Draft, stack: &mut Stack, given: Given) {
 }
 
 /// From the application's directory on, or from home, as the files say it: the same for all who deploy them. Empty: that directory.
-fn path_in_files(project: &Project, mount: &LocalMount) -> String {
+pub fn path_in_files(project: &Project, source: &str, is_home: bool) -> String {
     let parts = |path| str::split(path, '/').filter(|part| !part.is_empty()).collect::<Vec<_>>();
-    let from = if mount.is_home { project.variables.get("HOME") } else { Some(&project.directory) };
-    let (from, path) = (parts(from.map_or("", String::as_str)), parts(&mount.source));
+    let from = if is_home { project.variables.get("HOME") } else { Some(&project.directory) };
+    let (from, path) = (parts(from.map_or("", String::as_str)), parts(source));
     let common = from.iter().zip(&path).take_while(|(a, b)| a == b).count();
     let up = from[common..].iter().map(|_| "..");
-    let home = mount.is_home.then_some("~").into_iter();
+    let home = is_home.then_some("~").into_iter();
     home.chain(up).chain(path[common..].iter().copied()).collect::<Vec<_>>().join("/")
 }
 
@@ -138,18 +184,21 @@ fn shown(path: &str) -> String {
 
 /// The application's name and the path, of which the end counts; what would be lost of it is told apart by a number. With a dot between them,
 /// which no volume, secret or config has that the files name: theirs is an underscore.
-fn name(project: &str, path: &str) -> String {
+pub fn name(project: &str, path: &str) -> String {
     let whole = format!("{project}.{path}");
     let ends_well = path.ends_with(|end: char| end.is_ascii_alphanumeric());
     if whole.len() <= MAX_NAME && ends_well && volume_name(&whole).is_ok() {
         return whole;
     }
-    // FNV-1a: the same on every machine and in every version.
-    let hash =
-        path.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash = fnv1a(path);
     let plain: String =
         path.chars().map(|part| if part.is_ascii_alphanumeric() { part } else { '-' }).collect();
     let room = MAX_NAME.saturating_sub(project.len() + 10);
     let end = plain[plain.len().saturating_sub(room)..].trim_matches('-');
     format!("{project}.{hash:08x}-{end}").trim_end_matches('-').to_owned()
+}
+
+/// A hash that is the same on every machine and in every version.
+pub fn fnv1a(text: &str) -> u32 {
+    text.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

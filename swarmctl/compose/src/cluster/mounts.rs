@@ -14,8 +14,7 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
     let no_copy = volume.is_some_and(|volume| volume.is_true("nocopy"));
     let kind = match node.text_of("type") {
         "bind" if node.is_true("#local") => {
-            let (is_home, place) = (node.is_true("#home"), node.place.clone());
-            it.local.push(LocalMount { source, target, read_only, is_home, place });
+            it.local.push(LocalMount { source, target, read_only, place: node.place.clone() });
             return Ok(());
         }
         "bind" => MountKind::Bind { source },

@@ -126,7 +126,7 @@ pub static LINES: &[Line<Draft>] = &[
     but("an absolute path is the node's own, and has to be there", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
     near("volumes.*", "Docker's socket is there only on nodes that run Docker, too, and who asks it finds nothing of what a cluster runs", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
-    refused("volumes_from", "the other service may be on another node", "write the same volumes here"),
+    but("services that share a volume run on one node", honoured("volumes_from", |_, _| Ok(()))),
     honoured("configs", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Config, file)); Ok(()) }),
     honoured("secrets", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Secret, file)); Ok(()) }),
     // Its networks.

@@ -127,6 +127,24 @@ pub async fn fill(
     send(begin(client, "", What::ImportVolume(volume)).await?, pack).await
 }
 
+/// Passes the volume's archive to `read`.
+pub async fn read_volume(
+    client: &Client,
+    name: String,
+    read: impl FnOnce(&mut dyn Read) -> io::Result<()> + Send + 'static,
+) -> Result<()> {
+    let talk = begin(client, "", What::ExportVolume(v1::ExportVolume { name, node: String::new() })).await?;
+    receive(talk, |mut archive| read(&mut archive)).await
+}
+
+/// Unpacks an archive, with its owners, into an existing directory of a task.
+pub async fn unpack_in_task(client: &Client, task: &str, path: String, archive: Vec<u8>) -> Result<()> {
+    let mut talk = begin(client, task, What::CopyIn(v1::CopyToTask { path, owners: true })).await?;
+    talk.output().await?;
+    talk.take().await;
+    send(talk, move |mut pieces| io::copy(&mut archive.as_slice(), &mut pieces).map(drop)).await
+}
+
 /// From here to a task. `-` is an archive on standard input.
 async fn bring(client: &Client, task: &str, path: &str, args: &CopyArgs) -> Result<ExitCode> {
     let source = args.source.clone();

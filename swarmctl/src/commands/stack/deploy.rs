@@ -7,6 +7,7 @@ use swarm_compose::cluster;
 use swarm_proto::v1;
 
 use super::images::Purpose;
+use super::seed_volumes::edits::{self, Edits};
 use super::seed_volumes::{self, Beginning};
 use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
 use crate::cli::{DeployArgs, Pull, WishArgs};
@@ -24,6 +25,7 @@ struct Prepared {
     current: Option<v1::Stack>,
     changes: Vec<v1::Change>,
     beginnings: Vec<Beginning>,
+    edits: Vec<Edits>,
     notes: Vec<cluster::Note>,
 }
 
@@ -40,9 +42,10 @@ pub async fn plan(
         let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
     }
     let prepared = prepared?;
-    let Prepared { request, current, changes, beginnings, notes } = &prepared;
+    let Prepared { request, current, changes, beginnings, edits, notes } = &prepared;
+    let edits: Vec<String> = edits.iter().filter_map(Edits::summary).collect();
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
-    let is_same = changes.is_empty() && beginnings.is_empty();
+    let is_same = changes.is_empty() && beginnings.is_empty() && edits.is_empty();
     if *format != Format::Table {
         print_changes::print_json(changes, format)?;
     } else if is_same {
@@ -51,9 +54,10 @@ pub async fn plan(
         println!("{}", heading(name, current.as_ref()));
         let services = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
         print_changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
-        for Beginning { volume, path, survey } in beginnings {
+        for Beginning { volume, path, survey, .. } in beginnings {
             println!("  + {} is filled from {}", volume.name, seed_volumes::amount(path, survey));
         }
+        edits.iter().for_each(|line| println!("{line}"));
         print_changes::notes(notes).iter().for_each(|line| println!("{line}"));
     }
     Ok(if is_same { ExitCode::SUCCESS } else { PENDING.into() })
@@ -62,7 +66,7 @@ pub async fn plan(
 pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> Result<()> {
     let DeployArgs { wish, keep_failed, wait, _wait } = args;
     let began = Instant::now();
-    let Prepared { mut request, current, changes, beginnings, notes } =
+    let Prepared { mut request, current, changes, beginnings, edits, notes } =
         prepare(client, wish, services, Purpose::Deployment, wait.quiet).await?;
     let spec = request.spec.clone().unwrap_or_default();
     let is_same = changes.is_empty() && beginnings.is_empty();
@@ -73,6 +77,10 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
         lines.for_each(|line| eprintln!("{line}"));
     }
     seed_volumes::fill(client, &spec, beginnings, wait.quiet).await?;
+    for edits in edits {
+        edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));
+        edits.apply(client).await?;
+    }
     let stack = match current.filter(|_| is_same) {
         Some(stack) => stack,
         None => {
@@ -95,8 +103,7 @@ async fn prepare(
     let mut project = project::open(&wish.project)?;
     project.select(services).map_err(project::failure)?;
     let volumes = seed_volumes::volumes(client).await?;
-    let mut stack =
-        local_files::stack(&project, |name| volumes.contains_key(name)).map_err(project::failure)?;
+    let mut stack = local_files::stack(&project, &volumes).map_err(project::failure)?;
     mark(&mut stack, &name_clash::of(client, &project, &volumes).await?);
     seed_volumes::check_external(&stack, &volumes)?;
     seed_volumes::check_written(&stack, &volumes)?;
@@ -108,10 +115,8 @@ async fn prepare(
     if wish.force_recreate {
         force(client, &mut stack, services).await?;
     }
-    seed_volumes::await_deletions(client, &stack, &volumes).await?;
-    let spec = deploy_request::spec(&project.name, &stack, wish.images.pull)?;
     let mut request = v1::DeployStackRequest {
-        spec: Some(spec),
+        spec: Some(v1::StackSpec { name: project.name.clone(), ..Default::default() }),
         dry_run: true,
         // Who names some services says nothing of the others.
         keep_removed: !wish.remove_orphans || !services.is_empty(),
@@ -119,8 +124,10 @@ async fn prepare(
         keep_failed: false,
         version: 0,
         ask_registries: wish.images.pull == Pull::Always,
+        list_image_volumes: false,
     };
-    let answer = client.stacks().deploy(request.clone()).await?.into_inner();
+    let answer =
+        deploy_request::dry_run(client, &mut stack, &mut request, wish.images.pull, &volumes).await?;
     let warn = |warnings: &[String]| warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     warn(&answer.warnings);
     // What is done is what was shown.
@@ -128,7 +135,15 @@ async fn prepare(
     let spec = request.spec.as_ref().expect("it was just put there");
     let beginnings = seed_volumes::beginnings(&stack, spec, &volumes)?;
     warn(&seed_volumes::unseen_changes(&stack, &volumes, &beginnings));
-    Ok(Prepared { request, current: answer.stack, changes: answer.changes, beginnings, notes: stack.notes })
+    let edits = edits::find(client, &stack, &volumes, &beginnings).await?;
+    Ok(Prepared {
+        request,
+        current: answer.stack,
+        changes: answer.changes,
+        beginnings,
+        edits,
+        notes: stack.notes,
+    })
 }
 
 /// Says of all that keeps something from where it comes.

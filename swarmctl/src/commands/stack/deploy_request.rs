@@ -1,5 +1,9 @@
 //! What the managers are asked for: the application with all that is in its secrets and configs.
 
+mod dry_run;
+
+pub use dry_run::dry_run;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
@@ -16,7 +20,7 @@ const MAX_BYTES: u64 = 2 << 20;
 /// Of all together: they go in one message, beside the services.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
 
-pub fn spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::StackSpec> {
+fn spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::StackSpec> {
     let volume = |(name, volume): (&String, &cluster::Volume)| v1::CreateVolumeRequest {
         name: name.clone(),
         labels: volume.labels.clone(),

@@ -10,8 +10,8 @@ use rustix::fs::{Access, access};
 use sha2::{Digest, Sha256};
 
 /// Of what is compared again at each deployment. Whatever has more is no text that people edit.
-const MAX_COMPARED_FILES: usize = 2_000;
-const MAX_COMPARED_BYTES: u64 = 16 << 20;
+pub const MAX_COMPARED_FILES: usize = 2_000;
+pub const MAX_COMPARED_BYTES: u64 = 16 << 20;
 
 /// Two of one directory are equal if nobody wrote there between them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

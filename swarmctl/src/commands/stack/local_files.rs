@@ -1,6 +1,5 @@
 //! What lies beside Compose files: content, which is sent along with each deployment, or data, which a volume begins with once.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -8,8 +7,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use swarm_compose::Project;
-use swarm_compose::cluster::{Local, Permissions, Stack};
+use swarm_compose::cluster::{ExistingVolume, Local, Permissions, Stack, Surroundings};
 use swarm_model::FileKind;
+
+use super::seed_volumes::{FILES_LABEL, Volumes, can_sync};
 
 /// Of a directory that is sent along. Each is a mount of its own.
 const MAX_FILES: usize = 200;
@@ -21,19 +22,34 @@ const PLACEHOLDERS: [&str; 2] = [".gitkeep", ".keep"];
 /// What git ignores, and no service has written.
 const LITTER: [&str; 2] = [".DS_Store", "__pycache__"];
 
-/// What the application asks of a cluster. `is_there`: whether that has a volume of this name.
-pub fn stack(project: &Project, is_there: impl Fn(&str) -> bool) -> Result<Stack, swarm_compose::Error> {
-    let stack = Stack::new(project, &look)?;
-    // What has become a volume stays one, whatever git says of it by now.
-    let new = stack.volumes.iter().filter(|(name, _)| !is_there(name));
-    let paths = new.filter_map(|(_, volume)| volume.begins_with.as_deref());
-    let content: BTreeMap<&str, Local> = paths.filter_map(|path| Some((path, tracked(path).ok()?))).collect();
-    if content.is_empty() {
-        return Ok(stack);
+/// What the application asks of a cluster that has these volumes.
+pub fn stack(project: &Project, volumes: &Volumes) -> Result<Stack, swarm_compose::Error> {
+    Stack::new(project, &ThisMachine { volumes })
+}
+
+struct ThisMachine<'a> {
+    volumes: &'a Volumes,
+}
+
+impl Surroundings for ThisMachine<'_> {
+    fn look(&self, path: &str, is_written: bool) -> Local {
+        look(path, is_written)
     }
-    Stack::new(project, &|path, is_written| {
-        content.get(path).cloned().unwrap_or_else(|| look(path, is_written))
-    })
+
+    fn tracked(&self, path: &str) -> Option<Local> {
+        tracked(path).ok()
+    }
+
+    fn can_sync(&self, path: &str) -> bool {
+        can_sync(path)
+    }
+
+    fn volume(&self, name: &str) -> Option<ExistingVolume> {
+        self.volumes.get(name).map(|volume| ExistingVolume {
+            is_mounted: !volume.services.is_empty(),
+            receives_edits: volume.labels.contains_key(FILES_LABEL),
+        })
+    }
 }
 
 /// Why a directory is data although nobody has said so; `None`: somebody has.

@@ -1,5 +1,8 @@
 //! Volumes that begin with what is in a directory here. They are filled before anything is deployed that would write to them, once.
 
+pub mod edits;
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -15,9 +18,12 @@ use super::directory_survey::{Survey, digest};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::size;
+use snapshot::Snapshot;
 
 /// Of a volume: what its directory held when it began, see [`digest`].
 const DIGEST_LABEL: &str = "swarm.path.digest";
+/// Of a volume: the hashes of the entries that it was filled with.
+pub const FILES_LABEL: &str = "swarm.path.files";
 /// Between two words about how far it is.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
@@ -25,13 +31,14 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 const DELETION: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
 
-type Volumes = BTreeMap<String, v1::Volume>;
+pub type Volumes = BTreeMap<String, v1::Volume>;
 
 /// A volume, and what it begins with.
 pub struct Beginning {
     pub volume: v1::CreateVolumeRequest,
     pub path: String,
     pub survey: Survey,
+    missing_directories: BTreeSet<String>,
 }
 
 /// Those that are there, by name.
@@ -83,7 +90,7 @@ pub fn check_written(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
 /// Content does not become data by accident, such as an editor's file that git ignores: no later change of it would be deployed.
 pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
     let path_of = |mount: &Mount| match &mount.kind {
-        MountKind::Volume { name, .. } if !there.contains_key(name) => {
+        MountKind::Volume { name, subpath, .. } if subpath.is_empty() && !there.contains_key(name) => {
             stack.volumes.get(name)?.begins_with.clone()
         }
         _ => None,
@@ -121,9 +128,16 @@ pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes)
         |name: &str| there.get(name).is_some_and(|volume| !volume.services.is_empty() || is_filled(volume));
     let mut beginnings = Vec::new();
     for volume in spec.volumes.iter().filter(|volume| !is_used(&volume.name)) {
-        let begins_with = stack.volumes.get(&volume.name).and_then(|volume| volume.begins_with.clone());
-        let Some(path) = begins_with else { continue };
-        let survey = Survey::of(Path::new(&path)).map_err(|error| unreadable(&path, &error))?;
+        let Some(cluster::Volume { begins_with: Some(path), missing_directories, .. }) =
+            stack.volumes.get(&volume.name).cloned()
+        else {
+            continue;
+        };
+        let survey = if is_missing(Path::new(&path)) {
+            Survey::default()
+        } else {
+            Survey::of(Path::new(&path)).map_err(|error| unreadable(&path, &error))?
+        };
         if volume.scope() == v1::VolumeScope::PerNode {
             if survey.files == 0 {
                 continue;
@@ -133,19 +147,20 @@ pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes)
                 "copy it into the image (build:); up to 200 files and 2 MiB, :ro behind the mount is enough",
             ));
         }
-        beginnings.push(Beginning { volume: volume.clone(), path, survey });
+        beginnings.push(Beginning { volume: volume.clone(), path, survey, missing_directories });
     }
     Ok(beginnings)
 }
 
-/// What services do not see, although it looks so: changes in directories that volumes began with.
+/// What services do not see, although it looks so: changes in single files that volumes began with.
 pub fn unseen_changes(stack: &cluster::Stack, there: &Volumes, beginnings: &[Beginning]) -> Vec<String> {
     let mut unseen = Vec::new();
     let begins = |name: &String| beginnings.iter().any(|beginning| beginning.volume.name == *name);
     for (name, volume) in stack.volumes.iter().filter(|(name, _)| !begins(name)) {
         let began = there.get(name).and_then(|volume| volume.labels.get(DIGEST_LABEL));
         let (Some(path), Some(began)) = (&volume.begins_with, began) else { continue };
-        if digest(Path::new(path)).is_ok_and(|now| now.is_some_and(|now| now != *began)) {
+        let file = Path::new(path);
+        if file.is_file() && digest(file).is_ok_and(|now| now.is_some_and(|now| now != *began)) {
             unseen.push(format!(
                 "{} has changed since volume {name} was made for it, and services see only what is in the volume. If they only read \
                  there, write :ro behind the mount; to begin anew, without what services wrote: swarmctl down, swarmctl volume rm {name}, swarmctl up",
@@ -189,11 +204,11 @@ pub async fn fill(
     beginnings: Vec<Beginning>,
     quiet: bool,
 ) -> Result<()> {
-    for Beginning { mut volume, path, survey } in beginnings {
+    for Beginning { mut volume, path, survey, missing_directories } in beginnings {
         let began = Instant::now();
         volume.labels.insert(Stack::LABEL.to_owned(), spec.name.clone());
-        let digest = digest(Path::new(&path)).map_err(|error| unreadable(&path, &error))?;
-        volume.labels.extend(digest.map(|digest| (DIGEST_LABEL.to_owned(), digest)));
+        let labels = content_labels(Path::new(&path), &missing_directories);
+        volume.labels.extend(labels.map_err(|error| unreadable(&path, &error))?);
         let name = volume.name.clone();
         let there = volumes(client).await?;
         // It is there if an earlier filling broke off.
@@ -226,7 +241,10 @@ pub async fn fill(
             all: survey.bytes,
             next: (!quiet).then(|| began + TELL_EVERY),
         };
-        let filled = copy::fill(client, import, move |pieces| pack(Path::new(&path), pieces, told)).await;
+        let filled = copy::fill(client, import, move |pieces| {
+            pack(Path::new(&path), &missing_directories, pieces, told)
+        })
+        .await;
         filled.map_err(|failure| failure.about(&format!("volume {name}")))?;
         if !quiet {
             eprintln!("{name}: filled in {:.1} s", began.elapsed().as_secs_f64());
@@ -235,8 +253,51 @@ pub async fn fill(
     Ok(())
 }
 
+/// Labels that let later deployments detect edits.
+fn content_labels(path: &Path, missing_directories: &BTreeSet<String>) -> io::Result<Vec<(String, String)>> {
+    let digest = if is_missing(path) { None } else { digest(path)? };
+    let snapshot = if path.is_file() { None } else { Snapshot::of_directory(path, missing_directories)? };
+    let files = snapshot.map(|snapshot| (FILES_LABEL.to_owned(), snapshot.uploaded().encode()));
+    Ok(digest.map(|digest| (DIGEST_LABEL.to_owned(), digest)).into_iter().chain(files).collect())
+}
+
+/// Whether a directory is small enough for its edits to be copied.
+pub fn can_sync(path: &str) -> bool {
+    matches!(Snapshot::of_directory(Path::new(path), &BTreeSet::new()), Ok(Some(_)))
+}
+
+fn is_missing(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false))
+}
+
+/// A missing directory belongs to root, as under Docker.
+fn directory_header() -> tar::Header {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::Directory);
+    header.set_mode(0o755);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(0);
+    header.set_mtime(0);
+    header
+}
+
 /// What is in a directory, or the file itself; all as it was at one moment, or nothing: half of a change is no database.
-fn pack(path: &Path, pieces: PieceWriter, told: Told) -> io::Result<()> {
+fn pack(
+    path: &Path,
+    missing_directories: &BTreeSet<String>,
+    mut pieces: PieceWriter,
+    told: Told,
+) -> io::Result<()> {
+    let mut directories = tar::Builder::new(Vec::new());
+    for directory in missing_directories {
+        directories.append_data(&mut directory_header(), directory, io::empty())?;
+    }
+    if is_missing(path) {
+        return pieces.write_all(&directories.into_inner()?);
+    }
+    // The entries without the archive's end marker.
+    pieces.write_all(directories.get_ref())?;
     let before = Survey::of(path)?;
     let name = if path.is_dir() { ".".to_owned() } else { swarm_archive::name_of(path) };
     let out = Telling { pieces, told };

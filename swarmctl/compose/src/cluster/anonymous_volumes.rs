@@ -1,0 +1,187 @@
+//! Turns anonymous volumes and an image's `VOLUME` paths into named volumes of the stack, so that they outlive a task.
+//!
+//! This applies to services with one replica. It runs after translation, because it needs the resolved images.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
+
+use super::local_files::{fnv1a, is_within};
+use super::{Member, Note, Stack, Volume, volumes_from};
+use crate::error::Error;
+
+/// Marks a volume that stands for an anonymous volume. The value is the service's name. Managers read it too.
+pub const ANONYMOUS_LABEL: &str = "swarm.anonymous";
+/// A name without its hash. Volume names have at most 100 characters.
+const MAX_READABLE: usize = 80;
+
+impl Stack {
+    /// Names the anonymous volumes, then applies `volumes_from`. Call it once, when the replica counts are final.
+    ///
+    /// `image_volumes` has the `VOLUME` paths by full service name. `warm` has the volumes with warm copies.
+    ///
+    /// # Errors
+    /// `volumes_from` names a service whose anonymous volumes cannot be shared.
+    pub fn resolve_volumes(
+        &mut self,
+        image_volumes: &BTreeMap<String, Vec<String>>,
+        warm: &BTreeSet<String>,
+    ) -> Result<(), Error> {
+        for name in volumes_from::sources_first(self) {
+            volumes_from::inherit(self, &name);
+            let Some(member) = self.services.get_mut(&name).filter(|member| member.prepares.is_none()) else {
+                continue;
+            };
+            let declared = image_volumes.get(&member.spec.name).map_or(&[][..], Vec::as_slice);
+            let mut mounts = member.spec.task.container.mounts.clone();
+            mounts.extend(image_mounts(&member.spec, declared));
+            if !mounts.iter().any(|mount| matches!(mount.kind, MountKind::Anonymous { .. })) {
+                continue;
+            }
+            match self.why_not_kept(&name, warm) {
+                None => self.keep(&name, mounts),
+                Some(reason) => {
+                    volumes_from::check_not_shared(self, &name, reason)?;
+                    self.note(
+                        &name,
+                        format!("anonymous volumes are deleted with each task, because {reason}"),
+                    );
+                }
+            }
+        }
+        self.share_mounts_with_pre_start();
+        Ok(())
+    }
+
+    fn why_not_kept(&self, name: &str, warm: &BTreeSet<String>) -> Option<&'static str> {
+        let spec = &self.services.get(name)?.spec;
+        let mut specs = self.services.values().map(|member| &member.spec);
+        let primary = specs.find(|other| spec.carrier() == Some(other.name.as_str()));
+        let is_shared = volumes_from::user_of(self, name).is_some();
+        [spec].into_iter().chain(primary).find_map(|spec| match spec.mode {
+            ServiceMode::Global | ServiceMode::GlobalJob => Some("the service runs on every node"),
+            ServiceMode::Replicated { replicas: 2.. }
+            | ServiceMode::ReplicatedJob { completions: 2.., .. } => Some("the service has several replicas"),
+            ServiceMode::ReplicatedJob { .. } if !is_shared => Some("the service is a job"),
+            ServiceMode::Replicated { .. } | ServiceMode::ReplicatedJob { .. } => {
+                if spec.on_node_loss.is_some_and(|policy| policy != OnNodeLoss::Wait) {
+                    Some("on_node_loss moves the service to another node")
+                } else if spec.update.order == Some(UpdateOrder::StartFirst) && !is_shared {
+                    Some("the update order is start-first")
+                } else if spec.task.container.volumes().any(|volume| warm.contains(volume)) {
+                    Some("the service mounts a volume with warm copies")
+                } else {
+                    None
+                }
+            }
+        })
+    }
+
+    /// Gives the service these mounts, with a named volume in place of each anonymous one.
+    fn keep(&mut self, name: &str, mut mounts: Vec<Mount>) {
+        let Some(Member { spec, .. }) = self.services.get_mut(name) else { return };
+        let mut labels: BTreeMap<_, _> = [(ANONYMOUS_LABEL.to_owned(), spec.name.clone())].into();
+        let origin = spec.labels.get_key_value(swarm_model::Stack::ORIGIN_LABEL);
+        labels.extend(origin.map(|(key, value)| (key.clone(), value.clone())));
+        let mut notes = Vec::new();
+        for mount in &mut mounts {
+            let MountKind::Anonymous { no_copy } = mount.kind else { continue };
+            let volume = volume_name(&spec.name, name, &mount.target);
+            notes.push(format!("{} is stored in the volume {volume}", mount.target));
+            self.volumes.insert(volume.clone(), Volume { labels: labels.clone(), ..Volume::default() });
+            mount.kind = MountKind::Volume { name: volume, no_copy, subpath: String::new() };
+        }
+        // The order must not depend on whether the file or the image declares a volume.
+        mounts.sort_by_key(|mount| match &mount.kind {
+            MountKind::Volume { name, .. } if self.volumes.get(name).is_some_and(Volume::is_anonymous) => {
+                Some(mount.target.clone())
+            }
+            _ => None,
+        });
+        spec.task.container.mounts = mounts;
+        notes.into_iter().for_each(|text| self.note(name, text));
+    }
+
+    fn share_mounts_with_pre_start(&mut self) {
+        let of_service = |(name, step): (&String, &Member)| {
+            let container = &self.services.get(step.prepares.as_ref()?)?.spec.task.container;
+            Some((name.clone(), container.mounts.clone(), container.files.clone()))
+        };
+        for (name, mounts, files) in self.services.iter().filter_map(of_service).collect::<Vec<_>>() {
+            if let Some(step) = self.services.get_mut(&name) {
+                let container = &mut step.spec.task.container;
+                (container.mounts, container.files) = (mounts, files);
+            }
+        }
+    }
+
+    fn note(&mut self, service: &str, text: String) {
+        if let Some(mounts) = self.mount_sources.get(service) {
+            self.notes.push(Note {
+                place: mounts.node.place.clone(),
+                key: format!("services.{service}"),
+                text,
+            });
+        }
+    }
+}
+
+impl Volume {
+    fn is_anonymous(&self) -> bool {
+        self.labels.contains_key(ANONYMOUS_LABEL)
+    }
+}
+
+/// An anonymous mount for each `VOLUME` that no mount of the service covers. Agents apply the same rule.
+fn image_mounts(spec: &ServiceSpec, declared: &[String]) -> Vec<Mount> {
+    let taken = volumes_from::targets(&spec.task.container);
+    let targets: BTreeSet<String> =
+        declared.iter().filter(|path| is_mountable(path)).map(|path| clean(path)).collect();
+    let open = targets.into_iter().filter(|target| !taken.iter().any(|other| is_within(target, other)));
+    open.map(|target| Mount { kind: MountKind::Anonymous { no_copy: false }, target, read_only: false })
+        .collect()
+}
+
+fn is_mountable(path: &str) -> bool {
+    let is_kernel = ["/proc", "/sys", "/dev"].iter().any(|kernel| is_within(&clean(path), kernel));
+    let is_plain = !path.contains("{{") && !path.split('/').any(|part| part == "..");
+    path.starts_with('/') && clean(path) != "/" && is_plain && !is_kernel
+}
+
+fn clean(path: &str) -> String {
+    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    format!("/{}", parts.join("/"))
+}
+
+/// E.g. `shop_db_var-lib-mysql_1a2b3c4d`. The hash separates names that read alike.
+fn volume_name(full_name: &str, service: &str, target: &str) -> String {
+    let target = clean(target);
+    let plain =
+        |character: char| if character.is_ascii_alphanumeric() || character == '_' { character } else { '-' };
+    let readable = format!("{full_name}_{}", target.trim_start_matches('/'));
+    let readable: String = readable.chars().map(plain).take(MAX_READABLE).collect();
+    format!("{readable}_{:08x}", fnv1a(&format!("{full_name}:{service}:{target}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_stable_valid_and_distinct() {
+        assert_eq!(volume_name("shop_db", "db", "/var/lib/mysql/"), "shop_db_var-lib-mysql_c9eb97bd");
+        assert_ne!(volume_name("shop_db", "db", "/a/b"), volume_name("shop_db", "db", "/a-b"));
+        assert_ne!(volume_name("a_b_c", "c", "/d"), volume_name("a_b_c", "b_c", "/d"));
+        for target in ["/x.held-1", "/größe", &"/long".repeat(100)] {
+            assert_eq!(swarm_model::volume_name(&volume_name("shop_db", "db", target)), Ok(()), "{target}");
+        }
+    }
+
+    #[test]
+    fn invalid_image_volumes_are_ignored() {
+        for path in ["/", "data", "/a/../b", "/proc/x", "//dev", "/{{.Task.ID}}"] {
+            assert!(!is_mountable(path), "{path}");
+        }
+        assert!(is_mountable("/device/"));
+    }
+}

@@ -1,0 +1,131 @@
+//! Decides how each mounted project path is stored. A path inside a directory that is a volume is a subpath of that volume.
+
+use std::collections::BTreeMap;
+
+use super::local_files::{is_within, name, path_in_files};
+use super::{Local, Surroundings};
+use crate::project::Project;
+use crate::yaml_node::Node;
+
+/// The mounted project paths of all services, by absolute path.
+pub struct LocalTree(BTreeMap<String, Entry>);
+
+pub struct Entry {
+    /// As the files write it, relative to the project or home directory.
+    pub path: String,
+    pub local: Local,
+    /// The enclosing directory whose volume stores this path.
+    pub outer: Option<Outer>,
+    /// The path is inside a volume's directory, but is not part of that volume.
+    pub is_separate: bool,
+    is_global: bool,
+}
+
+#[derive(Clone)]
+pub struct Outer {
+    pub source: String,
+    pub path: String,
+    pub subpath: String,
+}
+
+#[derive(Default)]
+struct Use {
+    path: String,
+    is_written: bool,
+    /// A global service mounts it, so each node may have its own volume.
+    is_global: bool,
+}
+
+impl LocalTree {
+    pub fn new(project: &Project, around: &dyn Surroundings) -> Self {
+        let mut tree = Self(BTreeMap::new());
+        // A directory sorts before the paths inside it.
+        for (source, Use { path, is_written, is_global }) in uses(project) {
+            let exists = around.volume(&name(&project.name, &path)).is_some();
+            let local = match around.look(&source, is_written) {
+                // A directory that is already a volume stays one.
+                data @ Local::Data { .. } if !exists => around.tracked(&source).unwrap_or(data),
+                local => local,
+            };
+            let mut entry = Entry { path, local, outer: None, is_separate: false, is_global };
+            let outer = tree.outer(project, around, &source, &entry);
+            if let Some(outer) = outer.filter(|_| !matches!(entry.local, Local::File(_))) {
+                let has_files = matches!(&entry.local, Local::Files(files) if !files.is_empty());
+                let receives_edits = || match around.volume(&name(&project.name, &outer.path)) {
+                    Some(volume) => volume.receives_edits,
+                    None => around.can_sync(&outer.source),
+                };
+                let is_global = is_global || tree.0.get(&outer.source).is_some_and(|outer| outer.is_global);
+                entry.is_separate = exists || is_global || has_files && !receives_edits();
+                entry.outer = Some(outer).filter(|_| !entry.is_separate);
+            }
+            tree.0.insert(source, entry);
+        }
+        tree
+    }
+
+    pub fn get(&self, source: &str) -> Option<&Entry> {
+        self.0.get(source)
+    }
+
+    /// The outermost volumes inside an uploaded directory, each with its path below that directory.
+    pub fn volumes_below(&self, directory: &str) -> Vec<(&str, &str)> {
+        let mut found: Vec<(&str, &str)> = Vec::new();
+        for (source, _) in self.0.iter().filter(|(_, entry)| entry.is_volume() && !entry.is_global) {
+            let below = source.strip_prefix(directory).and_then(|rest| rest.strip_prefix('/'));
+            if let Some(below) = below
+                && !found.iter().any(|(outer, _)| is_within(source, outer))
+            {
+                found.push((source, below));
+            }
+        }
+        found
+    }
+
+    /// The nearest enclosing directory that has a volume of its own.
+    fn outer(
+        &self,
+        project: &Project,
+        around: &dyn Surroundings,
+        source: &str,
+        inner: &Entry,
+    ) -> Option<Outer> {
+        let enclosing = source.rmatch_indices('/').map(|(slash, _)| (&source[..slash], &source[slash + 1..]));
+        enclosing.filter(|(_, subpath)| !subpath.is_empty()).find_map(|(directory, subpath)| {
+            let path = match self.0.get(directory) {
+                Some(entry) if entry.is_volume() => entry.outer.is_none().then(|| entry.path.clone())?,
+                // An earlier deployment may have stored the path there, and this one may cover only some services.
+                entry => {
+                    let path = path_in_files(project, directory, inner.path.starts_with('~'));
+                    let volume = around.volume(&name(&project.name, &path))?;
+                    (inner.is_volume() || entry.is_none() && volume.is_mounted).then_some(path)?
+                }
+            };
+            Some(Outer { source: directory.to_owned(), path, subpath: subpath.to_owned() })
+        })
+    }
+}
+
+impl Entry {
+    fn is_volume(&self) -> bool {
+        matches!(self.local, Local::Data { .. } | Local::DataFile { .. } | Local::Nothing)
+    }
+}
+
+/// Services of inactive profiles count too, so that the result does not depend on the active profiles.
+fn uses(project: &Project) -> BTreeMap<String, Use> {
+    let mut uses: BTreeMap<String, Use> = BTreeMap::new();
+    for (_, service) in project.entries("services").chain(&project.disabled) {
+        let is_global =
+            service.get("deploy").is_some_and(|deploy| deploy.text_of("mode").starts_with("global"));
+        let mounts = service.get("volumes").into_iter().flat_map(Node::list);
+        for mount in mounts.filter(|mount| mount.is_true("#local")) {
+            let source = mount.text_of("source");
+            let path = path_in_files(project, source, mount.is_true("#home"));
+            let usage = uses.entry(source.to_owned()).or_insert_with(|| Use { path, ..Use::default() });
+            usage.is_written |= !mount.is_true("read_only");
+            usage.is_global |= is_global;
+        }
+    }
+    uses
+}

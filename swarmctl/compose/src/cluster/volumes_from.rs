@@ -1,0 +1,148 @@
+//! `volumes_from`: a service gets the mounts of other services. Shared volumes place the services on one node.
+
+use std::collections::BTreeSet;
+
+use swarm_model::{ContainerSpec, FileTarget, FileUse, MountKind};
+
+use super::Stack;
+use super::draft::text;
+use super::local_files::is_within;
+use super::shared_objects::Shared;
+use crate::error::Error;
+use crate::yaml_node::Node;
+
+/// Where a service's mounts come from.
+#[derive(Debug, Clone)]
+pub struct MountSources {
+    /// The service in the files.
+    pub(super) node: Node,
+    /// Targets of its uploaded project files and directories. They are bind mounts in Compose, so they are inherited.
+    pub(super) uploaded: Vec<String>,
+    pub(super) volumes_from: Vec<Source>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Source {
+    service: String,
+    read_only: bool,
+}
+
+/// Parses the entries of a service: `SERVICE[:ro|rw]` or `container:NAME[:ro|rw]`.
+pub(super) fn read(service: &Node, shared: &Shared) -> Result<Vec<Source>, Error> {
+    let source = |node: &Node| {
+        let entry = text(node);
+        let (service, mode) = match entry.split(':').collect::<Vec<_>>()[..] {
+            ["container", name, ref mode @ ..] => {
+                let service = shared.containers.get(name).ok_or_else(|| {
+                    node.error(format!("names the container {name:?}, which is not in these files"))
+                        .advice("name a service, or mount the same external volume in both")
+                })?;
+                (service.clone(), mode.join(":"))
+            }
+            [name, ref mode @ ..] => (name.to_owned(), mode.join(":")),
+            [] => (String::new(), String::new()),
+        };
+        if !matches!(mode.as_str(), "" | "ro" | "rw") {
+            return Err(node.error(format!("has the invalid mode {mode:?}")).advice("write ro or rw"));
+        }
+        Ok(Source { service, read_only: mode == "ro" })
+    };
+    let entries = service.get("volumes_from").map_or(&[][..], Node::list);
+    entries.iter().map(source).collect::<Result<_, _>>().map_err(|error| error.within("volumes_from"))
+}
+
+/// Rejects sources that are not deployed, and cycles.
+pub(super) fn check(stack: &Stack) -> Result<(), Error> {
+    let ordered = sources_first(stack);
+    let Some((name, mounts)) = stack.mount_sources.iter().find(|(name, _)| !ordered.contains(name)) else {
+        return Ok(());
+    };
+    let error = mounts.node.error("leads to a service that is not deployed, or to a cycle");
+    let error = error.advice("deploy the services together, and remove any cycle");
+    Err(error.within("volumes_from").within(name).within("services"))
+}
+
+/// Service names, each after its sources. Services with a missing or cyclic source are left out.
+pub(super) fn sources_first(stack: &Stack) -> Vec<String> {
+    let (mut ordered, mut done) = (Vec::new(), BTreeSet::new());
+    loop {
+        let before = ordered.len();
+        for (name, mounts) in &stack.mount_sources {
+            if mounts.volumes_from.iter().all(|source| done.contains(&source.service)) && done.insert(name) {
+                ordered.push(name.clone());
+            }
+        }
+        if ordered.len() == before {
+            return ordered;
+        }
+    }
+}
+
+/// Adds the mounts of the service's sources. As in Docker, its own mounts win, and a later source wins over an earlier one.
+pub(super) fn inherit(stack: &mut Stack, name: &str) {
+    let sources = stack.mount_sources.get(name).map(|mounts| mounts.volumes_from.clone()).unwrap_or_default();
+    for Source { service, read_only } in sources.into_iter().rev() {
+        let (Some(from), Some(mounts)) = (stack.services.get(&service), stack.mount_sources.get(&service))
+        else {
+            continue;
+        };
+        let (from, mut uploaded) = (from.spec.task.container.clone(), mounts.uploaded.clone());
+        let Some(member) = stack.services.get_mut(name) else { return };
+        let container = &mut member.spec.task.container;
+        let taken = targets(container);
+        let is_free =
+            |target: &str| !taken.iter().any(|own| is_within(own, target) && is_within(target, own));
+        // An uploaded file is hidden by an own mount at or below the uploaded directory.
+        let is_visible = |path: &str, top: &String| {
+            is_within(path, top) && !taken.iter().any(|own| is_within(own, top) && is_within(path, own))
+        };
+        uploaded.retain(|target| is_free(target));
+        for mut mount in from.mounts.into_iter().filter(|mount| is_free(&mount.target)) {
+            match &mut mount.kind {
+                MountKind::Tmpfs { .. } if !uploaded.contains(&mount.target) => continue,
+                // Only the source's image fills the volume.
+                MountKind::Volume { no_copy, .. } => *no_copy = true,
+                MountKind::Tmpfs { .. }
+                | MountKind::Anonymous { .. }
+                | MountKind::Bind { .. }
+                | MountKind::Nfs { .. } => {}
+            }
+            mount.read_only |= read_only;
+            container.mounts.push(mount);
+        }
+        let is_uploaded = |file: &FileUse| {
+            path_of(file).is_some_and(|path| uploaded.iter().any(|top| is_visible(path, top)))
+        };
+        container.files.extend(from.files.into_iter().filter(is_uploaded));
+        if let Some(mounts) = stack.mount_sources.get_mut(name) {
+            mounts.uploaded.extend(uploaded);
+        }
+    }
+}
+
+/// A service that lists `name` in its `volumes_from`.
+pub(super) fn user_of<'a>(stack: &'a Stack, name: &str) -> Option<(&'a String, &'a MountSources)> {
+    stack
+        .mount_sources
+        .iter()
+        .find(|(_, mounts)| mounts.volumes_from.iter().any(|source| source.service == name))
+}
+
+/// For a service whose anonymous volumes belong to single tasks, because of `reason`.
+pub(super) fn check_not_shared(stack: &Stack, name: &str, reason: &str) -> Result<(), Error> {
+    let Some((user, mounts)) = user_of(stack, name) else { return Ok(()) };
+    let error = mounts.node.error(format!("cannot share the anonymous volumes of {name}, because {reason}"));
+    let error =
+        error.advice(format!("in {name}, mount a named volume at each anonymous volume and image VOLUME"));
+    Err(error.within("volumes_from").within(user).within("services"))
+}
+
+/// The paths of all mounts, secrets and configs.
+pub(super) fn targets(container: &ContainerSpec) -> Vec<String> {
+    let files = container.files.iter().filter_map(path_of);
+    container.mounts.iter().map(|mount| &mount.target).chain(files).cloned().collect()
+}
+
+fn path_of(file: &FileUse) -> Option<&String> {
+    if let FileTarget::Path { path, .. } = &file.target { Some(path) } else { None }
+}

@@ -1,0 +1,101 @@
+//! Completes a stack's mounts with the `VOLUME` paths of its images, and gets the managers' plan for the result.
+//!
+//! Only the managers resolve images. The first dry run therefore assumes the volumes that the services already have, and
+//! returns the paths. A second dry run is needed only if they differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_compose::cluster::{self, ANONYMOUS_LABEL};
+use swarm_proto::v1;
+
+use super::super::project;
+use super::super::seed_volumes::{self, Volumes};
+use crate::cli::Pull;
+use crate::client::Client;
+use crate::failure::Result;
+
+/// The anonymous volumes that services mount now: service name, then target, then volume name.
+type Mounted = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Completes `stack`, and replaces the spec of the dry-run `request` with the result.
+pub async fn dry_run(
+    client: &Client,
+    stack: &mut cluster::Stack,
+    request: &mut v1::DeployStackRequest,
+    pull: Pull,
+    volumes: &Volumes,
+) -> Result<v1::DeployStackResponse> {
+    let name = request.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    let warm: BTreeSet<String> =
+        volumes.values().filter(|volume| volume.warm_copies > 0).map(|volume| volume.name.clone()).collect();
+    let translated = stack.clone();
+    let complete = async |paths: &BTreeMap<String, Vec<String>>| -> Result<(cluster::Stack, v1::StackSpec)> {
+        let mut stack = translated.clone();
+        stack.resolve_volumes(paths, &warm).map_err(project::failure)?;
+        seed_volumes::await_deletions(client, &stack, volumes).await?;
+        let spec = super::spec(&name, &stack, pull)?;
+        Ok((stack, spec))
+    };
+    let mounted = mounted(client, volumes).await?;
+    let mut paths: BTreeMap<String, Vec<String>> = mounted
+        .iter()
+        .map(|(service, targets)| (service.clone(), targets.keys().cloned().collect()))
+        .collect();
+    let spec = Some(complete(&paths).await?.1);
+    let first = v1::DeployStackRequest { spec: spec.clone(), list_image_volumes: true, ..request.clone() };
+    let mut answer = client.stacks().deploy(first).await?.into_inner();
+    let mut warnings = Vec::new();
+    for service in translated.services.values().map(|member| &member.spec.name) {
+        let error = match answer.image_volumes.remove(service) {
+            Some(listed) if listed.error.is_empty() => {
+                paths.insert(service.clone(), listed.paths);
+                continue;
+            }
+            Some(listed) => listed.error,
+            None => "the managers run an older version".to_owned(),
+        };
+        warnings.push(format!(
+            "cannot read the VOLUME paths of the image of service {service}: {error}. The service keeps its current \
+             volumes. Data in any other VOLUME is deleted with each task, unless the Compose file mounts that path"
+        ));
+    }
+    let (completed, completed_spec) = complete(&paths).await?;
+    (*stack, request.spec) = (completed, Some(completed_spec));
+    if request.spec != spec {
+        answer = client.stacks().deploy(request.clone()).await?.into_inner();
+    }
+    answer.warnings.extend(warnings);
+    answer.warnings.extend(unmounted(stack, &mounted));
+    Ok(answer)
+}
+
+async fn mounted(client: &Client, volumes: &Volumes) -> Result<Mounted> {
+    let mut mounted = Mounted::new();
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    for spec in services.into_iter().filter_map(|service| service.spec) {
+        for mount in spec.task.into_iter().filter_map(|task| task.container).flat_map(|it| it.mounts) {
+            if let Some(v1::mount::Kind::VolumeName(name)) = mount.kind
+                && volumes.get(&name).and_then(|volume| volume.labels.get(ANONYMOUS_LABEL))
+                    == Some(&spec.name)
+            {
+                mounted.entry(spec.name.clone()).or_default().insert(mount.target, name);
+            }
+        }
+    }
+    Ok(mounted)
+}
+
+/// A warning for each anonymous volume that this deployment takes away from its service.
+fn unmounted(stack: &cluster::Stack, mounted: &Mounted) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for service in stack.services.values().map(|member| &member.spec.name) {
+        let before = mounted.get(service).into_iter().flatten();
+        warnings.extend(before.filter(|(_, volume)| !stack.volumes.contains_key(*volume)).map(|(target, volume)| {
+            format!(
+                "service {service} no longer mounts volume {volume} at {target}. The data stays in the volume; to read \
+                 it: swarmctl volume export {volume}"
+            )
+        }));
+    }
+    warnings
+}

@@ -1,0 +1,209 @@
+//! Hashes of the entries of a project directory or a volume archive, and their three-way comparison.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use super::super::directory_survey::{MAX_COMPARED_BYTES, MAX_COMPARED_FILES};
+
+/// Hexadecimal digits per hash. A full snapshot takes 32 kB, half of the limit on a volume's labels.
+const HASH_DIGITS: usize = 16;
+/// A directory with only these files counts as empty, and deleting one of them is not an edit.
+const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".keep", ".gitignore"];
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The hashes of the entries that were last uploaded to a volume.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Uploaded(BTreeSet<u64>);
+
+impl Uploaded {
+    pub fn decode(text: &[u8]) -> Self {
+        let hash = |digits| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+        Self(text.chunks(HASH_DIGITS).filter_map(hash).collect())
+    }
+
+    pub fn encode(&self) -> String {
+        self.0.iter().map(|hash| format!("{hash:0HASH_DIGITS$x}")).collect::<Vec<_>>().concat()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Directory,
+    File,
+    Link,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Entry {
+    kind: Kind,
+    /// Covers the path, the kind and the content. Owners and modes are left out, because entrypoints often change them.
+    hash: u64,
+}
+
+/// Entries by relative path.
+#[derive(Debug, Default)]
+pub struct Snapshot(BTreeMap<PathBuf, Entry>);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Difference {
+    /// New or changed in the project, and not written by a service.
+    pub edited: Vec<PathBuf>,
+    /// Deleted in the project, and unchanged in the volume.
+    pub deleted: Vec<PathBuf>,
+    /// Changed on both sides.
+    pub conflicts: Vec<PathBuf>,
+}
+
+impl Snapshot {
+    /// Reads a directory, without its `.git`, and adds the `missing` subdirectories. Returns `None` if it is too large.
+    pub fn of_directory(top: &Path, missing: &BTreeSet<String>) -> io::Result<Option<Self>> {
+        let (mut snapshot, mut bytes) = (Self::default(), 0);
+        for directory in missing {
+            snapshot.add(directory.into(), Kind::Directory, io::empty())?;
+        }
+        let mut left = if top.exists() { vec![PathBuf::new()] } else { Vec::new() };
+        while let Some(directory) = left.pop() {
+            for entry in fs::read_dir(top.join(&directory))? {
+                let entry = entry?;
+                let (path, metadata) = (directory.join(entry.file_name()), entry.metadata()?);
+                bytes += if metadata.is_file() { metadata.len() } else { 0 };
+                if snapshot.0.len() >= MAX_COMPARED_FILES || bytes > MAX_COMPARED_BYTES {
+                    return Ok(None);
+                }
+                if metadata.is_dir() && entry.file_name() != ".git" {
+                    snapshot.add(path.clone(), Kind::Directory, io::empty())?;
+                    left.push(path);
+                } else if metadata.is_symlink() {
+                    snapshot.add(path, Kind::Link, fs::read_link(entry.path())?.as_os_str().as_bytes())?;
+                } else if metadata.is_file() {
+                    snapshot.add(path, Kind::File, File::open(entry.path())?.take(MAX_COMPARED_BYTES))?;
+                }
+            }
+        }
+        Ok(Some(snapshot))
+    }
+
+    pub fn of_archive(archive: impl Read) -> io::Result<Self> {
+        let mut snapshot = Self::default();
+        for entry in tar::Archive::new(archive).entries()? {
+            let entry = entry?;
+            let path: PathBuf =
+                entry.path()?.components().filter(|part| matches!(part, Component::Normal(_))).collect();
+            match entry.header().entry_type() {
+                tar::EntryType::Directory => snapshot.add(path, Kind::Directory, io::empty())?,
+                tar::EntryType::Regular => snapshot.add(path, Kind::File, entry)?,
+                tar::EntryType::Symlink => {
+                    snapshot.add(path, Kind::Link, &*entry.link_name_bytes().unwrap_or_default())?;
+                }
+                _ => snapshot.add(path, Kind::Other, io::empty())?,
+            }
+        }
+        Ok(snapshot)
+    }
+
+    fn add(&mut self, path: PathBuf, kind: Kind, mut content: impl Read) -> io::Result<()> {
+        let mut digest = Sha256::new();
+        digest.update(path.as_os_str().as_bytes());
+        digest.update([0, kind as u8]);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let read @ 1.. = content.read(&mut buffer)? {
+            digest.update(&buffer[..read]);
+        }
+        let hash = digest.finalize().iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
+        self.0.insert(path, Entry { kind, hash });
+        Ok(())
+    }
+
+    pub fn uploaded(&self) -> Uploaded {
+        Uploaded(self.0.values().map(|entry| entry.hash).collect())
+    }
+
+    /// Whether this project directory has changed since the upload.
+    pub fn is_edited(&self, uploaded: &Uploaded) -> bool {
+        if self.is_empty() {
+            self.0.values().any(|entry| entry.kind == Kind::Directory && !uploaded.0.contains(&entry.hash))
+        } else {
+            self.uploaded() != *uploaded
+        }
+    }
+
+    /// An empty directory, e.g. in a new checkout, does not mean that the volume's files were deleted.
+    fn is_empty(&self) -> bool {
+        self.0.iter().all(|(path, entry)| entry.kind == Kind::Directory || is_placeholder(path))
+    }
+
+    /// Compares this project directory with its volume.
+    pub fn compare(&self, uploaded: &Uploaded, volume: &Self) -> Difference {
+        let is_uploaded = |entry: &Entry| uploaded.0.contains(&entry.hash);
+        let mut difference = Difference::default();
+        for (path, entry) in self.0.iter().filter(|(_, entry)| !is_uploaded(entry)) {
+            match volume.0.get(path) {
+                Some(stored) if stored == entry => {}
+                Some(stored) if !is_uploaded(stored) || stored.kind != entry.kind => {
+                    difference.conflicts.push(path.clone());
+                }
+                Some(_) | None => difference.edited.push(path.clone()),
+            }
+        }
+        if !self.is_empty() {
+            let files =
+                volume.0.iter().filter(|(_, entry)| entry.kind != Kind::Directory && is_uploaded(entry));
+            difference.deleted = files
+                .map(|(path, _)| path.clone())
+                .filter(|path| !self.0.contains_key(path) && !is_placeholder(path))
+                .collect();
+        }
+        difference
+    }
+}
+
+fn is_placeholder(path: &Path) -> bool {
+    PLACEHOLDERS.iter().any(|name| path.ends_with(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn snapshot(files: &[(&str, &str)]) -> Snapshot {
+        let mut snapshot = Snapshot::default();
+        for (path, content) in files {
+            snapshot.add(path.into(), Kind::File, content.as_bytes()).expect("memory is readable");
+        }
+        snapshot
+    }
+
+    #[test]
+    fn only_files_that_no_service_wrote_are_replaced() {
+        let base =
+            snapshot(&[("edited", "1"), ("written", "1"), ("both", "1"), ("deleted", "1"), ("same", "1")]);
+        let local =
+            snapshot(&[("edited", "2"), ("written", "1"), ("both", "2"), ("new", "2"), ("same", "2")]);
+        let volume = snapshot(&[
+            ("edited", "1"),
+            ("written", "3"),
+            ("both", "3"),
+            ("deleted", "1"),
+            ("same", "2"),
+            ("log", "3"),
+        ]);
+        let uploaded = Uploaded::decode(base.uploaded().encode().as_bytes());
+        let paths = |names: &[&str]| names.iter().map(PathBuf::from).collect();
+        assert_eq!(
+            local.compare(&uploaded, &volume),
+            Difference {
+                edited: paths(&["edited", "new"]),
+                deleted: paths(&["deleted"]),
+                conflicts: paths(&["both"])
+            }
+        );
+        assert!(local.is_edited(&uploaded) && !base.is_edited(&uploaded));
+        assert!(!snapshot(&[(".gitkeep", "")]).is_edited(&uploaded));
+    }
+}

@@ -1,0 +1,167 @@
+//! Data of Compose services: anonymous volumes, `volumes_from`, nested project directories and their edits.
+
+use std::fs;
+
+use swarm_test_support::run_bounded;
+use swarm_tests::e2e::{Cluster, Options, Output, busybox_image};
+
+/// Makes a service stop and deploy quickly.
+const QUICK: &str = "stop_signal: KILL, deploy: {update_config: {monitor: 300ms}}";
+
+struct Project(Cluster);
+
+impl Project {
+    fn start(options: Options) -> Self {
+        let cluster = Cluster::with(options);
+        let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+        cluster.ctl_ok(&["image", "load", "-i", &image]);
+        Self(cluster)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.0.directory().join("app").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn compose(&self, services: &[(&str, &str)]) {
+        let lines: Vec<_> =
+            services.iter().map(|(name, keys)| format!("  {name}: {{{keys}, {QUICK}}}\n")).collect();
+        self.write("compose.yaml", &format!("services:\n{}volumes: {{named: }}\n", lines.concat()));
+    }
+
+    #[track_caller]
+    fn run(&self, code: i32, arguments: &[&str]) -> Output {
+        let mut command = self.0.ctl_command(1, arguments);
+        let output = run_bounded(command.current_dir(self.0.directory().join("app"))).unwrap();
+        let output = Output {
+            code: output.status.code().unwrap_or(-1),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        };
+        assert_eq!(output.code, code, "{arguments:?}: {output:?}");
+        output
+    }
+
+    #[track_caller]
+    fn shell(&self, task: &str, script: &str) -> String {
+        self.run(0, &["exec", &format!("app_{task}"), "sh", "-c", script]).stdout
+    }
+}
+
+#[test]
+fn anonymous_and_image_volumes_survive_updates_and_scaling() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.write("Dockerfile", "FROM busybox:1\nVOLUME /data /mounted\n");
+    let db =
+        |version: u32| format!("build: ., environment: {{V: {version}}}, volumes: [/anon, 'named:/mounted']");
+    app.compose(&[("db", &db(1))]);
+    let plan = app.run(2, &["stack", "plan"]).stdout;
+    assert!(plan.contains("/data is stored in the volume app_db_data_"), "{plan}");
+    assert!(!plan.contains("/mounted is stored"), "{plan}");
+    app.run(0, &["up"]);
+    app.shell("db", "echo image > /data/file; echo anonymous > /anon/file");
+    app.run(0, &["stack", "plan"]);
+    app.compose(&[("db", &db(2))]);
+    app.run(0, &["up"]);
+    assert_eq!(app.shell("db", "echo $V; cat /data/file /anon/file"), "2\nimage\nanonymous\n");
+
+    let refused = app.0.ctl(&["service", "scale", "app_db=2"]);
+    assert!(refused.code != 0 && refused.stderr.contains("swarmctl up --scale"), "{refused:?}");
+    let scaled = app.run(0, &["up", "--scale", "db=2"]).stderr;
+    assert!(scaled.contains("no longer mounts volume app_db_data_"), "{scaled}");
+    assert_eq!(app.shell("db.2", "ls /data"), "");
+    app.run(0, &["up"]);
+    assert_eq!(app.shell("db.1", "cat /data/file"), "image\n");
+
+    app.write("Dockerfile", "FROM busybox:1\nENV DROPPED=1\n");
+    let dropped = app.run(0, &["up"]).stderr;
+    assert!(dropped.contains("no longer mounts volume app_db_data_"), "{dropped}");
+    assert!(app.0.ctl_ok(&["volume", "ls", "-q"]).contains("app_db_data_"));
+    let down = app.run(0, &["down", "--volumes"]).stderr;
+    assert!(!down.contains("volumes stay"), "{down}");
+    app.0.finish();
+}
+
+#[test]
+fn volumes_from_shares_the_volumes_of_a_registry_image_along_a_chain() {
+    let app = Project::start(Options { nodes: 2, registry: true, ..Options::default() });
+    let image = format!("{}/store:1", app.0.registry().host());
+    app.write("Dockerfile", "FROM busybox:1\nRUN mkdir /data && echo image > /data/first\nVOLUME /data\n");
+    app.run(0, &["image", "build", "-t", &image, "."]);
+    app.run(0, &["image", "push", &image]);
+    app.run(0, &["image", "rm", &image]);
+    app.write("settings", "uploaded\n");
+    app.compose(&[
+        ("store", &format!("image: '{image}', volumes: [/anon, 'named:/named', './settings:/settings:ro']")),
+        ("middle", "image: busybox:1, volumes_from: [store]"),
+        ("last", "image: busybox:1, volumes_from: ['middle:ro']"),
+    ]);
+    app.run(0, &["up"]);
+    app.shell("middle", "echo anonymous > /anon/file; echo named > /named/file");
+    let read = "cat /data/first /anon/file /named/file /settings";
+    for service in ["store", "last"] {
+        assert_eq!(app.shell(service, read), "image\nanonymous\nnamed\nuploaded\n");
+    }
+    assert!(app.shell("last", "touch /data/new 2>&1; true").contains("Read-only file system"));
+    app.run(0, &["stack", "plan"]);
+    let refused = app.run(1, &["up", "--scale", "store=2"]).stderr;
+    assert!(refused.contains("cannot share the anonymous volumes of store"), "{refused}");
+    app.0.finish();
+}
+
+#[test]
+fn nested_project_directories_are_one_tree() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.write("data/uploads/old", "old\n");
+    app.write("site/page", "page\n");
+    app.compose(&[
+        ("writer", "image: busybox:1, volumes: ['./data:/data', './site/media:/media', './new:/new']"),
+        ("part", "image: busybox:1, volumes: ['./data/uploads:/u:ro', './data/missing:/m', './new/a/b:/b']"),
+        ("reader", "image: busybox:1, volumes: ['./site:/site:ro']"),
+    ]);
+    app.run(0, &["up"]);
+    app.shell("writer", "echo upload > /data/uploads/file; echo media > /media/file");
+    app.shell("part", "echo missing > /m/file; echo deep > /b/file");
+    assert_eq!(app.shell("part", "cat /u/old /u/file"), "old\nupload\n");
+    assert_eq!(app.shell("writer", "cat /data/missing/file /new/a/b/file"), "missing\ndeep\n");
+    assert_eq!(app.shell("reader", "cat /site/page /site/media/file"), "page\nmedia\n");
+    app.run(0, &["stack", "plan"]);
+    app.run(0, &["up", "part"]);
+    assert_eq!(app.shell("part", "cat /u/file /m/file"), "upload\nmissing\n");
+    app.0.finish();
+}
+
+#[test]
+fn edits_of_a_mounted_directory_arrive_and_never_overwrite_written_data() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    for name in ["site/page", "site/state", "site/old"] {
+        app.write(name, "1\n");
+    }
+    app.compose(&[("web", "image: busybox:1, volumes: ['./site:/site']")]);
+    app.run(0, &["up"]);
+    app.shell("web", "echo written > /site/state; echo log > /site/log");
+    app.write("site/new/page", "new\n");
+    for version in ["2\n", "3\n", "1\n"] {
+        app.write("site/page", version);
+        assert!(app.run(2, &["stack", "plan"]).stdout.contains("copy from ./site"));
+        app.run(0, &["up"]);
+        assert_eq!(app.shell("web", "cat /site/page"), version);
+    }
+    app.run(0, &["stack", "plan"]);
+
+    app.write("site/page", "4\n");
+    app.write("site/state", "edited\n");
+    let conflict = app.run(1, &["up"]).stderr;
+    assert!(conflict.contains("changed both here and in the volume: state"), "{conflict}");
+    assert_eq!(app.shell("web", "cat /site/page /site/state"), "1\nwritten\n");
+    app.write("site/state", "1\n");
+    fs::remove_file(app.0.directory().join("app/site/old")).unwrap();
+    assert!(app.run(1, &["up"]).stderr.contains("deletes nothing in a volume: old"));
+    app.shell("web", "rm /site/old");
+
+    app.run(0, &["down"]);
+    app.run(0, &["up"]);
+    assert_eq!(app.shell("web", "cd /site; cat page state log new/page"), "4\nwritten\nlog\nnew\n");
+    app.0.finish();
+}
