@@ -81,7 +81,9 @@ async fn settle(
     let mut watching = Watching::begin(client, services, Goal::Updated, subject, wait).await?;
     let mut asked = Instant::now();
     let (begun, mut last_words) = (stack.meta.unwrap_or_default().updated_at, None);
+    let own = stack.clone();
     loop {
+        check_not_superseded(&own, &stack)?;
         // On the way back the service may go, and what it said with it.
         if last_words.is_none()
             && matches!(stack.state(), State::RollingBack | State::RolledBack | State::Failed)
@@ -124,6 +126,30 @@ async fn settle(
         asked = Instant::now();
         stack = get(client, &name).await?;
     }
+}
+
+/// Fails if the state of `current` describes another deployment than `own` and its automatic rollback.
+fn check_not_superseded(own: &v1::Stack, current: &v1::Stack) -> Result<()> {
+    let name = &own.name;
+    let created = |stack: &v1::Stack| stack.meta.map(|meta| meta.created_at);
+    if created(own) != created(current) {
+        return Err(Failure::failed(format!(
+            "stack {name} was removed and recreated during this deployment"
+        )));
+    }
+    let is_rollback = current.revision == own.revision + 1
+        && matches!(current.state(), State::RollingBack | State::RolledBack | State::Failed);
+    if current.revision == own.revision || is_rollback {
+        return Ok(());
+    }
+    let by = current.revisions.iter().rfind(|it| it.number > own.revision && !it.by.is_empty());
+    let why = match by {
+        Some(other) => format!("{} deployed revision {} in the meantime", other.by, other.number),
+        None => format!("the stack is now at revision {}", current.revision),
+    };
+    let what =
+        format!("revision {} of stack {name} was superseded before its rollout finished", own.revision);
+    Err(Failure::failed(what).why(why).next(format!("swarmctl stack history {name}")))
 }
 
 async fn get(client: &Client, name: &str) -> Result<v1::Stack> {
@@ -202,6 +228,20 @@ fn address(node: &str, port: &v1::PortSpec) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_own_revision_and_its_rollback_decide_the_result() {
+        let stack =
+            |revision, state: State| v1::Stack { revision, state: state.into(), ..Default::default() };
+        let is_own = |current| check_not_superseded(&stack(2, State::Deploying), &current).is_ok();
+        assert!(is_own(stack(2, State::Done)));
+        assert!(is_own(stack(3, State::RolledBack)));
+        assert!(!is_own(stack(3, State::Deploying)));
+        assert!(!is_own(stack(3, State::Done)));
+        assert!(!is_own(stack(4, State::RolledBack)));
+        let meta = Some(v1::Meta { created_at: 1, ..Default::default() });
+        assert!(!is_own(v1::Stack { meta, ..stack(2, State::Done) }));
+    }
 
     #[test]
     fn what_a_browser_opens_has_its_scheme() {
