@@ -22,6 +22,7 @@ mod run;
 mod service;
 mod stack;
 mod task;
+mod time_flag;
 mod top;
 mod ui;
 mod version;

@@ -8,7 +8,7 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Only later events: behind an index (1234), for a duration (10m), or since an RFC 3339 time
+    /// Only later events: after an index (1234) or a time, e.g. 10m, 2020-01-02, RFC 3339 or Unix seconds (ten digits)
     #[arg(long, value_name = "INDEX|DURATION|TIME")]
     pub since: Option<String>,
     /// Wait for more

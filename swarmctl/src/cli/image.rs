@@ -54,7 +54,7 @@ pub enum ImageCommand {
         /// Docker's flag: what has no name is always removed at once, so this is about all others
         #[arg(short, long)]
         all: bool,
-        /// Only those that have been there for longer, as until=24h
+        /// Only images added before this time, e.g. until=24h, until=2020-01-02 or Unix seconds
         #[arg(long, value_parser = parse::key_value, value_name = "until=DURATION")]
         filter: Vec<(String, String)>,
         /// Do not ask

@@ -120,13 +120,16 @@ pub struct LogLines {
     /// Last lines per task, or "all"
     #[arg(short = 'n', long, default_value = "all")]
     pub tail: String,
-    /// Only lines after this: 10m, or an RFC 3339 time
+    /// Only lines after this time, e.g. 10m, 2020-01-02, 2020-01-02T03:04:05 (local), RFC 3339 or Unix seconds
     #[arg(long)]
     pub since: Option<String>,
+    /// Only lines before this time, in the forms of --since; applied after --tail
+    #[arg(long)]
+    pub until: Option<String>,
     #[arg(short, long)]
     pub timestamps: bool,
     /// Lines only, without the task in front
-    #[arg(long)]
+    #[arg(long, alias = "no-log-prefix")]
     pub raw: bool,
     #[arg(long)]
     pub no_trunc: bool,

@@ -9,14 +9,15 @@ use tokio_stream::StreamExt;
 
 use crate::cli::EventsArgs;
 use crate::client::{Client, is_transient};
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::interrupt::interrupt;
 use crate::output::{ANY, Format, Row, filter, print, rfc3339};
-use crate::parse;
 use crate::progress::TASK_STATES;
 
 /// What is shown of the past where nothing is asked for but to follow.
 const FOLLOWED_PAST: u32 = 10;
+/// Numbers that `--since` reads as a time: the years 2001 to 2106.
+const UNIX_SECONDS: std::ops::Range<u64> = 1_000_000_000..1 << 32;
 
 /// Prints until the end, or until Ctrl-C. A manager that dies, or a change of leader, loses and repeats nothing: it goes on
 /// behind the last event.
@@ -63,7 +64,7 @@ pub async fn run(client: &Client, args: EventsArgs) -> Result<()> {
     }
 }
 
-/// A number is an index, as events show it.
+/// A number is an index, as events show it, unless it is in [`UNIX_SECONDS`].
 fn begin(args: &EventsArgs) -> Result<Option<Begin>> {
     let Some(since) = &args.since else {
         let newest = match args.limit {
@@ -74,18 +75,12 @@ fn begin(args: &EventsArgs) -> Result<Option<Begin>> {
         };
         return Ok(newest.map(Begin::Newest));
     };
-    if let Ok(index) = since.parse() {
-        return Ok(Some(Begin::After(v1::EventId { index, position: u32::MAX })));
+    match since.parse() {
+        Ok(index) if !UNIX_SECONDS.contains(&index) => {
+            Ok(Some(Begin::After(v1::EventId { index, position: u32::MAX })))
+        }
+        _ => Ok(Some(Begin::Since(super::time_flag::micros("--since", since)?))),
     }
-    let time = match parse::duration(since) {
-        Ok(ago) => jiff::Timestamp::now() - jiff::SignedDuration::try_from(ago).unwrap_or_default(),
-        Err(_) => since.parse::<jiff::Timestamp>().map_err(|_| {
-            Failure::usage(format!(
-                "--since: {since:?} is neither an index (1234), nor a duration (10m), nor an RFC 3339 time"
-            ))
-        })?,
-    };
-    Ok(Some(Begin::Since(u64::try_from(time.as_microsecond()).unwrap_or(0))))
 }
 
 /// Whether it was shown.

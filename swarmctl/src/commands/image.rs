@@ -20,7 +20,6 @@ use crate::cli::{ImageCommand, ListArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{ANY, Row, ago, filter, print, rfc3339, size};
-use crate::parse;
 use crate::whole_file::WholeFile;
 
 const CHUNK_BYTES: usize = 512 << 10;
@@ -251,16 +250,15 @@ async fn prune(client: &Client, filter: &[(String, String)], force: bool) -> Res
 
 /// When images came, in microseconds since 1970, that are removed at the latest.
 fn newest(filter: &[(String, String)]) -> Result<u64> {
-    let mut newest = jiff::Timestamp::now();
+    let mut newest = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0);
     for (key, value) in filter {
         if key != "until" {
             return Err(Failure::usage(format!("images cannot be chosen by {key:?}"))
                 .next("--filter until=24h removes those that have been there for longer"));
         }
-        let age = parse::duration(value).map_err(Failure::usage)?;
-        newest = newest.min(jiff::Timestamp::now().saturating_sub(age).unwrap_or(jiff::Timestamp::MIN));
+        newest = newest.min(super::time_flag::micros("--filter until", value)?);
     }
-    Ok(u64::try_from(newest.as_microsecond()).unwrap_or(0))
+    Ok(newest)
 }
 
 async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<()> {

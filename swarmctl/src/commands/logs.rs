@@ -1,42 +1,176 @@
-//! `service logs`.
+//! `logs`, `service logs`, `stack logs` and `compose logs`: stored lines in time order, then new lines as they arrive.
 
+mod sorter;
+
+use std::collections::HashMap;
 use std::io::Write;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::SelectAll;
 use swarm_proto::v1;
+use tokio::time::Instant;
 
+use super::time_flag;
 use crate::cli::{LogLines, LogsArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::interrupt::interrupt;
 use crate::output::{rfc3339, short};
-use crate::parse;
+use sorter::Sorter;
+
+/// How long `--follow` waits for the next stored line of a task, whose node may have failed.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Entries = SelectAll<tonic::Streaming<v1::LogEntry>>;
+/// The last stored entry of each task, by task ID.
+type BacklogEnds = HashMap<String, v1::LogEntry>;
 
 pub async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     let request = subscription(client, &args.target).await?;
     show(client, vec![request], &args.lines).await
 }
 
-/// All that these say, mixed as it comes.
-pub async fn show(client: &Client, requests: Vec<v1::SubscribeLogsRequest>, lines: &LogLines) -> Result<()> {
-    let (tail, since) = (tail(&lines.tail)?, lines.since.as_deref().map(since).transpose()?.unwrap_or(0));
-    let mut streams = SelectAll::new();
-    for request in requests {
-        let request = v1::SubscribeLogsRequest { follow: lines.follow, tail, since, ..request };
-        streams.push(client.logs().subscribe(request).await?.into_inner());
+/// Prints the logs of all `targets`, until they end or Ctrl-C is pressed.
+pub async fn show(client: &Client, targets: Vec<v1::SubscribeLogsRequest>, lines: &LogLines) -> Result<()> {
+    tokio::select! {
+        result = stream(client, &targets, lines) => result,
+        () = interrupt() => Ok(()),
     }
-    let interrupt = interrupt();
-    tokio::pin!(interrupt);
-    loop {
-        tokio::select! {
-            entry = streams.next() => match entry {
-                Some(entry) => print(&entry?, lines)?,
-                None => return Ok(()),
-            },
-            () = &mut interrupt => return Ok(()),
+}
+
+async fn stream(client: &Client, targets: &[v1::SubscribeLogsRequest], lines: &LogLines) -> Result<()> {
+    let time =
+        |flag, text: &Option<String>| text.as_deref().map(|text| time_flag::micros(flag, text)).transpose();
+    let (tail, since) = (tail(&lines.tail)?, time("--since", &lines.since)?.unwrap_or(0));
+    let printer = Printer { lines, until: time("--until", &lines.until)? };
+    let follow = lines.follow && printer.remaining() != Duration::ZERO;
+    let subscribe = async |follow, tail| -> Result<Entries> {
+        let mut entries = SelectAll::new();
+        for target in targets {
+            let request = v1::SubscribeLogsRequest { follow, tail, since, ..target.clone() };
+            entries.push(client.logs().subscribe(request).await?.into_inner());
+        }
+        Ok(entries)
+    };
+    // A followed stream does not mark the end of the stored lines, so a separate request finds that end first.
+    let ends = match (follow, tail) {
+        (false, _) => None,
+        (true, Some(0)) => Some(BacklogEnds::new()),
+        (true, _) => Some(backlog_ends(subscribe(false, Some(1)).await?).await?),
+    };
+    let mut entries = subscribe(follow, tail).await?;
+    let mut sorter = Sorter::default();
+    let collected = printer.collect(&mut entries, ends, &mut sorter).await;
+    print_sorted(sorter).await?;
+    collected?;
+    tokio::time::timeout(printer.remaining(), printer.follow(entries)).await.unwrap_or(Ok(()))
+}
+
+async fn backlog_ends(mut entries: Entries) -> Result<BacklogEnds> {
+    let mut ends = BacklogEnds::new();
+    while let Some(entry) = entries.next().await.transpose()? {
+        if entry.notice.is_empty() {
+            ends.insert(entry.task_id.clone(), entry);
         }
     }
+    Ok(ends)
+}
+
+struct Printer<'a> {
+    lines: &'a LogLines,
+    until: Option<u64>,
+}
+
+impl Printer<'_> {
+    /// The time left before `--until`.
+    fn remaining(&self) -> Duration {
+        let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0);
+        self.until.map_or(Duration::MAX, |until| Duration::from_micros(until.saturating_sub(now)))
+    }
+
+    /// Reads into `sorter` until every task has reached its entry in `ends`; without `ends`, until the streams end.
+    async fn collect(
+        &self,
+        entries: &mut Entries,
+        mut ends: Option<BacklogEnds>,
+        sorter: &mut Sorter,
+    ) -> Result<()> {
+        let mut deadline = Instant::now() + BACKLOG_TIMEOUT;
+        while !ends.as_ref().is_some_and(HashMap::is_empty) {
+            let entry = tokio::select! {
+                entry = entries.next() => entry.transpose()?,
+                () = tokio::time::sleep_until(deadline), if ends.is_some() => None,
+            };
+            let Some(entry) = entry else { break };
+            if let Some(text) = self.format(&entry) {
+                sorter.push(&entry, text).map_err(sort_failure)?;
+            }
+            if sorter.is_full() {
+                eprintln!("warning: the logs are too large to sort at once; they are sorted in parts");
+                print_sorted(std::mem::take(sorter)).await?;
+            }
+            if let Some(ends) = &mut ends
+                && let Some(end) = ends.get(&entry.task_id)
+            {
+                deadline = Instant::now() + BACKLOG_TIMEOUT;
+                if entry.at > end.at || (entry.at == end.at && entry.line == end.line) {
+                    ends.remove(&entry.task_id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn follow(&self, mut entries: Entries) -> Result<()> {
+        while let Some(entry) = entries.next().await.transpose()? {
+            if let Some(text) = self.format(&entry) {
+                print(entry.stderr, &text)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a line after `--until` and for a notice, which is printed at once.
+    fn format(&self, entry: &v1::LogEntry) -> Option<Vec<u8>> {
+        if !entry.notice.is_empty() {
+            eprintln!("{}", entry.notice);
+            return None;
+        }
+        if self.until.is_some_and(|until| entry.at > until) {
+            return None;
+        }
+        let mut line = Vec::with_capacity(entry.line.len() + 64);
+        if self.lines.timestamps {
+            line.extend_from_slice(format!("{} ", rfc3339(entry.at)).as_bytes());
+        }
+        if !self.lines.raw {
+            let task = short(&entry.task_id, self.lines.no_trunc);
+            let origin = format!("{}.{}.{task}@{}", entry.service_name, entry.slot, entry.node_hostname);
+            line.extend_from_slice(format!("{origin}    | ").as_bytes());
+        }
+        line.extend_from_slice(&entry.line);
+        if !entry.partial {
+            line.push(b'\n');
+        }
+        Some(line)
+    }
+}
+
+async fn print_sorted(sorter: Sorter) -> Result<()> {
+    let mut sorted = sorter.finish().map_err(sort_failure)?;
+    while let Some(line) = sorted.pop().map_err(sort_failure)? {
+        print(line.stderr, &line.text)?;
+        // Lets the runtime handle Ctrl-C.
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(())
+}
+
+fn sort_failure(error: std::io::Error) -> Failure {
+    Failure::failed(format!("cannot sort the logs in {}", std::env::temp_dir().display()))
+        .why(error.to_string())
+        .next("set TMPDIR to a writable directory with free space, or use --tail or --since")
 }
 
 /// A service's name wins over a task's.
@@ -68,38 +202,11 @@ fn tail(text: &str) -> Result<Option<u64>> {
         .map_err(|_| Failure::usage(format!("--tail: {text:?} is neither a number nor \"all\"")))
 }
 
-fn since(text: &str) -> Result<u64> {
-    let time = match parse::duration(text) {
-        Ok(ago) => jiff::Timestamp::now() - jiff::SignedDuration::try_from(ago).unwrap_or_default(),
-        Err(_) => text.parse::<jiff::Timestamp>().map_err(|_| {
-            Failure::usage(format!("--since: {text:?} is neither a duration (10m) nor an RFC 3339 time"))
-        })?,
-    };
-    Ok(u64::try_from(time.as_microsecond()).unwrap_or(0))
-}
-
-fn print(entry: &v1::LogEntry, args: &LogLines) -> Result<()> {
-    if !entry.notice.is_empty() {
-        eprintln!("{}", entry.notice);
-        return Ok(());
+fn print(stderr: bool, text: &[u8]) -> std::io::Result<()> {
+    if stderr {
+        return std::io::stderr().write_all(text);
     }
-    let mut line = Vec::with_capacity(entry.line.len() + 64);
-    if args.timestamps {
-        line.extend_from_slice(format!("{} ", rfc3339(entry.at)).as_bytes());
-    }
-    if !args.raw {
-        let task = short(&entry.task_id, args.no_trunc);
-        let origin = format!("{}.{}.{task}@{}", entry.service_name, entry.slot, entry.node_hostname);
-        line.extend_from_slice(format!("{origin}    | ").as_bytes());
-    }
-    line.extend_from_slice(&entry.line);
-    if !entry.partial {
-        line.push(b'\n');
-    }
-    if entry.stderr {
-        std::io::stderr().write_all(&line)?
-    } else {
-        std::io::stdout().write_all(&line)?
-    }
-    Ok(())
+    let mut stdout = std::io::stdout().lock();
+    stdout.write_all(text)?;
+    stdout.flush()
 }

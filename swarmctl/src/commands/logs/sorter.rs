@@ -1,0 +1,169 @@
+//! Sorts log lines by time in bounded memory: an external merge sort over unnamed temporary files.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+
+use swarm_proto::v1;
+
+/// Lines beyond this size are written to a temporary file, as one sorted run.
+const MAX_MEMORY_BYTES: usize = 16 << 20;
+/// Limits the open files, and the disk space to about 2 GiB.
+const MAX_RUNS: usize = 128;
+
+/// A formatted line. The field order is the sort order.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Line {
+    at: u64,
+    task: u64,
+    sequence: u64,
+    pub stderr: bool,
+    pub text: Vec<u8>,
+}
+
+impl Line {
+    fn write(&self, to: &mut impl Write) -> io::Result<()> {
+        for number in [self.at, self.task, self.sequence, self.stderr.into(), self.text.len() as u64] {
+            to.write_all(&number.to_le_bytes())?;
+        }
+        to.write_all(&self.text)
+    }
+
+    fn read(from: &mut impl BufRead) -> io::Result<Option<Self>> {
+        if from.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let mut header = [[0; 8]; 5];
+        from.read_exact(header.as_flattened_mut())?;
+        let [at, task, sequence, stderr, length] = header.map(u64::from_le_bytes);
+        let mut text = Vec::new();
+        from.take(length).read_to_end(&mut text)?;
+        Ok(Some(Self { at, task, sequence, stderr: stderr != 0, text }))
+    }
+}
+
+/// The last entry of a task.
+struct Position {
+    task: u64,
+    at: u64,
+    partial: bool,
+}
+
+#[derive(Default)]
+pub struct Sorter {
+    positions: HashMap<String, Position>,
+    count: u64,
+    lines: Vec<Line>,
+    bytes: usize,
+    runs: Vec<File>,
+}
+
+impl Sorter {
+    /// Adds `text`, the formatted `entry`.
+    ///
+    /// A task's lines keep their order even if its node's clock was set back, and the parts of a line stay together.
+    pub fn push(&mut self, entry: &v1::LogEntry, text: Vec<u8>) -> io::Result<()> {
+        let first = Position { task: self.positions.len() as u64, at: 0, partial: false };
+        let position = self.positions.entry(entry.task_id.clone()).or_insert(first);
+        if !position.partial {
+            position.at = position.at.max(entry.at);
+        }
+        position.partial = entry.partial;
+        self.count += 1;
+        self.bytes += size_of::<Line>() + text.capacity();
+        let Position { at, task, .. } = *position;
+        self.lines.push(Line { at, task, sequence: self.count, stderr: entry.stderr, text });
+        if self.bytes >= MAX_MEMORY_BYTES { self.spill() } else { Ok(()) }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.runs.len() >= MAX_RUNS
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        self.lines.sort_unstable();
+        let mut file = BufWriter::new(tempfile::tempfile()?);
+        self.lines.iter().try_for_each(|line| line.write(&mut file))?;
+        let mut file = file.into_inner()?;
+        file.rewind()?;
+        self.runs.push(file);
+        self.lines.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+
+    pub fn finish(self) -> io::Result<Sorted> {
+        let runs: Vec<_> = self.runs.into_iter().map(BufReader::new).collect();
+        let heap = self.lines.into_iter().map(|line| Reverse((line, None))).collect();
+        let mut sorted = Sorted { runs, heap };
+        (0..sorted.runs.len()).try_for_each(|run| sorted.advance(run))?;
+        Ok(sorted)
+    }
+}
+
+pub struct Sorted {
+    runs: Vec<BufReader<File>>,
+    /// The lines that were never written to a file, and the next line of each run with the run's index.
+    heap: BinaryHeap<Reverse<(Line, Option<usize>)>>,
+}
+
+impl Sorted {
+    /// Removes and returns the oldest line.
+    pub fn pop(&mut self) -> io::Result<Option<Line>> {
+        let Some(Reverse((line, run))) = self.heap.pop() else { return Ok(None) };
+        if let Some(run) = run {
+            self.advance(run)?;
+        }
+        Ok(Some(line))
+    }
+
+    fn advance(&mut self, run: usize) -> io::Result<()> {
+        self.heap.extend(Line::read(&mut self.runs[run])?.map(|line| Reverse((line, Some(run)))));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(task: &str, at: u64, partial: bool) -> v1::LogEntry {
+        v1::LogEntry { task_id: task.to_owned(), at, partial, stderr: task == "b", ..Default::default() }
+    }
+
+    fn drain(sorter: Sorter) -> impl Iterator<Item = Line> {
+        let mut sorted = sorter.finish().unwrap();
+        std::iter::from_fn(move || sorted.pop().unwrap())
+    }
+
+    #[test]
+    fn keeps_task_order_and_the_parts_of_a_line_together() {
+        let mut sorter = Sorter::default();
+        for (task, at, partial, text) in [
+            ("a", 20, true, "2"),
+            ("b", 10, false, "1"),
+            ("b", 20, false, "4"),
+            ("a", 30, false, "3"),
+            ("b", 5, false, "5"),
+            ("a", 40, false, "6"),
+        ] {
+            sorter.push(&entry(task, at, partial), text.into()).unwrap();
+        }
+        assert_eq!(drain(sorter).flat_map(|line| line.text).collect::<Vec<_>>(), b"123456");
+    }
+
+    #[test]
+    fn sorts_more_than_fits_in_memory() {
+        let mut sorter = Sorter::default();
+        for (task, first) in [("b", 1), ("a", 0)] {
+            for at in (first..40).step_by(2) {
+                sorter.push(&entry(task, at.into(), false), vec![at; 1 << 20]).unwrap();
+                assert!(sorter.bytes < MAX_MEMORY_BYTES);
+            }
+        }
+        assert_eq!(sorter.runs.len(), 2);
+        let lines: Vec<_> = drain(sorter).map(|line| (line.text[0], line.text.len(), line.stderr)).collect();
+        assert_eq!(lines, (0..40).map(|at| (at, 1 << 20, at % 2 == 1)).collect::<Vec<_>>());
+    }
+}
