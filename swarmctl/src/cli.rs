@@ -1,7 +1,10 @@
 //! The commands and their arguments. Names and flags are Docker's wherever Docker has them.
 
+mod aliases;
 mod build;
 mod cluster;
+mod compose;
+mod container;
 mod events;
 mod exec;
 mod file;
@@ -26,6 +29,8 @@ use crate::parse;
 
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 pub use cluster::{ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, SilenceArgs};
+pub use compose::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRunArgs};
+pub use container::{ContainerCommand, InspectArgs, ObjectKind, PsArgs, RestartArgs, SystemCommand};
 pub use events::EventsArgs;
 pub use exec::{AttachArgs, CopyArgs, ExecArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};
@@ -36,8 +41,8 @@ pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
 pub use run::RunArgs;
 pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
-    ConfigArgs, DeployArgs, DownArgs, ModelFormat, PartArgs, ProjectArgs, Pull, StackCommand, UpArgs,
-    WishArgs,
+    ConfigArgs, DeployArgs, DownArgs, ImageArgs, ModelFormat, PartArgs, ProjectArgs, Pull, StackCommand,
+    UpArgs, WishArgs,
 };
 pub use ui::UiArgs;
 pub use volume::{BackupArgs, PruneArgs, StoreArgs, VolumeCommand};
@@ -85,6 +90,8 @@ pub enum Command {
     Up(Box<UpArgs>),
     /// Stop and remove that application. Its volumes stay
     Down(DownArgs),
+    /// Manage a Compose project with Docker Compose's commands
+    Compose(Box<ComposeArgs>),
     /// Make, join and leave a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -137,6 +144,44 @@ pub enum Command {
     Top(TopArgs),
     /// Run one container on the cluster, attached, and pass its exit code on
     Run(Box<RunArgs>),
+    /// List the running tasks of all nodes
+    Ps(PsArgs),
+    /// List tasks with Docker's container command
+    #[command(subcommand)]
+    Container(ContainerCommand),
+    /// Show the logs of a service or a task, like service logs
+    Logs(LogsArgs),
+    /// Show services, tasks, images, networks, volumes or nodes as JSON
+    Inspect(InspectArgs),
+    /// Replace all tasks of services, like service update --force
+    Restart(RestartArgs),
+    /// List the cluster's images, like image ls
+    Images {
+        /// Only images with this name; * matches anything except a slash
+        #[arg(value_name = "NAME[:TAG]")]
+        name: Option<String>,
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Build an image from a Dockerfile, like image build
+    Build(Box<BuildArgs>),
+    /// Pull an image for all nodes, like image pull
+    Pull {
+        image: String,
+        /// Do not show progress
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// Log the whole cluster in to a registry, like registry login
+    Login(LoginArgs),
+    /// Log the whole cluster out of a registry, like registry logout
+    Logout {
+        #[arg(default_value = "docker.io")]
+        registry: String,
+    },
+    /// Show disk usage
+    #[command(subcommand)]
+    System(SystemCommand),
     /// Show the versions of swarmctl and of the node it talks to
     Version(FormatArgs),
     /// Print a completion script

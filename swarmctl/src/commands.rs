@@ -4,12 +4,14 @@ mod autolock;
 mod ca;
 mod cluster;
 mod context;
+mod disk_usage;
 mod doctor;
 mod encryption;
 mod events;
 mod exec;
 mod file;
 mod image;
+mod inspect;
 mod logs;
 mod network;
 mod node;
@@ -20,6 +22,7 @@ mod registry;
 mod relocate;
 mod run;
 mod service;
+mod short_names;
 mod stack;
 mod task;
 mod time_flag;
@@ -35,7 +38,7 @@ use clap::CommandFactory;
 use swarm_proto::v1;
 
 use crate::certificate_renewal::Renewal;
-use crate::cli::{Cli, Command, ImageCommand, StackCommand, TopArgs};
+use crate::cli::{Cli, Command, ContainerCommand, ImageCommand, StackCommand, SystemCommand, TopArgs};
 use crate::client::Client;
 use crate::context::{Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
@@ -45,6 +48,7 @@ use crate::failure::{Failure, Result};
 /// # Errors
 /// What the operator is to be told, with the exit code.
 pub async fn run(cli: Cli) -> Result<ExitCode> {
+    let cli = Cli { command: cli.command.canonical(), ..cli };
     if let Command::Completion { shell } = cli.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Cli::command(), "swarmctl", &mut script);
@@ -85,7 +89,8 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
     done
 }
 
-async fn connected(client: &Client, command: Command, place: &Place) -> Result<ExitCode> {
+async fn connected(client: &Client, mut command: Command, place: &Place) -> Result<ExitCode> {
+    short_names::expand(client, &mut command).await;
     match command {
         Command::Cluster(command) => cluster::run(client, command).await?,
         Command::Status(args) => return overview::status(client, &args).await,
@@ -113,6 +118,20 @@ async fn connected(client: &Client, command: Command, place: &Place) -> Result<E
         Command::Top(TopArgs { task: None, once, .. }) => return top::run(client, place, once).await,
         Command::Ui(args) => ui::run(client, place, &args).await?,
         Command::Run(args) => return run::run(client, *args).await,
+        Command::Compose(args) => return stack::compose::run(client, *args).await,
+        Command::Container(ContainerCommand::Ls(args)) => {
+            task::ps(client, task::all(client).await?, &args).await?
+        }
+        Command::Inspect(args) => inspect::run(client, args).await?,
+        Command::Restart(args) => service::restart(client, &args.services, &args.wait).await?,
+        Command::System(SystemCommand::Df(args)) => disk_usage::run(client, &args.format).await?,
+        Command::Ps(_)
+        | Command::Logs(_)
+        | Command::Images { .. }
+        | Command::Build(_)
+        | Command::Pull { .. }
+        | Command::Login(_)
+        | Command::Logout { .. } => unreachable!("Command::canonical replaces aliases"),
         Command::Version(_) | Command::Completion { .. } | Command::Context(_) => {}
     }
     Ok(ExitCode::SUCCESS)

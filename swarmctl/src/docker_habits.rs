@@ -3,18 +3,10 @@
 /// What somebody looks for who types a command of Docker's that is another one here.
 pub fn of_docker(command: &str) -> Option<&'static str> {
     Some(match command {
-        "ps" => "swarmctl stack ps, swarmctl service ps SERVICE or swarmctl node ps NODE",
-        "logs" => "swarmctl stack logs, or swarmctl service logs SERVICE",
-        "build" => "swarmctl image build -t NAME .",
-        "images" | "load" | "pull" | "rmi" => "swarmctl image ls, load, pull or rm",
+        "load" | "rmi" => "swarmctl image load or rm",
         "push" | "save" | "tag" | "history" => "swarmctl image push, save, tag or history",
-        "login" | "logout" => "swarmctl registry login REGISTRY, or logout",
-        "inspect" => "swarmctl service, node or task inspect NAME",
         "info" | "swarm" => "swarmctl cluster --help",
-        "create" | "start" | "stop" | "restart" | "rm" | "kill" | "scale" | "update" => {
-            "swarmctl service --help"
-        }
-        "compose" => "swarmctl up, swarmctl down, and swarmctl stack --help for the rest",
+        "create" | "start" | "stop" | "rm" | "kill" | "scale" | "update" => "swarmctl service --help",
         "deploy" => "swarmctl stack deploy -c compose.yaml NAME",
         _ => return None,
     })

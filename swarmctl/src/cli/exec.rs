@@ -14,6 +14,9 @@ pub struct ExecArgs {
     /// Give the command a terminal
     #[arg(short, long)]
     pub tty: bool,
+    /// Attach stdin without a TTY, as in Docker Compose
+    #[arg(short = 'T', long, alias = "no-TTY", conflicts_with = "tty")]
+    pub no_tty: bool,
     /// As another user: uid[:gid] or name[:group]
     #[arg(short, long, default_value = "", hide_default_value = true)]
     pub user: String,

@@ -199,7 +199,7 @@ const EXAMPLE: &str = "Example:
   swarmctl stack config --quiet && echo fine";
 
 /// Which application is meant: Docker Compose's options, with the same defaults.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct ProjectArgs {
     /// Compose file; later ones add to earlier ones, - is the standard input [default: compose.yaml, here or above]
     #[arg(short, long, short_alias = 'c', alias = "compose-file", value_name = "FILE")]

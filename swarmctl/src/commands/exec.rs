@@ -60,7 +60,8 @@ struct Side {
 }
 
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
-    let ExecArgs { interactive, tty, user, workdir, env, detach_keys, task, command } = args;
+    let ExecArgs { interactive, tty, no_tty, user, workdir, env, detach_keys, task, command } = args;
+    let interactive = interactive || no_tty;
     if tty && interactive && !std::io::stdin().is_terminal() {
         return Err(Failure::usage("-t needs a terminal, and standard input is none").next("leave -t out"));
     }
@@ -77,6 +78,11 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let (says, queue) = begin_with(begin).await;
     let hears = client.task_streams().exec(queue).await?.into_inner();
     Ok(talk(hears, says, Side { input: interactive, detach_keys }).await?.exit_code())
+}
+
+/// Whether stdin and stdout are both terminals. Compose then allocates a TTY by default.
+pub fn is_on_terminal() -> bool {
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
 pub async fn attach(client: &Client, args: AttachArgs) -> Result<ExitCode> {

@@ -1,7 +1,7 @@
 //! `image build|history|inspect|load|ls|prune|pull|push|rm|save|tag`.
 
 pub mod build;
-mod inspect;
+pub mod inspect;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};

@@ -81,7 +81,7 @@ async fn create(client: &Client, args: CreateNetworkArgs) -> Result<()> {
     Ok(())
 }
 
-async fn get(client: &Client, name: &str) -> Result<v1::Network> {
+pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Network> {
     Ok(client.networks().get(v1::GetNetworkRequest { network: name.to_owned() }).await?.into_inner())
 }
 
@@ -149,7 +149,7 @@ fn row(network: &v1::Network, full: bool) -> Row {
 }
 
 /// In the shape that `docker network inspect --verbose` prints.
-fn object(network: &v1::Network) -> Value {
+pub(super) fn object(network: &v1::Network) -> Value {
     let mut options = serde_json::Map::new();
     if network.mtu != 0 {
         options.insert("com.docker.network.driver.mtu".to_owned(), network.mtu.to_string().into());

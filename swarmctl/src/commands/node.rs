@@ -283,7 +283,7 @@ fn manager_status(node: &v1::Node) -> &'static str {
     }
 }
 
-fn object(node: &v1::Node) -> Value {
+pub(super) fn object(node: &v1::Node) -> Value {
     let engine = node.engine.clone().unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
     let meta = node.meta.unwrap_or_default();

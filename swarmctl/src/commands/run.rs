@@ -14,6 +14,7 @@ use tokio_stream::StreamExt;
 use super::exec::{self, Parting};
 use crate::cli::RunArgs;
 use crate::client::Client;
+use crate::detach_keys::DetachKeys;
 use crate::failure::{Code, Failure, Result};
 use crate::progress::task_reason;
 
@@ -39,6 +40,22 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();
         restart.condition = v1::restart_policy::Condition::None as i32;
     }
+    let session =
+        Session { interactive: args.interactive, detach_keys: args.detach_keys, timeout: args.timeout };
+    run_once(client, spec, &session).await
+}
+
+/// How the user is connected to the container.
+pub struct Session {
+    /// Attach stdin.
+    pub interactive: bool,
+    pub detach_keys: DetachKeys,
+    /// For the container to start.
+    pub timeout: Duration,
+}
+
+/// Creates the service, waits for its only task, and removes the service.
+pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &Session) -> Result<ExitCode> {
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     if container.tty && args.interactive && !std::io::stdin().is_terminal() {
         return Err(Failure::usage("-t needs a terminal, and standard input is none").next("leave -t out"));
@@ -49,7 +66,7 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
     let mut ending = Ending::catch()?;
     let name = spec.name.clone();
     let service = super::service::create(client, spec).await?;
-    let parted = if joins { joined(client, &service.id, &args, &mut ending).await } else { Ok(None) };
+    let parted = if joins { joined(client, &service.id, args, &mut ending).await } else { Ok(None) };
     let outcome = match parted {
         Ok(Some(Parting::Left)) => {
             eprintln!("  back: swarmctl attach {name}\n  end:  swarmctl service rm {name}");
@@ -68,7 +85,7 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
 async fn joined(
     client: &Client,
     service_id: &str,
-    args: &RunArgs,
+    args: &Session,
     ending: &mut Ending,
 ) -> Result<Option<Parting>> {
     let watch = v1::WatchRequest { tasks: true, service_id: service_id.to_owned(), ..Default::default() };

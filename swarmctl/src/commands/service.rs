@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use swarm_model::{Id, STATE_FORMAT};
 use swarm_proto::v1;
 
-pub use json::{attachments, counted_resources, generic_resources, task_object};
+pub use json::{attachments, counted_resources, generic_resources, service_object, task_object};
 
 use super::task::{print_tasks, short_image};
 use super::{each, logs, print_objects, relocate};
@@ -55,7 +55,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     }
 }
 
-async fn get(client: &Client, name: &str) -> Result<v1::Service> {
+pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
     Ok(client.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?.into_inner())
 }
 
@@ -213,6 +213,22 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
     relocate::tell_of_constraints(client, &service).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
     follow(client, &service, goal, wait).await
+}
+
+/// Replaces all tasks of each service, one service after the other, by the service's update policy.
+pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    // Not `each`: Ctrl-C or a failed restart must not lead to the restart of the next service.
+    for name in names {
+        get(client, name).await?;
+    }
+    for name in names {
+        let service =
+            change(client, name, |spec| spec.task.get_or_insert_default().force_update += 1).await?;
+        println!("{name}");
+        let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
+        follow(client, &service, goal, wait).await?;
+    }
+    Ok(())
 }
 
 /// Has a service run an image: in all slots at once, as fast as they are healthy, and back by itself if they are not.

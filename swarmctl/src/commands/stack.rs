@@ -1,5 +1,6 @@
 //! `up`, `down` and `stack`: applications that Compose files describe, as one thing of the cluster.
 
+pub mod compose;
 mod deploy;
 mod deploy_request;
 mod directory_survey;
@@ -8,6 +9,7 @@ mod images;
 mod list_rollback_remove;
 mod local_files;
 mod name_clash;
+mod one_off;
 mod print_changes;
 mod progress;
 mod project;
@@ -82,13 +84,26 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Reads the project, reduced to `services` and their dependencies. Naming a service activates its profiles.
+fn open_selected(args: &ProjectArgs, services: &[String]) -> Result<swarm_compose::Project> {
+    let mut project = project::open(args)?;
+    let activates_profile = services.iter().any(|name| project.disabled.contains_key(name));
+    project.select(services).map_err(project::failure)?;
+    // The first pass skipped the env files, volumes and secrets of inactive services. Stdin cannot be read twice.
+    if activates_profile && !args.file.iter().any(|file| file == "-") {
+        project = project::open(&ProjectArgs { profile: project.profiles, ..args.clone() })?;
+        project.select(services).map_err(project::failure)?;
+    }
+    Ok(project)
+}
+
 async fn get(client: &Client, name: Option<String>) -> Result<v1::Stack> {
     let name = name_or_here(client, name, &ProjectArgs::default()).await?;
     Ok(client.stacks().get(v1::GetStackRequest { name }).await?.into_inner())
 }
 
 /// Without a name, the application of the Compose file here is meant.
-async fn name_or_here(client: &Client, name: Option<String>, here: &ProjectArgs) -> Result<String> {
+pub async fn name_or_here(client: &Client, name: Option<String>, here: &ProjectArgs) -> Result<String> {
     if let Some(name) = name {
         return Ok(name);
     }

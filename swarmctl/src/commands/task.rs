@@ -9,7 +9,7 @@ use swarm_proto::v1::from_task::Message as Said;
 
 use super::exec::{begin_with, broke_off};
 use super::print_objects;
-use crate::cli::{ListArgs, TaskCommand};
+use crate::cli::{ListArgs, PsArgs, TaskCommand};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{ANY, Row, ago, filter, print, rfc3339, short};
@@ -17,17 +17,11 @@ use crate::progress::{TASK_STATES, task_state};
 
 pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
     match command {
-        TaskCommand::Ls(args) => {
-            let tasks = client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks;
-            print_tasks(client, tasks, &args).await
-        }
+        TaskCommand::Ls(args) => print_tasks(client, all(client).await?, &args).await,
         TaskCommand::Inspect { tasks, format } => {
             let mut objects = Vec::new();
             for task in tasks {
-                let task = client.tasks().get(v1::GetTaskRequest { task }).await?.into_inner();
-                let mut object = object(&task);
-                object["Status"]["Health"] = health::of(client, &task).await;
-                objects.push(object);
+                objects.push(inspect(client, task).await?);
             }
             print_objects(objects, format.as_ref())
         }
@@ -38,6 +32,30 @@ pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
             Ok(())
         }
     }
+}
+
+pub async fn all(client: &Client) -> Result<Vec<v1::Task>> {
+    Ok(client.tasks().list(v1::ListTasksRequest::default()).await?.into_inner().tasks)
+}
+
+pub async fn inspect(client: &Client, task: String) -> Result<Value> {
+    let task = client.tasks().get(v1::GetTaskRequest { task }).await?.into_inner();
+    let mut object = object(&task);
+    object["Status"]["Health"] = health::of(client, &task).await;
+    Ok(object)
+}
+
+/// Prints the running `tasks`. As in Docker, a filter on the state implies `--all`.
+pub async fn ps(client: &Client, mut tasks: Vec<v1::Task>, args: &PsArgs) -> Result<()> {
+    let all = args.all || args.list.filter.iter().any(|(key, _)| key == "state" || key == "desired-state");
+    tasks.retain(|task| all || has_container(task));
+    print_tasks(client, tasks, &args.list).await
+}
+
+/// Whether the task's container runs. The task stays in the starting state until its health check passes.
+pub fn has_container(task: &v1::Task) -> bool {
+    let state = task.status.as_ref().map(v1::TaskStatus::state);
+    matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
 }
 
 async fn kill(client: &Client, task: String) -> Result<()> {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use clap::Parser;
 use swarm_ui::{Operator, Page};
 
-use crate::cli::{Cli, Command, ImageCommand, ServiceCommand, StackCommand, UiArgs};
+use crate::cli::{Cli, Command, ComposeCommand, ImageCommand, ServiceCommand, StackCommand, UiArgs};
 use crate::client::Client;
 use crate::context::Place;
 use crate::failure::{Failure, Result};
@@ -66,7 +66,7 @@ fn needs_terminal(command: &Command) -> bool {
     match command {
         Command::Attach(_) | Command::Ui(_) => true,
         Command::Top(args) => args.task.is_none() && !args.once,
-        Command::Exec(args) => args.interactive || args.tty,
+        Command::Exec(args) => args.interactive || args.tty || args.no_tty,
         Command::Run(args) => args.interactive,
         Command::Events(args) => args.follow,
         Command::Stats(args) => !args.no_stream,
@@ -74,7 +74,22 @@ fn needs_terminal(command: &Command) -> bool {
         Command::Service(command) => matches!(&**command, ServiceCommand::Logs(args) if args.lines.follow),
         Command::Stack(command) => matches!(&**command, StackCommand::Logs { lines, .. } if lines.follow),
         Command::Image(command) => matches!(command, ImageCommand::Build(args) if args.watch),
+        Command::Logs(args) => args.lines.follow,
+        Command::Build(args) => args.watch,
+        Command::Compose(args) => match &args.command {
+            ComposeCommand::Logs { lines, .. } => lines.follow,
+            command => matches!(command, ComposeCommand::Exec { .. } | ComposeCommand::Run(_)),
+        },
         Command::Explain(_)
+        | Command::Ps(_)
+        | Command::Container(_)
+        | Command::Inspect(_)
+        | Command::Restart(_)
+        | Command::Images { .. }
+        | Command::Pull { .. }
+        | Command::Login(_)
+        | Command::Logout { .. }
+        | Command::System(_)
         | Command::Up(_)
         | Command::Down(_)
         | Command::Cluster(_)
@@ -107,6 +122,9 @@ mod tests {
             "service logs -f web",
             "stack logs --follow shop",
             "exec -it web.1 sh",
+            "logs -f web",
+            "compose logs -f",
+            "compose exec web sh",
             "events -f",
             "stats",
             "ui",

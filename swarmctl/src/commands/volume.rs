@@ -77,7 +77,7 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
     }
 }
 
-async fn get(client: &Client, name: &str) -> Result<v1::Volume> {
+pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Volume> {
     Ok(client.volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await?.into_inner())
 }
 
@@ -180,7 +180,7 @@ fn total(volume: &v1::Volume) -> String {
     }
 }
 
-fn object(volume: &v1::Volume) -> serde_json::Value {
+pub(super) fn object(volume: &v1::Volume) -> serde_json::Value {
     let copy = |copy: &v1::VolumeCopy| {
         json!({
             "NodeID": copy.node_id,

@@ -40,7 +40,7 @@ pub async fn run(client: &Client, args: CopyArgs) -> Result<ExitCode> {
 }
 
 /// `web.1:/etc` is in a task; `./a:b` is not.
-fn in_task(text: &str) -> Option<(&str, &str)> {
+pub fn in_task(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/'))
 }
 

@@ -34,9 +34,20 @@ async fn documents(client: &Client, name: String) -> Result<Documents> {
 pub async fn inspect(client: &Client, names: Vec<String>, format: Option<&Format>) -> Result<()> {
     let mut objects = Vec::new();
     for name in names {
-        objects.push(object(&documents(client, name).await?));
+        objects.push(get(client, name).await?);
     }
     print_objects(objects, format)
+}
+
+pub async fn get(client: &Client, name: String) -> Result<Value> {
+    Ok(object(&documents(client, name).await?))
+}
+
+/// The digests and sizes of an image's layers and configuration.
+pub async fn blob_sizes(client: &Client, name: String) -> Result<Vec<(String, u64)>> {
+    let manifest = documents(client, name).await?.manifest;
+    let blobs = manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]);
+    Ok(blobs.filter_map(|blob| Some((blob["digest"].as_str()?.to_owned(), blob["size"].as_u64()?))).collect())
 }
 
 fn object(Documents { images, config, .. }: &Documents) -> Value {

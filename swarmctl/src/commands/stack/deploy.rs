@@ -10,9 +10,9 @@ use super::images::Purpose;
 use super::seed_volumes::edits::{self, Edits};
 use super::seed_volumes::{self, Beginning};
 use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
-use crate::cli::{DeployArgs, Pull, WishArgs};
+use crate::cli::{DeployArgs, Pull, WaitArgs, WishArgs};
 use crate::client::Client;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::Format;
 
 /// Of `stack plan`, where something would change.
@@ -92,6 +92,39 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
     progress::follow(client, stack, &changes, began, wait).await
 }
 
+/// Deploys the networks, volumes, secrets and configs of `service` and, if asked, the services that it depends on.
+///
+/// Returns the spec of `service`, which is not deployed.
+pub async fn prerequisites(
+    client: &Client,
+    wish: &WishArgs,
+    service: &str,
+    with_dependencies: bool,
+    wait: &WaitArgs,
+) -> Result<v1::ServiceSpec> {
+    let began = Instant::now();
+    let Prepared { mut request, beginnings, .. } =
+        prepare(client, wish, &[service.to_owned()], Purpose::Deployment, wait.quiet).await?;
+    let spec = request.spec.get_or_insert_default();
+    seed_volumes::fill(client, spec, beginnings, wait.quiet).await?;
+    let name = format!("{}_{service}", spec.name);
+    let position = spec.services.iter().position(|spec| spec.name == name);
+    let own =
+        spec.services.remove(position.ok_or_else(|| Failure::failed(format!("service {name} not found")))?);
+    if !with_dependencies {
+        spec.services.clear();
+    }
+    let has_dependencies = !spec.services.is_empty();
+    request.dry_run = false;
+    let answer = client.stacks().deploy(request).await?.into_inner();
+    let stack = answer.stack.unwrap_or_default();
+    // An earlier failure of the stack must not block the command that may repair it.
+    if has_dependencies && !(answer.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
+        progress::follow(client, stack, &answer.changes, began, wait).await?;
+    }
+    Ok(own)
+}
+
 /// Builds, reads, and asks the managers what they would do.
 async fn prepare(
     client: &Client,
@@ -100,8 +133,7 @@ async fn prepare(
     purpose: Purpose<'_>,
     quiet: bool,
 ) -> Result<Prepared> {
-    let mut project = project::open(&wish.project)?;
-    project.select(services).map_err(project::failure)?;
+    let project = super::open_selected(&wish.project, services)?;
     let volumes = seed_volumes::volumes(client).await?;
     let mut stack = local_files::stack(&project, &volumes).map_err(project::failure)?;
     mark(&mut stack, &name_clash::of(client, &project, &volumes).await?);

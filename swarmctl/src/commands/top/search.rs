@@ -41,13 +41,29 @@ impl Found {
     }
 }
 
+/// Commands that are also search verbs or likely service names. They run only after the word `swarmctl`.
+const SEARCH_WORDS: [&str; 12] = [
+    "build",
+    "compose",
+    "container",
+    "images",
+    "inspect",
+    "login",
+    "logout",
+    "logs",
+    "ps",
+    "pull",
+    "restart",
+    "system",
+];
+
 pub fn find(state: &State, typed: &str) -> Vec<Found> {
     let mut words = typed.split_whitespace();
     let Some(first) = words.next() else { return Vec::new() };
     let (second, third) = (words.next(), words.next());
     let of_swarmctl = typed.trim().strip_prefix("swarmctl ").unwrap_or(typed).trim();
     let is_command = |word: &str| Cli::command().find_subcommand(word).is_some();
-    if of_swarmctl.split_whitespace().next().is_some_and(is_command) {
+    if !SEARCH_WORDS.contains(&first) && of_swarmctl.split_whitespace().next().is_some_and(is_command) {
         let command = CommandLine::parse(&format!("swarmctl {of_swarmctl}"));
         let found = command.map(|command| Found {
             label: "Run".to_owned(),

@@ -1,0 +1,68 @@
+//! Maps Docker's spellings of a command to the command that implements it.
+
+use super::{
+    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, RegistryCommand, ServiceCommand,
+    StackCommand,
+};
+
+impl Command {
+    /// Returns the command that `self` is an alias of, or `self`.
+    pub fn canonical(self) -> Self {
+        match self {
+            Self::Ps(args) => Self::Container(ContainerCommand::Ls(args)),
+            Self::Logs(args) => Self::Service(Box::new(ServiceCommand::Logs(args))),
+            Self::Images { name, list } => Self::Image(ImageCommand::Ls { name, list }),
+            Self::Build(args) => Self::Image(ImageCommand::Build(args)),
+            Self::Pull { image, quiet } => Self::Image(ImageCommand::Pull { image, quiet }),
+            Self::Login(args) => Self::Registry(RegistryCommand::Login(args)),
+            Self::Logout { registry } => Self::Registry(RegistryCommand::Logout { registry }),
+            Self::Compose(args) => compose(*args),
+            other => other,
+        }
+    }
+}
+
+fn compose(ComposeArgs { project, command }: ComposeArgs) -> Command {
+    match command {
+        ComposeCommand::Up(mut args) => {
+            args.deploy.wish.project.inherit(project);
+            Command::Up(args)
+        }
+        ComposeCommand::Down(mut args) => {
+            args.project.inherit(project);
+            Command::Down(args)
+        }
+        ComposeCommand::Config(mut args) => {
+            args.project.inherit(project);
+            Command::Stack(Box::new(StackCommand::Config(args)))
+        }
+        command => Command::Compose(Box::new(ComposeArgs { project, command })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::Cli;
+
+    #[test]
+    fn aliases_parse_to_their_commands() {
+        let parsed = |line: &str| {
+            let words = format!("swarmctl {line}");
+            format!("{:?}", Cli::read(words.split(' ').map(Into::into)).unwrap().command.canonical())
+        };
+        for (alias, command) in [
+            ("ps -aq", "container ls --all --quiet"),
+            ("logs -f -n 5 web", "service logs -f -n 5 web"),
+            ("images -q web", "image ls -q web"),
+            ("build -t web .", "image build -t web ."),
+            ("pull -q web", "image pull -q web"),
+            ("login -u ann --password-stdin", "registry login -u ann --password-stdin"),
+            ("logout", "registry logout"),
+            ("compose -f a -p shop up -d -f b web", "up -f a -f b -p shop -d web"),
+            ("compose -p shop down -v", "down -p shop -v"),
+            ("compose --profile jobs config --services", "stack config --profile jobs --services"),
+        ] {
+            assert_eq!(parsed(alias), parsed(command));
+        }
+    }
+}

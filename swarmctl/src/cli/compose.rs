@@ -1,0 +1,155 @@
+//! `compose`: Docker Compose's command line, with the project options before the subcommand.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::{ConfigArgs, DownArgs, ExecArgs, LogLines, ProjectArgs, PsArgs, UpArgs, WaitArgs};
+use crate::detach_keys::DetachKeys;
+use crate::parse;
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  swarmctl compose -f production.yaml up
+  swarmctl compose logs -f web
+  swarmctl compose exec -T db psql < dump.sql
+  swarmctl compose run --rm web ./migrate")]
+pub struct ComposeArgs {
+    #[command(flatten)]
+    pub project: ProjectArgs,
+    #[command(subcommand)]
+    pub command: ComposeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ComposeCommand {
+    /// Deploy the project, like swarmctl up
+    Up(Box<UpArgs>),
+    /// Remove the project, like swarmctl down
+    Down(DownArgs),
+    /// Print the resolved Compose files, like swarmctl stack config
+    Config(ConfigArgs),
+    /// List the project's running tasks
+    Ps {
+        /// [default: all services]
+        services: Vec<String>,
+        /// Print only the names of the services that have such tasks
+        #[arg(long = "services", conflicts_with_all = ["quiet", "filter", "format"])]
+        names_only: bool,
+        #[command(flatten)]
+        ps: PsArgs,
+    },
+    /// Show the logs of the project's services
+    Logs {
+        /// [default: all services]
+        services: Vec<String>,
+        #[command(flatten)]
+        lines: LogLines,
+        /// Accepted for Compose compatibility; logs are never colored
+        #[arg(long = "no-color", hide = true)]
+        _no_color: bool,
+    },
+    /// Run a command in a running task, with stdin attached and, on a terminal, a TTY
+    #[command(mut_args(name_the_service))]
+    Exec {
+        /// Slot of the task [default: the lowest slot with a running task]
+        #[arg(long, value_name = "N")]
+        index: Option<u32>,
+        #[command(flatten)]
+        exec: ExecArgs,
+    },
+    /// Build the images of the project's services
+    Build(ComposeBuildArgs),
+    /// Replace the tasks of the project's services, without applying changes to the files
+    Restart {
+        /// [default: all services except scheduled jobs]
+        services: Vec<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Deploy a service's dependencies, then run a one-off container of the service and return its exit code
+    Run(Box<ComposeRunArgs>),
+}
+
+#[derive(Debug, Args)]
+pub struct ComposeBuildArgs {
+    /// [default: all services]
+    pub services: Vec<String>,
+    /// Set a build argument; without a value, the value comes from the environment
+    #[arg(long, value_parser = parse::env, value_name = "NAME[=VALUE]")]
+    pub build_arg: Vec<Option<String>>,
+    /// Do not use cached build steps
+    #[arg(long)]
+    pub no_cache: bool,
+    /// Do not show progress
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Accepted for Compose compatibility, as by image build
+    #[arg(long = "pull", hide = true)]
+    _pull: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ComposeRunArgs {
+    /// Do not deploy the service's dependencies
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Do not allocate a TTY [default: allocate one if stdin and stdout are terminals]
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    pub no_tty: bool,
+    /// Set an environment variable
+    #[arg(short, long, value_parser = parse::env, value_name = "KEY=VALUE")]
+    pub env: Vec<Option<String>>,
+    /// Run as this user: uid[:gid] or name[:group]
+    #[arg(short, long)]
+    pub user: Option<String>,
+    /// Working directory in the container
+    #[arg(short, long, value_name = "DIR")]
+    pub workdir: Option<String>,
+    /// Override the entrypoint
+    #[arg(long, value_name = "COMMAND")]
+    pub entrypoint: Option<String>,
+    /// Publish the service's ports
+    #[arg(short = 'P', long)]
+    pub service_ports: bool,
+    /// Keys that detach from the container and leave it running
+    #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
+    pub detach_keys: DetachKeys,
+    /// Time limit for the dependencies to start, and again for the container
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
+    pub timeout: Duration,
+    /// Accepted for Compose compatibility; the container is always removed
+    #[arg(long = "rm", hide = true)]
+    _rm: bool,
+    /// Accepted for Compose compatibility; images are always built
+    #[arg(long = "build", hide = true)]
+    _build: bool,
+    /// Accepted for Compose compatibility; stdin is always attached
+    #[arg(short = 'i', long = "interactive", hide = true)]
+    _interactive: bool,
+    /// Accepted for Compose compatibility; a TTY is the default on a terminal
+    #[arg(short = 't', long = "tty", hide = true, conflicts_with = "no_tty")]
+    _tty: bool,
+    /// The service, then the command to run instead of the service's own
+    #[arg(required = true, trailing_var_arg = true, value_names = ["SERVICE", "COMMAND"], num_args = 1..)]
+    pub words: Vec<String>,
+}
+
+/// `compose exec` shares the arguments of `exec`, but takes a service instead of a task.
+fn name_the_service(argument: clap::Arg) -> clap::Arg {
+    if argument.get_id() == "task" {
+        return argument.value_name("SERVICE").help("Service name in the Compose file");
+    }
+    argument
+}
+
+impl ProjectArgs {
+    /// Adds the options that were given before the subcommand.
+    pub(super) fn inherit(&mut self, outer: Self) {
+        self.file.splice(..0, outer.file);
+        self.env_file.splice(..0, outer.env_file);
+        self.profile.splice(..0, outer.profile);
+        self.project_directory = self.project_directory.take().or(outer.project_directory);
+        self.project_name = self.project_name.take().or(outer.project_name);
+    }
+}

@@ -1,0 +1,60 @@
+//! Docker's container and system commands: `ps`, `container`, `inspect`, `restart` and `system`.
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::{FormatArgs, ListArgs, WaitArgs};
+use crate::output::Format;
+
+#[derive(Debug, Subcommand)]
+pub enum ContainerCommand {
+    /// List the running tasks of all nodes
+    #[command(visible_aliases = ["list", "ps"])]
+    Ls(PsArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct PsArgs {
+    /// Also show pending and ended tasks
+    #[arg(short, long)]
+    pub all: bool,
+    #[command(flatten)]
+    pub list: ListArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    /// Names or IDs
+    #[arg(required = true)]
+    pub names: Vec<String>,
+    /// Only search objects of this type [default: all types, in the listed order]
+    #[arg(long = "type", value_enum, value_name = "TYPE")]
+    pub kind: Option<ObjectKind>,
+    /// json, or a template such as '{{.ID}}'
+    #[arg(short, long)]
+    pub format: Option<Format>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ObjectKind {
+    Service,
+    #[value(alias = "container")]
+    Task,
+    Image,
+    Network,
+    Volume,
+    Node,
+}
+
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    #[arg(required = true)]
+    pub services: Vec<String>,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SystemCommand {
+    /// Show the disk space used by volumes and by one copy of the cluster's images
+    Df(FormatArgs),
+}

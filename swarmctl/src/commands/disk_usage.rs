@@ -1,0 +1,73 @@
+//! `system df`. The API does not report the sizes of containers, build caches or the nodes' image caches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_proto::v1;
+
+use super::image;
+use crate::client::Client;
+use crate::failure::Result;
+use crate::output::{Format, Row, print, size};
+
+pub async fn run(client: &Client, format: &Format) -> Result<()> {
+    print(&[images(client).await?.row("Images"), volumes(client).await?.row("Local Volumes")], format, &[])
+}
+
+struct Usage {
+    total: usize,
+    active: usize,
+    bytes: u64,
+    active_bytes: u64,
+}
+
+impl Usage {
+    fn row(&self, kind: &str) -> Row {
+        let unused = self.bytes.saturating_sub(self.active_bytes);
+        let percent = unused.saturating_mul(100).checked_div(self.bytes).unwrap_or(0);
+        Row::default()
+            .column("TYPE", "Type", kind)
+            .column("TOTAL", "TotalCount", self.total.to_string())
+            .column("ACTIVE", "Active", self.active.to_string())
+            .column("SIZE", "Size", size(self.bytes))
+            .column("RECLAIMABLE", "Reclaimable", format!("{} ({percent}%)", size(unused)))
+    }
+}
+
+/// Counts a layer once, however many images share it.
+async fn images(client: &Client) -> Result<Usage> {
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let used: Vec<_> =
+        services.into_iter().filter_map(|service| service.spec?.task?.container?.image).collect();
+    let images = client.images().list(v1::ListImagesRequest {}).await?.into_inner().images;
+    let is_used =
+        |image: &&v1::Image| used.iter().any(|it| it.digest == image.digest || it.name == image.name);
+    let active: BTreeSet<_> = images.iter().filter(is_used).map(|image| &image.digest).collect();
+    let all: BTreeSet<_> = images.iter().map(|image| &image.digest).collect();
+    let (mut blobs, mut active_blobs) = (BTreeMap::new(), BTreeMap::new());
+    for digest in &all {
+        let own = image::inspect::blob_sizes(client, (*digest).clone()).await?;
+        if active.contains(digest) {
+            active_blobs.extend(own.clone());
+        }
+        blobs.extend(own);
+    }
+    let (bytes, active_bytes) = (blobs.values().sum(), active_blobs.values().sum());
+    Ok(Usage { total: all.len(), active: active.len(), bytes, active_bytes })
+}
+
+/// Counts the copies on all nodes.
+async fn volumes(client: &Client) -> Result<Usage> {
+    let mut volumes = client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    volumes.retain(|volume| !volume.removed);
+    if volumes.iter().flat_map(|volume| &volume.copies).any(|copy| copy.bytes.is_none() || copy.more) {
+        eprintln!("note: some volumes have not been measured completely, so their size is a lower bound");
+    }
+    let bytes = |volume: &v1::Volume| volume.copies.iter().filter_map(|copy| copy.bytes).sum::<u64>();
+    let active = volumes.iter().filter(|volume| !volume.services.is_empty());
+    Ok(Usage {
+        total: volumes.len(),
+        active: active.clone().count(),
+        bytes: volumes.iter().map(bytes).sum(),
+        active_bytes: active.map(bytes).sum(),
+    })
+}

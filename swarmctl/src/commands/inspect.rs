@@ -1,0 +1,64 @@
+//! `inspect`: finds objects of any type by name.
+
+use clap::ValueEnum;
+use serde_json::Value;
+
+use super::{image, network, node, print_objects, service, short_names, task, volume};
+use crate::cli::{InspectArgs, ObjectKind};
+use crate::client::Client;
+use crate::failure::{Code, Failure, Result};
+
+/// Like Docker, prints the objects that were found even if others were not.
+pub async fn run(client: &Client, args: InspectArgs) -> Result<()> {
+    let kinds = args.kind.as_ref().map_or(ObjectKind::value_variants(), std::slice::from_ref);
+    let mut objects = Vec::new();
+    let result = super::each(&args.names, async |name| {
+        objects.push(find(client, kinds, name).await?);
+        Ok(())
+    })
+    .await;
+    print_objects(objects, args.format.as_ref())?;
+    result
+}
+
+/// Prefers a full name, then a short service name, then an ID prefix.
+async fn find(client: &Client, kinds: &[ObjectKind], name: &str) -> Result<Value> {
+    let (mut by_prefix, mut reasons) = (None, Vec::new());
+    for kind in kinds {
+        match get(client, *kind, name).await {
+            Ok(object) if has_id_prefix(&object, name) => by_prefix = by_prefix.or(Some(object)),
+            Ok(object) => return Ok(object),
+            // The name is unknown, ambiguous or invalid for this type.
+            Err(failure) if failure.code == Code::Failed => reasons.push(failure.in_a_line()),
+            Err(failure) => return Err(failure),
+        }
+    }
+    let mut full = name.to_owned();
+    short_names::expand_names(client, vec![&mut full]).await;
+    let kind = if full.contains('.') || kinds == [ObjectKind::Task] {
+        ObjectKind::Task
+    } else {
+        ObjectKind::Service
+    };
+    if full != name && kinds.contains(&kind) {
+        return get(client, kind, &full).await;
+    }
+    by_prefix.ok_or_else(|| Failure::failed(format!("no such object: {name}")).why(reasons.join("\n       ")))
+}
+
+fn has_id_prefix(object: &Value, name: &str) -> bool {
+    let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();
+    let is_named = [&object["Name"], &object["Spec"]["Name"]].iter().any(|it| **it == name);
+    id.starts_with(name) && !is_named
+}
+
+async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Value> {
+    Ok(match kind {
+        ObjectKind::Service => service::service_object(&service::get(client, name).await?),
+        ObjectKind::Task => task::inspect(client, name.to_owned()).await?,
+        ObjectKind::Image => image::inspect::get(client, name.to_owned()).await?,
+        ObjectKind::Network => network::object(&network::get(client, name).await?),
+        ObjectKind::Volume => volume::object(&volume::get(client, name).await?),
+        ObjectKind::Node => node::object(&node::get(client, name).await?),
+    })
+}

@@ -1,0 +1,87 @@
+//! In a project directory, `web` and `web.2` stand for `shop_web` and `shop_web.2`, unless a service is named `web`.
+//!
+//! Commands that delete services or data require the full name.
+
+use swarm_model::Stack;
+use swarm_proto::v1;
+
+use super::stack;
+use crate::cli::{Command, ProjectArgs, ServiceCommand, TaskCommand};
+use crate::client::Client;
+
+/// Replaces the short names in the arguments of `command`.
+pub async fn expand(client: &Client, command: &mut Command) {
+    expand_names(client, arguments(command)).await;
+}
+
+/// Each name starts with a service name, which ends at the first `.` or `:`.
+pub async fn expand_names(client: &Client, names: Vec<&mut String>) {
+    let mut unknown = Vec::new();
+    for name in names {
+        let service = service_part(name);
+        let found = client.services().get(v1::GetServiceRequest { service: service.to_owned() }).await;
+        match found.map(|found| found.into_inner().spec.unwrap_or_default()) {
+            Ok(spec) if spec.name == service => {}
+            // The command reports this failure or retries.
+            Err(status) if crate::client::is_transient(&status) => return,
+            _ => unknown.push(name),
+        }
+    }
+    if unknown.is_empty() {
+        return;
+    }
+    let Ok(all) = client.services().list(v1::ListServicesRequest {}).await else { return };
+    let specs: Vec<_> = all.into_inner().services.into_iter().filter_map(|service| service.spec).collect();
+    let stacks_with = |name: &str| -> Vec<&String> {
+        let stack_of = |spec| stack_if_named(spec, service_part(name));
+        specs.iter().filter_map(stack_of).collect()
+    };
+    // Read the Compose files only if they can matter, because reading them can print warnings.
+    if unknown.iter().all(|name| stacks_with(name).is_empty()) {
+        return;
+    }
+    let Ok(project) = stack::name_or_here(client, None, &ProjectArgs::default()).await else { return };
+    for name in unknown.into_iter().filter(|name| stacks_with(name).contains(&&project)) {
+        *name = format!("{project}_{name}");
+    }
+}
+
+fn service_part(name: &str) -> &str {
+    name.split(['.', ':']).next().unwrap_or(name)
+}
+
+/// The service's stack, if the service is named `short` in that stack.
+fn stack_if_named<'a>(spec: &'a v1::ServiceSpec, short: &str) -> Option<&'a String> {
+    spec.labels.get(Stack::LABEL).filter(|stack| spec.name == format!("{stack}_{short}"))
+}
+
+fn arguments(command: &mut Command) -> Vec<&mut String> {
+    match command {
+        Command::Exec(args) => vec![&mut args.task],
+        Command::Attach(args) => vec![&mut args.task],
+        Command::Cp(args) => [&mut args.source, &mut args.target]
+            .into_iter()
+            .filter(|path| super::exec::copy::in_task(path).is_some())
+            .collect(),
+        Command::Stats(args) => args.targets.iter_mut().collect(),
+        Command::Top(args) => args.task.iter_mut().collect(),
+        Command::Restart(args) => args.services.iter_mut().collect(),
+        Command::Task(TaskCommand::Inspect { tasks, .. }) => tasks.iter_mut().collect(),
+        Command::Explain(args) => match &mut args.object[..] {
+            [kind, name] if kind == "service" || kind == "task" => vec![name],
+            _ => Vec::new(),
+        },
+        Command::Service(command) => match &mut **command {
+            ServiceCommand::Ps { services, .. } | ServiceCommand::Inspect { services, .. } => {
+                services.iter_mut().collect()
+            }
+            ServiceCommand::Update { service, .. } | ServiceCommand::Rollback { service, .. } => {
+                vec![service]
+            }
+            ServiceCommand::Scale { targets, .. } => targets.iter_mut().map(|(name, _)| name).collect(),
+            ServiceCommand::Logs(args) => vec![&mut args.target],
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,67 @@
+//! `compose run`: a temporary service with one task, derived from a service of the Compose files.
+
+use std::process::ExitCode;
+
+use swarm_proto::v1;
+
+use super::super::run::{Session, run_once};
+use super::super::{exec, service};
+use super::deploy;
+use crate::cli::{ComposeRunArgs, ImageArgs, ProjectArgs, Pull, WaitArgs, WishArgs};
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::parse;
+
+pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -> Result<ExitCode> {
+    let (name, command) = args.words.split_first().ok_or_else(|| Failure::usage("no service was given"))?;
+    let wish = WishArgs {
+        project,
+        images: ImageArgs { no_build: false, build: false, pull: Pull::Missing },
+        scale: Vec::new(),
+        remove_orphans: false,
+        force_recreate: false,
+    };
+    // Quiet, because stdout belongs to the container.
+    let wait = WaitArgs { detach: false, quiet: true, timeout: args.timeout };
+    let template = deploy::prerequisites(client, &wish, name, !args.no_deps, &wait).await?;
+    let spec = v1::ServiceSpec {
+        name: service::generated_name(&format!("{}-run", template.name.replace('_', "-"))),
+        mode: Some(v1::ServiceMode {
+            mode: Some(v1::service_mode::Mode::Replicated(v1::service_mode::Replicated { replicas: 1 })),
+        }),
+        ports: if args.service_ports { template.ports } else { Vec::new() },
+        task: Some(task(template.task.unwrap_or_default(), command, args)),
+        ..Default::default()
+    };
+    let session = Session { interactive: true, detach_keys: args.detach_keys.clone(), timeout: args.timeout };
+    run_once(client, spec, &session).await
+}
+
+fn task(mut task: v1::TaskSpec, command: &[String], args: &ComposeRunArgs) -> v1::TaskSpec {
+    task.restart.get_or_insert_default().set_condition(v1::restart_policy::Condition::None);
+    let container = task.container.get_or_insert_default();
+    container.tty = !args.no_tty && exec::is_on_terminal();
+    // The service's health check does not apply to another command, and would have the container killed.
+    let off = v1::health_check::Test::Off(v1::health_check::Off {});
+    container.health = Some(v1::HealthCheck { test: Some(off), ..Default::default() });
+    // The container must not receive the service's traffic.
+    container.networks.iter_mut().for_each(|network| network.aliases.clear());
+    container.chosen_addresses.clear();
+    if let Some(entrypoint) = &args.entrypoint {
+        container.entrypoint = parse::entrypoint(entrypoint);
+    }
+    if args.entrypoint.is_some() || !command.is_empty() {
+        container.args = command.to_vec();
+    }
+    if let Some(user) = &args.user {
+        container.user.clone_from(user);
+    }
+    if let Some(workdir) = &args.workdir {
+        container.workdir.clone_from(workdir);
+    }
+    for variable in args.env.iter().flatten() {
+        container.env.retain(|other| other.split('=').next() != variable.split('=').next());
+        container.env.push(variable.clone());
+    }
+    task
+}
