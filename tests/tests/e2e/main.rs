@@ -9,6 +9,7 @@ mod crashes;
 mod dev;
 mod devices;
 mod disk;
+mod docker_commands;
 mod encryption;
 mod health;
 mod identity;

@@ -10,8 +10,18 @@ use swarm_tests::e2e::{Cluster, binary, unique_name};
 use super::{run, wait_for};
 
 /// Commands whose default output is text for people, or JSON.
-const WITHOUT_TABLE: &[&str] =
-    &["doctor", "events", "explain", "info", "inspect", "show", "stack config", "stack plan", "status"];
+const WITHOUT_TABLE: &[&str] = &[
+    "compose config",
+    "doctor",
+    "events",
+    "explain",
+    "info",
+    "inspect",
+    "show",
+    "stack config",
+    "stack plan",
+    "status",
+];
 
 /// Objects in a stable state, with the path suffixes of the enumerated values that describe the state.
 const STATES: &[(&str, &str, &[&str])] = &[
