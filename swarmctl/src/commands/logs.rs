@@ -1,6 +1,7 @@
 //! `logs`, `service logs`, `stack logs` and `compose logs`: stored lines in time order, then new lines as they arrive.
 
 mod sorter;
+mod unfinished;
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -18,6 +19,7 @@ use crate::failure::{Failure, Result};
 use crate::interrupt::interrupt;
 use crate::output::{rfc3339, short};
 use sorter::Sorter;
+use unfinished::{OpenLine, Pieces};
 
 /// How long `--follow` waits for the next stored line of a task, whose node may have failed.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,10 +63,18 @@ async fn stream(client: &Client, targets: &[v1::SubscribeLogsRequest], lines: &L
     };
     let mut entries = subscribe(follow, tail).await?;
     let mut sorter = Sorter::default();
-    let collected = printer.collect(&mut entries, ends, &mut sorter).await;
+    let (mut pieces, mut open) = (Pieces::default(), OpenLine::default());
+    let collected = printer.collect(&mut entries, ends, &mut sorter, &mut pieces).await;
     print_sorted(sorter).await?;
-    collected?;
-    tokio::time::timeout(printer.remaining(), printer.follow(entries)).await.unwrap_or(Ok(()))
+    pieces.finish().iter().try_for_each(|entry| printer.print(entry, &mut open))?;
+    let result = match collected {
+        Ok(()) => tokio::time::timeout(printer.remaining(), printer.follow(entries, &mut open))
+            .await
+            .unwrap_or(Ok(())),
+        failure => failure,
+    };
+    printer.end_line(open.advance(None))?;
+    result
 }
 
 async fn backlog_ends(mut entries: Entries) -> Result<BacklogEnds> {
@@ -95,6 +105,7 @@ impl Printer<'_> {
         entries: &mut Entries,
         mut ends: Option<BacklogEnds>,
         sorter: &mut Sorter,
+        pieces: &mut Pieces,
     ) -> Result<()> {
         let mut deadline = Instant::now() + BACKLOG_TIMEOUT;
         while !ends.as_ref().is_some_and(HashMap::is_empty) {
@@ -103,8 +114,10 @@ impl Printer<'_> {
                 () = tokio::time::sleep_until(deadline), if ends.is_some() => None,
             };
             let Some(entry) = entry else { break };
-            if let Some(text) = self.format(&entry) {
-                sorter.push(&entry, text).map_err(sort_failure)?;
+            if self.is_shown(&entry)
+                && let Some(line) = pieces.push(entry.clone())
+            {
+                sorter.push(&line, self.format(&line)).map_err(sort_failure)?;
             }
             if sorter.is_full() {
                 eprintln!("warning: the logs are too large to sort at once; they are sorted in parts");
@@ -122,24 +135,40 @@ impl Printer<'_> {
         Ok(())
     }
 
-    async fn follow(&self, mut entries: Entries) -> Result<()> {
+    async fn follow(&self, mut entries: Entries, open: &mut OpenLine) -> Result<()> {
         while let Some(entry) = entries.next().await.transpose()? {
-            if let Some(text) = self.format(&entry) {
-                print(entry.stderr, &text)?;
+            if self.is_shown(&entry) {
+                self.print(&entry, open)?;
             }
         }
         Ok(())
     }
 
-    /// Returns `None` for a line after `--until` and for a notice, which is printed at once.
-    fn format(&self, entry: &v1::LogEntry) -> Option<Vec<u8>> {
+    fn print(&self, entry: &v1::LogEntry, open: &mut OpenLine) -> std::io::Result<()> {
+        let is_continued = open.is_continued_by(entry);
+        self.end_line(open.advance(Some(entry)))?;
+        if !is_continued {
+            return print(entry.stderr, &self.format(entry));
+        }
+        print(entry.stderr, &entry.line)?;
+        print(entry.stderr, if entry.partial { b"" } else { b"\n" })
+    }
+
+    /// Ends the unfinished line on this stream, if there is one. `--raw` adds nothing to the output.
+    fn end_line(&self, stderr: Option<bool>) -> std::io::Result<()> {
+        stderr.filter(|_| !self.lines.raw).map_or(Ok(()), |stderr| print(stderr, b"\n"))
+    }
+
+    /// False for a line after `--until` and for a notice, which is printed at once.
+    fn is_shown(&self, entry: &v1::LogEntry) -> bool {
         if !entry.notice.is_empty() {
             eprintln!("{}", entry.notice);
-            return None;
+            return false;
         }
-        if self.until.is_some_and(|until| entry.at > until) {
-            return None;
-        }
+        self.until.is_none_or(|until| entry.at <= until)
+    }
+
+    fn format(&self, entry: &v1::LogEntry) -> Vec<u8> {
         let mut line = Vec::with_capacity(entry.line.len() + 64);
         if self.lines.timestamps {
             line.extend_from_slice(format!("{} ", rfc3339(entry.at)).as_bytes());
@@ -153,7 +182,7 @@ impl Printer<'_> {
         if !entry.partial {
             line.push(b'\n');
         }
-        Some(line)
+        line
     }
 }
 

@@ -1,0 +1,99 @@
+//! Joins the pieces of log lines, and keeps the pieces of different tasks on different lines.
+
+use std::collections::BTreeMap;
+
+use swarm_proto::v1;
+
+/// A longer line is passed on in pieces.
+const MAX_LINE_BYTES: usize = 1 << 20;
+
+/// A task ID, and whether the stream is stderr.
+type Source = (String, bool);
+
+fn source(entry: &v1::LogEntry) -> Source {
+    (entry.task_id.clone(), entry.stderr)
+}
+
+/// Holds back the pieces of stored lines until each line is whole.
+#[derive(Default)]
+pub struct Pieces(BTreeMap<Source, v1::LogEntry>);
+
+impl Pieces {
+    /// Returns the line that `entry` completes, with the time of its first piece.
+    pub fn push(&mut self, entry: v1::LogEntry) -> Option<v1::LogEntry> {
+        let line = match self.0.remove(&source(&entry)) {
+            Some(first) => v1::LogEntry {
+                at: first.at,
+                line: [&first.line[..], &entry.line[..]].concat().into(),
+                ..entry
+            },
+            None => entry,
+        };
+        if line.partial && line.line.len() < MAX_LINE_BYTES {
+            self.0.insert(source(&line), line);
+            return None;
+        }
+        Some(line)
+    }
+
+    /// The lines that are still unfinished, oldest first.
+    pub fn finish(self) -> Vec<v1::LogEntry> {
+        let mut lines: Vec<_> = self.0.into_values().collect();
+        lines.sort_by_key(|line| line.at);
+        lines
+    }
+}
+
+/// The source whose unfinished line was printed last.
+#[derive(Default)]
+pub struct OpenLine(Option<Source>);
+
+impl OpenLine {
+    pub fn is_continued_by(&self, entry: &v1::LogEntry) -> bool {
+        self.0.as_ref() == Some(&source(entry))
+    }
+
+    /// Notes the next entry, or the end of the output. If another line has to be ended first, returns whether that line is on stderr.
+    pub fn advance(&mut self, entry: Option<&v1::LogEntry>) -> Option<bool> {
+        let is_continued = entry.is_some_and(|entry| self.is_continued_by(entry));
+        let before = std::mem::replace(&mut self.0, entry.filter(|entry| entry.partial).map(source));
+        before.filter(|_| !is_continued).map(|(_, stderr)| stderr)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(task: &str, at: u64, text: &str, partial: bool) -> v1::LogEntry {
+        v1::LogEntry {
+            task_id: task.to_owned(),
+            at,
+            line: text.as_bytes().to_vec().into(),
+            partial,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn pieces_are_joined_per_task() {
+        let mut pieces = Pieces::default();
+        assert_eq!(pieces.push(entry("a", 1, "migrating... ", true)), None);
+        assert_eq!(pieces.push(entry("b", 2, "waiting", true)), None);
+        assert_eq!(
+            pieces.push(entry("a", 3, "done", false)),
+            Some(entry("a", 1, "migrating... done", false))
+        );
+        assert_eq!(pieces.finish(), [entry("b", 2, "waiting", true)]);
+    }
+
+    #[test]
+    fn an_open_line_is_ended_before_another_source_and_at_the_end() {
+        let mut open = OpenLine::default();
+        assert_eq!(open.advance(Some(&entry("a", 1, "x", true))), None);
+        assert_eq!(open.advance(Some(&entry("a", 2, "y", true))), None);
+        assert_eq!(open.advance(Some(&entry("b", 3, "z", true))), Some(false));
+        assert_eq!(open.advance(None), Some(false));
+        assert_eq!(open.advance(None), None);
+    }
+}
