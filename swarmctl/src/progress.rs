@@ -17,7 +17,9 @@ use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::interrupt::interrupt;
 use convergence::Verdict;
-pub use convergence::{Goal, Picture, TASK_STATES, name as task_state, reason as task_reason};
+pub use convergence::{
+    Goal, Picture, TASK_STATES, name as task_state, reason as task_reason, unhealthy_reason,
+};
 use draw::Drawing;
 pub use draw::{is_live, max_lines, redrawn};
 

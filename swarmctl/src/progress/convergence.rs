@@ -255,16 +255,9 @@ impl Picture {
 
     /// A new task that did not become healthy in time and keeps running, so that nothing else would end the wait.
     pub fn unhealthy(&self) -> Option<String> {
-        let is_unhealthy = |task: &&v1::Task| {
-            let health = task.status.as_ref().map(v1::TaskStatus::health);
-            wanted(task)
-                && state(task) == v1::TaskState::Starting
-                && health == Some(v1::HealthState::Unhealthy)
-        };
         // The update that is being followed is about to replace tasks of earlier revisions.
-        let mut current = self.tasks.values().filter(|task| task.revision == self.service.revision);
-        let task = current.find(is_unhealthy)?;
-        Some(format!("{}.{} is unhealthy and keeps running: {}", task.service_name, task.slot, reason(task)))
+        let current = self.tasks.values().filter(|task| task.revision == self.service.revision);
+        current.filter(|task| state(task) == v1::TaskState::Starting).find_map(unhealthy_reason)
     }
 
     /// Nothing moves, and every slot that is missing waits for a node.
@@ -338,6 +331,14 @@ impl Picture {
         nodes.dedup();
         nodes
     }
+}
+
+/// Describes a task that is wanted and fails its health check.
+pub fn unhealthy_reason(task: &v1::Task) -> Option<String> {
+    let health = task.status.as_ref().map(v1::TaskStatus::health);
+    (wanted(task) && !ended(task) && health == Some(v1::HealthState::Unhealthy)).then(|| {
+        format!("{}.{} is unhealthy and keeps running: {}", task.service_name, task.slot, reason(task))
+    })
 }
 
 fn active(update: &v1::UpdateStatus) -> bool {

@@ -57,6 +57,12 @@ fn an_unhealthy_container_is_reported_and_keeps_serving() {
         cluster.wait_running("app_web", 1);
         cluster.ctl_ok(&["exec", &task, "busybox", "rm", "/well"]);
     }
+    wait_for_status(&cluster, 1, "running but unhealthy");
+    let again = up(&cluster, &[("web", &web), ("client", "command: sleep 1d")]);
+    assert!(
+        again.code == 1 && again.stderr.contains("app_web.1 is unhealthy and keeps running"),
+        "{again:?}"
+    );
     let tasks: Vec<String> = cluster.tasks("app_web").into_iter().map(|task| task.id).collect();
     assert_eq!(tasks, [task]);
     cluster.finish();
@@ -77,8 +83,8 @@ fn health_checks_reach_peers_and_their_own_service_before_they_are_healthy() {
 #[test]
 fn a_server_binds_its_service_name() {
     let cluster = cluster();
-    let web =
-        "command: [sh, -c, 'mkdir /site; echo ok > /site/index.html; exec httpd -f -h /site -p web:80']";
+    let web = "command: [sh, -c, 'mkdir /site; echo ok > /site/index.html; \
+         exec httpd -f -h /site -p $$(nslookup -type=a web | grep -A1 ^Name | sed -n s/^Address..//p):80']";
     up_ok(&cluster, &[("web", web), ("client", "command: sleep 1d")]);
     assert_eq!(cluster.ctl_ok(&["exec", "app_client", "busybox", "wget", "-qO-", "http://web/"]), "ok\n");
     assert_eq!(cluster.tasks("app_web").len(), 1);
@@ -103,5 +109,22 @@ fn a_singleton_stops_before_its_successor_starts() {
         let seen: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once("url:/")?.1)).collect();
         if seen == ["start1", "stop1", "start2"] { Ok(()) } else { Err(text.clone()) }
     });
+    cluster.finish();
+}
+
+#[test]
+fn a_one_off_container_touches_neither_the_data_nor_the_tasks_of_its_service() {
+    let cluster = cluster();
+    let directory = cluster.directory();
+    fs::write(directory.join("db.conf"), "one").expect("the file is written");
+    up_ok(&cluster, &[("db", "command: sleep 1d, volumes: [/data, './db.conf:/db.conf:ro']")]);
+    cluster.ctl_ok(&["exec", "app_db", "touch", "/data/live"]);
+    let before = cluster.tasks("app_db");
+    let file = directory.join("compose.yaml").display().to_string();
+    let run = ["compose", "-f", &file, "run", "db", "ls", "/data"];
+    assert_eq!(cluster.ctl_ok(&run), "");
+    fs::write(directory.join("db.conf"), "two").expect("the file is written");
+    cluster.ctl_fails(&run, 1, "would update the service app_db");
+    assert_eq!(cluster.tasks("app_db"), before);
     cluster.finish();
 }

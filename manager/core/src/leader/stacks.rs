@@ -28,7 +28,7 @@ const DEADLINE: Duration = Duration::from_secs(10 * 60);
 const MAX_RESTARTS: u32 = 4;
 /// The same for a policy with a back-off reset, whose delays start at 100 ms: that shows after 51 s. Applications often
 /// crash until their database is up.
-const MAX_FAST_RESTARTS: u32 = 9;
+const MAX_FAST_RESTARTS: u32 = 10;
 
 /// What is to be done about a stack.
 pub(crate) enum StackStep {
@@ -108,12 +108,24 @@ impl Leader {
                 end(StackState::Failed, format!("{message}; and on the way back: {reason}"))
             }
             (StackState::Deploying, Progress::Failed(reason)) => {
-                if *keep_failed || stack.proven.is_none() {
+                if *keep_failed || stack.proven.is_none() || self.has_slow_start(stack, store) {
                     return end(StackState::Failed, reason);
                 }
                 Some(StackStep::GoBack { stack: Arc::clone(stack), reason })
             }
         }
+    }
+
+    /// A rollback would interrupt such a task, which may be importing or migrating data.
+    fn has_slow_start(&self, stack: &Stack, store: &Store) -> bool {
+        let names = stack.current().into_iter().flat_map(|revision| revision.services.keys());
+        let services = names.filter_map(|name| store.service_called(name));
+        let mut tasks = services.flat_map(|service| store.tasks_of_service(service.id));
+        tasks.any(|task| {
+            let has_health_check =
+                self.observed.tasks.get(task.id).is_some_and(|it| it.status.health.is_some());
+            has_health_check && self.observed.is_kept_starting(task, store)
+        })
     }
 
     fn progress(&self, stack: &Stack, store: &Store, now: Timestamp) -> Progress {

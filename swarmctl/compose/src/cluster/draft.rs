@@ -111,7 +111,6 @@ impl Draft {
         if !has_image && self.member.build.is_none() {
             return Err(node.error("has no image").advice("write image: NAME"));
         }
-        super::single_container::apply(node, &mut self.member.spec);
         Ok(self.member)
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use swarm_model::{ServiceMode, ServiceSpec, UpdateOrder};
 
+use super::Stack;
 use crate::yaml_node::Node;
 
 /// Docker's first restart delay.
@@ -11,8 +12,19 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// Docker resets the restart delay after a run of this length.
 const BACKOFF_RESET: Duration = Duration::from_secs(10);
 
+impl Stack {
+    /// Applies the defaults of a Compose container to services with one replica. Call it when the replica counts are final.
+    pub fn apply_container_defaults(&mut self) {
+        for (name, member) in &mut self.services {
+            if let Some(source) = self.mount_sources.get(name) {
+                apply(&source.node, &mut member.spec);
+            }
+        }
+    }
+}
+
 /// `node` is the service in the Compose file, and `spec` has all of its keys applied.
-pub fn apply(node: &Node, spec: &mut ServiceSpec) {
+fn apply(node: &Node, spec: &mut ServiceSpec) {
     if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
         return;
     }

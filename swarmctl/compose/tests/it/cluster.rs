@@ -333,7 +333,9 @@ fn one_replica_gets_the_defaults_of_a_container_unless_the_file_says_otherwise()
         ("deploy: {replicas: 2}, x-swarm: {keep_unhealthy: true}", (true, 5_000, None, None)),
         ("deploy: {mode: global}", (false, 5_000, None, None)),
     ] {
-        let spec = stack(service).unwrap().services["web"].spec.clone();
+        let mut stack = stack(service).unwrap();
+        stack.apply_container_defaults();
+        let spec = &stack.services["web"].spec;
         let restart = &spec.task.restart;
         let reset = restart.backoff_reset.map(|time| time.as_secs());
         let found = (spec.task.container.keep_unhealthy, restart.delay.as_millis(), reset, spec.update.order);

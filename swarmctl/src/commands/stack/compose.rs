@@ -115,7 +115,8 @@ async fn exec_in(
 
 async fn build(client: &Client, project: &ProjectArgs, args: &ComposeBuildArgs) -> Result<()> {
     let project = super::open_selected(project, &args.services)?;
-    let mut stack = local_files::stack(&project, |_| true).map_err(project::failure)?;
+    let mut stack = local_files::stack(&project, &super::seed_volumes::volumes(client).await?)
+        .map_err(project::failure)?;
     stack.services.retain(|name, _| args.services.is_empty() || args.services.contains(name));
     if stack.services.values().all(|member| member.build.is_none()) {
         eprintln!("warning: no service to build");

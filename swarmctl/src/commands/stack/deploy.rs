@@ -102,27 +102,56 @@ pub async fn prerequisites(
     with_dependencies: bool,
     wait: &WaitArgs,
 ) -> Result<v1::ServiceSpec> {
-    let began = Instant::now();
-    let Prepared { mut request, beginnings, .. } =
+    let Prepared { mut request, beginnings, edits, .. } =
         prepare(client, wish, &[service.to_owned()], Purpose::Deployment, wait.quiet).await?;
+    let whole = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
-    seed_volumes::fill(client, spec, beginnings, wait.quiet).await?;
     let name = format!("{}_{service}", spec.name);
     let position = spec.services.iter().position(|spec| spec.name == name);
-    let own =
+    let mut own =
         spec.services.remove(position.ok_or_else(|| Failure::failed(format!("service {name} not found")))?);
     if !with_dependencies {
         spec.services.clear();
     }
     let has_dependencies = !spec.services.is_empty();
+    detach_anonymous_volumes(&mut own, &spec.volumes);
+    // A changed secret or config also updates the running services that use it.
+    let changes = client.stacks().deploy(request.clone()).await?.into_inner().changes;
+    let dependencies = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
+    let is_other = |change: &&v1::Change| {
+        change.kind == "service" && dependencies.iter().all(|dependency| dependency.name != change.name)
+    };
+    if let Some(change) = changes.iter().find(is_other) {
+        let what =
+            format!("cannot run {service}: changes in the project would update the service {}", change.name);
+        return Err(Failure::failed(what).next("swarmctl up"));
+    }
+    seed_volumes::fill(client, &whole, beginnings, wait.quiet).await?;
+    for edits in edits {
+        edits.apply(client).await?;
+    }
     request.dry_run = false;
     let answer = client.stacks().deploy(request).await?.into_inner();
     let stack = answer.stack.unwrap_or_default();
     // An earlier failure of the stack must not block the command that may repair it.
     if has_dependencies && !(answer.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
-        progress::follow(client, stack, &answer.changes, began, wait).await?;
+        progress::rolled_out(client, stack, &answer.changes, wait).await?;
     }
     Ok(own)
+}
+
+/// A one-off container gets its own anonymous volumes, so that two databases never open the same files.
+fn detach_anonymous_volumes(service: &mut v1::ServiceSpec, volumes: &[v1::CreateVolumeRequest]) {
+    let own =
+        volumes.iter().filter(|volume| volume.labels.get(cluster::ANONYMOUS_LABEL) == Some(&service.name));
+    let own: Vec<&String> = own.map(|volume| &volume.name).collect();
+    for mount in &mut service.task.get_or_insert_default().container.get_or_insert_default().mounts {
+        if let Some(v1::mount::Kind::VolumeName(name)) = &mut mount.kind
+            && own.contains(&&*name)
+        {
+            name.clear();
+        }
+    }
 }
 
 /// Builds, reads, and asks the managers what they would do.
@@ -141,6 +170,7 @@ async fn prepare(
     seed_volumes::check_written(&stack, &volumes)?;
     seed_volumes::check_content_stays(client, &stack, &volumes).await?;
     deploy_request::scale(&mut stack, &wish.scale)?;
+    stack.apply_container_defaults();
     if !wish.images.no_build {
         images::build(client, &mut stack, purpose, quiet).await?;
     }

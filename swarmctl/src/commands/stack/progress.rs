@@ -11,7 +11,7 @@ use super::failure_logs;
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
-use crate::progress::{Goal, Subject, Watching};
+use crate::progress::{Goal, Subject, Watching, unhealthy_reason};
 
 /// How often it is asked how the stack is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -30,9 +30,8 @@ pub async fn follow(
         eprintln!("{name} is being deployed   next: swarmctl stack ps {name}");
         return Ok(());
     }
-    let is_at_rest = matches!(stack.state(), State::Done | State::RolledBack);
-    let stack =
-        if is_at_rest && changes.is_empty() { stack } else { settle(client, stack, changes, wait).await? };
+    let stack = rolled_out(client, stack, changes, wait).await?;
+    check_health(client, &stack).await?;
     if wait.quiet {
         return Ok(());
     }
@@ -49,6 +48,44 @@ pub async fn follow(
         format!("swarmctl stack rm {name}")
     };
     eprintln!("{name} runs: {services}   {seconds:.1} s   undo: {undo}");
+    Ok(())
+}
+
+/// Waits for the rollout, if there is one.
+pub async fn rolled_out(
+    client: &Client,
+    stack: v1::Stack,
+    changes: &[v1::Change],
+    wait: &WaitArgs,
+) -> Result<v1::Stack> {
+    let is_at_rest = matches!(stack.state(), State::Done | State::RolledBack);
+    if is_at_rest && changes.is_empty() { Ok(stack) } else { settle(client, stack, changes, wait).await }
+}
+
+/// Fails if a task is unhealthy and will not be replaced. The managers count such a task as running.
+async fn check_health(client: &Client, stack: &v1::Stack) -> Result<()> {
+    let is_kept = |spec: &v1::ServiceSpec| {
+        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+        stack.services.contains(&spec.name) && container.is_some_and(|container| container.keep_unhealthy)
+    };
+    let services = client.persist(|| {
+        let mut services = client.services();
+        async move { services.list(v1::ListServicesRequest {}).await }
+    });
+    for service in
+        services.await?.into_inner().services.iter().filter(|it| it.spec.as_ref().is_some_and(is_kept))
+    {
+        let tasks = client.persist(|| {
+            let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+            let mut tasks = client.tasks();
+            async move { tasks.list(request).await }
+        });
+        if let Some(reason) = tasks.await?.into_inner().tasks.iter().find_map(unhealthy_reason) {
+            let name = &stack.name;
+            let failure = Failure::failed(format!("{name} is deployed but not healthy")).why(reason);
+            return Err(failure.next(format!("swarmctl stack logs {name}")));
+        }
+    }
     Ok(())
 }
 
