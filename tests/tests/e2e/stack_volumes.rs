@@ -1,6 +1,7 @@
 //! Data of Compose services: anonymous volumes, `volumes_from`, nested project directories and their edits.
 
 use std::fs;
+use std::process::Command;
 
 use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, Options, Output, busybox_image};
@@ -20,8 +21,8 @@ impl Project {
 
     fn write(&self, name: &str, text: &str) {
         let path = self.0.directory().join("app").join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
+        fs::create_dir_all(path.parent().expect("a parent")).expect("the directory is created");
+        fs::write(path, text).expect("the file is written");
     }
 
     fn compose(&self, services: &[(&str, &str)]) {
@@ -33,7 +34,7 @@ impl Project {
     #[track_caller]
     fn run(&self, code: i32, arguments: &[&str]) -> Output {
         let mut command = self.0.ctl_command(1, arguments);
-        let output = run_bounded(command.current_dir(self.0.directory().join("app"))).unwrap();
+        let output = run_bounded(command.current_dir(self.0.directory().join("app"))).expect("swarmctl runs");
         let output = Output {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -41,6 +42,24 @@ impl Project {
         };
         assert_eq!(output.code, code, "{arguments:?}: {output:?}");
         output
+    }
+
+    /// Runs a command line that `swarmctl` printed, in a local shell.
+    #[track_caller]
+    fn run_printed(&self, line: &str) {
+        let ctl = self.0.ctl_command(1, &[]);
+        let words = [ctl.get_program()].into_iter().chain(ctl.get_args());
+        let words: Vec<_> = words.map(|word| format!("'{}'", word.display())).collect();
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(format!("swarmctl() {{ {} \"$@\"; }}; {line}", words.join(" ")));
+        for (key, value) in ctl.get_envs() {
+            match value {
+                Some(value) => shell.env(key, value),
+                None => shell.env_remove(key),
+            };
+        }
+        let output = run_bounded(shell.current_dir(self.0.directory())).expect("the shell runs");
+        assert!(output.status.success(), "{line}: {output:?}");
     }
 
     #[track_caller]
@@ -163,5 +182,91 @@ fn edits_of_a_mounted_directory_arrive_and_never_overwrite_written_data() {
     app.run(0, &["down"]);
     app.run(0, &["up"]);
     assert_eq!(app.shell("web", "cd /site; cat page state log new/page"), "4\nwritten\nlog\nnew\n");
+    app.0.finish();
+}
+
+#[test]
+fn up_refuses_to_replace_per_task_volumes_until_they_are_copied_or_discarded() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.write("Dockerfile", "FROM busybox:1\nVOLUME /data\n");
+    // With start-first the volumes are per task, as in earlier releases.
+    let old = "stop_signal: KILL, deploy: {update_config: {monitor: 300ms, order: start-first}}";
+    let (db, cache) = ("build: ., volumes: [/anon]", "image: busybox:1, volumes: [/cache]");
+    app.write("compose.yaml", &format!("services:\n  db: {{{db}, {old}}}\n  cache: {{{cache}, {old}}}\n"));
+    app.run(0, &["up"]);
+    app.shell(
+        "db",
+        "echo image > /data/file; echo anonymous > /anon/.file; chmod 700 /data; chmod 640 /data/file",
+    );
+    app.shell("cache", "touch /cache/file");
+    app.compose(&[("db", db), ("cache", cache)]);
+    let (plan, refused) = (app.run(1, &["stack", "plan"]).stderr, app.run(1, &["up"]).stderr);
+    for path in ["/data of service app_db", "/anon of service app_db", "/cache of service app_cache"] {
+        assert!(plan.contains(path) && refused.contains(path), "{path}: {plan}\n{refused}");
+    }
+    assert!(!app.0.ctl_ok(&["volume", "ls", "-q"]).contains("app_"));
+    for line in refused.lines().filter(|line| line.contains("swarmctl cp") && line.contains("app_db_")) {
+        app.run_printed(line);
+    }
+    assert!(app.run(1, &["up"]).stderr.contains("swarmctl service rm app_cache\n"));
+    app.run(0, &["service", "rm", "app_cache"]);
+    app.run(0, &["up"]);
+    let read = "cat /data/file /anon/.file; stat -c %a /data /data/file";
+    assert_eq!(app.shell("db", read), "image\nanonymous\n700\n640\n");
+    assert_eq!(app.shell("cache", "ls /cache"), "");
+    // A path that was no volume before has no data to lose.
+    app.compose(&[("db", db), ("cache", "image: busybox:1, volumes: [/cache, /added]")]);
+    app.run(0, &["up"]);
+    app.0.finish();
+}
+
+#[test]
+fn up_fails_if_an_unreadable_image_would_leave_a_volume_unmounted() {
+    let app = Project::start(Options { nodes: 1, registry: true, ..Options::default() });
+    let image = format!("{}/db:1", app.0.registry().host());
+    app.write("Dockerfile", "FROM busybox:1\nVOLUME /data\n");
+    app.run(0, &["image", "build", "-t", &image, "."]);
+    app.run(0, &["image", "push", &image]);
+    app.run(0, &["image", "rm", &image]);
+    app.compose(&[("db", &format!("image: '{image}'"))]);
+    app.run(0, &["up"]);
+    app.shell("db", "echo kept > /data/file");
+    app.run(0, &["down"]);
+    let refused = app.run(1, &["up", "--pull", "never"]).stderr;
+    assert!(refused.contains("app_db would start without its volume app_db_data_"), "{refused}");
+    app.compose(&[("db", &format!("image: '{image}', volumes: [/data]"))]);
+    app.run(0, &["up", "--pull", "never"]);
+    assert_eq!(app.shell("db", "cat /data/file"), "kept\n");
+    app.0.finish();
+}
+
+#[test]
+fn nothing_is_copied_to_a_volume_without_an_upload_record() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    // The upload of a directory with this many entries is not recorded.
+    for number in 0..2001 {
+        app.write(&format!("data/many/{number}"), "");
+    }
+    app.write("data/deleted", "1\n");
+    app.write("data/state", "1\n");
+    app.compose(&[("db", "image: busybox:1, volumes: ['./data:/data']")]);
+    app.run(0, &["up"]);
+    app.shell("db", "rm /data/deleted; echo written > /data/state");
+    fs::remove_dir_all(app.0.directory().join("app/data/many")).unwrap();
+    app.write("data/development", "1\n");
+    let warned = app.run(0, &["up"]).stderr;
+    assert!(warned.contains("no record of the uploaded files"), "{warned}");
+    assert_eq!(app.shell("db", "ls /data; cat /data/state"), "many\nstate\nwritten\n");
+    app.0.finish();
+}
+
+#[test]
+fn an_oversized_config_is_rejected_instead_of_truncated() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.write("large", &"x".repeat((2 << 20) + 1));
+    let compose = "services: {db: {image: busybox:1, configs: [large]}}\nconfigs: {large: {file: ./large}}\n";
+    app.write("compose.yaml", compose);
+    let refused = app.run(1, &["up"]).stderr;
+    assert!(refused.contains("larger than 2 MiB"), "{refused}");
     app.0.finish();
 }

@@ -1,14 +1,15 @@
 //! What the managers are asked for: the application with all that is in its secrets and configs.
 
+mod data_loss;
 mod dry_run;
 
 pub use dry_run::dry_run;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
 
 use swarm_compose::cluster::{self, Content};
+use swarm_compose::text_file;
 use swarm_model::{FileKind, NetworkSpec, ServiceMode};
 use swarm_proto::v1;
 
@@ -16,7 +17,7 @@ use crate::cli::Pull;
 use crate::failure::{Failure, Result};
 
 /// More than may be in any of them: the managers say how much that is.
-const MAX_BYTES: u64 = 2 << 20;
+const MAX_BYTES: usize = 2 << 20;
 /// Of all together: they go in one message, beside the services.
 const MAX_TOTAL_BYTES: usize = 12 << 20;
 
@@ -78,11 +79,9 @@ fn read(what: &str, content: &Content) -> Result<Vec<u8>> {
         Content::Text(text) => return Ok(text.clone().into_bytes()),
         Content::Path(path) => path,
     };
-    let mut content = Vec::new();
-    match File::open(path).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut content)) {
-        Ok(_) => Ok(content),
-        Err(error) => Err(Failure::failed(format!("{what}: cannot read {path}")).why(error.to_string())),
-    }
+    File::open(path)
+        .and_then(|file| text_file::read_bytes(file, MAX_BYTES))
+        .map_err(|error| Failure::failed(format!("{what}: cannot read {path}")).why(error.to_string()))
 }
 
 fn network(network: &NetworkSpec) -> v1::CreateNetworkRequest {

@@ -10,6 +10,7 @@ use swarm_proto::v1;
 
 use super::super::project;
 use super::super::seed_volumes::{self, Volumes};
+use super::data_loss;
 use crate::cli::Pull;
 use crate::client::Client;
 use crate::failure::Result;
@@ -45,6 +46,7 @@ pub async fn dry_run(
     let first = v1::DeployStackRequest { spec: spec.clone(), list_image_volumes: true, ..request.clone() };
     let mut answer = client.stacks().deploy(first).await?.into_inner();
     let mut warnings = Vec::new();
+    let mut unread = BTreeMap::new();
     for service in translated.services.values().map(|member| &member.spec.name) {
         let error = match answer.image_volumes.remove(service) {
             Some(listed) if listed.error.is_empty() => {
@@ -58,9 +60,16 @@ pub async fn dry_run(
             "cannot read the VOLUME paths of the image of service {service}: {error}. The service keeps its current \
              volumes. Data in any other VOLUME is deleted with each task, unless the Compose file mounts that path"
         ));
+        unread.insert(service, error);
     }
     let (completed, completed_spec) = complete(&paths).await?;
     (*stack, request.spec) = (completed, Some(completed_spec));
+    for service in stack.services.values().map(|member| &member.spec) {
+        if let Some(error) = unread.get(&service.name) {
+            data_loss::check_all_mounted(service, volumes, error)?;
+        }
+    }
+    data_loss::check_task_volumes(client, stack, request, volumes).await?;
     if request.spec != spec {
         answer = client.stacks().deploy(request.clone()).await?.into_inner();
     }

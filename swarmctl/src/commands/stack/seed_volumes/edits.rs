@@ -78,10 +78,14 @@ pub async fn find(
             let first = volume.labels.get(DIGEST_LABEL).filter(|_| wanted.missing_directories.is_empty());
             first.is_some() && digest(path).ok().flatten().as_ref() == first
         };
-        if uploaded.is_none() && has_same_digest() {
+        // Without a record, a local edit looks the same as a file that was never meant for this volume.
+        let Some(uploaded) = uploaded else {
+            if local.is_edited(&Uploaded::default()) && !has_same_digest() {
+                let reason = "the volume has no record of the uploaded files. Copy edits with `swarmctl cp`";
+                warn_not_copied(directory, name, reason);
+            }
             continue;
-        }
-        let uploaded = uploaded.unwrap_or_default();
+        };
         if local.is_edited(&uploaded) {
             let edits = compare(client, volume, directory, &local, &uploaded).await?;
             found.push(Edits { record, ..edits });

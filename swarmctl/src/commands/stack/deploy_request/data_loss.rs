@@ -1,0 +1,153 @@
+//! Rejects a deployment that would start a service without the data of its anonymous or image volumes.
+
+use std::path::Path;
+
+use swarm_compose::cluster::{self, ANONYMOUS_LABEL};
+use swarm_model::{MountKind, ServiceMode, ServiceSpec};
+use swarm_proto::v1;
+
+use super::super::seed_volumes::Volumes;
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+
+/// A path of a running task that the deployment moves to a new, empty volume.
+struct Conversion {
+    service: String,
+    target: String,
+    volume: String,
+    task: v1::Task,
+    /// The service's current image, unless its current spec has an anonymous mount at the path.
+    image: Option<v1::ImageRef>,
+}
+
+/// Fails if `service`, whose image could not be read because of `error`, would leave one of its volumes unmounted.
+pub fn check_all_mounted(service: &ServiceSpec, volumes: &Volumes, error: &str) -> Result<()> {
+    let is_left_out = |volume: &&v1::Volume| {
+        volume.labels.get(ANONYMOUS_LABEL) == Some(&service.name)
+            && !service.task.container.volumes().any(|name| name == volume.name)
+    };
+    let Some(v1::Volume { name, .. }) = volumes.values().find(is_left_out) else { return Ok(()) };
+    Err(Failure::failed(format!("service {} would start without its volume {name}", service.name))
+        .why(format!("cannot read the VOLUME paths of its image: {error}"))
+        .next(format!(
+            "retry when the managers can read the image, and without --pull never; or list the path under the \
+             service's `volumes:`. To discard the data: swarmctl volume rm {name}"
+        )))
+}
+
+/// Fails if a running task has a per-task volume that the dry-run `request` replaces with an empty named volume.
+pub async fn check_task_volumes(
+    client: &Client,
+    stack: &cluster::Stack,
+    request: &v1::DeployStackRequest,
+    volumes: &Volumes,
+) -> Result<()> {
+    let mut found = Vec::new();
+    for service in client.services().list(v1::ListServicesRequest {}).await?.into_inner().services {
+        found.extend(conversions(client, stack, volumes, &service).await?);
+    }
+    keep_declared(client, request, &mut found).await;
+    if found.is_empty() {
+        return Ok(());
+    }
+    let stack_name = request.spec.as_ref().map_or("", |spec| &spec.name);
+    let paths: Vec<_> = found.iter().map(|it| format!("{} of service {}", it.target, it.service)).collect();
+    let copies: Vec<_> = found.iter().map(|it| copy_command(it, stack, stack_name)).collect();
+    let mut services: Vec<_> = found.iter().map(|it| it.service.as_str()).collect();
+    services.dedup();
+    Err(Failure::failed(format!("the deployment would delete the data in {}", paths.join(", ")))
+        .why("the data is in a volume of the running task, and the new task would get an empty named volume")
+        .next(format!(
+            "to keep the data, pause all writes without stopping the task, copy the data, then deploy again:\n    \
+             {}\n  To discard the data, deploy again after: swarmctl service rm {}",
+            copies.join("\n    "),
+            services.join(" ")
+        )))
+}
+
+async fn conversions(
+    client: &Client,
+    stack: &cluster::Stack,
+    volumes: &Volumes,
+    service: &v1::Service,
+) -> Result<Vec<Conversion>> {
+    let Some(current) = &service.spec else { return Ok(Vec::new()) };
+    let wanted = stack.services.values().map(|member| &member.spec).find(|spec| spec.name == current.name);
+    let container = current.task.as_ref().and_then(|task| task.container.as_ref());
+    let (Some(wanted), Some(container)) = (wanted, container) else { return Ok(Vec::new()) };
+    let is_new = |name: &String| {
+        let owner = stack.volumes.get(name).and_then(|volume| volume.labels.get(ANONYMOUS_LABEL));
+        owner == Some(&wanted.name) && !volumes.contains_key(name)
+    };
+    let mut new = Vec::new();
+    for mount in &wanted.task.container.mounts {
+        let MountKind::Volume { name, .. } = &mount.kind else { continue };
+        let before = container.mounts.iter().find(|old| Path::new(&old.target) == Path::new(&mount.target));
+        if is_new(name) && before.is_none_or(|old| old.kind.is_none()) {
+            new.push((&mount.target, name, container.image.clone().filter(|_| before.is_none())));
+        }
+    }
+    let is_replicated = matches!(wanted.mode, ServiceMode::Replicated { .. });
+    if new.is_empty() || !is_replicated || service.desired_tasks > 1 {
+        return Ok(Vec::new());
+    }
+    let request = v1::ListTasksRequest { service_id: service.id.clone(), node_id: String::new() };
+    let tasks = client.tasks().list(request).await?.into_inner().tasks;
+    // A task that waits for its first health check is starting, and has data too.
+    let is_live = |task: &&v1::Task| {
+        let state = task.status.as_ref().map(v1::TaskStatus::state);
+        matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
+    };
+    let Some(task) = tasks.iter().find(is_live) else { return Ok(Vec::new()) };
+    let conversions = new.into_iter().map(|(target, volume, image)| Conversion {
+        service: wanted.name.clone(),
+        target: target.clone(),
+        volume: volume.clone(),
+        task: task.clone(),
+        image,
+    });
+    Ok(conversions.collect())
+}
+
+/// Drops the paths that are not a `VOLUME` of the current image. A path stays if that image cannot be read.
+async fn keep_declared(client: &Client, request: &v1::DeployStackRequest, found: &mut Vec<Conversion>) {
+    if found.iter().all(|it| it.image.is_none()) {
+        return;
+    }
+    let mut request =
+        v1::DeployStackRequest { list_image_volumes: true, ask_registries: false, ..request.clone() };
+    for service in request.spec.iter_mut().flat_map(|spec| &mut spec.services) {
+        let image = found.iter().filter(|it| it.service == service.name).find_map(|it| it.image.clone());
+        if image.is_some()
+            && let Some(container) = service.task.as_mut().and_then(|task| task.container.as_mut())
+        {
+            container.image = image;
+        }
+    }
+    let Ok(answer) = client.stacks().deploy(request).await else { return };
+    let declared = answer.into_inner().image_volumes;
+    found.retain(|it| {
+        let listed = declared.get(&it.service).filter(|listed| it.image.is_some() && listed.error.is_empty());
+        listed.is_none_or(|listed| listed.paths.iter().any(|path| Path::new(path) == Path::new(&it.target)))
+    });
+}
+
+/// A shell command that fills the volume on the task's node. The archive preserves owners and modes.
+fn copy_command(conversion: &Conversion, stack: &cluster::Stack, stack_name: &str) -> String {
+    let Conversion { target, volume, task, .. } = conversion;
+    let mut labels = stack.volumes.get(volume).map(|volume| volume.labels.clone()).unwrap_or_default();
+    labels.insert(swarm_model::Stack::LABEL.to_owned(), stack_name.to_owned());
+    let labels: Vec<_> =
+        labels.iter().map(|(key, value)| format!("--label {}", quote(&format!("{key}={value}")))).collect();
+    format!(
+        "swarmctl cp {} - > {volume}.tar && swarmctl volume create {} {volume} && \
+         swarmctl volume import --node {} {volume} {volume}.tar",
+        quote(&format!("{}:{target}/.", task.id)),
+        labels.join(" "),
+        task.node_id
+    )
+}
+
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
