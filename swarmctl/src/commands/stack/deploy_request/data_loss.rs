@@ -83,7 +83,7 @@ async fn conversions(
     for mount in &wanted.task.container.mounts {
         let MountKind::Volume { name, .. } = &mount.kind else { continue };
         let before = container.mounts.iter().find(|old| Path::new(&old.target) == Path::new(&mount.target));
-        if is_new(name) && before.is_none_or(|old| old.kind.is_none()) {
+        if is_new(name) && before.is_none_or(is_anonymous) {
             new.push((&mount.target, name, container.image.clone().filter(|_| before.is_none())));
         }
     }
@@ -107,6 +107,10 @@ async fn conversions(
         image,
     });
     Ok(conversions.collect())
+}
+
+fn is_anonymous(mount: &v1::Mount) -> bool {
+    matches!(&mount.kind, Some(v1::mount::Kind::VolumeName(name)) if name.is_empty())
 }
 
 /// Drops the paths that are not a `VOLUME` of the current image. A path stays if that image cannot be read.
