@@ -15,6 +15,8 @@ use super::target_spec::{Phase, Target};
 const CEILING: Duration = Duration::from_secs(5 * 60);
 /// Delay 0 restarts at once the first time, and doubles from here, so that a crash loop never floods the log.
 const FLOOR: Duration = Duration::from_millis(100);
+/// First delay after a node rejected a task whose policy has a back-off reset.
+const MIN_RETRY: Duration = Duration::from_secs(5);
 /// A task that ran for this long was healthy: the back-off begins anew.
 const HEALTHY: Duration = Duration::from_secs(10 * 60);
 /// The jitter adds up to one part in this many.
@@ -94,7 +96,9 @@ fn decide(policy: &RestartPolicy, attempts: &[Attempt<'_>], restarts: u32) -> Ve
     // holds.
     let refusals = attempts.iter().rev().take_while(|attempt| is_refused(attempt)).count();
     let doublings = u32::try_from(refusals - 1).unwrap_or(u32::MAX);
-    let at = outcome.at + delay(policy.delay, doublings, last.id);
+    // A policy that restarts crashes within milliseconds must not repeat failed pulls at that rate.
+    let base = policy.backoff_reset.map_or(policy.delay, |_| policy.delay.max(MIN_RETRY));
+    let at = outcome.at + delay(base, doublings, last.id);
     Verdict::Retry { at, restarts, not_before: last.not_before }
 }
 

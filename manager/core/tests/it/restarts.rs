@@ -39,3 +39,15 @@ fn exit_code_0_after_a_long_run_is_not_a_crash() {
     assert_eq!(restarts(&[(11, 0), (11, 0), (11, 0)]), (vec![1, 1, 1], 1));
     assert_eq!(restarts(&[(1, 0), (1, 0)]), (vec![1, 2], 2));
 }
+
+#[test]
+fn a_failing_pull_is_not_retried_at_the_rate_of_crashes() {
+    let mut world = World::with_agents(92, 1, 1);
+    world.agents.iter_mut().for_each(|agent| agent.refuses = Some("image not found"));
+    let mut spec = specs::service("worker", 1);
+    spec.task.restart.backoff_reset = Some(Duration::from_secs(10));
+    create(&mut world, &spec);
+    // The first two retries are due after 5 s and 15 s.
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.tasks("worker").len(), 2);
+}
