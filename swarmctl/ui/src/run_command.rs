@@ -116,7 +116,8 @@ async fn read_end(pipe: &mut Receiver, said: &mut Vec<u8>) -> std::io::Result<()
         }
         said.extend_from_slice(&piece[..read]);
         if said.len() > 2 * MAX_OUTPUT_BYTES {
-            said.drain(..said.len() - MAX_OUTPUT_BYTES);
+            // The extra byte shows the caller that output was dropped, also if this was the last read.
+            said.drain(..said.len() - MAX_OUTPUT_BYTES - 1);
         }
     }
 }
@@ -166,5 +167,14 @@ mod tests {
         let said = runner.run("swarmctl x").await;
         assert!(said.starts_with("… x") && said.ends_with("the end"), "{}", said.len());
         assert!(said.len() <= MAX_OUTPUT_BYTES + 4, "{}", said.len());
+    }
+
+    #[tokio::test]
+    async fn output_that_the_last_read_truncates_is_marked() {
+        let script = format!("head -c {} /dev/zero | tr '\\0' x", 2 * MAX_OUTPUT_BYTES + 1);
+        let mut runner = runner("/bin/sh");
+        runner.target = vec!["-c".to_owned(), script];
+        let said = runner.run("swarmctl x").await;
+        assert!(said == format!("… {}", "x".repeat(MAX_OUTPUT_BYTES)), "{}", said.len());
     }
 }
