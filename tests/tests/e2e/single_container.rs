@@ -81,17 +81,6 @@ fn health_checks_reach_peers_and_their_own_service_before_they_are_healthy() {
 }
 
 #[test]
-fn a_server_binds_its_service_name() {
-    let cluster = cluster();
-    let web = "command: [sh, -c, 'mkdir /site; echo ok > /site/index.html; \
-         exec httpd -f -h /site -p $$(nslookup -type=a web | grep -A1 ^Name | sed -n s/^Address..//p):80']";
-    up_ok(&cluster, &[("web", web), ("client", "command: sleep 1d")]);
-    assert_eq!(cluster.ctl_ok(&["exec", "app_client", "busybox", "wget", "-qO-", "http://web/"]), "ok\n");
-    assert_eq!(cluster.tasks("app_web").len(), 1);
-    cluster.finish();
-}
-
-#[test]
 fn a_singleton_stops_before_its_successor_starts() {
     let cluster = cluster();
     let witness = "command: [busybox, httpd, -f, -vv, -h, /]";

@@ -180,7 +180,6 @@ fn join_all(
     };
     let asker = Asker {
         networks: tables.iter().map(|(id, ..)| *id).collect(),
-        addresses: tables.iter().map(|(_, place, _)| place.address).collect(),
         stack: assignment.service_labels.get(Stack::LABEL).cloned(),
         upstream,
         forwards_short_names: !has_ndots(spec),
