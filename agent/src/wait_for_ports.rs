@@ -78,6 +78,7 @@ mod tests {
             published: None,
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
+            host_ips: Vec::new(),
         };
         assert!(listeners(pid).contains(&target));
         listening(pid, std::slice::from_ref(&port)).await;

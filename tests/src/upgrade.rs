@@ -149,7 +149,7 @@ fn replace(
 fn check_network(cluster: &Cluster, number: u16) {
     let published = PORT + number;
     cluster.edit(1, SERVICE, 1, |spec, _| {
-        let port = v1::PortSpec { published: published.into(), ..spec.ports[0] };
+        let port = v1::PortSpec { published: published.into(), ..spec.ports[0].clone() };
         spec.ports.push(port);
     });
     eventually(&format!("a new port answers on node {number}"), || {

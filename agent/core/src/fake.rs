@@ -216,6 +216,7 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         is_fenced: false,
         bind_paths: Vec::new(),
         volume_epochs: BTreeMap::new(),
+        privileges: swarm_model::PrivilegeProfile::Strict,
         given_names: [].into(),
         networks: [].into(),
         network_of: None,

@@ -191,6 +191,7 @@ pub(crate) fn status(state: TaskState, at: Timestamp) -> TaskStatus {
         health: None,
         ran: None,
         denied_registry: None,
+        restarts: None,
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn confidential(files: &[TaskFile]) -> Result<Confidential, String> {
 /// Those that are files.
 pub(crate) fn given_files(files: &[TaskFile]) -> Vec<GivenFile> {
     let files = files.iter().filter_map(|file| match &file.target {
-        FileTarget::Path { path, uid, gid, mode } => Some(GivenFile {
+        FileTarget::Path { path, uid, gid, mode, .. } => Some(GivenFile {
             target: path.clone(),
             uid: *uid,
             gid: *gid,

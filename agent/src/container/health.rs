@@ -97,6 +97,7 @@ mod tests {
             published: None,
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
+            host_ips: Vec::new(),
         }];
         let healthcheck = given.map(|words| Healthcheck {
             test: words.iter().map(ToString::to_string).collect(),

@@ -64,7 +64,7 @@ fn one(
     let target = fill(&mount.target)?;
     let readonly = mount.read_only;
     Ok(match &mount.kind {
-        MountKind::Bind { source } => {
+        MountKind::Bind { source, .. } => {
             // Not looked at: an operator's path may lead to a file system that hangs. The runtime has a way to touch it.
             let source = PathBuf::from(facts.fill_path(source).map_err(failed)?);
             swarm_runtime::Mount::Bind { source, target, readonly, from_image: false }

@@ -25,6 +25,7 @@ fn echo_server(number: u8, image: &ImageRef, published: u16) -> Assignment {
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     };
     task.ports = vec![port];
     task

@@ -122,7 +122,7 @@ pub(super) fn about_data(spec: &ServiceSpec) -> Vec<String> {
     }
     let folder = spec.task.container.mounts.iter().filter(|mount| mount.holds_data()).find_map(|mount| {
         match &mount.kind {
-            MountKind::Bind { source } => Some(source),
+            MountKind::Bind { source, .. } => Some(source),
             MountKind::Volume { .. }
             | MountKind::Anonymous { .. }
             | MountKind::Nfs { .. }

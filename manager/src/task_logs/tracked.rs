@@ -200,6 +200,7 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            restarts: None,
         };
         TaskView {
             task: Arc::new(task),

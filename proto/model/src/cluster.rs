@@ -56,6 +56,19 @@ pub struct Cluster {
     pub tunnel_keys_since: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: ClusterEncryption,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub privileges: PrivilegeProfile,
+}
+
+/// The privileges of a container whose spec asks for none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PrivilegeProfile {
+    /// Docker's default capabilities without `AUDIT_WRITE`, `MKNOD` and `NET_RAW`, and no setuid programs. Clusters that were
+    /// created before state format 13 have this profile.
+    #[default]
+    Strict,
+    /// Docker's default capabilities, and setuid programs work.
+    Docker,
 }
 
 /// For how long a node may be silent before its tasks are replaced.

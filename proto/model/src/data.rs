@@ -85,7 +85,7 @@ impl Mount {
         !self.read_only
             && match &self.kind {
                 MountKind::Volume { .. } => true,
-                MountKind::Bind { source } => !is_no_data(source),
+                MountKind::Bind { source, .. } => !is_no_data(source),
                 MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => false,
             }
     }
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn sockets_devices_and_what_is_read_only_are_no_data() {
         let bind = |source: &str, read_only| Mount {
-            kind: MountKind::Bind { source: source.to_owned() },
+            kind: MountKind::Bind { source: source.to_owned(), create: false },
             target: "/x".to_owned(),
             read_only,
         };

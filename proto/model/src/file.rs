@@ -68,13 +68,16 @@ pub struct FileKey {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FileTarget {
-    /// A file in memory that can only be read.
+    /// A file in the container.
     Path {
         /// Absolute path in the container.
         path: String,
         uid: u32,
         gid: u32,
         mode: u32,
+        /// The container may change its copy. Otherwise the file is read-only.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        writable: bool,
     },
     /// An environment variable of this name.
     Env { name: String },

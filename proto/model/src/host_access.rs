@@ -54,6 +54,7 @@ impl ContainerSpec {
             ulimits,
             oom_score_adj,
             mounts,
+            hosts,
             // These choose the processes in the container, which the other options confine.
             image: ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster },
             entrypoint: _,
@@ -75,13 +76,13 @@ impl ContainerSpec {
             new_privileges: _,
             // These only remove privileges.
             read_only: _,
+            no_new_privileges: _,
             cap_drop: _,
             private_users: _,
             no_network: _,
             // These are metadata, or files in the container's own file system.
             labels: _,
             hostname: _,
-            hosts: _,
             dns: _,
             dns_search: _,
             dns_options: _,
@@ -99,6 +100,7 @@ impl ContainerSpec {
             generic_resources: _,
             // Overlay networks are not the host's network.
             networks: _,
+            primary_network: _,
             chosen_addresses,
             // Admission checks the host access of the service that owns the shared network namespace.
             network_of: _,
@@ -119,6 +121,7 @@ impl ContainerSpec {
             .or_else(|| cap_add.iter().find_map(|name| capability_option(name)))
             .or_else(|| ulimits.iter().find_map(ulimit_option))
             .or_else(|| mounts.iter().find_map(nfs_server_option))
+            .or_else(|| hosts.iter().find_map(host_gateway_option))
             // Below 0, the OOM killer prefers the node's own processes to the container.
             .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")));
         option.map(HostAccess::Option).or_else(|| {
@@ -131,6 +134,11 @@ impl ContainerSpec {
 /// Every device is for admins, whatever its permissions are.
 fn device_option(Device { path_on_host, path_in_container: _, permissions: _ }: &Device) -> String {
     format!("--device {path_on_host}")
+}
+
+/// The name leads to the programs that listen on the node.
+fn host_gateway_option((name, address): &(String, String)) -> Option<String> {
+    (address == ContainerSpec::HOST_GATEWAY).then(|| format!("--add-host {name}:{address}"))
 }
 
 fn capability_option(name: &str) -> Option<String> {
@@ -155,7 +163,7 @@ fn nfs_server_option(mount: &Mount) -> Option<String> {
 fn host_source(Mount { kind, target: _, read_only: _ }: &Mount) -> Option<&String> {
     match kind {
         // NFS servers often trust every node. The runtime ignores the options `suid` and `dev`.
-        MountKind::Bind { source } | MountKind::Nfs { source, options: _ } => Some(source),
+        MountKind::Bind { source, create: _ } | MountKind::Nfs { source, options: _ } => Some(source),
         // The agent creates these, and a subpath cannot leave its volume.
         MountKind::Volume { name: _, no_copy: _, subpath: _ }
         | MountKind::Anonymous { no_copy: _ }
@@ -185,7 +193,8 @@ fn harmless_command(command: &Command) {
 
 /// A secret or config is visible only in the container.
 fn harmless_file(FileUse { file: FileKey { kind: _, name: _, version: _ }, target }: &FileUse) {
-    let (FileTarget::Path { path: _, uid: _, gid: _, mode: _ } | FileTarget::Env { name: _ }) = target;
+    let (FileTarget::Path { path: _, uid: _, gid: _, mode: _, writable: _ } | FileTarget::Env { name: _ }) =
+        target;
 }
 
 /// `NET_ADMIN` of `cap_net_admin`.
@@ -292,7 +301,7 @@ mod tests {
     #[test]
     fn only_what_lies_below_an_allowed_path_is_mounted() {
         let bind = |source: &str| {
-            let kind = MountKind::Bind { source: source.to_owned() };
+            let kind = MountKind::Bind { source: source.to_owned(), create: false };
             let mount = Mount { kind, target: "/data".to_owned(), read_only: true };
             move |spec: &mut ContainerSpec| spec.mounts = vec![mount]
         };

@@ -41,7 +41,9 @@ mod volume;
 
 pub use absence::{Absence, AbsenceCause, Departure, DepartureAnswer};
 pub use backup::{BackupCommand, BackupFailure, BackupPlace, BackupSchedule};
-pub use cluster::{Autolock, Cluster, JoinSecrets, NodeLoss, RootRotation, STATE_FORMAT, Secret};
+pub use cluster::{
+    Autolock, Cluster, JoinSecrets, NodeLoss, PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
+};
 pub use data::{DataOwner, LEASE, OnNodeLoss, TAKE_OVER};
 pub use dependency::{Condition, Dependency};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, device_name, is_device_kind};
@@ -80,7 +82,7 @@ pub use session::{
 };
 pub use spec::{ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
-pub use task::{Outcome, Task, TaskStatus};
+pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};
 pub use task_state::{DesiredState, StateOwner, TaskState};
 pub use template::{Lookup, TaskFacts, Template, TemplateError};
 pub use time::Timestamp;

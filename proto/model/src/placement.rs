@@ -25,6 +25,9 @@ pub struct Placement {
     /// What the node must have: [`crate::ContainerSpec::named_devices`], from where it is filled in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
+    /// The tasks of all services with the same group run on one node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 /// `spread=node.labels.KEY`.

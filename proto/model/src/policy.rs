@@ -27,6 +27,9 @@ pub struct RestartPolicy {
     /// `None`: only after 10 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff_reset: Option<Duration>,
+    /// The agent restarts the container itself. The task, its addresses and its file system stay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_place: bool,
 }
 
 impl RestartPolicy {
@@ -73,6 +76,7 @@ impl Default for RestartPolicy {
             max_attempts: 0,
             window: Duration::ZERO,
             backoff_reset: None,
+            in_place: false,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Published ports.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +103,9 @@ pub struct PortSpec {
     /// Each connection begins with a header of the PROXY protocol, version 2, which a relay beside the task writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_protocol: bool,
+    /// The port is published only at these addresses, on the nodes that have them. Empty: at all addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ips: Vec<IpAddr>,
 }
 
 impl PortSpec {

@@ -39,6 +39,9 @@ pub struct ServiceSpec {
     /// Of jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
+    /// The service runs no tasks, and keeps its mode, replica count and data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
 }
 
 impl ServiceSpec {

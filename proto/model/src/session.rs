@@ -5,7 +5,7 @@
 //! instruction of a deposed leader is never obeyed.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ClusterId, DataPort, Departure, DepartureAnswer, DesiredState, Encryption, EncryptionReport,
     EngineDescription, FileKey, FileVersion, GivenNames, HostPort, MountKind, MoveKey, MoveOrder, MoveState,
-    NetworkId, NetworksDelta, NodeId, NodeRole, NodeVolumes, PortMode, PortPolicy, PortSpec, Protocol,
-    ServiceId, TaskId, TaskNetwork, TaskSpec, TaskStatus, Timestamp, TunnelKey,
+    NetworkId, NetworksDelta, NodeId, NodeRole, NodeVolumes, PortMode, PortPolicy, PortSpec,
+    PrivilegeProfile, Protocol, ServiceId, TaskId, TaskNetwork, TaskSpec, TaskStatus, Timestamp, TunnelKey,
 };
 
 /// Version of a table that a leader sends: its term, then a number that rises within the term.
@@ -246,6 +246,13 @@ pub struct Assignment {
     /// The task of this node whose network it shares, with the addresses above.
     #[serde(default)]
     pub network_of: Option<TaskId>,
+    /// The cluster's profile. It applies when the container is created.
+    #[serde(default, skip_serializing_if = "is_strict")]
+    pub privileges: PrivilegeProfile,
+}
+
+fn is_strict(profile: &PrivilegeProfile) -> bool {
+    *profile == PrivilegeProfile::Strict
 }
 
 impl Assignment {
@@ -287,7 +294,7 @@ impl Assignment {
         let mounts = self.spec.container.mounts.iter().filter(|mount| mount.holds_data());
         mounts.filter_map(|mount| match &mount.kind {
             MountKind::Volume { name, .. } => Some(Path::new(name)),
-            MountKind::Bind { source } => Some(Path::new(source)),
+            MountKind::Bind { source, .. } => Some(Path::new(source)),
             MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => None,
         })
     }
@@ -305,6 +312,8 @@ pub struct MeshDelta {
     pub ports: BTreeMap<(Protocol, u16), Option<Vec<SocketAddrV4>>>,
     /// Of those ports, how their connections are spread where that is not as usual.
     pub policies: BTreeMap<(Protocol, u16), PortPolicy>,
+    /// [`PortSpec::host_ips`] of the ports in `ports` that have any.
+    pub host_ips: BTreeMap<(Protocol, u16), Vec<IpAddr>>,
     /// Where nodes tell load balancers which ports they serve; 0: nowhere. `None`: as before.
     pub health_port: Option<u16>,
     /// Of those nodes, the keys of encrypted tunnels, where they have any.

@@ -138,6 +138,13 @@ pub struct ContainerSpec {
     /// networks reach it before it is healthy.
     #[serde(skip_serializing_if = "is_default")]
     pub keep_unhealthy: bool,
+    /// The network in `networks` that is `eth0`. Its address is that of the host name, of the default route and of published
+    /// ports. `None`: the gateway interface has the default route and receives published traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_network: Option<String>,
+    /// Setuid programs gain no privileges, whatever the cluster's [`crate::PrivilegeProfile`] is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_new_privileges: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -148,6 +155,8 @@ impl ContainerSpec {
     /// Docker's.
     pub const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
     pub const UNLIMITED: u64 = u64::MAX;
+    /// In `hosts`, this stands for the address at which the container reaches its node.
+    pub const HOST_GATEWAY: &str = "host-gateway";
 
     /// One that asks for nothing but its image.
     pub fn new(image: ImageRef) -> Self {
@@ -195,8 +204,13 @@ pub struct Mount {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// An existing absolute path of the node.
-    Bind { source: String },
+    /// An absolute path of the node.
+    Bind {
+        source: String,
+        /// A missing source is created as a directory, unless the node has mounted it before.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        create: bool,
+    },
     /// A directory of the node that outlives tasks, made on first use.
     Volume {
         name: String,

@@ -89,6 +89,22 @@ pub struct TaskStatus {
     /// Of a rejected task: the domain of the registry that denied access to the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub denied_registry: Option<String>,
+    /// `None`: the container has not exited under [`crate::RestartPolicy::in_place`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarts: Option<ContainerRestarts>,
+}
+
+/// The in-place restarts of one task's container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerRestarts {
+    /// Exits that were or will be followed by a restart.
+    pub count: u32,
+    /// The latest of those exits in a row that came before the backoff was reset.
+    pub short_runs: u32,
+    /// The container has exited and waits for its restart.
+    pub is_waiting: bool,
+    pub last_exit_code: Option<i32>,
+    pub last_oom_killed: bool,
 }
 
 impl TaskStatus {
@@ -106,6 +122,7 @@ impl TaskStatus {
             health: None,
             ran: None,
             denied_registry: None,
+            restarts: None,
         }
     }
 }

@@ -16,6 +16,10 @@ use crate::{
 
 /// Entries that any list of a spec may have.
 const MAX_ENTRIES: usize = 1_000;
+/// Published ports of one service. Media servers publish ranges such as 10000-20000.
+const MAX_PORTS: usize = 16_384;
+/// Host addresses of one published port.
+const MAX_HOST_IPS: usize = 16;
 /// Bytes that any single string of a spec may have; environment variables carry the longest ones.
 const MAX_STRING_BYTES: usize = 128 << 10;
 /// Longest path that a secret or config is found at, as the kernel has it.
@@ -52,7 +56,7 @@ impl ServiceSpec {
         for mount in &container.mounts {
             fill("mount", &mount.target)?;
             match &mount.kind {
-                MountKind::Bind { source } => {
+                MountKind::Bind { source, .. } => {
                     let filled =
                         facts.fill_path(source).map_err(|error| invalid("mount", error.to_string()))?;
                     if !filled.starts_with('/') {
@@ -108,7 +112,9 @@ impl ServiceSpec {
     }
 
     fn check_ports(&self) -> Result<(), SpecError> {
-        count("publish", self.ports.len())?;
+        if self.ports.len() > MAX_PORTS {
+            return Err(SpecError::TooMany { field: "publish", count: self.ports.len(), limit: MAX_PORTS });
+        }
         let mut seen = BTreeSet::new();
         for port in &self.ports {
             if port.target == 0 {
@@ -117,6 +123,13 @@ impl ServiceSpec {
             if port.mode == PortMode::Host && port.traffic != Traffic::Cluster {
                 let reason = format!("port {} with mode=host always leads to its own node", port.target);
                 return Err(invalid("publish", reason));
+            }
+            if port.host_ips.len() > MAX_HOST_IPS {
+                let (count, limit) = (port.host_ips.len(), MAX_HOST_IPS);
+                return Err(SpecError::TooMany { field: "host-ip", count, limit });
+            }
+            if let Some(address) = port.host_ips.iter().find(|it| it.is_unspecified() || it.is_multicast()) {
+                return Err(invalid("host-ip", format!("{address} is not the address of a host")));
             }
             if port.proxy_protocol {
                 self.check_relay(port)?;
@@ -166,6 +179,7 @@ impl TaskSpec {
         }
         count("constraint", self.placement.constraints.len())?;
         count("placement-pref", self.placement.preferences.len())?;
+        strings("placement-group", &self.placement.group)?;
         container::check_swap(&self.container, limits.memory_bytes)?;
         self.container.validate()
     }

@@ -47,7 +47,13 @@ impl TryFrom<wire::FileUse> for model::FileUse {
                 let is_absolute = given.starts_with('/');
                 let path = if is_absolute { given } else { format!("{}{given}", file.kind.directory()) };
                 let mode = usage.mode.unwrap_or(DEFAULT_MODE);
-                model::FileTarget::Path { path, uid: usage.uid, gid: usage.gid, mode }
+                model::FileTarget::Path {
+                    path,
+                    uid: usage.uid,
+                    gid: usage.gid,
+                    mode,
+                    writable: usage.writable,
+                }
             }
         };
         Ok(Self { file, target })
@@ -61,8 +67,8 @@ impl From<&model::FileUse> for wire::FileUse {
         let file = Self { kind, source: name, version, ..Self::default() };
         match usage.target.clone() {
             model::FileTarget::Env { name } => Self { env: name, ..file },
-            model::FileTarget::Path { path, uid, gid, mode } => {
-                Self { target: path, uid, gid, mode: Some(mode), ..file }
+            model::FileTarget::Path { path, uid, gid, mode, writable } => {
+                Self { target: path, uid, gid, mode: Some(mode), writable, ..file }
             }
         }
     }

@@ -119,6 +119,7 @@ impl TryFrom<wire::TaskStatus> for model::TaskStatus {
             ran: status.ran_micros.map(Duration::from_micros),
             health: health_state(status.health)?,
             denied_registry: Some(bounded(status.denied_registry)).filter(|domain| !domain.is_empty()),
+            restarts: status.restarts.map(Into::into),
         })
     }
 }
@@ -136,7 +137,24 @@ impl From<&model::TaskStatus> for wire::TaskStatus {
             ran_micros: status.ran.map(|ran| u64::try_from(ran.as_micros()).unwrap_or(u64::MAX)),
             health: wire_health_state(status.health),
             denied_registry: status.denied_registry.clone().unwrap_or_default(),
+            restarts: status.restarts.map(Into::into),
         }
+    }
+}
+
+impl From<wire::ContainerRestarts> for model::ContainerRestarts {
+    fn from(restarts: wire::ContainerRestarts) -> Self {
+        let wire::ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed } =
+            restarts;
+        Self { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
+    }
+}
+
+impl From<model::ContainerRestarts> for wire::ContainerRestarts {
+    fn from(restarts: model::ContainerRestarts) -> Self {
+        let model::ContainerRestarts { count, short_runs, is_waiting, last_exit_code, last_oom_killed } =
+            restarts;
+        Self { count, short_runs, is_waiting, last_exit_code, last_oom_killed }
     }
 }
 
@@ -154,6 +172,7 @@ impl From<&model::Outcome> for wire::TaskStatus {
             ran_micros: None,
             health: wire_health_state(None),
             denied_registry: String::new(),
+            restarts: None,
         }
     }
 }

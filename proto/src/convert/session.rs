@@ -455,6 +455,7 @@ fn assignment(
 ) -> Result<model::Assignment, ConvertError> {
     let spec = usize::try_from(assignment.spec).ok().and_then(|index| specs.get(index));
     Ok(model::Assignment {
+        privileges: assignment.privileges().into(),
         task: parse("task id", &assignment.task_id)?,
         service: parse("service id", &assignment.service_id)?,
         service_name: assignment.service_name,
@@ -503,6 +504,7 @@ impl From<&model::AssignmentsDelta> for wire::AssignmentsDelta {
                 is_fenced: assignment.is_fenced,
                 bind_paths: assignment.bind_paths.clone(),
                 volume_epochs: assignment.volume_epochs.clone(),
+                privileges: wire::PrivilegeProfile::from(assignment.privileges) as i32,
                 generic_resources: wire_given_names(&assignment.given_names),
                 networks: wire_task_networks(&assignment.networks),
                 network_of: assignment.network_of.map(|id| id.to_string()).unwrap_or_default(),
@@ -532,12 +534,16 @@ impl TryFrom<wire::MeshDelta> for model::MeshDelta {
             Ok::<_, ConvertError>((index, address))
         };
         let mut policies = BTreeMap::new();
+        let mut host_ips = BTreeMap::new();
         let mut mesh_port = |wire: wire::MeshPort| {
             let key = (protocol(wire.protocol)?, port("published port", wire.published)?);
             let affinity = session_affinity(wire.affinity)?;
             let policy = model::PortPolicy { traffic: traffic(wire.traffic)?, affinity };
             if policy != model::PortPolicy::default() {
                 policies.insert(key, policy);
+            }
+            if !wire.host_ips.is_empty() {
+                host_ips.insert(key, super::spec::host_ips(&wire.host_ips)?);
             }
             let backends =
                 wire.backends.iter().map(|text| parse("backend", text)).collect::<Result<Vec<_>, _>>()?;
@@ -549,6 +555,7 @@ impl TryFrom<wire::MeshDelta> for model::MeshDelta {
             nodes: delta.nodes.into_iter().map(&mut node).collect::<Result<_, _>>()?,
             ports: delta.ports.into_iter().map(&mut mesh_port).collect::<Result<_, _>>()?,
             policies,
+            host_ips,
             health_port: delta.health_port.map(|number| port("health port", number)).transpose()?,
             tunnel_keys: keys,
             encryption: delta
@@ -579,6 +586,7 @@ impl From<&model::MeshDelta> for wire::MeshDelta {
                 backends: backends.iter().flatten().map(ToString::to_string).collect(),
                 traffic: wire_traffic(traffic),
                 affinity: wire_session_affinity(affinity),
+                host_ips: delta.host_ips.get(port).into_iter().flatten().map(ToString::to_string).collect(),
             }
         });
         Self {

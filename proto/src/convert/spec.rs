@@ -1,5 +1,7 @@
 //! Specs of services and their parts.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ impl TryFrom<wire::ServiceSpec> for model::ServiceSpec {
             rollback: update_policy(rollback, model::FailureAction::Pause)?,
             on_node_loss: on_node_loss(spec.on_node_loss)?,
             follow_tag: spec.follow_tag,
+            stopped: spec.stopped,
             endpoint_mode: match wire::EndpointMode::try_from(spec.endpoint_mode)
                 .map_err(|_| invalid("endpoint-mode", spec.endpoint_mode))?
             {
@@ -59,6 +62,7 @@ impl From<&model::ServiceSpec> for wire::ServiceSpec {
             rollback: Some((&spec.rollback).into()),
             on_node_loss: wire_on_node_loss(spec.on_node_loss),
             follow_tag: spec.follow_tag,
+            stopped: spec.stopped,
             endpoint_mode: match spec.endpoint_mode {
                 model::EndpointMode::Vip => wire::EndpointMode::Vip,
                 model::EndpointMode::Dnsrr => wire::EndpointMode::Dnsrr,
@@ -158,7 +162,8 @@ same_fields! {
         cap_add, cap_drop, sysctls, ulimits, stop_signal, stop_grace_period, health, post_start, pre_stop, privileged,
         devices, host_network, host_pid, private_users, new_privileges, seccomp_unconfined, shm_bytes, dns, dns_search, dns_options,
         oom_score_adj, cpu_shares, cpuset_cpus, cpuset_mems, memory_swap_bytes, blkio_weight, open_stdin, files,
-        generic_resources, named_devices, networks, network_of, chosen_addresses, no_network, keep_unhealthy
+        generic_resources, named_devices, networks, network_of, chosen_addresses, no_network, keep_unhealthy,
+        primary_network, no_new_privileges
     }
     Ulimit { name, soft, hard }
     Device { path_on_host, path_in_container, permissions }
@@ -219,9 +224,16 @@ impl TryFrom<wire::Mount> for model::Mount {
     type Error = ConvertError;
 
     fn try_from(mount: wire::Mount) -> Result<Self, ConvertError> {
-        let wire::Mount { target, read_only, volume_no_copy: no_copy, volume_subpath: subpath, kind } = mount;
+        let wire::Mount {
+            target,
+            read_only,
+            volume_no_copy: no_copy,
+            volume_subpath: subpath,
+            bind_create,
+            kind,
+        } = mount;
         let kind = match required("mount kind", kind)? {
-            wire::mount::Kind::BindSource(source) => model::MountKind::Bind { source },
+            wire::mount::Kind::BindSource(source) => model::MountKind::Bind { source, create: bind_create },
             wire::mount::Kind::VolumeName(name) if name.is_empty() => model::MountKind::Anonymous { no_copy },
             wire::mount::Kind::VolumeName(name) => model::MountKind::Volume { name, no_copy, subpath },
             wire::mount::Kind::Nfs(wire::mount::Nfs { source, options }) => {
@@ -239,7 +251,7 @@ impl From<&model::Mount> for wire::Mount {
     fn from(mount: &model::Mount) -> Self {
         let (mut volume_no_copy, mut volume_subpath) = (false, String::new());
         let kind = match &mount.kind {
-            model::MountKind::Bind { source } => wire::mount::Kind::BindSource(source.clone()),
+            model::MountKind::Bind { source, .. } => wire::mount::Kind::BindSource(source.clone()),
             model::MountKind::Volume { name, no_copy, subpath } => {
                 (volume_no_copy, volume_subpath) = (*no_copy, subpath.clone());
                 wire::mount::Kind::VolumeName(name.clone())
@@ -257,7 +269,8 @@ impl From<&model::Mount> for wire::Mount {
             }),
         };
         let (target, read_only) = (mount.target.clone(), mount.read_only);
-        Self { target, read_only, volume_no_copy, volume_subpath, kind: Some(kind) }
+        let bind_create = matches!(mount.kind, model::MountKind::Bind { create: true, .. });
+        Self { target, read_only, volume_no_copy, volume_subpath, bind_create, kind: Some(kind) }
     }
 }
 
@@ -289,6 +302,7 @@ fn restart_policy(policy: wire::RestartPolicy) -> Result<model::RestartPolicy, C
         max_attempts: policy.max_attempts,
         window: Duration::from_micros(policy.window_micros),
         backoff_reset: Some(Duration::from_micros(policy.backoff_reset_micros)).filter(|it| !it.is_zero()),
+        in_place: policy.in_place,
     })
 }
 
@@ -306,6 +320,7 @@ impl From<&model::RestartPolicy> for wire::RestartPolicy {
             max_attempts: policy.max_attempts,
             window_micros: micros(policy.window),
             backoff_reset_micros: policy.backoff_reset.map_or(0, micros),
+            in_place: policy.in_place,
         }
     }
 }
@@ -323,6 +338,7 @@ impl TryFrom<wire::Placement> for model::Placement {
             platforms: placement.platforms.into_iter().map(Into::into).collect(),
             // Those of the container.
             devices: Vec::new(),
+            group: nonempty(placement.group),
         })
     }
 }
@@ -334,6 +350,7 @@ impl From<&model::Placement> for wire::Placement {
             preferences: placement.preferences.iter().map(ToString::to_string).collect(),
             max_replicas_per_node: placement.max_replicas_per_node.unwrap_or(0),
             platforms: placement.platforms.iter().map(Into::into).collect(),
+            group: placement.group.clone().unwrap_or_default(),
         }
     }
 }
@@ -366,6 +383,30 @@ pub(super) fn wire_protocol(protocol: model::Protocol) -> i32 {
     }
 }
 
+/// Sorted and without duplicates, so that equal sets compare equal.
+pub(super) fn host_ips(texts: &[String]) -> Result<Vec<IpAddr>, ConvertError> {
+    let addresses = texts.iter().map(|text| text.parse().map_err(|_| invalid("host-ip", text)));
+    Ok(addresses.collect::<Result<BTreeSet<IpAddr>, _>>()?.into_iter().collect())
+}
+
+impl From<wire::PrivilegeProfile> for model::PrivilegeProfile {
+    fn from(profile: wire::PrivilegeProfile) -> Self {
+        match profile {
+            wire::PrivilegeProfile::Strict => Self::Strict,
+            wire::PrivilegeProfile::Docker => Self::Docker,
+        }
+    }
+}
+
+impl From<model::PrivilegeProfile> for wire::PrivilegeProfile {
+    fn from(profile: model::PrivilegeProfile) -> Self {
+        match profile {
+            model::PrivilegeProfile::Strict => Self::Strict,
+            model::PrivilegeProfile::Docker => Self::Docker,
+        }
+    }
+}
+
 impl TryFrom<wire::PortSpec> for model::PortSpec {
     type Error = ConvertError;
 
@@ -381,6 +422,7 @@ impl TryFrom<wire::PortSpec> for model::PortSpec {
             published: Some(port("published port", spec.published)?).filter(|port| *port != 0),
             traffic: traffic(spec.traffic)?,
             proxy_protocol: spec.proxy_protocol,
+            host_ips: host_ips(&spec.host_ips)?,
         })
     }
 }
@@ -399,6 +441,7 @@ impl From<&model::PortSpec> for wire::PortSpec {
             published: spec.published.unwrap_or(0).into(),
             traffic: wire_traffic(spec.traffic),
             proxy_protocol: spec.proxy_protocol,
+            host_ips: spec.host_ips.iter().map(ToString::to_string).collect(),
         }
     }
 }

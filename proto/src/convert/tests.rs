@@ -88,7 +88,7 @@ fn a_bad_spec_is_refused_by_name() {
         refusal(|spec| placement(spec).constraints.push("node.rol==x".to_owned())),
         "unknown key \"node.rol\"",
     );
-    starts(refusal(|spec| spec.ports.push(spec.ports[0])), "8080/tcp is published twice");
+    starts(refusal(|spec| spec.ports.push(spec.ports[0].clone())), "8080/tcp is published twice");
     starts(refusal(|spec| spec.ports[0].target = 70_000), "target port");
     starts(
         refusal(|spec| spec.schedule = Some(wire::Schedule::default())),
@@ -172,6 +172,7 @@ fn assignments_share_specs_on_the_wire() {
         is_fenced: true,
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),
+        privileges: model::PrivilegeProfile::Docker,
         given_names: [("gpu".to_owned(), vec!["a".to_owned()])].into(),
         networks: [(
             model::NetworkId::from_u128(5),
@@ -209,6 +210,7 @@ fn a_mesh_difference_round_trips() {
         ]
         .into(),
         policies: [((model::Protocol::Tcp, 80), policy)].into(),
+        host_ips: [((model::Protocol::Tcp, 80), vec![std::net::Ipv4Addr::LOCALHOST.into()])].into(),
         health_port: Some(0),
         tunnel_keys: [(1, vec![model::TunnelKey { place: 1, key: [7; 32] }])].into(),
         encryption: Some(model::Encryption {

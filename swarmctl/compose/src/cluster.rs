@@ -10,6 +10,7 @@ mod local_files;
 mod local_tree;
 mod mounts;
 mod network;
+mod ports;
 mod pre_start;
 mod reference_page;
 mod service;

@@ -116,6 +116,7 @@ impl Words {
             _ => return Err(": a mount's type is bind, volume, tmpfs or nfs".to_owned()),
         };
         Ok(v1::Mount {
+            bind_create: false,
             target: self.target,
             read_only: self.read_only,
             volume_no_copy: self.no_copy,

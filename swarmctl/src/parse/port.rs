@@ -35,6 +35,7 @@ fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
         target: target.into(),
         traffic: v1::port_spec::Traffic::Cluster as i32,
         proxy_protocol: false,
+        host_ips: Vec::new(),
         published: if first == 0 { 0 } else { u32::from(first) + u32::from(offset) },
     };
     Ok((0..).zip(target).map(port).collect())
@@ -62,6 +63,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
         published: 0,
         traffic: v1::port_spec::Traffic::Cluster as i32,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     };
     for field in text.split(',') {
         let (key, value) = key_value(field)?;

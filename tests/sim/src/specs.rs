@@ -111,7 +111,7 @@ pub fn service(dice: &mut Dice, number: u32) -> ServiceSpec {
     if dice.per_mille(300) {
         let file = FileKey { kind: FileKind::Secret, name: SECRET.to_owned(), version: 0 };
         let path = "/run/secrets/key".to_owned();
-        let target = FileTarget::Path { path, uid: 0, gid: 0, mode: 0o444 };
+        let target = FileTarget::Path { path, uid: 0, gid: 0, mode: 0o444, writable: false };
         spec.task.container.files = vec![FileUse { file, target }];
     }
     // Many: only now and then is one's task replaced while its host is away, which agents then have to get right.
@@ -192,7 +192,7 @@ pub fn share_network(spec: &mut ServiceSpec, carrier: &str) {
 
 /// Its data is on storage that all hosts have.
 pub fn share_storage(spec: &mut ServiceSpec) {
-    let kind = MountKind::Bind { source: "/srv/shared".to_owned() };
+    let kind = MountKind::Bind { source: "/srv/shared".to_owned(), create: false };
     spec.task.container.mounts = vec![Mount { kind, target: "/data".to_owned(), read_only: false }];
     spec.on_node_loss = Some(OnNodeLoss::Fence);
 }
@@ -282,6 +282,7 @@ pub fn plain(name: &str, replicas: u32) -> ServiceSpec {
         rollback: UpdatePolicy { failure_action: FailureAction::Pause, ..UpdatePolicy::default() },
         on_node_loss: None,
         follow_tag: false,
+        stopped: false,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -297,6 +298,7 @@ fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
         published,
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     }
 }
 

@@ -68,6 +68,7 @@ impl World {
                 published: Some(published),
                 traffic,
                 proxy_protocol: false,
+                host_ips: Vec::new(),
             }];
             services.push(spec);
         }
@@ -79,7 +80,8 @@ impl World {
         }
         for spec in &mut services {
             let file = FileKey { kind: FileKind::Config, name: CONFIG.to_owned(), version: 0 };
-            let target = FileTarget::Path { path: "/conf".to_owned(), uid: 0, gid: 0, mode: 0o444 };
+            let target =
+                FileTarget::Path { path: "/conf".to_owned(), uid: 0, gid: 0, mode: 0o444, writable: false };
             let container = &mut spec.task.container;
             container.files = vec![FileUse { file, target }];
             container.env = vec![format!("GENERATION={generation}")];

@@ -83,6 +83,7 @@ impl Command for Box<CreateCluster> {
             health_port: 0,
             data_port: create.data_port,
             tunnel_keys_since: None,
+            privileges: swarm_model::PrivilegeProfile::Strict,
             encryption: ClusterEncryption::Off,
             format: STATE_FORMAT,
         };

@@ -75,6 +75,7 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         name: _,
         // These choose how many tasks run, and when tasks start or are replaced.
         mode: _,
+        stopped: _,
         update: _,
         rollback: _,
         on_node_loss: _,

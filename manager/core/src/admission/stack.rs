@@ -7,11 +7,12 @@ mod service_diff;
 mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use swarm_model::{
-    DesiredState, NetworkSpec, RestartCondition, Service, ServiceSpec, SpecError, Stack, StackRevision,
-    StackState, Task, TaskState, VolumeSpec, service_name,
+    DesiredState, FileTarget, MountKind, NetworkSpec, RestartCondition, Service, ServiceSpec, SpecError,
+    Stack, StackRevision, StackState, Task, TaskState, VolumeSpec, service_name,
 };
 
 use super::file::CreateFile;
@@ -87,7 +88,24 @@ impl Command for DeployStack {
 
 /// While older nodes remain, a stack is deployed as the older version would deploy it instead of being refused.
 fn drop_container_defaults(spec: &mut ServiceSpec) {
-    spec.task.container.keep_unhealthy = false;
+    let container = &mut spec.task.container;
+    container.keep_unhealthy = false;
+    container.primary_network = None;
+    // Older nodes always have the strict privilege profile.
+    container.no_new_privileges = false;
+    for mount in &mut container.mounts {
+        if let MountKind::Bind { create, .. } = &mut mount.kind {
+            *create = false;
+        }
+    }
+    for file in &mut container.files {
+        if let FileTarget::Path { writable, .. } = &mut file.target {
+            *writable = false;
+        }
+    }
+    spec.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));
+    spec.task.placement.group = None;
+    spec.task.restart.in_place = false;
     if spec.task.restart.backoff_reset.take().is_some() {
         spec.task.restart.delay = swarm_model::RestartPolicy::default().delay;
     }

@@ -315,6 +315,7 @@ fn publishing(name: &str, mode: PortMode, published: u16) -> ServiceSpec {
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     };
     ServiceSpec { ports: vec![port], ..spec(name) }
 }

@@ -133,6 +133,7 @@ impl Assignments {
             address: reached.address?,
             bind_paths: bind_paths(store, &spec),
             volume_epochs: volume_epochs(store, &spec),
+            privileges: store.cluster().map(|cluster| cluster.privileges).unwrap_or_default(),
             spec,
             ports: ports(service, task.revision),
             keeps_data: service.spec.keeps_data() || service.spec.is_fenced(),
@@ -166,7 +167,7 @@ fn bind_paths(store: &Store, spec: &TaskSpec) -> Vec<String> {
     let allowed = store.cluster().map_or(&[][..], |cluster| &cluster.bind_paths);
     let has_source = |allowed: &&String| {
         spec.container.mounts.iter().any(|mount| match &mount.kind {
-            MountKind::Bind { source } => Path::new(source).starts_with(allowed),
+            MountKind::Bind { source, .. } => Path::new(source).starts_with(allowed),
             MountKind::Volume { .. }
             | MountKind::Anonymous { .. }
             | MountKind::Nfs { .. }

@@ -65,6 +65,7 @@ mod mesh {
                 published: Some(8080),
                 traffic: swarm_model::Traffic::Cluster,
                 proxy_protocol: false,
+                host_ips: Vec::new(),
             };
             mesh.set_service(WEB, &[port], SessionAffinity::None, &[]);
             mesh.set_node(1, Ipv4Addr::LOCALHOST, &[]);
@@ -239,6 +240,7 @@ mod mesh {
             published: Some(port.published),
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
+            host_ips: Vec::new(),
         };
         let other = ServiceId::from_u128(2);
         bench.mesh.set_service(other, &[spec], SessionAffinity::None, &[address(20)]);

@@ -119,6 +119,7 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            restarts: None,
         }
     }
 

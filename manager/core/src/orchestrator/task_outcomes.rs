@@ -152,6 +152,7 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            restarts: None,
         };
         assert_eq!(reason(&status), expect);
     }

@@ -31,10 +31,12 @@
 //! - 11: backups pause when data is given up; a volume is taken up where it is when its owner has nothing; tasks without data own none;
 //!   subnets that the cluster chooses hold no node.
 //! - 12: the PROXY protocol.
-//! - 13: unhealthy containers that keep running; the run time that resets the restart back-off.
+//! - 13: unhealthy containers that keep running; the run time that resets the restart back-off; restarts in place;
+//!   stopped services; primary networks; `host-gateway`; ports at host addresses; created bind sources; writable configs;
+//!   placement groups; privilege profiles.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,12 +49,12 @@ use swarm_model::{
     FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook, Image, ImageRef,
     Invitation, JoinSecrets, Limits, Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node,
     NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole,
-    Outcome, Overlap, Placement, Platform, PortMode, PortSpec, Protocol, PullSource, RemovedNode,
-    RemovedOperator, Resources, RestartCondition, RestartPolicy, RootRotation, Schedule, Secret, Service,
-    ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision, StackState,
-    StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit,
-    UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec,
-    WarmCopy, service_name,
+    Outcome, Overlap, Placement, Platform, PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource,
+    RemovedNode, RemovedOperator, Resources, RestartCondition, RestartPolicy, RootRotation, Schedule, Secret,
+    Service, ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision,
+    StackState, StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey,
+    Ulimit, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope,
+    VolumeSpec, WarmCopy, service_name,
 };
 
 use crate::store::{
@@ -136,6 +138,10 @@ macro_rules! look {
             $held.variant($since, $name)
         }
     };
+}
+
+fn has_host_gateway(hosts: &[(String, String)]) -> bool {
+    hosts.iter().any(|(_, address)| address == ContainerSpec::HOST_GATEWAY)
 }
 
 /// The names of earlier volumes followed the rule for services. One that is made for each task is none of the cluster.
@@ -258,13 +264,14 @@ structs! {
         #[since(8, "--endpoint-mode")] endpoint_mode,
         #[since(9, "--session-affinity")] session_affinity,
         #[since(9, "--depends-on")] depends_on,
-        #[since(9, "--schedule")] schedule
+        #[since(9, "--schedule")] schedule,
+        #[since(13, "swarmctl stop")] stopped
     }
     Dependency { condition, restart, required }
     Schedule { cron, time_zone, overlap }
     TaskSpec { container, limits, reservations, restart, placement, force_update }
     ContainerSpec {
-        image, entrypoint, args, env, workdir, user, groups, hostname, hosts, labels, mounts, read_only, init, tty,
+        image, entrypoint, args, env, workdir, user, groups, hostname, labels, mounts, read_only, init, tty,
         cap_add, cap_drop, sysctls, ulimits, stop_signal, stop_grace_period,
         #[since(3, "--health-…")] health,
         #[since(3, "--post-start")] post_start,
@@ -294,7 +301,10 @@ structs! {
         #[since(10, "--network service:NAME")] network_of,
         #[since(10, "--network ip=…")] chosen_addresses,
         #[since(10, "--network none")] no_network,
-        #[since(13, "--keep-unhealthy")] keep_unhealthy
+        #[since(13, "host-gateway", has_host_gateway)] hosts,
+        #[since(13, "--keep-unhealthy")] keep_unhealthy,
+        #[since(13, "--primary-network")] primary_network,
+        #[since(13, "--security-opt no-new-privileges")] no_new_privileges
     }
     ChosenAddress { ipv4, ipv6 }
     Device { path_on_host, path_in_container, permissions }
@@ -305,14 +315,24 @@ structs! {
     Ulimit { name, soft, hard }
     Limits { cpu_nanos, memory_bytes, pids, #[since(3, "--limit-disk")] disk_bytes }
     Resources { cpu_nanos, memory_bytes }
-    RestartPolicy { condition, delay, max_attempts, window, #[since(13, "--restart-backoff-reset")] backoff_reset }
+    RestartPolicy {
+        condition, delay, max_attempts, window,
+        #[since(13, "--restart-backoff-reset")] backoff_reset,
+        #[since(13, "--restart-in-place")] in_place
+    }
     Placement {
         constraints, preferences, max_replicas_per_node, platforms,
-        #[since(5, "--device by name")] devices
+        #[since(5, "--device by name")] devices,
+        #[since(13, "--placement-group")] group
     }
     Constraint { key, operator, value }
     Platform { os, arch }
-    PortSpec { protocol, mode, target, published, #[since(9, "--publish traffic=…")] traffic, #[since(12, "--publish proxy-protocol=v2")] proxy_protocol }
+    PortSpec {
+        protocol, mode, target, published,
+        #[since(9, "--publish traffic=…")] traffic,
+        #[since(12, "--publish proxy-protocol=v2")] proxy_protocol,
+        #[since(13, "a port published at a host address")] host_ips
+    }
     UpdatePolicy { parallelism, delay, failure_action, monitor, max_failure_ratio_millionths, order }
     Service {
         id, version, created_at, updated_at, spec, revision, revisions, ports, update,
@@ -340,7 +360,7 @@ enums! {
     Command { Exec(arguments), Shell(line) }
     PullSource { Registry, Cluster }
     MountKind {
-        Bind { source },
+        Bind { source, #[since(13, "bind-create-src")] create },
         Volume {
             #[since(9, "a dot in a volume's name", has_dots)] name,
             #[since(4, "volume-nocopy")] no_copy,
@@ -398,7 +418,8 @@ structs! {
         #[since(9, "cluster update --health-port")] health_port,
         #[since(10, "cluster init --data-path-port")] data_port,
         #[since(10, "cluster update --renew-network-keys")] tunnel_keys_since,
-        #[since(10, "cluster update --encrypt-networks")] encryption
+        #[since(10, "cluster update --encrypt-networks")] encryption,
+        #[since(13, "cluster update --privileges")] privileges
     }
     JoinSecrets { worker, manager }
     RootRotation { started_at, root_certificate, root_key, cross_signed, root_digest, join }
@@ -439,6 +460,7 @@ structs! {
     VolumeMove { id, to, stage, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes }
 }
 enums! {
+    PrivilegeProfile { Strict, Docker }
     ClusterEncryption { Off, Starting, On }
     GenericSupply { Count(count), Names(names) }
     NodeRole { Worker, Manager }
@@ -491,7 +513,7 @@ structs! {
 }
 enums! {
     FileKind { Secret, Config, #[since(6, "registry login")] Registry }
-    FileTarget { Path { path, uid, gid, mode }, Env { name } }
+    FileTarget { Path { path, uid, gid, mode, #[since(13, "a writable config")] writable }, Env { name } }
 }
 
 macro_rules! plain {
@@ -503,8 +525,8 @@ macro_rules! plain {
 }
 
 plain!(
-    bool, i32, u16, u32, u64, String, [u8; 32], Duration, Timestamp, Ipv4Addr, Ipv6Addr, Ipv4Net, Ipv6Net,
-    Secret
+    bool, i32, u16, u32, u64, String, [u8; 32], Duration, Timestamp, IpAddr, Ipv4Addr, Ipv6Addr, Ipv4Net,
+    Ipv6Net, Secret
 );
 plain!(Content, ClusterId, DataPort, FileId, NetworkId, NodeId, OperatorId, ServiceId, TaskId);
 

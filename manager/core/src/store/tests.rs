@@ -36,6 +36,7 @@ pub(crate) fn cluster() -> Cluster {
         health_port: 0,
         data_port: swarm_model::DataPort::default(),
         tunnel_keys_since: None,
+        privileges: swarm_model::PrivilegeProfile::Strict,
         encryption: swarm_model::ClusterEncryption::Off,
         format: swarm_model::STATE_FORMAT,
     }
@@ -97,6 +98,7 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         rollback: UpdatePolicy { failure_action: FailureAction::Pause, ..UpdatePolicy::default() },
         on_node_loss: None,
         follow_tag: false,
+        stopped: false,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -112,6 +114,7 @@ pub(crate) fn ingress(published: u16) -> PortSpec {
         published: Some(published),
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     }
 }
 

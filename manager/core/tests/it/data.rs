@@ -111,7 +111,7 @@ fn a_database_waits_for_its_lost_node_until_an_operator_gives_the_data_up() {
 fn a_service_that_may_leave_its_data_for_a_while_stays_with_what_it_wrote_last() {
     let mut world = World::with_agents(55, 1, 3);
     let mut spec = database();
-    spec.task.container.mounts[0].kind = MountKind::Bind { source: "/srv/db".to_owned() };
+    spec.task.container.mounts[0].kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
     create(&mut world, &spec);
     world.wait_running("db", 1);
     let first = world.running("db")[0].task.node.expect("it runs somewhere");

@@ -25,7 +25,7 @@ fn with_key(name: &str) -> ServiceSpec {
     let mut spec = specs::service(name, 2);
     let path = "/run/secrets/key".to_owned();
     let file = FileKey { kind: KIND, name: "key".to_owned(), version: 0 };
-    let target = FileTarget::Path { path, uid: 0, gid: 0, mode: 0o444 };
+    let target = FileTarget::Path { path, uid: 0, gid: 0, mode: 0o444, writable: false };
     spec.task.container.files = vec![FileUse { file, target }];
     spec
 }

@@ -42,7 +42,7 @@ fn record() -> String {
     let mut spec = specs::service("web", 2);
     spec.ports = vec![specs::port(Some(8080), PortMode::Ingress), specs::port(Some(9090), PortMode::Host)];
     let volume = MountKind::volume("data".to_owned());
-    let bind = MountKind::Bind { source: "/srv".to_owned() };
+    let bind = MountKind::Bind { source: "/srv".to_owned(), create: false };
     spec.task.container.mounts = vec![
         Mount { kind: volume, target: "/data".to_owned(), read_only: false },
         Mount { kind: bind, target: "/srv".to_owned(), read_only: true },

@@ -27,7 +27,7 @@ fn config(text: &str) -> CreateFile {
 
 fn with_config(mut spec: ServiceSpec) -> ServiceSpec {
     let file = FileKey { kind: FileKind::Config, name: "shop_conf".to_owned(), version: 0 };
-    let target = FileTarget::Path { path: "/conf".to_owned(), uid: 0, gid: 0, mode: 0o444 };
+    let target = FileTarget::Path { path: "/conf".to_owned(), uid: 0, gid: 0, mode: 0o444, writable: false };
     spec.task.container.files = vec![FileUse { file, target }];
     spec
 }

@@ -94,7 +94,7 @@ fn a_new_volume_comes_to_the_data_that_is_there() {
     for seed in 0..4 {
         let mut world = World::with_agents(90 + seed, 1, 4);
         let mut spec = mounting("db", 1, &[]);
-        let kind = MountKind::Bind { source: "/srv/db".to_owned() };
+        let kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
         spec.task.container.mounts = vec![Mount { kind, target: "/data".to_owned(), read_only: false }];
         create(&mut world, &spec);
         world.wait_running("db", 1);
@@ -284,7 +284,7 @@ fn volumes_that_are_mounted_together_move_together_and_their_tasks_with_them() {
 fn a_move_that_cannot_end_well_is_refused_and_one_under_way_can_be_given_up() {
     let mut world = World::with_agents(89, 1, 3);
     let mut spec = mounting("db", 1, &["data"]);
-    let bind = MountKind::Bind { source: "/srv".to_owned() };
+    let bind = MountKind::Bind { source: "/srv".to_owned(), create: false };
     let bind = Mount { kind: bind, target: "/srv".to_owned(), read_only: false };
     spec.task.container.mounts.push(bind);
     create(&mut world, &spec);
@@ -448,7 +448,7 @@ fn a_new_service_began_with_an_empty_volume_while_a_node_had_its_data() {
 fn another_node_s_copy_is_named_before_a_move_is_forced_and_can_be_adopted() {
     let mut world = World::with_agents(96, 1, 3);
     let mut spec = mounting("db", 1, &["data"]);
-    let kind = MountKind::Bind { source: "/srv".to_owned() };
+    let kind = MountKind::Bind { source: "/srv".to_owned(), create: false };
     spec.task.container.mounts.push(Mount { kind, target: "/srv".to_owned(), read_only: false });
     create(&mut world, &spec);
     world.wait_running("db", 1);
@@ -530,7 +530,7 @@ fn a_node_is_drained_with_its_data_while_leaders_come_and_go_and_what_cannot_mov
     let mut bound = mounting("bound", 1, &["own"]);
     bound.task.placement.constraints = vec![Constraint::parse(&format!("node.id=={home}")).unwrap()];
     let mut files = mounting("files", 1, &[]);
-    let kind = MountKind::Bind { source: "/srv/files".to_owned() };
+    let kind = MountKind::Bind { source: "/srv/files".to_owned(), create: false };
     files.task.container.mounts = vec![Mount { kind, target: "/files".to_owned(), read_only: false }];
     let moving = ["db", "shop", "wiki"].map(|name| mounting(name, 1, &[name]));
     let specs: Vec<_> = moving

@@ -166,7 +166,7 @@ fn what_a_warm_copy_cannot_save_is_refused() {
     let text = refused(&mut world, mounting("db", 1, &["data", "wal"]));
     assert!(text.contains("no task can mount it together with wal"), "{text}");
     let mut bound = warm("db", "data");
-    let kind = MountKind::Bind { source: "/srv/db".to_owned() };
+    let kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
     bound.task.container.mounts.push(Mount { kind, target: "/srv".to_owned(), read_only: false });
     let text = refused(&mut world, bound);
     assert!(text.contains("/srv would stay behind"), "{text}");

@@ -90,7 +90,8 @@ fn files_name_other_files_and_variables() {
         file: FileKey { kind, name: name.to_owned(), version: 1 },
         target,
     };
-    let path = |path: &str| FileTarget::Path { path: path.to_owned(), uid: 0, gid: 0, mode: 0o444 };
+    let path =
+        |path: &str| FileTarget::Path { path: path.to_owned(), uid: 0, gid: 0, mode: 0o444, writable: false };
     let files = vec![
         usage(FileKind::Config, "conf", path("/etc/conf")),
         usage(FileKind::Secret, "password-7", path("/run/secrets/password")),

@@ -106,7 +106,11 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
         return Err(invalid("device", format!("{bad:?} is no name of a device: write nvidia.com/gpu=0")));
     }
     addresses("dns", &spec.dns)?;
-    addresses("host", spec.hosts.iter().map(|(_, address)| address))?;
+    let hosts = spec.hosts.iter().map(|(_, address)| address);
+    addresses("host", hosts.filter(|address| *address != ContainerSpec::HOST_GATEWAY))?;
+    if spec.new_privileges && spec.no_new_privileges {
+        return Err(invalid("security-opt", "no-new-privileges is both true and false".to_owned()));
+    }
     if spec.dns.len() > MAX_NAME_SERVERS {
         return Err(SpecError::TooMany { field: "dns", count: spec.dns.len(), limit: MAX_NAME_SERVERS });
     }
@@ -173,6 +177,12 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
     }
     if let Some(name) = container.chosen_addresses.keys().find(|name| !networks.contains_key(*name)) {
         return Err(invalid("network", format!("it has an address in {name}, but is not on it")));
+    }
+    if let Some(name) = container.primary_network.as_ref().filter(|name| !networks.contains_key(*name)) {
+        return Err(invalid(
+            "network",
+            format!("the primary network {name} is not one of the service's networks"),
+        ));
     }
     if networks.len() > MAX_NETWORKS {
         let (count, limit) = (networks.len(), MAX_NETWORKS);

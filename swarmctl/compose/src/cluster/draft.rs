@@ -62,6 +62,7 @@ impl Draft {
             rollback: UpdatePolicy { failure_action: FailureAction::Pause, ..UpdatePolicy::default() },
             on_node_loss: None,
             follow_tag: false,
+            stopped: false,
             endpoint_mode: EndpointMode::Vip,
             session_affinity: swarm_model::SessionAffinity::None,
             depends_on: BTreeMap::new(),
@@ -128,7 +129,7 @@ impl Draft {
             if path.starts_with('/') { path.to_owned() } else { format!("{}{path}", kind.directory()) };
         let mode =
             node.get("mode").and_then(Node::int).and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o444);
-        let target = FileTarget::Path { path, uid: number("uid"), gid: number("gid"), mode };
+        let target = FileTarget::Path { path, uid: number("uid"), gid: number("gid"), mode, writable: false };
         self.container()
             .files
             .push(FileUse { file: swarm_model::FileKey { kind, name, version: 0 }, target });

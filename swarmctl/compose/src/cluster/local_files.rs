@@ -156,7 +156,7 @@ fn give(draft: &mut Draft, stack: &mut Stack, given: Given) {
     let Given { name, source, target, permissions: Permissions { is_program, is_private } } = given;
     let kind = if is_private { FileKind::Secret } else { FileKind::Config };
     let mode = if is_program { 0o555 } else { 0o444 };
-    let target = FileTarget::Path { path: target, uid: 0, gid: 0, mode };
+    let target = FileTarget::Path { path: target, uid: 0, gid: 0, mode, writable: false };
     let file = FileKey { kind, name: name.clone(), version: 0 };
     draft.container().files.push(FileUse { file, target });
     let file = File { labels: BTreeMap::new(), is_template: false, content: Content::Path(source) };

@@ -17,7 +17,7 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
             it.local.push(LocalMount { source, target, read_only, place: node.place.clone() });
             return Ok(());
         }
-        "bind" => MountKind::Bind { source },
+        "bind" => MountKind::Bind { source, create: false },
         "volume" if source.is_empty() => MountKind::Anonymous { no_copy },
         "volume" => match it.shared.volumes.get(&source).cloned() {
             Some(MountKind::Volume { name, .. }) => {

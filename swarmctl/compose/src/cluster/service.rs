@@ -7,7 +7,7 @@ use swarm_model::{
 
 use super::draft::{Draft, command, cpus, dependency, duration, number, pairs, text, texts};
 use super::key_support::{Line, but, honoured, near, nothing_to_do, refused, values};
-use super::{mounts, network};
+use super::{mounts, network, ports};
 use crate::error::Error;
 use crate::yaml_node::{Node, Value};
 
@@ -151,8 +151,8 @@ pub static LINES: &[Line<Draft>] = &[
     near("links", "they are further names of the other service, for all on its networks", |_, _| Ok(true)),
     refused("external_links", "containers of other programs are on no network of a cluster", "run it as a service, or write its address under extra_hosts"),
     nothing_to_do("expose"),
-    but("a certain address is refused", near("ports.*.host_ip", "what is published for the machine itself alone is not published: services reach it by name", |_, node| Ok(network::is_loopback(node)))),
-    honoured("ports", |it, node| node.list().iter().try_for_each(|port| network::publish(it, port))),
+    but("a certain address is refused", near("ports.*.host_ip", "what is published for the machine itself alone is not published: services reach it by name", |_, node| Ok(ports::is_loopback(node)))),
+    honoured("ports", |it, node| node.list().iter().try_for_each(|port| ports::publish(it, port))),
     near("ports.*", "with the host's network, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
     but("host-gateway is refused: nodes differ", honoured("extra_hosts", |it, node| { it.container().hosts = network::hosts(node)?; Ok(()) })),
     honoured("dns", |it, node| { it.container().dns = texts(node); Ok(()) }),

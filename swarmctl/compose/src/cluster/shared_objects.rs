@@ -184,7 +184,9 @@ fn options(node: &Node) -> Result<Option<MountKind>, Error> {
                 if device.starts_with(':') { format!("{server}{device}") } else { device.to_owned() };
             Ok(Some(MountKind::Nfs { source, options: others.join(",") }))
         }
-        "" | "none" if others.contains(&"bind") => Ok(Some(MountKind::Bind { source: device.to_owned() })),
+        "" | "none" if others.contains(&"bind") => {
+            Ok(Some(MountKind::Bind { source: device.to_owned(), create: false }))
+        }
         "" if device.is_empty() => Ok(None),
         other => {
             let error = node.error(format!("has the type {other:?}, which nodes do not mount"));

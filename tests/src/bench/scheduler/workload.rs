@@ -111,6 +111,7 @@ impl Kind {
             max_replicas_per_node: None,
             platforms: vec![Platform { os: "linux".to_owned(), arch: "x86_64".to_owned() }],
             devices: Vec::new(),
+            group: None,
         }
     }
 }

@@ -147,7 +147,8 @@ fn check_service(spec: &ServiceSpec, prefix: &str, number: u16, format: u32) {
             delay: seconds(7),
             max_attempts: 4,
             window: seconds(90),
-            backoff_reset: (format >= 13).then_some(seconds(16))
+            backoff_reset: (format >= 13).then_some(seconds(16)),
+            in_place: false
         }
     );
     let constraints: Vec<String> = task.placement.constraints.iter().map(ToString::to_string).collect();
@@ -212,7 +213,7 @@ fn check_mounts(container: &ContainerSpec, prefix: &str) {
             MountKind::Volume { name: format!("{prefix}-volume"), no_copy: true, subpath: "sub".into() },
         ),
         ("/anonymous", MountKind::Anonymous { no_copy: false }),
-        ("/bind", MountKind::Bind { source: "/srv".into() }),
+        ("/bind", MountKind::Bind { source: "/srv".into(), create: false }),
         ("/tmpfs", MountKind::Tmpfs { size_bytes: Some(1 << 20), mode: Some(0o750) }),
         ("/nfs", MountKind::Nfs { source: "192.0.2.1:/export".into(), options: String::new() }),
     ];
@@ -221,7 +222,8 @@ fn check_mounts(container: &ContainerSpec, prefix: &str) {
     let device = &container.devices[0];
     assert_eq!((&*device.path_on_host, &*device.path_in_container), ("/dev/null", "/dev/other"));
     let targets: Vec<&FileTarget> = container.files.iter().map(|file| &file.target).collect();
-    let key = FileTarget::Path { path: "/run/secrets/key".into(), uid: 1, gid: 2, mode: 0o440 };
+    let key =
+        FileTarget::Path { path: "/run/secrets/key".into(), uid: 1, gid: 2, mode: 0o440, writable: false };
     assert!(
         targets.contains(&&key) && targets.contains(&&FileTarget::Env { name: "KEY".into() }),
         "{targets:?}"

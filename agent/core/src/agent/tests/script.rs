@@ -401,6 +401,7 @@ fn host_port(number: &str) -> PortSpec {
         published,
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     }
 }
 

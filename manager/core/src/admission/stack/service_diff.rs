@@ -136,6 +136,7 @@ impl Fields {
         fields.policy("update", &spec.update);
         fields.policy("rollback", &spec.rollback);
         fields.debug("on-node-loss", &spec.on_node_loss);
+        fields.debug("stopped", &spec.stopped);
         fields.debug("follow-tag", &spec.follow_tag);
         fields.debug("endpoint-mode", &spec.endpoint_mode);
         fields.debug("session-affinity", &spec.session_affinity);
@@ -149,6 +150,7 @@ impl Fields {
         fields.put("constraint", list(task.placement.constraints.iter().map(ToString::to_string)));
         fields.put("placement-pref", list(task.placement.preferences.iter().map(ToString::to_string)));
         fields.debug("replicas-max-per-node", &task.placement.max_replicas_per_node);
+        fields.debug("placement-group", &task.placement.group);
         fields.debug("force", &task.force_update);
         fields.container(&task.container);
         fields
@@ -166,7 +168,9 @@ impl Fields {
         it.labels.iter().for_each(|(key, value)| self.put(&format!("container-label.{key}"), quoted(value)));
         for usage in &it.files {
             let place = match &usage.target {
-                FileTarget::Path { path, uid, gid, mode } => format!("{path} {uid}:{gid} {mode:o}"),
+                FileTarget::Path { path, uid, gid, mode, writable } => {
+                    format!("{path} {uid}:{gid} {mode:o}{}", if *writable { " writable" } else { "" })
+                }
                 FileTarget::Env { name } => format!("env {name}"),
             };
             let name = format!("{}.{}", usage.file.kind, usage.file.name);
@@ -183,6 +187,7 @@ impl Fields {
         for (name, address) in &it.chosen_addresses {
             self.put(&format!("address.{name}"), address.ipv4);
         }
+        self.debug("primary-network", &it.primary_network);
         self.debug("no-network", &it.no_network);
         it.mounts.iter().for_each(|mount| self.put(&format!("mount.{}", mount.target), source(mount)));
         if let Some(health) = &it.health {
@@ -211,6 +216,31 @@ impl Fields {
         self.debug("memory-swap", &it.memory_swap_bytes);
         self.debug("shm-size", &it.shm_bytes);
         self.debug("generic-resource", &it.generic_resources);
+        self.isolation(it);
+    }
+
+    fn isolation(&mut self, it: &ContainerSpec) {
+        self.debug("new-privileges", &it.new_privileges);
+        self.debug("no-new-privileges", &it.no_new_privileges);
+        self.debug("seccomp-unconfined", &it.seccomp_unconfined);
+        self.debug("host-network", &it.host_network);
+        self.debug("network-of", &it.network_of);
+        self.debug("host-pid", &it.host_pid);
+        self.debug("private-users", &it.private_users);
+        let devices = it
+            .devices
+            .iter()
+            .map(|it| format!("{}:{}:{}", it.path_on_host, it.path_in_container, it.permissions));
+        self.put("device", list(devices.chain(it.named_devices.iter().cloned())));
+        self.put("dns", list(it.dns.iter().cloned()));
+        self.put("dns-search", list(it.dns_search.iter().cloned()));
+        self.put("dns-option", list(it.dns_options.iter().cloned()));
+        self.debug("oom-score-adj", &it.oom_score_adj);
+        self.debug("cpu-shares", &it.cpu_shares);
+        self.debug("cpuset-cpus", &it.cpuset_cpus);
+        self.debug("cpuset-mems", &it.cpuset_mems);
+        self.debug("blkio-weight", &it.blkio_weight);
+        self.debug("interactive", &it.open_stdin);
     }
 
     fn health(&mut self, it: &HealthCheck) {
@@ -246,6 +276,7 @@ impl Fields {
         self.debug("restart-max-attempts", &it.max_attempts);
         self.debug("restart-window", &it.window);
         self.debug("restart-backoff-reset", &it.backoff_reset);
+        self.debug("restart-in-place", &it.in_place);
     }
 
     fn resources(&mut self, it: &Resources) {
@@ -317,12 +348,18 @@ fn port(port: &PortSpec) -> String {
         format!(" {}", word(&port.traffic))
     };
     let proxy = if port.proxy_protocol { " with the PROXY protocol" } else { "" };
-    format!("{published}{}/{}{mode}{traffic}{proxy}", port.target, port.protocol)
+    let at = if port.host_ips.is_empty() {
+        String::new()
+    } else {
+        format!(" at {}", port.host_ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and "))
+    };
+    format!("{published}{}/{}{at}{mode}{traffic}{proxy}", port.target, port.protocol)
 }
 
 fn source(mount: &Mount) -> String {
     let source = match &mount.kind {
-        MountKind::Bind { source } => source.clone(),
+        MountKind::Bind { source, create: false } => source.clone(),
+        MountKind::Bind { source, create: true } => format!("{source}, created if missing"),
         MountKind::Volume { name, subpath, .. } if subpath.is_empty() => format!("volume {name}"),
         MountKind::Volume { name, subpath, .. } => format!("volume {name}/{subpath}"),
         MountKind::Anonymous { .. } => "a volume of the task's own".to_owned(),

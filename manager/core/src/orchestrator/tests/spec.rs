@@ -27,6 +27,7 @@ pub fn plain(name: &str) -> ServiceSpec {
         rollback: UpdatePolicy { failure_action: FailureAction::Pause, ..UpdatePolicy::default() },
         on_node_loss: None,
         follow_tag: false,
+        stopped: false,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -72,6 +73,7 @@ pub fn set(spec: &mut ServiceSpec, word: &str) {
             published: Some(value.parse().unwrap()),
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
+            host_ips: Vec::new(),
         }),
         "restart" => {
             restart.condition = match value {

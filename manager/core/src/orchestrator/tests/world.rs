@@ -471,6 +471,7 @@ pub fn status(state: TaskState, exit_code: Option<i32>, error: &str) -> TaskStat
         health: None,
         ran: None,
         denied_registry: None,
+        restarts: None,
     }
 }
 

@@ -365,6 +365,7 @@ impl Shape {
         let zone = || SpreadBy::NodeLabel("zone".to_owned());
         let rack = || SpreadBy::EngineLabel("rack".to_owned());
         Placement {
+            group: None,
             constraints: match self.constraint {
                 1 => constraint("node.labels.ssd==true"),
                 2 => constraint("node.role!=manager"),

@@ -464,6 +464,7 @@ fn gone(at: Timestamp) -> TaskStatus {
         health: None,
         ran: None,
         denied_registry: None,
+        restarts: None,
     }
 }
 
@@ -480,6 +481,7 @@ impl Held {
             health: self.health,
             ran: self.running_since.map(|since| at.since(since)),
             denied_registry: None,
+            restarts: None,
         }
     }
 

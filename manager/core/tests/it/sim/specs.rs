@@ -69,6 +69,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         rollback: UpdatePolicy { failure_action: FailureAction::Pause, ..UpdatePolicy::default() },
         on_node_loss: None,
         follow_tag: false,
+        stopped: false,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -84,6 +85,7 @@ pub fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
         published,
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
+        host_ips: Vec::new(),
     }
 }
 
