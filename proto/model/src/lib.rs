@@ -56,7 +56,10 @@ pub use host_access::{HostAccess, is_plain, is_plain_source, nfs_source};
 pub use id::{ClusterId, FileId, Id, NetworkId, NodeId, OperatorId, ParseIdError, ServiceId, TaskId};
 pub use image::Image;
 pub use mode::{Overlap, Schedule, ServiceMode};
-pub use name::{NameError, file_name, service_name, volume_name};
+pub use name::{
+    NameError, file_name, is_swarm_file_name, is_swarm_service_name, service_name, service_prefixes,
+    volume_name,
+};
 pub use network::{
     ChosenAddress, Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec, NetworkTable,
     NetworksDelta, TaskNetwork, from_ipv6, in_ipv6,

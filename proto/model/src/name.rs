@@ -1,10 +1,7 @@
 //! Names of services and what follows the same rule, those of secrets and configs, and those of volumes.
 
-/// Longest name of a service, so that it is a DNS label.
-const MAX_LENGTH: usize = 63;
-
-/// Longest name of a secret or config.
-const MAX_FILE_LENGTH: usize = 64;
+/// Longest name of a service, stack, network, secret or config.
+const MAX_LENGTH: usize = 128;
 
 /// Longest name of a volume: nodes call directories by it, with more words before and behind it, in 255 bytes.
 const MAX_VOLUME_LENGTH: usize = 100;
@@ -17,17 +14,12 @@ const TAKEN_IN_VOLUMES: [&str; 3] = [".incoming-", ".held-", ".aside-"];
 pub enum NameError {
     #[error("a name must not be empty")]
     Empty,
-    #[error("name {0:?} is longer than 63 characters")]
+    #[error("name {0:?} is longer than {MAX_LENGTH} characters")]
     TooLong(String),
     #[error(
-        "name {0:?} is not valid: use letters, digits, '-' and '_', and begin and end with a letter or a digit"
+        "name {0:?} is not valid: use letters, digits, '.', '-' and '_', and begin with a letter or a digit"
     )]
     Invalid(String),
-    #[error(
-        "name {0:?} is not valid: use 1 to 64 letters, digits, '.', '-' and '_', and begin and end with a letter or a \
-         digit"
-    )]
-    File(String),
     #[error(
         "name {0:?} is not valid: use 1 to 100 letters, digits, '.', '-' and '_', and begin with a letter or a digit"
     )]
@@ -36,7 +28,7 @@ pub enum NameError {
     CopyOfVolume(String, &'static str),
 }
 
-/// Checks a service name: `^[a-zA-Z0-9](?:[-_]*[A-Za-z0-9]+)*$`, 1 to 63 characters (SwarmKit's rule).
+/// Checks the name of a service, stack or network: `^[a-zA-Z0-9][a-zA-Z0-9_.-]*$`, Docker's rule for containers.
 pub fn service_name(name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty);
@@ -44,33 +36,37 @@ pub fn service_name(name: &str) -> Result<(), NameError> {
     if name.len() > MAX_LENGTH {
         return Err(NameError::TooLong(name.chars().take(MAX_LENGTH + 1).collect()));
     }
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let inside = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    if edge(name.chars().next()) && edge(name.chars().next_back()) && name.chars().all(inside) {
-        Ok(())
-    } else {
-        Err(NameError::Invalid(name.to_owned()))
-    }
+    if is_docker_name(name) { Ok(()) } else { Err(NameError::Invalid(name.to_owned())) }
 }
 
-/// Checks the name of a secret or config: `^[a-zA-Z0-9]+(?:[a-zA-Z0-9-_.]*[a-zA-Z0-9])?$`, 1 to 64 characters (SwarmKit's
-/// rule).
+/// Checks the name of a secret or config. The rule is that of [`service_name`].
 pub fn file_name(name: &str) -> Result<(), NameError> {
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    service_name(name)
+}
+
+/// Whether a name follows Docker Swarm's rule for services, which versions before state format 13 require.
+pub fn is_swarm_service_name(name: &str) -> bool {
+    is_swarm_file_name(name) && name.len() <= 63 && !name.contains('.')
+}
+
+/// Whether a name follows Docker Swarm's rule for secrets and configs, which versions before state format 13 require.
+pub fn is_swarm_file_name(name: &str) -> bool {
+    is_docker_name(name) && name.len() <= 64 && name.ends_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+/// The service names that `SERVICE[.SLOT[.TASK_ID]]` can stand for, longest first.
+pub fn service_prefixes(name: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(name), |name| Some(name.rsplit_once('.')?.0)).take(3)
+}
+
+fn is_docker_name(name: &str) -> bool {
     let inside = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let fits = name.len() <= MAX_FILE_LENGTH;
-    if fits && edge(name.chars().next()) && edge(name.chars().next_back()) && name.chars().all(inside) {
-        Ok(())
-    } else {
-        Err(NameError::File(name.chars().take(MAX_FILE_LENGTH + 1).collect()))
-    }
+    name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(inside)
 }
 
 /// Checks the name of a volume: `^[a-zA-Z0-9][a-zA-Z0-9_.-]*$` (Docker's rule), and not what nodes call their copies of volumes.
 pub fn volume_name(name: &str) -> Result<(), NameError> {
-    let inside = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if !begins || name.len() > MAX_VOLUME_LENGTH || !name.chars().all(inside) {
+    if !is_docker_name(name) || name.len() > MAX_VOLUME_LENGTH {
         return Err(NameError::Volume(name.chars().take(MAX_VOLUME_LENGTH + 1).collect()));
     }
     match TAKEN_IN_VOLUMES.into_iter().find(|taken| name.contains(taken)) {
@@ -87,9 +83,10 @@ mod tests {
     fn secrets_may_be_called_like_files() {
         for good in ["a", "db.password", "tls-1_key.pem", &"x".repeat(64)] {
             assert_eq!(file_name(good), Ok(()), "{good}");
+            assert!(is_swarm_file_name(good), "{good}");
         }
         for bad in ["", ".a", "a.", "a/b", "a b", &"x".repeat(65)] {
-            assert!(file_name(bad).is_err(), "{bad}");
+            assert!(!is_swarm_file_name(bad), "{bad}");
         }
     }
 
@@ -109,9 +106,20 @@ mod tests {
     fn names_follow_swarms_rule() {
         for good in ["a", "web", "a--b", "a_b-c9", &"x".repeat(63)] {
             assert_eq!(service_name(good), Ok(()), "{good}");
+            assert!(is_swarm_service_name(good), "{good}");
         }
         for bad in ["", "-a", "a-", "a.b", "a b", "é", &"x".repeat(64)] {
-            assert!(service_name(bad).is_err(), "{bad}");
+            assert!(!is_swarm_service_name(bad), "{bad}");
+        }
+    }
+
+    #[test]
+    fn names_follow_dockers_rule_for_containers() {
+        for good in ["app_web.test", "app__", "app_db-", "a.", &"x".repeat(128)] {
+            assert_eq!((service_name(good), file_name(good)), (Ok(()), Ok(())), "{good}");
+        }
+        for bad in ["", "-a", ".", "..", "a/b", "a b", "a:b", "é", &"x".repeat(129)] {
+            assert!(service_name(bad).is_err() && file_name(bad).is_err(), "{bad}");
         }
     }
 }

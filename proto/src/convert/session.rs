@@ -149,7 +149,7 @@ fn wire_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVolumes {
         bytes: size.bytes,
         more: !size.is_whole,
     };
-    let is_plain = |it: &wire::NodeVolume| model::service_name(&it.name).is_ok();
+    let is_plain = |it: &wire::NodeVolume| model::is_swarm_service_name(&it.name);
     let (plain, dotted) = volumes.sizes.iter().map(volume).partition(is_plain);
     wire::NodeVolumes { volumes: plain, free_bytes: volumes.free_bytes, dotted }
 }

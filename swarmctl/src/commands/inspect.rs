@@ -35,13 +35,13 @@ async fn find(client: &Client, kinds: &[ObjectKind], name: &str) -> Result<Value
     }
     let mut full = name.to_owned();
     short_names::expand_names(client, vec![&mut full]).await;
-    let kind = if full.contains('.') || kinds == [ObjectKind::Task] {
-        ObjectKind::Task
-    } else {
-        ObjectKind::Service
-    };
-    if full != name && kinds.contains(&kind) {
-        return get(client, kind, &full).await;
+    for kind in [ObjectKind::Service, ObjectKind::Task] {
+        if full != name && kinds.contains(&kind) {
+            match get(client, kind, &full).await {
+                Err(failure) if failure.code == Code::Failed => reasons.push(failure.in_a_line()),
+                result => return result,
+            }
+        }
     }
     by_prefix.ok_or_else(|| Failure::failed(format!("no such object: {name}")).why(reasons.join("\n       ")))
 }

@@ -14,18 +14,21 @@ pub async fn expand(client: &Client, command: &mut Command) {
     expand_names(client, arguments(command)).await;
 }
 
-/// Each name starts with a service name, which ends at the first `.` or `:`.
+/// Each name starts with a service name, which may be followed by `.SLOT`, `.SLOT.TASK_ID` and `:PATH`.
 pub async fn expand_names(client: &Client, names: Vec<&mut String>) {
     let mut unknown = Vec::new();
-    for name in names {
-        let service = service_part(name);
-        let found = client.services().get(v1::GetServiceRequest { service: service.to_owned() }).await;
-        match found.map(|found| found.into_inner().spec.unwrap_or_default()) {
-            Ok(spec) if spec.name == service => {}
-            // The command reports this failure or retries.
-            Err(status) if crate::client::is_transient(&status) => return,
-            _ => unknown.push(name),
+    'names: for name in names {
+        let services: Vec<String> = service_parts(name).map(str::to_owned).collect();
+        for service in services {
+            let found = client.services().get(v1::GetServiceRequest { service: service.clone() }).await;
+            match found.map(|found| found.into_inner().spec.unwrap_or_default()) {
+                Ok(spec) if spec.name == service => continue 'names,
+                // The command reports this failure or retries.
+                Err(status) if crate::client::is_transient(&status) => return,
+                _ => {}
+            }
         }
+        unknown.push(name);
     }
     if unknown.is_empty() {
         return;
@@ -33,7 +36,7 @@ pub async fn expand_names(client: &Client, names: Vec<&mut String>) {
     let Ok(all) = client.services().list(v1::ListServicesRequest {}).await else { return };
     let specs: Vec<_> = all.into_inner().services.into_iter().filter_map(|service| service.spec).collect();
     let stacks_with = |name: &str| -> Vec<&String> {
-        let stack_of = |spec| stack_if_named(spec, service_part(name));
+        let stack_of = |spec| service_parts(name).find_map(|short| stack_if_named(spec, short));
         specs.iter().filter_map(stack_of).collect()
     };
     // Read the Compose files only if they can matter, because reading them can print warnings.
@@ -46,8 +49,12 @@ pub async fn expand_names(client: &Client, names: Vec<&mut String>) {
     }
 }
 
-fn service_part(name: &str) -> &str {
-    name.split(['.', ':']).next().unwrap_or(name)
+/// A prefix counts only if a slot number follows it: `app.test` is no task of `app`.
+fn service_parts(name: &str) -> impl Iterator<Item = &str> {
+    let name = name.split(':').next().unwrap_or(name);
+    swarm_model::service_prefixes(name).filter(move |service| {
+        name[service.len()..].split('.').nth(1).is_none_or(|slot| slot.parse::<u32>().is_ok())
+    })
 }
 
 /// The service's stack, if the service is named `short` in that stack.

@@ -80,6 +80,8 @@ static DEFINITIONS: &[Definition] = &[
     list("placement-pref", ("spread=KEY", "spread=KEY"), "What tasks spread over, as spread=node.labels.zone",
         |spec, text| { put(&mut placement(spec).preferences, text.to_owned(), |a, b| a == b); Ok(()) },
         |spec, text| take(&mut placement(spec).preferences, |old| old == text)),
+    value("placement-group", "NAME", "Run on the same node as the other services of this group; '' for none",
+        |spec, text| { text.clone_into(&mut placement(spec).group); Ok(()) }),
     list("generic-resource", ("KIND=NUMBER|all", "KIND"), "What is set aside on the node beside CPU and memory, as gpu=1; the task finds it in DOCKER_RESOURCE_GPU",
         |spec, text| { let (kind, amount) = parse::generic_resource(text)?; container(spec).generic_resources.insert(kind, amount); Ok(()) },
         |spec, kind| container(spec).generic_resources.remove(kind).is_some()),
@@ -119,6 +121,8 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { container(spec).init = parse::switch(text)?; Ok(()) }),
     switch("keep-unhealthy", "Report a failing health check instead of replacing the task",
         |spec, text| { container(spec).keep_unhealthy = parse::switch(text)?; Ok(()) }),
+    switch("restart-in-place", "Restart an exited container in the same task, with its file system and addresses",
+        |spec, text| { spec.task.get_or_insert_default().restart.get_or_insert_default().in_place = parse::switch(text)?; Ok(()) }),
     switch("tty", "Give the command a terminal, for swarmctl attach",
         |spec, text| { container(spec).tty = parse::switch(text)?; Ok(()) }).short('t'),
     value("stop-signal", "SIGNAL", "Signal that asks the container to stop",
@@ -153,9 +157,14 @@ static DEFINITIONS: &[Definition] = &[
             }
             name => {
                 container(spec).chosen_addresses.retain(|address| address.network != name);
+                if container(spec).primary_network == name {
+                    container(spec).primary_network.clear();
+                }
                 take(&mut container(spec).networks, |network| network.name == name)
             }
         }),
+    value("primary-network", "NAME", "Network that is eth0, with the default route and the address of the host name; '' for none",
+        |spec, text| { text.clone_into(&mut container(spec).primary_network); Ok(()) }),
     value("endpoint-mode", "vip|dnsrr", "How others find it there: at one address that is balanced, or at those of its tasks [default: vip]",
         |spec, text| { spec.endpoint_mode = parse::endpoint_mode(text)? as i32; Ok(()) }),
     value("session-affinity", "client-ip|none", "Connections of a client address go to the same task, on published ports and in networks [default: none]",
@@ -435,6 +444,7 @@ mod tests {
                 "--depends-on-rm db --depends-on-rm init",
             ),
             ("--network a --network name=b,alias=c", "--network-rm a --network-rm b"),
+            ("--network a --primary-network a", "--network-rm a"),
             ("--network service:vpn", "--network-rm service:vpn"),
             ("--endpoint-mode dnsrr", "--endpoint-mode vip"),
             ("--privileged --pid host --network host", "--privileged=false --pid private --network-rm host"),

@@ -4,6 +4,7 @@ mod backups;
 mod bad_input;
 mod builds;
 mod chaos;
+mod compose_names;
 mod container_processes;
 mod crashes;
 mod dev;

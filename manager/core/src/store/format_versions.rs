@@ -33,7 +33,7 @@
 //! - 12: the PROXY protocol.
 //! - 13: unhealthy containers that keep running; the run time that resets the restart back-off; restarts in place;
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses; created bind sources; writable configs;
-//!   placement groups; privilege profiles.
+//!   placement groups; privilege profiles; Docker's rule for names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -54,7 +54,7 @@ use swarm_model::{
     Service, ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision,
     StackState, StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey,
     Ulimit, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope,
-    VolumeSpec, WarmCopy, service_name,
+    VolumeSpec, WarmCopy, is_swarm_file_name, is_swarm_service_name,
 };
 
 use crate::store::{
@@ -140,13 +140,22 @@ macro_rules! look {
     };
 }
 
+fn is_new_name(name: &str) -> bool {
+    !is_swarm_service_name(name)
+}
+
+/// A registry login is named after the registry's host, and follows another rule.
+fn is_new_file_name(name: &str) -> bool {
+    swarm_model::file_name(name).is_ok() && !is_swarm_file_name(name)
+}
+
 fn has_host_gateway(hosts: &[(String, String)]) -> bool {
     hosts.iter().any(|(_, address)| address == ContainerSpec::HOST_GATEWAY)
 }
 
 /// The names of earlier volumes followed the rule for services. One that is made for each task is none of the cluster.
 fn has_dots(volume: &str) -> bool {
-    !volume.contains("{{") && service_name(volume).is_err()
+    !volume.contains("{{") && !is_swarm_service_name(volume)
 }
 
 macro_rules! structs {
@@ -258,7 +267,8 @@ enums! {
 // Services.
 structs! {
     ServiceSpec {
-        name, labels, mode, task, ports, update, rollback,
+        #[since(13, "a name that Docker Swarm does not accept", is_new_name)] name,
+        labels, mode, task, ports, update, rollback,
         #[since(2, "--on-node-loss")] on_node_loss,
         #[since(6, "--follow-tag")] follow_tag,
         #[since(8, "--endpoint-mode")] endpoint_mode,
@@ -483,7 +493,8 @@ structs! {
         #[since(9, "network create --ipv6")] ipv6_subnet
     }
     NetworkSpec {
-        name, labels, subnet, gateway, mtu, internal, attachable,
+        #[since(13, "a name that Docker Swarm does not accept", is_new_name)] name,
+        labels, subnet, gateway, mtu, internal, attachable,
         #[since(9, "network create --ipv6")] ipv6,
         #[since(9, "an IPv6 subnet of a network")] ipv6_subnet,
         #[since(10, "network create --opt encrypted")] encrypted
@@ -496,7 +507,10 @@ structs! {
     Stack { name, version, created_at, updated_at, revision, revisions, proven, status }
     StackRevision { at, by, summary, back_to, services, networks, volumes, files }
     StackStatus { state, since, keep_failed, message }
-    StackDeployment { stack, base, revision, status, parts }
+    StackDeployment {
+        #[since(13, "a name that Docker Swarm does not accept", is_new_name)] stack,
+        base, revision, status, parts
+    }
     VolumeSpec { name, labels, scope, warm_copies }
 }
 enums! {
@@ -505,7 +519,10 @@ enums! {
 
 // Secrets and configs.
 structs! {
-    FileObject { id, kind, name, version, created_at, updated_at, labels, versions }
+    FileObject {
+        #[since(13, "a name that Docker Swarm does not accept", is_new_file_name)] name,
+        id, kind, version, created_at, updated_at, labels, versions
+    }
     FileVersion { content, signal, created_at, is_template }
     NewContent { content, signal, is_template }
     FileUse { file, target }

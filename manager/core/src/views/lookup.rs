@@ -142,8 +142,10 @@ pub(crate) fn task<'a>(store: &'a Store, query: &str) -> Result<&'a Arc<Task>, A
 }
 
 fn task_called<'a>(store: &'a Store, query: &str) -> Option<&'a Arc<Task>> {
-    let mut parts = query.splitn(3, '.');
-    let service = store.service_called(parts.next()?)?;
+    // A service name may contain dots, so the longest name wins.
+    let (service, rest) = swarm_model::service_prefixes(query)
+        .find_map(|name| Some((store.service_called(name)?, &query[name.len()..])))?;
+    let mut parts = rest.strip_prefix('.')?.splitn(2, '.');
     let slot: u32 = parts.next()?.parse().ok()?;
     let of_slot = || store.tasks_of_slot(service.id, slot);
     match parts.next() {

@@ -32,6 +32,7 @@ pub fn service_object(service: &v1::Service) -> Value {
             "RollbackConfig": spec.rollback.as_ref().map(policy),
             "OnNodeLoss": on_node_loss(spec.on_node_loss()),
             "FollowTag": spec.follow_tag,
+            "Stopped": spec.stopped,
             "EndpointSpec": {
                 "Mode": endpoint_mode(&spec),
                 "SessionAffinity": session_affinity(&spec),
@@ -156,15 +157,18 @@ pub fn task_object(task: &v1::TaskSpec) -> Value {
             "MaxAttempts": restart.max_attempts,
             "Window": nanos(restart.window_micros),
             "BackoffReset": nanos(restart.backoff_reset_micros),
+            "InPlace": restart.in_place,
             "KeepUnhealthy": task.container.as_ref().is_some_and(|container| container.keep_unhealthy),
         },
         "Placement": {
             "Constraints": placement.constraints,
             "Preferences": placement.preferences,
+            "Group": placement.group,
             "MaxReplicas": placement.max_replicas_per_node,
             "Platforms": placement.platforms.iter().map(|p| json!({ "Architecture": p.arch, "OS": p.os })).collect::<Vec<_>>(),
         },
         "Networks": task.container.iter().flat_map(networks).collect::<Vec<_>>(),
+        "PrimaryNetwork": task.container.as_ref().map(|container| &container.primary_network),
         "ForceUpdate": task.force_update,
     })
 }
@@ -254,7 +258,7 @@ fn files(container: &v1::ContainerSpec, kind: v1::FileKind) -> Vec<Value> {
     let object = |usage: &v1::FileUse| {
         let target = if usage.env.is_empty() {
             let (uid, gid) = (usage.uid.to_string(), usage.gid.to_string());
-            json!({ "Name": usage.target, "UID": uid, "GID": gid, "Mode": usage.mode() })
+            json!({ "Name": usage.target, "UID": uid, "GID": gid, "Mode": usage.mode(), "Writable": usage.writable })
         } else {
             Value::Null
         };
@@ -336,6 +340,9 @@ fn mount(mount: &v1::Mount) -> Value {
         Some(Kind::Tmpfs(v1::mount::Tmpfs { size_bytes, mode })) => {
             object["TmpfsOptions"] = json!({ "SizeBytes": size_bytes, "Mode": mode });
         }
+        Some(Kind::BindSource(_)) if mount.bind_create => {
+            object["BindOptions"] = json!({ "CreateMountpoint": true })
+        }
         Some(Kind::Nfs(nfs)) => object["NfsOptions"] = json!(nfs.options),
         Some(Kind::VolumeName(_) | Kind::BindSource(_)) | None => {}
     }
@@ -350,6 +357,7 @@ fn port(port: &v1::PortSpec) -> Value {
         "TargetPort": port.target,
         "PublishedPort": port.published,
         "PublishMode": mode,
+        "HostIPs": port.host_ips,
         "Traffic": traffic(port),
         "ProxyProtocol": if port.proxy_protocol { "v2" } else { "none" },
     })

@@ -34,8 +34,9 @@ pub fn show(service: &v1::Service) {
     let restart = task.restart.unwrap_or_default();
     let attempts =
         if restart.max_attempts == 0 { "no limit".to_owned() } else { restart.max_attempts.to_string() };
+    let in_place = if restart.in_place { ", in place" } else { "" };
     println!(
-        "Restart:        {}, delay {}, attempts: {attempts}",
+        "Restart:        {}, delay {}, attempts: {attempts}{in_place}",
         restart_condition(restart.condition()),
         seconds(restart.delay_micros.unwrap_or(0))
     );
@@ -47,6 +48,7 @@ pub fn show(service: &v1::Service) {
     }
     let placement = task.placement.unwrap_or_default();
     line("Constraints", &placement.constraints.join(", "));
+    line("Group", &placement.group);
     line("Preferences", &placement.preferences.join(", "));
     policy("UpdateConfig", spec.update.as_ref());
     policy("RollbackConfig", spec.rollback.as_ref());
@@ -64,7 +66,8 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
         let aliases = network.aliases.iter().map(|alias| format!(", alias {alias}"));
         let chosen = container.iter().flat_map(|container| &container.chosen_addresses);
         let chosen = chosen.filter(|it| it.network == network.name).map(|it| format!(", task {}", it.ipv4));
-        let more: String = aliases.chain(chosen).collect();
+        let is_primary = container.is_some_and(|container| container.primary_network == network.name);
+        let more: String = aliases.chain(chosen).chain(is_primary.then(|| ", primary".to_owned())).collect();
         println!("Network:        {}{address}{more}", network.name);
     }
     if container.is_some_and(|container| container.no_network) {
