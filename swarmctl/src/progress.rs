@@ -176,6 +176,8 @@ impl<'a> Watching<'a> {
     /// It is done: shows of a single service how that went.
     pub fn finish(mut self) {
         self.drawing.finish();
+        let incomplete = self.pictures.iter().filter(|picture| picture.has_only_unplaced_left());
+        incomplete.filter_map(Picture::standstill).for_each(|reason| eprintln!("warning: {reason}"));
         if let [only] = &self.pictures[..] {
             self.drawing.summary(only, self.goal, self.started);
         }

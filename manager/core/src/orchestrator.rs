@@ -49,7 +49,7 @@ pub use input::{
 pub use plan::{ServicePlan, TaskAction};
 pub use remark::Remark;
 pub(crate) use target_spec::{
-    completed_slots, did_its_work, ended_well, is_same, makes_same_tasks, placement,
+    adds_slots, completed_slots, did_its_work, ended_well, is_same, makes_same_tasks, placement,
 };
 pub(crate) use update::proven_revision;
 

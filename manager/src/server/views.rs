@@ -89,6 +89,7 @@ fn remark_kind(remark: &Remark) -> v1::RemarkKind {
         | Remark::WaitsForStop { .. }
         | Remark::NodeUnknown { .. }
         | Remark::NoRoomBesideData { .. }
+        | Remark::NoRoomForSuccessor { .. }
         | Remark::DataOnLostNode { .. }
         | Remark::NodeDown { .. }
         | Remark::TakesOver { .. }

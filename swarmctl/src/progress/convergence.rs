@@ -210,7 +210,7 @@ impl Picture {
         let Some(update) = &self.service.update else { return self.verdict(Goal::Running, now) };
         match update.state() {
             State::Unspecified | State::Completed => {
-                if self.done() == self.replicas() as usize {
+                if self.done() == self.replicas() as usize || self.has_only_unplaced_left() {
                     Verdict::Reached
                 } else {
                     self.verdict(Goal::Running, now)
@@ -222,6 +222,13 @@ impl Picture {
             State::RollbackCompleted => Verdict::RolledBack(update.message.clone()),
             State::Paused | State::RollbackPaused => Verdict::Failed(format!("paused: {}", update.message)),
         }
+    }
+
+    /// Whether some slots run, and all others wait for a node.
+    pub fn has_only_unplaced_left(&self) -> bool {
+        let is_unplaced = |task: &&v1::Task| state(task) == v1::TaskState::Pending && !reason(task).is_empty();
+        let (done, unplaced) = (self.done(), self.slots().into_iter().flatten().filter(is_unplaced).count());
+        !self.is_job() && done > 0 && unplaced > 0 && done + unplaced == self.replicas() as usize
     }
 
     /// A slot that failed again and again, or failed for good. What ended before the service was last changed does not count.

@@ -12,6 +12,7 @@ mod emit;
 mod place;
 mod rebalance;
 mod reconcile;
+mod room;
 
 use std::collections::BTreeSet;
 

@@ -17,7 +17,7 @@ use super::timers::Timer;
 use crate::admission::AnyCommand;
 use crate::admission::file::RemoveFile;
 use crate::admission::network::RemoveNetwork;
-use crate::orchestrator::Remark;
+use crate::orchestrator::{Remark, adds_slots};
 use crate::store::{Action, Store, stack_of};
 
 /// Between two looks while a deployment is under way, or something waits to be removed.
@@ -211,6 +211,12 @@ impl Leader {
             }
         }
         let wanted = u64::from(self.plan.slots_wanted(service, store, &self.observed));
+        let is_updated = !service.spec.mode.is_job()
+            && !adds_slots(service)
+            && service.update.as_ref().is_some_and(|update| {
+                matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
+                    && update.started_at >= since
+            });
         // A new leader has to hear first what runs. One that waits for others has its time from when it begins.
         let since = since.max(self.observed.since);
         let is_overdue = |begun: Timestamp| now.since(begun.max(since)) >= DEADLINE;
@@ -222,7 +228,9 @@ impl Leader {
             service.spec.mode.is_global()
                 && task.node.is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
         };
-        for (slot, task) in newest.into_iter().filter(|(_, task)| !is_away(task)) {
+        // Neither does it wait for a replica that its update left without a node.
+        let is_unplaceable = |task: &Task| is_updated && task.node.is_none() && self.plan.is_stuck(service.id);
+        for (slot, task) in newest.into_iter().filter(|(_, task)| !is_away(task) && !is_unplaceable(task)) {
             match self.progress_of_slot(service, task, store, now) {
                 Progress::Done => {}
                 Progress::UnderWay => {

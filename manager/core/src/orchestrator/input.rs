@@ -82,14 +82,17 @@ pub enum Carrier {
     Gone,
 }
 
-/// Whether there is room on a task's node for what the service is to be updated to, where that has to run there.
+/// The room for a task's successor of the current revision. For a task without a node, the room for that task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Room {
     /// Beside the task, or anywhere.
     Enough,
     /// Once the task has ended.
     InItsPlace,
+    /// The successor must run on the task's node, and does not fit there even when the task has ended.
     Nowhere,
+    /// No node has room, even when the task has ended.
+    NoNode,
 }
 
 /// Where the data of an attempt's slot is.

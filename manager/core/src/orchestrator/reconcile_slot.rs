@@ -65,6 +65,7 @@ fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBu
         slot.stop_where(builder, |attempt| {
             attempt.id != id && (runs || !attempt.may_run() || has_its_data(attempt))
         });
+        update::make_room(slot, target, builder);
         return Settled::Stays;
     }
     if let Some(stand_in) = slot.stand_in(target) {
@@ -86,7 +87,7 @@ fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBu
     let (id, live) = (decisive.id, decisive.is_live());
     if live && !decisive.must_leave() {
         // It runs another spec, and the update has not come to it.
-        if target.was_left_out(slot) {
+        if target.was_left_out(slot) && update::has_room(slot, target, builder) {
             update::begin(slot, target, builder);
         }
         return Settled::Stays;

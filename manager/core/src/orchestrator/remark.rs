@@ -25,6 +25,8 @@ pub enum Remark {
     NodeUnknown { slot: u32 },
     /// What is to replace it needs its data, and does not fit on that node: it goes on.
     NoRoomBesideData { slot: u32 },
+    /// No node has room for the successor, so a stop-first update leaves the task running.
+    NoRoomForSuccessor { slot: u32 },
     /// Its data is on a node that is down: nothing starts elsewhere.
     DataOnLostNode { slot: u32 },
     /// The node that it belongs to is down.
@@ -49,7 +51,7 @@ pub enum Remark {
     CreationContinues { slots: u32 },
 }
 
-pub(super) const NO_ROOM_BESIDE_DATA: &str =
+const NO_ROOM_BESIDE_DATA: &str =
     "goes on as it is: its data is on this node, which has no room now for what is to replace it";
 
 impl Remark {
@@ -64,6 +66,7 @@ impl Remark {
             | Self::WaitsForOther { slot, .. }
             | Self::NodeUnknown { slot }
             | Self::NoRoomBesideData { slot }
+            | Self::NoRoomForSuccessor { slot }
             | Self::DataOnLostNode { slot }
             | Self::NodeDown { slot }
             | Self::TakesOver { slot } => Some(*slot),
@@ -93,6 +96,9 @@ impl Remark {
             Self::WaitsForOther { other, .. } => format!("waits for {}: {}", other.service, other.reason),
             Self::NodeUnknown { .. } => "its node was not heard of yet".to_owned(),
             Self::NoRoomBesideData { .. } => NO_ROOM_BESIDE_DATA.to_owned(),
+            Self::NoRoomForSuccessor { .. } => {
+                "keeps running: the new version fits on no node; check its constraints and reservations".to_owned()
+            }
             Self::DataOnLostNode { .. } => {
                 "its data is on a node that is down, so nothing starts elsewhere".to_owned()
             }

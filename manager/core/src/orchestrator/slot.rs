@@ -6,7 +6,7 @@ use super::attempt::Attempt;
 use super::plan::TaskAction;
 use super::plan_builder::PlanBuilder;
 use super::target_spec::{Phase, Target};
-use super::{Carrier, NodeCondition, Room, SlotData};
+use super::{Carrier, NodeCondition, Remark, Room, SlotData};
 
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
@@ -69,9 +69,15 @@ impl<'a> Slot<'a> {
         self.attempts.iter().any(|it| it.awaits_node() && !(it.is_leased && service.spec.is_fenced()))
     }
 
-    /// What runs has data that its successor needs, and no room for that beside the data.
-    pub fn lacks_room(&self) -> bool {
-        self.has_running_with(Room::Nowhere)
+    /// Why the update must not begin with this slot: it would stop a running task for a successor that fits nowhere. With
+    /// start-first, a successor that may run on any node is created anyway and waits for one.
+    pub fn lack_of_room(&self, order: UpdateOrder) -> Option<Remark> {
+        let slot = self.number;
+        if self.has_running_with(Room::Nowhere) {
+            return Some(Remark::NoRoomBesideData { slot });
+        }
+        (order == UpdateOrder::StopFirst && self.has_running_with(Room::NoNode))
+            .then_some(Remark::NoRoomForSuccessor { slot })
     }
 
     /// Its successor has room only once it has ended.

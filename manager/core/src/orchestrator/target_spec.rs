@@ -221,6 +221,12 @@ pub(crate) fn is_same(service: &Service, revision: u64) -> bool {
             && service.revisions.get(&revision).is_some_and(|spec| makes_same_tasks(spec, &service.spec))
 }
 
+/// Whether the service has more replicas than before its last update.
+pub(crate) fn adds_slots(service: &Service) -> bool {
+    let before = service.update.as_ref().and_then(|update| service.revisions.get(&update.from_revision));
+    before.is_none_or(|before| before.mode.slots() < service.spec.mode.slots())
+}
+
 /// How many slots of a service have done their work: their newest task, of what the service is now, ended well. `tasks` are all
 /// of them.
 pub(crate) fn ended_well<'t>(service: &Service, tasks: impl Iterator<Item = &'t Task>) -> u32 {

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use swarm_model::{FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
 
-use super::Remark;
 use super::attempt::Attempt;
 use super::eviction;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
 use super::target_spec::{Phase, Target};
+use super::{NodeCondition, Remark, Room};
 
 pub(super) use progress::Progress;
 
-/// Between two looks for room beside a task's data.
+/// Between two checks for room for a successor.
 const ROOM_PAUSE: Duration = Duration::from_secs(5);
 
 /// Brings the update's status up to date. `missing` slots are not created yet.
@@ -226,15 +226,7 @@ pub(super) fn advance(
     };
     let mut next = progress.waiting.clone();
     next.retain(|at| !slots[*at].awaits_node());
-    next.retain(|at| {
-        let slot = &slots[*at];
-        let fits = !slot.lacks_room();
-        if !fits {
-            builder.remark(Remark::NoRoomBesideData { slot: slot.number });
-            builder.is_due(builder.now + ROOM_PAUSE);
-        }
-        fits
-    });
+    next.retain(|at| has_room(&slots[*at], target, builder));
     next.sort_by_key(|at| (runs(&slots[*at]), slots[*at].number));
     let idle = match target.phase() {
         Phase::RollingBack => next.partition_point(|at| !runs(&slots[*at])),
@@ -259,4 +251,27 @@ fn runs(slot: &Slot<'_>) -> bool {
 pub(super) fn begin(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) {
     let serving = slot.serving(target).filter(|_| !slot.takes_successors_room());
     slot.replace(builder, serving, Beginning::of(target.revision()), target.order());
+}
+
+/// Whether the slot may be begun. If not, the plan gives the reason and is made again later.
+pub(super) fn has_room(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> bool {
+    let Some(remark) = slot.lack_of_room(target.order()) else { return true };
+    builder.remark(remark);
+    builder.is_due(builder.now + ROOM_PAUSE);
+    false
+}
+
+/// Falls back to stop-first where a successor has no node and needs the room of the task that it replaces.
+pub(super) fn make_room(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) {
+    let is_paused = matches!(target.phase(), Phase::UpdatePaused | Phase::RollbackPaused);
+    let is_unplaced = slot.holder(target).is_some_and(|it| it.condition == NodeCondition::Unplaced);
+    let is_outdated = |attempt: &Attempt<'_>| attempt.is_running() && !target.is_current(attempt.revision);
+    if is_paused || !is_unplaced {
+        return;
+    }
+    slot.stop_where(builder, |attempt| is_outdated(attempt) && attempt.room == Room::InItsPlace);
+    if slot.live().any(is_outdated) {
+        // Room that is too small for the successor alone does not wake the service.
+        builder.is_due(builder.now + ROOM_PAUSE);
+    }
 }

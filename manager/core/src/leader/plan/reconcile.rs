@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_model::{
-    Availability, DesiredState, GenericSupply, Node, NodeId, NodeState, Resources, Service, ServiceId,
-    ServiceSpec, Task, TaskId, Timestamp, UpdateState, UpdateStatus,
+    Availability, GenericSupply, Node, NodeId, NodeState, Resources, Service, ServiceId, ServiceSpec, Task,
+    TaskId, Timestamp, UpdateState, UpdateStatus,
 };
 
+use super::room::RoomCheck;
 use super::{Draft, MAX_ACTIONS};
 use crate::leader::Leader;
 use crate::leader::timers::Timer;
 use crate::orchestrator::{
-    self, NodeCondition, Room, ServiceInput, ServicePlan, SlotData, TaskAction, TaskInput, Waits,
+    self, NodeCondition, ServiceInput, ServicePlan, SlotData, TaskAction, TaskInput, Waits,
 };
-use crate::placement::{host_ports, request};
 use crate::randomness::Ids;
 use crate::store::{Action, Home, ServiceRecord, ServiceUpdate, Store};
 use crate::watch::Watch;
@@ -43,11 +43,12 @@ impl Leader {
             None => store.tasks_of_service(id).collect(),
             Some(known) => known.dirty.iter().flat_map(|slot| store.tasks_of_slot(id, *slot)).collect(),
         };
+        let room = RoomCheck::new(&self.plan.scheduler, store, &record.service);
         let view = ServiceInput {
             service: &record.service,
             removed: record.removed,
             decides_since: self.observed.since,
-            tasks: tasks.iter().map(|task| self.task_input(task, record, store)).collect(),
+            tasks: tasks.iter().map(|task| self.task_input(task, record, store, &room)).collect(),
             clean: known.map_or(&nothing, |known| &known.clean),
             waits,
             places: self.plan.places(&record.service, store, &self.observed),
@@ -92,9 +93,10 @@ impl Leader {
     /// Whether all that the view leaves out is as it should be.
     fn is_clean(&self, view: &ServiceInput<'_>, store: &Store) -> bool {
         let Some(record) = store.service_record(view.service.id) else { return false };
+        let room = RoomCheck::new(&self.plan.scheduler, store, &record.service);
         view.clean.iter().all(|slot| {
             let tasks = store.tasks_of_slot(view.service.id, *slot);
-            let tasks: Vec<_> = tasks.map(|task| self.task_input(task, record, store)).collect();
+            let tasks: Vec<_> = tasks.map(|task| self.task_input(task, record, store, &room)).collect();
             orchestrator::is_clean(tasks.iter(), view.service)
         })
     }
@@ -121,7 +123,13 @@ impl Leader {
         }
     }
 
-    fn task_input<'a>(&'a self, task: &'a Task, record: &ServiceRecord, store: &Store) -> TaskInput<'a> {
+    fn task_input<'a>(
+        &'a self,
+        task: &'a Task,
+        record: &ServiceRecord,
+        store: &Store,
+        room: &RoomCheck<'_>,
+    ) -> TaskInput<'a> {
         let observed = self.observed.tasks.get(task.id).map(|observed| orchestrator::Observed {
             status: &observed.status,
             since: observed.since,
@@ -130,25 +138,9 @@ impl Leader {
         let node = self.node_condition(task, &record.service, store);
         let unleased = self.unleased.get(&task.id).copied();
         let volumes = volumes_of(task, record, store);
-        let room = self.room_for_successor(task, &record.service, store);
+        let room = room.of(task);
         let carrier = self.carrier_of(task, &record.service, store);
         TaskInput { task, observed, node, volumes, unleased, room, carrier }
-    }
-
-    /// For the service's newest version, where it has to run on this task's node.
-    fn room_for_successor(&self, task: &Task, service: &Service, store: &Store) -> Room {
-        let revision = service.revision;
-        let is_replaced =
-            task.revision != revision && task.outcome.is_none() && task.desired <= DesiredState::Running;
-        let Some(node) = task.node.filter(|_| is_replaced) else { return Room::Enough };
-        let ports = host_ports(service, revision);
-        let bound = store.bound_node(service, revision, task.slot) == Some(node);
-        match request(service, revision, &ports, Some(node), &[]).filter(|_| bound) {
-            None => Room::Enough,
-            Some(request) if !self.plan.scheduler.fits_in_place_of(task.id, &request) => Room::Nowhere,
-            Some(request) if !self.plan.scheduler.fits_on(node, &request) => Room::InItsPlace,
-            Some(_) => Room::Enough,
-        }
     }
 
     pub(in crate::leader) fn node_condition(

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use swarm_model::{DesiredState, RestartCondition, TaskState, Timestamp, UpdatePolicy};
 
-use super::super::NodeCondition;
 use super::super::attempt::Attempt;
 use super::super::plan_builder::PlanBuilder;
-use super::super::remark::NO_ROOM_BESIDE_DATA;
 use super::super::restart::{self, Verdict};
 use super::super::slot::Slot;
-use super::super::target_spec::{Phase, Target};
+use super::super::target_spec::{Phase, Target, adds_slots};
+use super::super::{NodeCondition, Room};
 
 /// A slot whose new task does not run this long after it was begun counts as failed: no node fits, the image is missing,
 /// or the old task does not end. (The model has no field for it yet; Kubernetes and Swarm users know 10 minutes.)
@@ -24,6 +23,8 @@ pub(in super::super) struct Progress {
     total: usize,
     /// Begun, and not running.
     begun: usize,
+    /// Begun without taking a task out of service, and no node has room. They hold back no other slot.
+    unplaceable: usize,
     /// Nothing can be said: a node was not heard of, or the slot is not created yet.
     unclear: usize,
     /// Running the new revision since then.
@@ -65,24 +66,41 @@ impl Progress {
         if target.phase() == Phase::Settled {
             return progress;
         }
-        for (at, slot) in slots.iter().enumerate().filter(|(_, slot)| target.is_updated(slot)) {
-            match stage(slot, target, builder) {
-                Stage::Untouched => {}
-                Stage::Waiting => progress.waiting.push(at),
-                Stage::Begun => progress.begun += 1,
-                Stage::Unclear => progress.unclear += 1,
-                Stage::Running(since) => progress.running.push(since),
-                Stage::Ended => progress.ended += 1,
-                Stage::Failed(reason) => {
-                    progress.failed += 1;
-                    progress.first_failure.get_or_insert_with(|| format!("slot {}: {reason}", slot.number));
-                }
+        let updated = slots.iter().enumerate().filter(|(_, slot)| target.is_updated(slot));
+        let stages = updated.map(|(at, slot)| (at, slot, stage(slot, target, builder)));
+        let (vacant, others): (Vec<_>, Vec<_>) =
+            stages.partition(|(_, slot, stage)| stays_vacant(slot, stage, target));
+        // The other slots prove the version. An update that adds replicas must also get those running.
+        let ignores_vacant = !others.is_empty() && !adds_slots(&target.service);
+        for (at, slot, stage) in others {
+            progress.count(at, slot, stage);
+        }
+        for (at, slot, stage) in vacant.into_iter().filter(|_| !ignores_vacant) {
+            if matches!(stage, Stage::Begun) {
+                progress.unplaceable += 1;
+            } else {
+                progress.count(at, slot, stage);
             }
         }
         for since in &progress.running {
             builder.is_due(*since + progress.monitor);
         }
         progress
+    }
+
+    fn count(&mut self, at: usize, slot: &Slot<'_>, stage: Stage) {
+        match stage {
+            Stage::Untouched => {}
+            Stage::Waiting => self.waiting.push(at),
+            Stage::Begun => self.begun += 1,
+            Stage::Unclear => self.unclear += 1,
+            Stage::Running(since) => self.running.push(since),
+            Stage::Ended => self.ended += 1,
+            Stage::Failed(reason) => {
+                self.failed += 1;
+                self.first_failure.get_or_insert_with(|| format!("slot {}: {reason}", slot.number));
+            }
+        }
     }
 
     pub fn total(&self) -> usize {
@@ -111,7 +129,7 @@ impl Progress {
 
     /// Whether every slot arrived and was watched for long enough.
     pub fn is_complete(&self) -> bool {
-        let arrived = self.waiting.is_empty() && self.begun == 0 && self.unclear == 0;
+        let arrived = self.waiting.is_empty() && self.begun + self.unplaceable + self.unclear == 0;
         arrived && self.running.iter().all(|since| self.is_verified(*since))
     }
 
@@ -127,6 +145,22 @@ impl Progress {
         let pausing = self.running.iter().filter(|since| !builder.is_due(**since + pause)).count();
         self.begun + self.unclear + pausing
     }
+}
+
+/// Whether the slot had no working task for the update to stop, and its new task has no room or got room too late.
+fn stays_vacant(slot: &Slot<'_>, stage: &Stage, target: &Target<'_>) -> bool {
+    let (Some(update), Some(holder)) = (target.update(), slot.holder(target)) else { return false };
+    let waits = match stage {
+        Stage::Begun => holder.room == Room::NoNode,
+        Stage::Failed(_) => true,
+        Stage::Untouched | Stage::Waiting | Stage::Unclear | Stage::Running(_) | Stage::Ended => false,
+    };
+    let was_absent = |attempt: &Attempt<'_>| {
+        attempt.is_orphaned()
+            || attempt.lost_since().is_some()
+            || attempt.outcome.as_ref().is_some_and(|end| end.at < update.started_at)
+    };
+    waits && slot.attempts.iter().all(|attempt| attempt.id == holder.id || was_absent(attempt))
 }
 
 fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Stage {
@@ -256,11 +290,11 @@ fn not_begun(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
     if slot.is_frozen() {
         return Stage::Unclear;
     }
-    if slot.lacks_room()
+    if let Some(remark) = slot.lack_of_room(target.order())
         && let Some(update) = target.update()
         && builder.is_overdue(update.started_at, DEADLINE)
     {
-        return late(NO_ROOM_BESIDE_DATA);
+        return late(&remark.text());
     }
     if !other.is_empty() {
         return Stage::Waiting;
