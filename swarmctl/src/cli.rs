@@ -30,7 +30,9 @@ use crate::parse;
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 pub use cluster::{ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, SilenceArgs};
 pub use compose::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRunArgs};
-pub use container::{ContainerCommand, InspectArgs, ObjectKind, PsArgs, RestartArgs, SystemCommand};
+pub use container::{
+    ContainerCommand, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, SystemCommand,
+};
 pub use events::EventsArgs;
 pub use exec::{AttachArgs, CopyArgs, ExecArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};
@@ -155,6 +157,12 @@ pub enum Command {
     Inspect(InspectArgs),
     /// Replace all tasks of services, like service update --force
     Restart(RestartArgs),
+    /// Stop all tasks of services, and keep their settings and data
+    Stop(ServicesArgs),
+    /// Start stopped services, and the stopped services that they require
+    Start(ServicesArgs),
+    /// Send a signal to PID 1 of the running tasks of services; SIGKILL also stops the services
+    Kill(KillArgs),
     /// List the cluster's images, like image ls
     Images {
         /// Only images with this name; * matches anything except a slash

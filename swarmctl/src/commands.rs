@@ -24,6 +24,7 @@ mod run;
 mod service;
 mod short_names;
 mod stack;
+mod stop_and_start;
 mod task;
 mod time_flag;
 mod top;
@@ -38,7 +39,9 @@ use clap::CommandFactory;
 use swarm_proto::v1;
 
 use crate::certificate_renewal::Renewal;
-use crate::cli::{Cli, Command, ContainerCommand, ImageCommand, StackCommand, SystemCommand, TopArgs};
+use crate::cli::{
+    Cli, Command, ContainerCommand, ImageCommand, KillArgs, StackCommand, SystemCommand, TopArgs,
+};
 use crate::client::Client;
 use crate::context::{Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
@@ -124,6 +127,11 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
         }
         Command::Inspect(args) => inspect::run(client, args).await?,
         Command::Restart(args) => service::restart(client, &args.services, &args.wait).await?,
+        Command::Stop(args) => stop_and_start::stop(client, &args.services, &args.wait).await?,
+        Command::Start(args) => stop_and_start::start(client, &args.services, &args.wait).await?,
+        Command::Kill(KillArgs { signal, target }) => {
+            stop_and_start::kill(client, &target.services, &signal, &target.wait).await?;
+        }
         Command::System(SystemCommand::Df(args)) => disk_usage::run(client, &args.format).await?,
         Command::Ps(_)
         | Command::Logs(_)

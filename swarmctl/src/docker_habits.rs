@@ -6,7 +6,7 @@ pub fn of_docker(command: &str) -> Option<&'static str> {
         "load" | "rmi" => "swarmctl image load or rm",
         "push" | "save" | "tag" | "history" => "swarmctl image push, save, tag or history",
         "info" | "swarm" => "swarmctl cluster --help",
-        "create" | "start" | "stop" | "rm" | "kill" | "scale" | "update" => "swarmctl service --help",
+        "create" | "rm" | "scale" | "update" => "swarmctl service --help",
         "deploy" => "swarmctl stack deploy -c compose.yaml NAME",
         _ => return None,
     })

@@ -26,39 +26,82 @@ pub use draw::{is_live, max_lines, redrawn};
 /// How often elapsed time and reasons are redrawn, and how often a standstill is looked at.
 const REDRAW: Duration = Duration::from_millis(250);
 
+/// How long all tasks must run without a change to count as settled. A bad command or setting usually fails within it.
+const SETTLE: Duration = Duration::from_millis(250);
+
 /// Follows the service until the goal is reached.
 ///
 /// # Errors
 /// The goal cannot be reached (with the tasks' own reason), was rolled back, or the time is over. Ctrl-C ends the
 /// waiting, not the operation.
 pub async fn wait(client: &Client, service: &v1::Service, goal: Goal, args: &WaitArgs) -> Result<()> {
-    let name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    let name = name_of(service);
     let subject = Subject { hint: hint(&name, goal), name };
     let mut watching = Watching::begin(client, vec![service.clone()], goal, subject, args).await?;
     loop {
         watching.next().await?;
-        let Subject { name, hint } = &watching.subject;
-        match watching.pictures[0].verdict(goal, Instant::now()) {
-            Verdict::Going => {}
-            Verdict::Reached => {
-                watching.finish();
-                return Ok(());
-            }
-            Verdict::RolledBack(message) => {
-                let what = format!("the update of {name} failed and was rolled back");
-                return Err(Failure::new(Code::RolledBack, what).why(message));
-            }
-            Verdict::Failed(reason) => {
-                return Err(Failure::failed(format!("{name} does not get there")).why(reason).next(hint));
-            }
+        if is_reached(&watching.pictures[0], goal)? {
+            watching.finish();
+            return Ok(());
         }
     }
+}
+
+/// Follows services that were started until they have settled, or else have passed their monitor period.
+///
+/// # Errors
+/// As [`wait`].
+pub async fn wait_settled(client: &Client, services: Vec<v1::Service>, args: &WaitArgs) -> Result<()> {
+    let goal = |service: &v1::Service| match service.update.as_ref().map(v1::UpdateStatus::state) {
+        Some(v1::update_status::State::Updating) => Goal::Updated,
+        Some(_) | None => Goal::Running,
+    };
+    let goals: Vec<Goal> = services.iter().map(goal).collect();
+    let name = match &services[..] {
+        [] => return Ok(()),
+        [only] => name_of(only),
+        _ => "a service".to_owned(),
+    };
+    let subject = Subject { name, hint: "swarmctl status".to_owned() };
+    let mut watching = Watching::begin(client, services, Goal::Running, subject, args).await?;
+    loop {
+        watching.next().await?;
+        let mut are_reached = true;
+        for (picture, goal) in watching.pictures.iter().zip(&goals) {
+            are_reached &= is_reached(picture, *goal)?;
+        }
+        if are_reached || watching.has_settled() {
+            watching.finish();
+            return Ok(());
+        }
+    }
+}
+
+/// Fails if the goal cannot be reached any more.
+fn is_reached(picture: &Picture, goal: Goal) -> Result<bool> {
+    let name = name_of(&picture.service);
+    match picture.verdict(goal, Instant::now()) {
+        Verdict::Going => Ok(false),
+        Verdict::Reached => Ok(true),
+        Verdict::RolledBack(message) => {
+            let what = format!("the update of {name} failed and was rolled back");
+            Err(Failure::new(Code::RolledBack, what).why(message))
+        }
+        Verdict::Failed(reason) => {
+            Err(Failure::failed(format!("{name} does not get there")).why(reason).next(hint(&name, goal)))
+        }
+    }
+}
+
+fn name_of(service: &v1::Service) -> String {
+    service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default()
 }
 
 fn hint(name: &str, goal: Goal) -> String {
     match goal {
         Goal::Running => format!("swarmctl explain service {name}   or: swarmctl service logs {name}"),
         Goal::Updated => format!("swarmctl explain service {name}   or: swarmctl service rollback {name}"),
+        Goal::Stopped => format!("swarmctl service ps {name}"),
         Goal::Removed => "swarmctl task ls".to_owned(),
     }
 }
@@ -121,6 +164,7 @@ impl<'a> Watching<'a> {
     /// The time is over, or somebody does not want to wait any more.
     pub async fn next(&mut self) -> Result<()> {
         loop {
+            let settles_at = self.settles_at().filter(|at| *at > Instant::now());
             tokio::select! {
                 Some((number, event)) = self.events.next() => match event {
                     Some(event) => self.pictures[number].apply(event, Instant::now()),
@@ -132,6 +176,7 @@ impl<'a> Watching<'a> {
                     }
                 },
                 _ = self.ticks.tick() => {}
+                () = tokio::time::sleep_until(settles_at.unwrap_or(self.until).into()), if settles_at.is_some() => {}
                 () = tokio::time::sleep_until(self.until.into()) => return Err(self.timed_out()),
                 () = &mut self.interrupt => {
                     let failure = Failure::failed("stopped watching; the operation goes on");
@@ -143,6 +188,21 @@ impl<'a> Watching<'a> {
                 return Ok(());
             }
         }
+    }
+
+    /// Whether all services are up, and nothing about them has changed for [`SETTLE`].
+    pub fn has_settled(&self) -> bool {
+        self.settles_at().is_none_or(|at| at <= Instant::now()) && self.pictures.iter().all(Picture::is_up)
+    }
+
+    fn settles_at(&self) -> Option<Instant> {
+        Some(self.pictures.iter().map(Picture::changed).max()? + SETTLE)
+    }
+
+    /// Whether a service has rolled back since `time`, in microseconds by the managers' clock.
+    pub fn has_rolled_back(&self, time: u64) -> bool {
+        let mut updates = self.pictures.iter().filter_map(|picture| picture.service.update.as_ref());
+        updates.any(|it| it.state() == v1::update_status::State::RollbackCompleted && it.started_at >= time)
     }
 
     /// See [`Picture::unhealthy`].
@@ -176,7 +236,8 @@ impl<'a> Watching<'a> {
     /// It is done: shows of a single service how that went.
     pub fn finish(mut self) {
         self.drawing.finish();
-        let incomplete = self.pictures.iter().filter(|picture| picture.has_only_unplaced_left());
+        let incomplete =
+            self.pictures.iter().filter(|it| !self.goal.ends_tasks() && it.has_only_unplaced_left());
         incomplete.filter_map(Picture::standstill).for_each(|reason| eprintln!("warning: {reason}"));
         if let [only] = &self.pictures[..] {
             self.drawing.summary(only, self.goal, self.started);

@@ -10,6 +10,7 @@
 //! - `finish`: tasks that ended get their outcome;
 //! - `fence`: of tasks whose storage is shared, those that were lost are waited for until they cannot write any more;
 //! - `guests`: tasks that shared the network of one that is gone are replaced;
+//! - `stopped`: a stopped service ends its tasks and decides nothing else; a started one fills its slots again;
 //! - `update`: whether the update at hand goes on, has failed or is complete, and which slots it replaces next;
 //! - `reconcile_slot`: each slot has one task that may run, or gets one (`restart` decides when);
 //! - `eviction`: slots leave nodes that are drained or no longer fit;
@@ -27,6 +28,7 @@ mod modes;
 mod reaper;
 mod reconcile_slot;
 mod restart;
+mod stopped;
 mod task_outcomes;
 mod update;
 
@@ -83,6 +85,11 @@ pub fn reconcile(
         fence::take_over(slot, view.service, &mut builder);
         guests::part(slot, &mut builder);
     }
+    if view.service.spec.stopped {
+        let target = Target::new(view.service, &view.places, std::iter::empty());
+        slots.iter_mut().for_each(|slot| stopped::stop(slot, &target, &mut builder));
+        return builder.into_plan();
+    }
     if view.service.spec.mode.is_job() {
         let may_create = !are_leaving || !view.service.spec.is_fenced();
         modes::job::reconcile(&mut slots, &clean, view, may_create, &mut builder);
@@ -96,6 +103,7 @@ pub fn reconcile(
     let mut target = Target::new(view.service, &view.places, revisions);
     target.carries_data = view.carries_data;
     for slot in &mut slots {
+        stopped::start(slot, &target, &mut builder);
         eviction::enforce_deadline(slot, &target, &mut builder);
     }
     let progress = update::assess(&mut target, &mut slots, missing.count, &mut builder);

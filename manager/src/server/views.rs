@@ -85,6 +85,7 @@ fn remark_kind(remark: &Remark) -> v1::RemarkKind {
         Remark::RestartDelayed { .. } => v1::RemarkKind::RestartDelay,
         Remark::RestartsExhausted { .. }
         | Remark::Ended { .. }
+        | Remark::Stopped { .. }
         | Remark::RetryDelayed { .. }
         | Remark::WaitsForStop { .. }
         | Remark::NodeUnknown { .. }

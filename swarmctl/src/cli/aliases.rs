@@ -1,8 +1,8 @@
 //! Maps Docker's spellings of a command to the command that implements it.
 
 use super::{
-    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, RegistryCommand, ServiceCommand,
-    StackCommand,
+    Command, ComposeArgs, ComposeCommand, ContainerCommand, ImageCommand, ProjectArgs, RegistryCommand,
+    ServiceCommand, StackCommand,
 };
 
 impl Command {
@@ -16,10 +16,17 @@ impl Command {
             Self::Pull { image, quiet } => Self::Image(ImageCommand::Pull { image, quiet }),
             Self::Login(args) => Self::Registry(RegistryCommand::Login(args)),
             Self::Logout { registry } => Self::Registry(RegistryCommand::Logout { registry }),
+            Self::Stop(args) if args.services.is_empty() => in_project(ComposeCommand::Stop(args)),
+            Self::Start(args) if args.services.is_empty() => in_project(ComposeCommand::Start(args)),
+            Self::Kill(args) if args.target.services.is_empty() => in_project(ComposeCommand::Kill(args)),
             Self::Compose(args) => compose(*args),
             other => other,
         }
     }
+}
+
+fn in_project(command: ComposeCommand) -> Command {
+    Command::Compose(Box::new(ComposeArgs { project: ProjectArgs::default(), command }))
 }
 
 fn compose(ComposeArgs { project, command }: ComposeArgs) -> Command {
@@ -57,6 +64,8 @@ mod tests {
             ("build -t web .", "image build -t web ."),
             ("pull -q web", "image pull -q web"),
             ("login -u ann --password-stdin", "registry login -u ann --password-stdin"),
+            ("stop", "compose stop"),
+            ("kill -s HUP", "compose kill -s HUP"),
             ("logout", "registry logout"),
             ("compose -f a -p shop up -d -f b web", "up -f a -f b -p shop -d web"),
             ("compose -p shop down -v", "down -p shop -v"),

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{ConfigArgs, DownArgs, ExecArgs, LogLines, ProjectArgs, PsArgs, UpArgs, WaitArgs};
+use super::{
+    ConfigArgs, DownArgs, ExecArgs, KillArgs, LogLines, ProjectArgs, PsArgs, ServicesArgs, UpArgs, WaitArgs,
+};
 use crate::detach_keys::DetachKeys;
 use crate::parse;
 
@@ -67,6 +69,12 @@ pub enum ComposeCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Stop the project's services, and keep their settings and data
+    Stop(ServicesArgs),
+    /// Start the project's stopped services, without applying changes to the files
+    Start(ServicesArgs),
+    /// Send a signal to PID 1 of the project's running tasks; SIGKILL also stops the services
+    Kill(KillArgs),
     /// Deploy a service's dependencies, then run a one-off container of the service and return its exit code
     Run(Box<ComposeRunArgs>),
 }

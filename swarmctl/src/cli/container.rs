@@ -1,4 +1,4 @@
-//! Docker's container and system commands: `ps`, `container`, `inspect`, `restart` and `system`.
+//! Docker's container and system commands: `ps`, `container`, `inspect`, `restart`, `stop`, `start`, `kill` and `system`.
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -51,6 +51,23 @@ pub struct RestartArgs {
     pub services: Vec<String>,
     #[command(flatten)]
     pub wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ServicesArgs {
+    /// [default: all services of the Compose project in this directory]
+    pub services: Vec<String>,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct KillArgs {
+    /// Signal name or number, e.g. HUP
+    #[arg(short, long, default_value = "KILL")]
+    pub signal: String,
+    #[command(flatten)]
+    pub target: ServicesArgs,
 }
 
 #[derive(Debug, Subcommand)]

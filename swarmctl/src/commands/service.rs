@@ -11,7 +11,7 @@ use swarm_proto::v1;
 pub use json::{attachments, counted_resources, generic_resources, service_object, task_object};
 
 use super::task::{print_tasks, short_image};
-use super::{each, logs, print_objects, relocate};
+use super::{each, logs, print_objects, relocate, stop_and_start};
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -98,6 +98,12 @@ async fn follow(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitA
     if wait.detach {
         return Ok(());
     }
+    if let Some(spec) = service.spec.as_ref().filter(|spec| spec.stopped && goal != Goal::Removed) {
+        if !wait.quiet {
+            eprintln!("{0} is stopped; to run it: swarmctl start {0}", spec.name);
+        }
+        return Ok(());
+    }
     if goal != Goal::Removed && waits_for_schedule(service) {
         if !wait.quiet {
             let name = service.spec.as_ref().map_or("", |spec| &spec.name);
@@ -130,7 +136,11 @@ fn is_updating(service: &v1::Service) -> bool {
 }
 
 /// Reads, changes and writes back a spec; again where the version was no longer the current one.
-async fn change(client: &Client, name: &str, edit: impl FnMut(&mut v1::ServiceSpec)) -> Result<v1::Service> {
+pub async fn change(
+    client: &Client,
+    name: &str,
+    edit: impl FnMut(&mut v1::ServiceSpec),
+) -> Result<v1::Service> {
     change_as(client, name, edit, false).await
 }
 
@@ -215,13 +225,18 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
     follow(client, &service, goal, wait).await
 }
 
-/// Replaces all tasks of each service, one service after the other, by the service's update policy.
+/// Replaces all tasks of each service, one service after the other, by the service's update policy. Stopped services start.
 pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
     // Not `each`: Ctrl-C or a failed restart must not lead to the restart of the next service.
+    let (mut stopped, mut running) = (Vec::new(), Vec::new());
     for name in names {
-        get(client, name).await?;
+        let is_stopped = get(client, name).await?.spec.is_some_and(|spec| spec.stopped);
+        if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
     }
-    for name in names {
+    if !stopped.is_empty() {
+        stop_and_start::start(client, &stopped, wait).await?;
+    }
+    for name in &running {
         let service =
             change(client, name, |spec| spec.task.get_or_insert_default().force_update += 1).await?;
         println!("{name}");
@@ -349,6 +364,9 @@ fn row(service: &v1::Service, full: bool) -> Row {
 /// `2/3`; of jobs as Docker shows it: `1/2 (3/5 completed)`.
 fn replicas(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     let (running, desired) = (service.running_tasks, service.desired_tasks);
+    if spec.stopped {
+        return format!("{running}/{desired} (stopped)");
+    }
     let Some(completed) = service.completed_tasks else { return format!("{running}/{desired}") };
     let most = match spec.mode.and_then(|mode| mode.mode) {
         Some(v1::service_mode::Mode::ReplicatedJob(job)) if job.max_concurrent > 0 => {

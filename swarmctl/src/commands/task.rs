@@ -27,7 +27,8 @@ pub async fn run(client: &Client, command: TaskCommand) -> Result<()> {
         }
         TaskCommand::Kill { tasks } => {
             for task in tasks {
-                kill(client, task).await?;
+                request(client, task.clone(), What::Kill(v1::KillTask {})).await?;
+                println!("{task}");
             }
             Ok(())
         }
@@ -58,16 +59,14 @@ pub fn has_container(task: &v1::Task) -> bool {
     matches!(state, Some(v1::TaskState::Starting | v1::TaskState::Running))
 }
 
-async fn kill(client: &Client, task: String) -> Result<()> {
-    let begin = v1::BeginTaskStream { task: task.clone(), what: Some(What::Kill(v1::KillTask {})) };
+/// Makes a request that the task's agent answers with `ended`.
+pub async fn request(client: &Client, task: String, what: What) -> Result<()> {
+    let begin = v1::BeginTaskStream { task, what: Some(what) };
     // It is taken for gone without them.
     let (_says, queue) = begin_with(begin).await;
     let mut hears = client.task_streams().exec(queue).await?.into_inner();
     match hears.message().await?.and_then(|message| message.message) {
-        Some(Said::Ended(_)) => {
-            println!("{task}");
-            Ok(())
-        }
+        Some(Said::Ended(_)) => Ok(()),
         Some(Said::Refused(refused)) => Err(Failure::failed(refused.reason)),
         _ => Err(broke_off()),
     }

@@ -85,6 +85,9 @@ fn needs_terminal(command: &Command) -> bool {
         | Command::Container(_)
         | Command::Inspect(_)
         | Command::Restart(_)
+        | Command::Stop(_)
+        | Command::Start(_)
+        | Command::Kill(_)
         | Command::Images { .. }
         | Command::Pull { .. }
         | Command::Login(_)

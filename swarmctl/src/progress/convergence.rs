@@ -25,8 +25,17 @@ pub enum Goal {
     Running,
     /// The update (or rollback) that is under way has ended.
     Updated,
+    /// Every task has ended.
+    Stopped,
     /// Nothing is left.
     Removed,
+}
+
+impl Goal {
+    /// Whether the tasks are to end.
+    pub fn ends_tasks(self) -> bool {
+        matches!(self, Self::Stopped | Self::Removed)
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,7 +71,7 @@ impl Picture {
             }
             Some(Event::Task(task)) if task.service_id == self.service.id => {
                 let state = |task: &v1::Task| {
-                    task.status.as_ref().map(|status| (status.state, status.message.clone()))
+                    task.status.as_ref().map(|status| (status.state, status.message.clone(), status.restarts))
                 };
                 if self.tasks.get(&task.id).is_none_or(|old| state(old) != state(&task)) {
                     self.changed = now;
@@ -128,8 +137,24 @@ impl Picture {
         let revision =
             self.service.update.as_ref().filter(|update| active(update)).map(|update| update.to_revision);
         let current = revision.is_none_or(|revision| revision == task.revision);
-        let runs = state(task) == v1::TaskState::Running && !self.is_job();
+        let is_waiting = restarts(task).is_some_and(|restarts| restarts.is_waiting);
+        let runs = state(task) == v1::TaskState::Running && !is_waiting && !self.is_job();
         current && (runs || (completed(task) && !self.restarts_always()))
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.service.spec.as_ref().is_some_and(|spec| spec.stopped)
+    }
+
+    /// Whether every slot is as it should be at the first attempt, and no old task is left.
+    pub fn is_up(&self) -> bool {
+        let has_restarted =
+            |task: &v1::Task| task.restarts > 0 || restarts(task).is_some_and(|it| it.count > 0);
+        let is_failing = self.service.update.as_ref().is_some_and(|update| {
+            matches!(update.state(), State::Paused | State::RollbackStarted | State::RollbackPaused)
+        });
+        self.is_stopped()
+            || !is_failing && self.whole() && !self.slots().into_iter().flatten().any(has_restarted)
     }
 
     /// Its tasks are to end.
@@ -191,12 +216,20 @@ impl Picture {
     }
 
     pub fn verdict(&self, goal: Goal, now: Instant) -> Verdict {
-        if let Some(reason) = self.unhealthy().filter(|_| goal != Goal::Removed) {
+        if let Some(reason) = self.unhealthy().filter(|_| !goal.ends_tasks()) {
             return Verdict::Failed(reason);
         }
         match goal {
             Goal::Removed if self.removed && self.tasks.is_empty() => Verdict::Reached,
-            Goal::Removed => Verdict::Going,
+            Goal::Stopped
+                if self.tasks.values().all(|task| ended(task) && (self.is_job() || !wanted(task))) =>
+            {
+                Verdict::Reached
+            }
+            Goal::Stopped if !self.is_stopped() => {
+                Verdict::Failed("the service was started again".to_owned())
+            }
+            Goal::Stopped | Goal::Removed => Verdict::Going,
             Goal::Running if self.verifying(now) => Verdict::Going,
             Goal::Running if self.whole() => Verdict::Reached,
             Goal::Running => {
@@ -226,7 +259,8 @@ impl Picture {
 
     /// Whether some slots run, and all others wait for a node.
     pub fn has_only_unplaced_left(&self) -> bool {
-        let is_unplaced = |task: &&v1::Task| state(task) == v1::TaskState::Pending && !reason(task).is_empty();
+        let is_unplaced =
+            |task: &&v1::Task| state(task) == v1::TaskState::Pending && !reason(task).is_empty();
         let (done, unplaced) = (self.done(), self.slots().into_iter().flatten().filter(is_unplaced).count());
         !self.is_job() && done > 0 && unplaced > 0 && done + unplaced == self.replicas() as usize
     }
@@ -239,7 +273,7 @@ impl Picture {
             let ended = self.tasks.values().filter(|other| other.slot == task.slot && self.broke(other));
             let ended = ended.filter(|task| is_new(task));
             let failures = u32::try_from(ended.clone().count()).unwrap_or(u32::MAX);
-            let failures = failures.max(task.restarts);
+            let failures = failures.max(task.restarts).max(restarts(task).map_or(0, |it| it.short_runs));
             let looping = failures >= BROKEN_AFTER;
             let for_good = self.broke(task) && self.since_change(now) >= REPLACED_WITHIN;
             let last = ended.max_by_key(|task| task.meta.map(|meta| meta.created_at)).unwrap_or(task);
@@ -248,7 +282,10 @@ impl Picture {
                 .status
                 .as_ref()
                 .filter(|it| it.error.is_empty() || it.state() == v1::TaskState::Complete);
-            let why = match told.and_then(|status| status.exit_code) {
+            let why = match told
+                .and_then(|status| status.exit_code)
+                .or(restarts(last).and_then(|it| it.last_exit_code))
+            {
                 Some(0) => "it ended by itself".to_owned(),
                 Some(code) => format!("exit code {code}"),
                 None if reason(last).is_empty() => "it ended by itself".to_owned(),
@@ -381,6 +418,11 @@ pub fn reason(task: &v1::Task) -> &str {
     task.status
         .as_ref()
         .map_or("", |status| if status.error.is_empty() { &status.message } else { &status.error })
+}
+
+/// Restarts in place, during which the task stays in its state.
+fn restarts(task: &v1::Task) -> Option<v1::ContainerRestarts> {
+    task.status.as_ref()?.restarts
 }
 
 fn wanted(task: &v1::Task) -> bool {

@@ -47,7 +47,7 @@ impl Drawing {
             Mode::Plain => {
                 for (number, picture) in pictures.iter().enumerate() {
                     let name = match pictures {
-                        [_] if goal != Goal::Removed => "overall progress: ".to_owned(),
+                        [_] if !goal.ends_tasks() => "overall progress: ".to_owned(),
                         [_] => String::new(),
                         _ => format!("{}: ", own_name(picture)),
                     };
@@ -94,6 +94,7 @@ impl Drawing {
         let name = picture.service.spec.as_ref().map(|spec| spec.name.as_str()).unwrap_or_default();
         let seconds = picture.changed().duration_since(started).as_secs_f64();
         match goal {
+            Goal::Stopped => eprintln!("{name}  stopped   {seconds:.1} s"),
             Goal::Removed => eprintln!("{name}  removed   {seconds:.1} s"),
             Goal::Running | Goal::Updated => {
                 let nodes = picture.nodes();
@@ -108,10 +109,10 @@ impl Drawing {
 }
 
 fn of_one(picture: &Picture, goal: Goal, elapsed: Duration) -> Vec<String> {
-    let what = if goal == Goal::Removed { "" } else { "overall progress: " };
+    let what = if goal.ends_tasks() { "" } else { "overall progress: " };
     let mut frame = vec![format!("{what}{}   {:.1} s", overall(picture, goal), elapsed.as_secs_f64())];
     let slots = picture.slots();
-    if goal != Goal::Removed && slots.len() <= max_lines() {
+    if !goal.ends_tasks() && slots.len() <= max_lines() {
         frame.extend((1..).zip(&slots).map(|(number, slot)| slot_line(number, slots.len(), *slot)));
     } else {
         frame.extend(reason(picture));
@@ -138,7 +139,7 @@ fn of_several(pictures: &[Picture], goal: Goal, elapsed: Duration) -> Vec<String
 
 /// `====------  2/5  preparing on node-3: pulling`
 fn service_line(picture: &Picture, goal: Goal) -> String {
-    if goal == Goal::Removed {
+    if goal.ends_tasks() {
         return overall(picture, goal);
     }
     let (done, replicas) = (picture.done(), picture.replicas() as usize);
@@ -194,6 +195,7 @@ fn overall(picture: &Picture, goal: Goal) -> String {
         },
     };
     match goal {
+        Goal::Stopped => format!("stopping{leaving}"),
         Goal::Removed => format!("removing{leaving}"),
         Goal::Running | Goal::Updated => {
             let updating = picture.service.update.as_ref().is_some_and(|update| {

@@ -32,10 +32,10 @@ volumes: {data: {}}
 secrets: {key: {file: key}}
 ";
 
-struct Project(Cluster);
+pub struct Project(pub Cluster);
 
 impl Project {
-    fn start(compose: &str) -> Self {
+    pub fn start(compose: &str) -> Self {
         let project = Self(Cluster::start(1));
         let image = busybox_image("busybox:1").write(project.0.directory());
         project.0.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
@@ -45,7 +45,7 @@ impl Project {
         project
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub fn write(&self, name: &str, text: &str) {
         fs::write(self.0.directory().join("shop").join(name), text).expect("written");
     }
 
@@ -67,18 +67,18 @@ impl Project {
         shell.stdout(file("out")).stderr(file("err")).spawn().expect("swarmctl starts")
     }
 
-    fn run(&self, line: &str) -> Output {
+    pub fn run(&self, line: &str) -> Output {
         let code = self.spawn("run", line).wait_bounded().expect("swarmctl ends").code().unwrap_or(-1);
         Output { code, stdout: self.read("run.out"), stderr: self.read("run.err") }
     }
 
-    fn ok(&self, line: &str) -> String {
+    pub fn ok(&self, line: &str) -> String {
         let output = self.run(line);
         assert_eq!(output.code, 0, "{line}: {}", output.stderr);
         output.stdout
     }
 
-    fn wait_for(&self, line: &str, expected: &str) {
+    pub fn wait_for(&self, line: &str, expected: &str) {
         eventually(line, || {
             Some(self.run(line).stdout).filter(|it| it == expected).ok_or_else(|| self.read("run.out"))
         });

@@ -123,12 +123,13 @@ pub(crate) fn rollback_update(
     })
 }
 
-/// An earlier spec with the number of replicas that is wanted now.
+/// An earlier spec with the current number of replicas. A rollback neither stops nor starts a service.
 fn restored_spec(service: &Service, old: &Arc<ServiceSpec>) -> Arc<ServiceSpec> {
-    if old.mode == service.spec.mode {
+    let ServiceSpec { mode, stopped, .. } = *service.spec;
+    if (old.mode, old.stopped) == (mode, stopped) {
         return Arc::clone(old);
     }
-    Arc::new(ServiceSpec { mode: service.spec.mode, ..(**old).clone() })
+    Arc::new(ServiceSpec { mode, stopped, ..(**old).clone() })
 }
 
 /// A rollback that the update's failure action asks for. If another service took a port of that revision meanwhile, the

@@ -152,7 +152,7 @@ impl Command for UpdateService {
                 let update = UpdateStatus { to_revision: revision, ..paused.clone() };
                 Some(if lets_go_on(&service.spec, &spec) { resumed(update, admission.now) } else { update })
             }
-            None if revision == service.revision => service.update.clone(),
+            None if revision == service.revision => continued(service, admission.now),
             None if is_quiet => Some(UpdateStatus {
                 state: UpdateState::Completed,
                 started_at: tasks_since(service, &spec, admission.now),
@@ -382,13 +382,21 @@ fn tasks_since(service: &Service, spec: &ServiceSpec, now: Timestamp) -> Timesta
 fn is_quiet_revision(service: &Service, spec: &ServiceSpec) -> bool {
     orchestrator::is_at_rest(service)
         && !spec.mode.is_job()
-        && ServiceSpec { mode: service.spec.mode, ..spec.clone() } != *service.spec
+        && ServiceSpec { mode: service.spec.mode, stopped: service.spec.stopped, ..spec.clone() }
+            != *service.spec
 }
 
 /// Whether a new spec with the same tasks lets a paused update go on: the same spec again does, and so do other rules for
 /// updates. Another number of replicas, label or port says nothing about it.
 fn lets_go_on(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
     before == spec || before.update != spec.update || before.rollback != spec.rollback
+}
+
+/// The status after a change that makes no revision. Time spent stopped does not count against an update's deadline.
+fn continued(service: &Service, now: Timestamp) -> Option<UpdateStatus> {
+    let update = service.update.clone()?;
+    let is_active = matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted);
+    Some(if is_active && service.spec.stopped { UpdateStatus { started_at: now, ..update } } else { update })
 }
 
 /// Begins anew, so that the failures that paused it are not counted again.

@@ -54,6 +54,9 @@ impl Leader {
                 }
             }
         };
+        if other.spec.stopped {
+            return unmet.filter(|_| dependency.required).map(|_| "it is stopped");
+        }
         // What is not required is waited for as long as it is on its way.
         let is_there = |node| self.observed.fleet.state(node) == NodeState::Ready;
         let begins = |task: &Task| task.is_live() && task.restarts == 0 && task.node.is_some_and(is_there);
@@ -108,7 +111,9 @@ impl Leader {
         };
         let mut restarting = service.spec.depends_on.iter().filter(|(_, dependency)| dependency.restart);
         let (name, _) = restarting.find(|(name, _)| was_replaced(name).is_some())?;
-        let runs = !service.spec.mode.is_job() && store.tasks_of_service(service.id).any(|it| it.is_live());
+        let runs = !service.spec.mode.is_job()
+            && !service.spec.stopped
+            && store.tasks_of_service(service.id).any(|it| it.is_live());
         runs.then_some(name)
     }
 }
@@ -116,7 +121,7 @@ impl Leader {
 /// Whether an update of it is under way.
 fn is_updated(service: &Service) -> bool {
     service.update.as_ref().is_some_and(|update| match update.state {
-        UpdateState::Updating | UpdateState::RollbackStarted => true,
+        UpdateState::Updating | UpdateState::RollbackStarted => !service.spec.stopped,
         UpdateState::Paused
         | UpdateState::Completed
         | UpdateState::RollbackPaused

@@ -10,6 +10,7 @@ use super::{Carrier, NodeCondition, SlotData, TaskInput, reaper};
 pub(crate) fn may_leave_out(service: &Service, removed: bool, slots: usize) -> bool {
     let is_enough = |wanted| slots <= wanted as usize;
     !removed
+        && !service.spec.stopped
         && service.spec.mode.slots().is_none_or(is_enough)
         && (service.spec.mode.is_job() || is_at_rest(service))
 }

@@ -13,6 +13,8 @@ pub enum Remark {
     RestartsExhausted { slot: u32, restarts: u64 },
     /// Its task ended, and the restart condition wants no other.
     Ended { slot: u32 },
+    /// The operator stopped the service.
+    Stopped { slot: u32 },
     /// In a crash loop: the next attempt waits for its time.
     RestartDelayed { slot: u32, restarts: u32 },
     /// Its node refused the last task: the next attempt waits for its time.
@@ -60,6 +62,7 @@ impl Remark {
         match self {
             Self::RestartsExhausted { slot, .. }
             | Self::Ended { slot }
+            | Self::Stopped { slot }
             | Self::RestartDelayed { slot, .. }
             | Self::RetryDelayed { slot }
             | Self::WaitsForStop { slot, .. }
@@ -88,6 +91,7 @@ impl Remark {
                 format!("restart attempts exhausted after {restarts}")
             }
             Self::Ended { .. } => "ended, and its restart condition wants no other".to_owned(),
+            Self::Stopped { .. } => "the service is stopped".to_owned(),
             Self::RestartDelayed { restarts, .. } => {
                 format!("restart {restarts} in a row waits for its delay")
             }
@@ -97,7 +101,8 @@ impl Remark {
             Self::NodeUnknown { .. } => "its node was not heard of yet".to_owned(),
             Self::NoRoomBesideData { .. } => NO_ROOM_BESIDE_DATA.to_owned(),
             Self::NoRoomForSuccessor { .. } => {
-                "keeps running: the new version fits on no node; check its constraints and reservations".to_owned()
+                "keeps running: the new version fits on no node; check its constraints and reservations"
+                    .to_owned()
             }
             Self::DataOnLostNode { .. } => {
                 "its data is on a node that is down, so nothing starts elsewhere".to_owned()

@@ -173,7 +173,8 @@ impl<'a> Target<'a> {
     /// Makes the spec of revision `to` the wanted one again, as a revision of its own. `false`: it was forgotten.
     pub fn roll_back(&mut self, to: u64, update: UpdateStatus) -> bool {
         let Some(old) = self.service.revisions.get(&to) else { return false };
-        let spec = Arc::new(ServiceSpec { mode: self.service.spec.mode, ..(**old).clone() });
+        let ServiceSpec { mode, stopped, .. } = *self.service.spec;
+        let spec = Arc::new(ServiceSpec { mode, stopped, ..(**old).clone() });
         let left = self.service.revision;
         let service = self.service.to_mut();
         service.revision = update.to_revision;

@@ -22,6 +22,7 @@ mod scheduler;
 mod sim;
 mod spread;
 mod stacks;
+mod stopped;
 mod update_room;
 mod updates;
 mod visits;

@@ -1,14 +1,14 @@
-//! `compose ps|logs|exec|build|restart|run`: applies the ordinary commands to the services of a project.
+//! `compose ps|logs|exec|build|restart|stop|start|kill|run`: applies the ordinary commands to the services of a project.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use swarm_proto::v1;
 
-use super::super::{exec, logs, service, task};
+use super::super::{exec, logs, service, stop_and_start, task};
 use super::images::{self, Purpose};
 use super::{local_files, name_or_here, one_off, project};
-use crate::cli::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ExecArgs, ProjectArgs, PsArgs};
+use crate::cli::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ExecArgs, KillArgs, ProjectArgs, PsArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 
@@ -28,8 +28,20 @@ pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs)
         ComposeCommand::Restart { services, wait } => {
             let deployed = Deployed::find(client, &project, &services).await?;
             let specs = deployed.services.into_iter().filter_map(|service| service.spec);
-            let specs = specs.filter(|spec| spec.schedule.is_none() || !services.is_empty());
+            let specs = specs.filter(|spec| spec.schedule.is_none() || spec.stopped || !services.is_empty());
             service::restart(client, &specs.map(|spec| spec.name).collect::<Vec<_>>(), &wait).await?;
+        }
+        ComposeCommand::Stop(args) => {
+            stop_and_start::stop(client, &full_names(client, &project, &args.services).await?, &args.wait)
+                .await?;
+        }
+        ComposeCommand::Start(args) => {
+            stop_and_start::start(client, &full_names(client, &project, &args.services).await?, &args.wait)
+                .await?;
+        }
+        ComposeCommand::Kill(KillArgs { signal, target }) => {
+            let names = full_names(client, &project, &target.services).await?;
+            stop_and_start::kill(client, &names, &signal, &target.wait).await?;
         }
         ComposeCommand::Run(args) => return one_off::run(client, project, &args).await,
         ComposeCommand::Up(_) | ComposeCommand::Down(_) | ComposeCommand::Config(_) => {
@@ -78,6 +90,16 @@ impl Deployed {
         }
         Ok(tasks)
     }
+}
+
+/// The cluster's names of the selected services, of which there must be at least one.
+async fn full_names(client: &Client, project: &ProjectArgs, names: &[String]) -> Result<Vec<String>> {
+    let Deployed { prefix, services } = Deployed::find(client, project, names).await?;
+    if services.is_empty() {
+        let stack = prefix.strip_suffix('_').unwrap_or(&prefix);
+        return Err(Failure::failed(format!("stack {stack} has no services")).next("swarmctl up"));
+    }
+    Ok(services.into_iter().filter_map(|service| Some(service.spec?.name)).collect())
 }
 
 async fn list(client: &Client, deployed: &Deployed, names_only: bool, args: &PsArgs) -> Result<()> {

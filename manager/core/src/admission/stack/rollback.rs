@@ -69,7 +69,10 @@ impl Trial<'_, '_> {
         let present = |name: &String| self.store.service_called(name).filter(stays);
         let wanted =
             old.services.iter().map(|(name, spec)| present(name).map_or(spec, |service| &service.spec));
-        let services: Vec<ServiceSpec> = wanted.map(|spec| (**spec).clone()).collect();
+        // A rollback neither stops nor starts a service.
+        let is_stopped = |name: &str| self.store.service_called(name).is_some_and(|it| it.spec.stopped);
+        let services: Vec<ServiceSpec> =
+            wanted.map(|spec| ServiceSpec { stopped: is_stopped(&spec.name), ..(**spec).clone() }).collect();
         self.remove_services(&services, |_| false)?;
         let networks = self.networks(old.networks.values().cloned().collect())?;
         let volumes = self.volumes(old.volumes.values().cloned().collect())?;

@@ -37,6 +37,9 @@ pub(super) fn updated(current: &Service, new: &ServiceSpec, store: &Store) -> St
 /// Tasks that are started, replaced or stopped.
 fn replaced(current: &Service, new: &ServiceSpec, store: &Store) -> u32 {
     let (before, after) = (slots(&current.spec, store), slots(new, store));
+    if current.spec.stopped {
+        return if new.stopped { 0 } else { after };
+    }
     if !makes_same_tasks(&current.spec, new) {
         return before.max(after);
     }

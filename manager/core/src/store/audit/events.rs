@@ -465,6 +465,8 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     list.changed("on node loss", &on_node_loss(old), &on_node_loss(new));
     let follows = |spec: &ServiceSpec| if spec.follow_tag { "yes" } else { "no" };
     list.changed("follows its tag", follows(old), follows(new));
+    let state = |spec: &ServiceSpec| if spec.stopped { "stopped" } else { "started" };
+    list.changed("state", state(old), state(new));
     list.differs("forced", old.task.force_update != new.task.force_update);
     if list.0.is_empty() && old != new {
         list.differs("other settings", true);

@@ -1,0 +1,118 @@
+//! Stopped services: no task runs, and everything else stays.
+
+use std::time::Duration;
+
+use swarm_model::{
+    Mount, MountKind, Overlap, RestartCondition, Schedule, ServiceMode, ServiceSpec, TaskState, UpdateState,
+};
+
+use crate::lifecycle::{create, get, update};
+use crate::overview::overview;
+use crate::sim::{World, specs};
+
+const LONG: Duration = Duration::from_secs(11 * 60);
+
+fn set_stopped(world: &mut World, stopped: bool) {
+    let spec = ServiceSpec { stopped, ..(*get(world, "web").service.spec).clone() };
+    update(world, "web", spec.into());
+}
+
+/// Stops the service for longer than any deadline.
+fn stop(world: &mut World) {
+    set_stopped(world, true);
+    world.run_for(LONG);
+    assert!(world.tasks("web").iter().all(|view| view.task.outcome.is_some()));
+    let overview = overview(world);
+    assert!(overview.problems.is_empty() && overview.under_way.is_empty(), "{overview:?}");
+    assert!(overview.detail.contains("Stopped: web."), "{}", overview.detail);
+}
+
+#[test]
+fn every_mode_stops_and_starts_at_the_same_revision() {
+    let job = ServiceMode::ReplicatedJob { completions: 5, max_concurrent: 3 };
+    for mode in [ServiceMode::Replicated { replicas: 3 }, ServiceMode::Global, job, ServiceMode::GlobalJob] {
+        let mut world = World::with_agents(1, 1, 3);
+        let mut spec = ServiceSpec { mode, ..specs::service("web", 1) };
+        spec.task.restart.condition = RestartCondition::None;
+        create(&mut world, &spec);
+        world.wait_running("web", 3);
+        let revision = get(&mut world, "web").service.revision;
+        stop(&mut world);
+        set_stopped(&mut world, false);
+        world.wait_running("web", 3);
+        let service = get(&mut world, "web").service;
+        assert_eq!((service.revision, &*service.spec), (revision, &spec));
+    }
+}
+
+#[test]
+fn a_slot_starts_where_its_data_is() {
+    let mut world = World::with_agents(2, 1, 3);
+    let mut spec = specs::service("web", 3);
+    let kind = MountKind::volume("data-{{.Task.Slot}}".to_owned());
+    spec.task.container.mounts = vec![Mount { kind, target: "/data".to_owned(), read_only: false }];
+    create(&mut world, &spec);
+    let places = |world: &mut World| {
+        world.wait_running("web", 3);
+        let mut places: Vec<_> = world.running("web").iter().map(|it| (it.task.slot, it.task.node)).collect();
+        places.sort_unstable();
+        places
+    };
+    let before = places(&mut world);
+    stop(&mut world);
+    create(&mut world, &specs::service("other", 2));
+    set_stopped(&mut world, false);
+    assert_eq!(places(&mut world), before);
+}
+
+#[test]
+fn a_stopped_schedule_skips_its_runs() {
+    let mut world = World::with_agents(3, 1, 1);
+    let schedule =
+        Some(Schedule { cron: "*/5 * * * *".to_owned(), time_zone: String::new(), overlap: Overlap::Queue });
+    let mut spec = ServiceSpec { mode: ServiceMode::GlobalJob, schedule, ..specs::service("web", 1) };
+    spec.task.restart.condition = RestartCondition::None;
+    create(&mut world, &spec);
+    stop(&mut world);
+    assert!(world.tasks("web").is_empty());
+    set_stopped(&mut world, false);
+    world.run_for(Duration::from_secs(5 * 60));
+    world.wait_running("web", 1);
+}
+
+#[test]
+fn a_slot_that_had_ended_starts_again() {
+    let mut world = World::with_agents(4, 1, 1);
+    let mut spec = specs::service("web", 1);
+    spec.task.restart.condition = RestartCondition::None;
+    create(&mut world, &spec);
+    world.wait_running("web", 1);
+    let task = world.running("web")[0].task.id;
+    world.agents[0].end(task, 1);
+    world.run_until("the task has failed", |world| world.tasks("web")[0].status.state == TaskState::Failed);
+    stop(&mut world);
+    set_stopped(&mut world, false);
+    world.wait_running("web", 1);
+}
+
+#[test]
+fn an_update_of_a_stopped_service_is_monitored_when_it_starts() {
+    for (fails, end) in [(None, UpdateState::Completed), (Some("cannot start"), UpdateState::RollbackStarted)]
+    {
+        let mut world = World::with_agents(5, 1, 3);
+        let spec = specs::service("web", 3);
+        create(&mut world, &spec);
+        world.wait_running("web", 3);
+        stop(&mut world);
+        update(&mut world, "web", specs::with_image(&ServiceSpec { stopped: true, ..spec }, "2"));
+        stop(&mut world);
+        world.agents.iter_mut().for_each(|agent| agent.fails = fails);
+        set_stopped(&mut world, false);
+        let state = |world: &mut World| get(world, "web").service.update.as_ref().map(|update| update.state);
+        world.run_until("the update has ended", |world| state(world) != Some(UpdateState::Updating));
+        assert_eq!(state(&mut world), Some(end));
+        assert!(!get(&mut world, "web").service.spec.stopped, "the rollback target was stored as stopped");
+        let old = world.tasks("web").iter().filter(|view| view.task.revision == 1).count();
+        assert_eq!(old, 3, "no task of the old revision was started");
+    }
+}

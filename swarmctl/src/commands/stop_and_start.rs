@@ -1,0 +1,196 @@
+//! `stop`, `start` and `kill`.
+//!
+//! A sidecar stops and starts with its primary service. As in Compose, dependents stop before their dependencies, and
+//! starting a service also starts the stopped services that it requires.
+
+use futures_util::{StreamExt, stream};
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::{service, task};
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Code, Failure, Result};
+use crate::flags::Mode;
+use crate::progress::{self, Goal};
+
+/// Signals that are sent at the same time; a node accepts 128 task streams.
+const PARALLEL_SIGNALS: usize = 16;
+
+pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let mut left = select(client, names, is_sidecar_of).await?;
+    while !left.is_empty() {
+        let is_needed = |it: &v1::ServiceSpec| left.iter().any(|other| needs(other, it));
+        let (mut later, mut now): (Vec<_>, Vec<_>) = left.iter().cloned().partition(is_needed);
+        if now.is_empty() {
+            std::mem::swap(&mut now, &mut later);
+        }
+        let stopped = mark_stopped(client, &now).await?;
+        until_stopped(client, &stopped, wait).await?;
+        left = later;
+    }
+    Ok(())
+}
+
+pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let is_required = |other: &v1::ServiceSpec, selected: &v1::ServiceSpec| {
+        let required = selected.depends_on.iter().any(|it| it.required && it.service == other.name);
+        other.stopped && (required || is_sidecar_of(other, selected) || is_sidecar_of(selected, other))
+    };
+    let mut left = select(client, names, is_required).await?;
+    let mut started = Vec::new();
+    while !left.is_empty() {
+        // The managers hold a task back until its dependencies are met, so only the writes are ordered.
+        let next = left.iter().position(|it| !left.iter().any(|other| needs(it, other)));
+        let spec = left.remove(next.unwrap_or(0));
+        let service = start_one(client, &spec).await?;
+        println!("{}", spec.name);
+        if !Mode::of(&spec).is_job() {
+            started.push(service);
+        }
+    }
+    if wait.detach { Ok(()) } else { progress::wait_settled(client, started, wait).await }
+}
+
+async fn start_one(client: &Client, spec: &v1::ServiceSpec) -> Result<v1::Service> {
+    if spec.stopped {
+        return service::change(client, &spec.name, |spec| spec.stopped = false).await;
+    }
+    let service = service::get(client, &spec.name).await?;
+    let tasks = tasks_of(client, &service).await?;
+    let has_ended =
+        |task: &v1::Task| task.status.as_ref().is_some_and(|it| it.state() >= v1::TaskState::Complete);
+    if Mode::of(spec).is_job() || tasks.is_empty() || !tasks.iter().all(has_ended) {
+        return Ok(service);
+    }
+    // Docker also starts a container that exited by itself.
+    service::change(client, &spec.name, |spec| spec.task.get_or_insert_default().force_update += 1).await
+}
+
+/// Sends `signal` to PID 1 of the running tasks. SIGKILL also stops the services.
+pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitArgs) -> Result<()> {
+    let specs =
+        select(client, names, |other, selected| is_kill(signal) && is_sidecar_of(other, selected)).await?;
+    let mut tasks = Vec::new();
+    for spec in &specs {
+        let service = service::get(client, &spec.name).await?;
+        tasks.extend(tasks_of(client, &service).await?.into_iter().filter(task::has_container));
+    }
+    if is_kill(signal) {
+        return kill_and_stop(client, &specs, &tasks, wait).await;
+    }
+    if tasks.is_empty() {
+        return Err(Failure::failed(format!("no running task found for {}", names.join(", ")))
+            .next("swarmctl ps --all"));
+    }
+    first_failure(send(client, &tasks, signal).await)?;
+    let is_signalled = |spec: &&v1::ServiceSpec| tasks.iter().any(|task| task.service_name == spec.name);
+    specs.iter().filter(is_signalled).for_each(|spec| println!("{}", spec.name));
+    Ok(())
+}
+
+/// The services are stopped before their tasks die, so that nothing restarts. SIGSTOP comes first: it checks the
+/// caller's role, and keeps the tasks from handling the stop signal in between.
+async fn kill_and_stop(
+    client: &Client,
+    specs: &[v1::ServiceSpec],
+    tasks: &[v1::Task],
+    wait: &WaitArgs,
+) -> Result<()> {
+    let (denied, unreached): (Vec<_>, Vec<_>) =
+        send(client, tasks, "STOP").await.into_iter().partition(|failure| failure.code == Code::NotAllowed);
+    let marked = async {
+        first_failure(denied)?;
+        mark_stopped(client, specs).await
+    };
+    let marked = marked.await;
+    // A task may have ended by now. The wait below reports those that have not.
+    send(client, tasks, if marked.is_ok() { "KILL" } else { "CONT" }).await;
+    let stopped = marked?;
+    unreached.iter().for_each(|failure| eprintln!("warning: {}", failure.in_a_line()));
+    until_stopped(client, &stopped, wait).await
+}
+
+fn is_kill(signal: &str) -> bool {
+    signal.parse::<u8>() == Ok(9) || ["KILL", "SIGKILL"].iter().any(|name| signal.eq_ignore_ascii_case(name))
+}
+
+/// Returns the failures.
+async fn send(client: &Client, tasks: &[v1::Task], signal: &str) -> Vec<Failure> {
+    let send_one = async |task: &v1::Task| {
+        let what = What::Signal(v1::SignalTask { signal: signal.to_owned() });
+        let sent = task::request(client, task.id.clone(), what).await;
+        sent.err().map(|failure| failure.about(&format!("{}.{}", task.service_name, task.slot)))
+    };
+    let results: Vec<_> = stream::iter(tasks).map(send_one).buffered(PARALLEL_SIGNALS).collect().await;
+    results.into_iter().flatten().collect()
+}
+
+/// Returns the first failure and prints the others.
+fn first_failure(failures: Vec<Failure>) -> Result<()> {
+    let mut failures = failures.into_iter();
+    let first = failures.next();
+    failures.for_each(|failure| eprintln!("{failure}"));
+    first.map_or(Ok(()), Err)
+}
+
+async fn mark_stopped(client: &Client, specs: &[v1::ServiceSpec]) -> Result<Vec<v1::Service>> {
+    let mut services = Vec::new();
+    for spec in specs {
+        services.push(match spec.stopped {
+            true => service::get(client, &spec.name).await?,
+            false => service::change(client, &spec.name, |spec| spec.stopped = true).await?,
+        });
+        println!("{}", spec.name);
+    }
+    Ok(services)
+}
+
+async fn until_stopped(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
+    for service in services.iter().filter(|_| !wait.detach) {
+        if !service.spec.as_ref().is_some_and(|spec| spec.stopped) {
+            return Err(Failure::failed("the managers do not support stopped services")
+                .next("upgrade swarmd on all nodes"));
+        }
+        progress::wait(client, service, Goal::Stopped, wait).await?;
+    }
+    Ok(())
+}
+
+/// The named services and, transitively, each other service for which `follows(other, selected)` holds.
+async fn select(
+    client: &Client,
+    names: &[String],
+    follows: impl Fn(&v1::ServiceSpec, &v1::ServiceSpec) -> bool,
+) -> Result<Vec<v1::ServiceSpec>> {
+    let mut named = Vec::new();
+    for name in names {
+        named.push(service::get(client, name).await?.id);
+    }
+    let all = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let (selected, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| named.contains(&it.id));
+    let specs =
+        |services: Vec<v1::Service>| services.into_iter().filter_map(|it| it.spec).collect::<Vec<_>>();
+    let (mut selected, mut others) = (specs(selected), specs(others));
+    while let Some(at) = others.iter().position(|other| selected.iter().any(|it| follows(other, it))) {
+        selected.push(others.remove(at));
+    }
+    selected.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(selected)
+}
+
+fn is_sidecar_of(spec: &v1::ServiceSpec, primary: &v1::ServiceSpec) -> bool {
+    spec.task
+        .as_ref()
+        .and_then(|task| task.container.as_ref())
+        .is_some_and(|it| it.network_of == primary.name)
+}
+
+fn needs(spec: &v1::ServiceSpec, other: &v1::ServiceSpec) -> bool {
+    is_sidecar_of(spec, other) || spec.depends_on.iter().any(|it| it.service == other.name)
+}
+
+async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+    Ok(client.tasks().list(request).await?.into_inner().tasks)
+}
