@@ -118,6 +118,9 @@ pub struct UpArgs {
     pub services: Vec<String>,
     #[command(flatten)]
     pub deploy: DeployArgs,
+    /// Wait until the new tasks have passed their monitor period, as stack deploy does [default: until they have run for a moment]
+    #[arg(long)]
+    pub monitor: bool,
     /// Only show what would change, as stack plan does
     #[arg(long)]
     pub dry_run: bool,

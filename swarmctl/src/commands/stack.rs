@@ -23,15 +23,17 @@ use super::{each, logs, service};
 use crate::cli::{DownArgs, ProjectArgs, ServiceCommand, StackCommand, UpArgs};
 use crate::client::Client;
 use crate::failure::Result;
+use progress::Until;
 pub use project::config;
 
 pub async fn up(client: &Client, args: UpArgs) -> Result<ExitCode> {
-    let UpArgs { services, deploy, dry_run } = args;
+    let UpArgs { services, deploy, monitor, dry_run } = args;
     if dry_run {
         let format = crate::output::Format::Table;
         return deploy::plan(client, &deploy.wish, &services, &format).await;
     }
-    deploy::deploy(client, &deploy, &services).await.map(|()| ExitCode::SUCCESS)
+    let until = if monitor { Until::Monitored } else { Until::Settled };
+    deploy::deploy(client, &deploy, &services, until).await.map(|()| ExitCode::SUCCESS)
 }
 
 pub async fn down(client: &Client, args: DownArgs) -> Result<()> {
@@ -44,7 +46,7 @@ pub async fn run(client: &Client, command: StackCommand) -> Result<ExitCode> {
     match command {
         StackCommand::Deploy { name, mut deploy } => {
             deploy.wish.project.project_name = name.or(deploy.wish.project.project_name);
-            deploy::deploy(client, &deploy, &[]).await?;
+            deploy::deploy(client, &deploy, &[], Until::Monitored).await?;
         }
         StackCommand::Plan { name, mut wish, format } => {
             wish.project.project_name = name.or(wish.project.project_name);

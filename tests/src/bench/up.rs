@@ -1,5 +1,7 @@
 //! `swarmctl up` of an application with many services, of which nothing has changed.
 
+mod docker;
+
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
@@ -15,14 +17,21 @@ pub struct Options {
     services: u32,
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     rounds: u32,
+    /// Compare five services with `docker compose up --wait` instead, at the engine that `docker` reaches. DOCKER_COMPOSE
+    /// names another Compose program. The image bench/busybox:1 and the project swarm-bench-up are replaced
+    #[arg(long, conflicts_with = "services")]
+    docker: bool,
 }
 
 /// # Errors
-/// A task was touched.
+/// A task was touched, or a command of the comparison with Docker failed.
 ///
 /// # Panics
 /// The cluster or the application does not come up, or a host holds something afterwards.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
+    if options.docker {
+        return docker::run(options.rounds);
+    }
     let cluster = Cluster::start(3);
     let archive = busybox_image("app:1").write(cluster.directory());
     cluster.ctl_ok(&["image", "load", "-i", archive.to_str().context("a path in UTF-8")?]);

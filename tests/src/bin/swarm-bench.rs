@@ -59,7 +59,7 @@ enum Benchmark {
     Idle(idle::Options),
     /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
     Steady(fleet::steady::Options),
-    /// `up` of many services of which nothing has changed (root)
+    /// `up` of many services of which nothing has changed, or of five services against Docker Compose (root)
     Up(up::Options),
     /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
     Shop(shop::Options),

@@ -6,6 +6,8 @@ use std::process::Stdio;
 use swarm_test_support::{BoundedChild, run_bounded};
 use swarm_tests::e2e::{Cluster, Output, TaskRow, binary, busybox_image, demo_image, eventually, get};
 
+use crate::docker_commands::Project;
+
 /// The migration finds rows that lie beside this file, and the web server waits for it.
 const COMPOSE: &str = "
 name: shop
@@ -262,6 +264,55 @@ fn a_volume_that_a_node_has_already_is_not_filled() {
     assert!(up.stderr.contains("a node has data of volume shop.data already"), "{up:?}");
     assert_eq!(shop.shown("shop_db", "/data/rows"), "precious");
     cluster.finish();
+}
+
+/// A stack whose only service runs `script`.
+fn running(script: &str, keys: &str) -> String {
+    format!(
+        "{{name: shop, services: {{a: {{image: 'busybox:1', init: true, command: [sh, -c, '{script}'], {keys}}}}}}}"
+    )
+}
+
+const STATE: &str = "stack ls --format '{{.State}}'";
+const SCRIPT: &str = "inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Args}}' a";
+
+#[test]
+fn a_crash_after_up_has_returned_is_rolled_back_and_reported() {
+    let shop = Project::start(&running("sleep 1d", ""));
+    shop.ok("up --monitor");
+    assert_eq!(shop.ok(STATE), "done\n");
+    let good = shop.ok(SCRIPT);
+    shop.write("compose.yaml", &running("until [ -e /crash ]; do sleep 0.05; done; exit 3", ""));
+    let up = shop.run("up");
+    assert!(up.code == 0 && up.stderr.contains("still monitor"), "{up:?}");
+    // The container may end before the command does.
+    shop.run("exec a touch /crash");
+    shop.wait_for(STATE, "rolled back\n");
+    assert_eq!(shop.ok(SCRIPT), good);
+    eventually("status reports the rollback", || {
+        let words = shop.run("status").stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        if words.contains("Stack shop was rolled back: ") && words.contains("exit code 3") {
+            Ok(())
+        } else {
+            Err(words)
+        }
+    });
+    let next = shop.run("up -d");
+    assert!(next.stderr.contains("the previous deployment of shop was rolled back"), "{next:?}");
+    shop.0.finish();
+}
+
+#[test]
+fn an_explicit_monitor_period_is_waited_for() {
+    let shop = Project::start(&running("sleep 1d", ""));
+    shop.ok("stack deploy");
+    for (command, keys) in
+        [("up", "deploy: {update_config: {monitor: 5s}}"), ("up --monitor", ""), ("stack deploy", "")]
+    {
+        shop.write("compose.yaml", &running("sleep 1; exit 3", keys));
+        assert_eq!(shop.run(command).code, 4, "{command} {keys}");
+    }
+    shop.0.finish();
 }
 
 /// One line is changed, and taken back: only its service's tasks are replaced.

@@ -145,6 +145,9 @@ impl Leader {
     }
 
     fn progress_of(&self, service: &Service, stack: &Stack, store: &Store, now: Timestamp) -> Progress {
+        if service.spec.stopped {
+            return Progress::Done;
+        }
         // On the way back, what had failed before and does not get up counts, too.
         let returns = stack.status.state == StackState::RollingBack;
         let is_of_this = |update: &UpdateStatus| update.started_at >= stack.status.since;
@@ -182,21 +185,16 @@ impl Leader {
                 | UpdateState::RollbackCompleted => {}
             }
         }
-        if service.version < stack.version || service.spec.schedule.is_some() {
+        let is_unchanged = service.version < stack.version && service.updated_at < stack.status.since;
+        if is_unchanged || service.spec.schedule.is_some() {
             // It was left as it is, or waits for its time.
             return Progress::Done;
         }
-        self.progress_of_tasks(service, store, stack.status.since, now)
+        self.progress_of_tasks(service, store, stack, now)
     }
 
     /// Of a service that is new, or has new slots: no update watches these.
-    fn progress_of_tasks(
-        &self,
-        service: &Service,
-        store: &Store,
-        since: Timestamp,
-        now: Timestamp,
-    ) -> Progress {
+    fn progress_of_tasks(&self, service: &Service, store: &Store, stack: &Stack, now: Timestamp) -> Progress {
         // The last run of a job says nothing about this one.
         let counts = |task: &&Arc<Task>| {
             task.desired <= DesiredState::Running
@@ -215,10 +213,10 @@ impl Leader {
             && !adds_slots(service)
             && service.update.as_ref().is_some_and(|update| {
                 matches!(update.state, UpdateState::Completed | UpdateState::RollbackCompleted)
-                    && update.started_at >= since
+                    && update.started_at >= stack.status.since
             });
         // A new leader has to hear first what runs. One that waits for others has its time from when it begins.
-        let since = since.max(self.observed.since);
+        let since = stack.updated_at.max(self.observed.since);
         let is_overdue = |begun: Timestamp| now.since(begun.max(since)) >= DEADLINE;
         let has_all = newest.len() as u64 >= wanted;
         let (mut is_done, mut is_stuck) =
@@ -229,7 +227,8 @@ impl Leader {
                 && task.node.is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
         };
         // Neither does it wait for a replica that its update left without a node.
-        let is_unplaceable = |task: &Task| is_updated && task.node.is_none() && self.plan.is_stuck(service.id);
+        let is_unplaceable =
+            |task: &Task| is_updated && task.node.is_none() && self.plan.is_stuck(service.id);
         for (slot, task) in newest.into_iter().filter(|(_, task)| !is_away(task) && !is_unplaceable(task)) {
             match self.progress_of_slot(service, task, store, now) {
                 Progress::Done => {}

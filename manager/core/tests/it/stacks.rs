@@ -518,3 +518,64 @@ fn change_at_random(world: &mut World, spec: &mut StackSpec) {
         _ => spec.services.truncate(2),
     }
 }
+
+/// Every task is monitored for five seconds.
+fn slow_shop() -> StackSpec {
+    let mut spec = shop();
+    spec.services.iter_mut().for_each(|service| service.update.monitor = Duration::from_secs(5));
+    spec
+}
+
+#[test]
+fn a_deployment_does_not_prove_the_one_that_it_overtakes() {
+    for adds_service in [false, true] {
+        let mut world = World::with_agents(230, 1, 3);
+        let mut spec = slow_shop();
+        deployed(&mut world, &spec);
+        if adds_service {
+            spec.services.push(ServiceSpec {
+                update: spec.services[0].update.clone(),
+                ..specs::service("shop_new", 1)
+            });
+        }
+        let last = spec.services.last_mut().unwrap();
+        *last = (*specs::with_image(last, "bad")).clone();
+        last.task.restart.condition = RestartCondition::None;
+        deploy(&mut world, &spec);
+        world.run_for(Duration::from_secs(1));
+        spec.services[0].mode = ServiceMode::Replicated { replicas: 1 };
+        deploy(&mut world, &spec);
+        world.run_for(Duration::from_secs(1));
+        break_tasks(&mut world, "bad");
+        wait_for(&mut world, StackState::RolledBack);
+        assert_eq!(get(&mut world).stack.current().unwrap().back_to, Some(1));
+    }
+}
+
+#[test]
+fn a_stack_without_a_proven_revision_recovers_when_the_failed_change_is_withdrawn() {
+    let mut world = World::with_agents(231, 1, 3);
+    let good = slow_shop();
+    deploy(&mut world, &good);
+    world.wait_running("shop_web", 2);
+    let mut bad = good.clone();
+    bad.services[0] = (*specs::with_image(&good.services[0], "bad")).clone();
+    deploy(&mut world, &bad);
+    world.run_for(Duration::from_secs(1));
+    break_tasks(&mut world, "bad");
+    wait_for(&mut world, StackState::Failed);
+    deployed(&mut world, &good);
+}
+
+#[test]
+fn a_deployment_does_not_wait_for_a_replica_that_lost_its_node() {
+    let mut world = World::with_agents(232, 1, 3);
+    let mut web = specs::service("shop_web", 3);
+    web.task.placement.max_replicas_per_node = Some(1);
+    deployed(&mut world, &StackSpec { services: vec![web.clone()], ..shop() });
+    world.vanish(2);
+    world.run_for(Duration::from_secs(60));
+    deployed(&mut world, &StackSpec { services: vec![(*specs::with_image(&web, "2")).clone()], ..shop() });
+    let running = world.running("shop_web");
+    assert_eq!(running.iter().filter(|view| view.task.revision == 2).count(), 2);
+}

@@ -7,6 +7,7 @@ use swarm_compose::cluster;
 use swarm_proto::v1;
 
 use super::images::Purpose;
+use super::progress::{Rollout, Until};
 use super::seed_volumes::edits::{self, Edits};
 use super::seed_volumes::{self, Beginning};
 use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
@@ -27,6 +28,8 @@ struct Prepared {
     beginnings: Vec<Beginning>,
     edits: Vec<Edits>,
     notes: Vec<cluster::Note>,
+    /// Services whose file sets `update_config.monitor`.
+    monitored: Vec<String>,
 }
 
 pub async fn plan(
@@ -42,7 +45,7 @@ pub async fn plan(
         let _ = client.images().remove(v1::RemoveImageRequest { name, force: false }).await;
     }
     let prepared = prepared?;
-    let Prepared { request, current, changes, beginnings, edits, notes } = &prepared;
+    let Prepared { request, current, changes, beginnings, edits, notes, .. } = &prepared;
     let edits: Vec<String> = edits.iter().filter_map(Edits::summary).collect();
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let is_same = changes.is_empty() && beginnings.is_empty() && edits.is_empty();
@@ -63,13 +66,18 @@ pub async fn plan(
     Ok(if is_same { ExitCode::SUCCESS } else { PENDING.into() })
 }
 
-pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> Result<()> {
+pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], until: Until) -> Result<()> {
     let DeployArgs { wish, keep_failed, wait, _wait } = args;
     let began = Instant::now();
-    let Prepared { mut request, current, changes, beginnings, edits, notes } =
+    let Prepared { mut request, current, changes, beginnings, edits, notes, monitored } =
         prepare(client, wish, services, Purpose::Deployment, wait.quiet).await?;
     let spec = request.spec.clone().unwrap_or_default();
     let is_same = changes.is_empty() && beginnings.is_empty();
+    let overtakes = current.as_ref().is_some_and(|stack| stack.state() == v1::stack::State::Deploying);
+    let is_awaited =
+        |name: &String| overtakes || changes.iter().any(|it| it.kind == "service" && it.name == *name);
+    let until = if monitored.iter().any(is_awaited) { Until::Monitored } else { until };
+    current.iter().filter_map(earlier_failure).for_each(|warning| eprintln!("warning: {warning}"));
     if !wait.quiet && !is_same {
         eprintln!("{}", heading(&spec.name, current.as_ref()));
         let lines =
@@ -81,7 +89,7 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
         edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));
         edits.apply(client).await?;
     }
-    let stack = match current.filter(|_| is_same) {
+    let stack = match current.filter(|stack| is_same && stack.state() != v1::stack::State::Failed) {
         Some(stack) => stack,
         None => {
             (request.dry_run, request.keep_failed) = (false, *keep_failed);
@@ -89,7 +97,18 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String]) -> 
             answer.stack.unwrap_or_default()
         }
     };
-    progress::follow(client, stack, &changes, began, wait).await
+    progress::follow(client, stack, &Rollout { changes: &changes, overtakes, until }, began, wait).await
+}
+
+/// A deployment can fail after its `up` has returned.
+fn earlier_failure(stack: &v1::Stack) -> Option<String> {
+    use v1::stack::State;
+    let result = match stack.state() {
+        State::RollingBack | State::RolledBack => "was rolled back",
+        State::Failed => "failed",
+        State::Deploying | State::Done | State::Removing => return None,
+    };
+    Some(format!("the previous deployment of {} {result}: {}", stack.name, stack.message))
 }
 
 /// Deploys the networks, volumes, secrets and configs of `service` and, if asked, the services that it depends on.
@@ -102,7 +121,7 @@ pub async fn prerequisites(
     with_dependencies: bool,
     wait: &WaitArgs,
 ) -> Result<v1::ServiceSpec> {
-    let Prepared { mut request, beginnings, edits, .. } =
+    let Prepared { mut request, beginnings, edits, monitored, .. } =
         prepare(client, wish, &[service.to_owned()], Purpose::Deployment, wait.quiet).await?;
     let whole = request.spec.clone().unwrap_or_default();
     let spec = request.spec.get_or_insert_default();
@@ -135,7 +154,9 @@ pub async fn prerequisites(
     let stack = answer.stack.unwrap_or_default();
     // An earlier failure of the stack must not block the command that may repair it.
     if has_dependencies && !(answer.changes.is_empty() && stack.state() == v1::stack::State::Failed) {
-        progress::rolled_out(client, stack, &answer.changes, wait).await?;
+        let until = if monitored.is_empty() { Until::Settled } else { Until::Monitored };
+        let rollout = Rollout { changes: &answer.changes, overtakes: false, until };
+        progress::rolled_out(client, stack, &rollout, wait).await?;
     }
     Ok(own)
 }
@@ -204,8 +225,17 @@ async fn prepare(
         changes: answer.changes,
         beginnings,
         edits,
+        monitored: monitored(&project, &stack),
         notes: stack.notes,
     })
+}
+
+fn monitored(project: &swarm_compose::Project, stack: &cluster::Stack) -> Vec<String> {
+    let monitor = |name: &str| {
+        project.application.get("services")?.get(name)?.get("deploy")?.get("update_config")?.get("monitor")
+    };
+    let members = stack.services.iter().filter(|(name, _)| monitor(name).is_some());
+    members.map(|(_, member)| member.spec.name.clone()).collect()
 }
 
 /// Says of all that keeps something from where it comes.

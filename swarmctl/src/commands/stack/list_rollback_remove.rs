@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use swarm_proto::v1;
 
+use super::progress::{Rollout, Until};
 use super::{print_changes, progress};
 use crate::cli::{ListArgs, WaitArgs};
 use crate::client::Client;
@@ -71,7 +72,8 @@ pub async fn roll_back(
     if !wait.quiet {
         print_changes::brief(&stack.name, &answer.changes).iter().for_each(|line| eprintln!("{line}"));
     }
-    progress::follow(client, stack, &answer.changes, began, wait).await.map(|()| ExitCode::SUCCESS)
+    let rollout = Rollout { changes: &answer.changes, overtakes: false, until: Until::Monitored };
+    progress::follow(client, stack, &rollout, began, wait).await.map(|()| ExitCode::SUCCESS)
 }
 
 pub async fn remove(client: &Client, name: &str, volumes: bool, wait: &WaitArgs) -> Result<()> {

@@ -18,10 +18,27 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 /// Ports of programs that no browser opens.
 const NOT_HTTP: [u32; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
+/// How long a deployment is followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Until {
+    /// Until all tasks have run for a moment. The managers go on monitoring them. After any restart, as `Monitored`.
+    Settled,
+    /// Until the managers have the result.
+    Monitored,
+}
+
+/// A deployment to follow.
+pub struct Rollout<'a> {
+    pub changes: &'a [v1::Change],
+    /// The previous deployment had not finished, so its services count too.
+    pub overtakes: bool,
+    pub until: Until,
+}
+
 pub async fn follow(
     client: &Client,
     stack: v1::Stack,
-    changes: &[v1::Change],
+    rollout: &Rollout<'_>,
     began: Instant,
     wait: &WaitArgs,
 ) -> Result<()> {
@@ -30,7 +47,7 @@ pub async fn follow(
         eprintln!("{name} is being deployed   next: swarmctl stack ps {name}");
         return Ok(());
     }
-    let stack = rolled_out(client, stack, changes, wait).await?;
+    let stack = rolled_out(client, stack, rollout, wait).await?;
     check_health(client, &stack).await?;
     if wait.quiet {
         return Ok(());
@@ -38,7 +55,7 @@ pub async fn follow(
     show_addresses(client, &stack).await?;
     let (count, seconds) = (stack.services.len(), began.elapsed().as_secs_f64());
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
-    if changes.is_empty() {
+    if rollout.changes.is_empty() {
         eprintln!("{name} runs as its files say: {services}   {seconds:.1} s");
         return Ok(());
     }
@@ -48,6 +65,9 @@ pub async fn follow(
         format!("swarmctl stack rm {name}")
     };
     eprintln!("{name} runs: {services}   {seconds:.1} s   undo: {undo}");
+    if stack.state() == State::Deploying {
+        eprintln!("the managers still monitor the new tasks; swarmctl status reports a failure");
+    }
     Ok(())
 }
 
@@ -55,11 +75,15 @@ pub async fn follow(
 pub async fn rolled_out(
     client: &Client,
     stack: v1::Stack,
-    changes: &[v1::Change],
+    rollout: &Rollout<'_>,
     wait: &WaitArgs,
 ) -> Result<v1::Stack> {
     let is_at_rest = matches!(stack.state(), State::Done | State::RolledBack);
-    if is_at_rest && changes.is_empty() { Ok(stack) } else { settle(client, stack, changes, wait).await }
+    if is_at_rest && rollout.changes.is_empty() {
+        Ok(stack)
+    } else {
+        settle(client, stack, rollout, wait).await
+    }
 }
 
 /// Fails if a task is unhealthy and will not be replaced. The managers count such a task as running.
@@ -89,18 +113,13 @@ async fn check_health(client: &Client, stack: &v1::Stack) -> Result<()> {
     Ok(())
 }
 
-/// Until the managers say that it is done, or why it is not.
-async fn settle(
-    client: &Client,
-    mut stack: v1::Stack,
-    changes: &[v1::Change],
-    wait: &WaitArgs,
-) -> Result<v1::Stack> {
-    let name = stack.name.clone();
-    let is_changed =
-        |service: &&String| changes.iter().any(|change| change.kind == "service" && change.name == **service);
+/// The services whose tasks are waited for.
+async fn awaited(client: &Client, stack: &v1::Stack, rollout: &Rollout<'_>) -> Result<Vec<v1::Service>> {
+    let is_changed = |service: &&String| {
+        rollout.changes.iter().any(|change| change.kind == "service" && change.name == **service)
+    };
     let mut shown: Vec<&String> = stack.services.iter().filter(is_changed).collect();
-    if shown.is_empty() {
+    if shown.is_empty() || rollout.overtakes {
         // An earlier deployment is still under way.
         shown = stack.services.iter().collect();
     }
@@ -114,11 +133,23 @@ async fn settle(
     }
     // A job that has its time is not waited for.
     services.retain(|service| service.spec.as_ref().is_some_and(|spec| spec.schedule.is_none()));
+    Ok(services)
+}
+
+/// Until the tasks have settled if that is enough, or the managers say that it is done, or why it is not.
+async fn settle(
+    client: &Client,
+    mut stack: v1::Stack,
+    rollout: &Rollout<'_>,
+    wait: &WaitArgs,
+) -> Result<v1::Stack> {
+    let name = stack.name.clone();
+    let services = awaited(client, &stack, rollout).await?;
     let subject = Subject { name: name.clone(), hint: format!("swarmctl stack ps {name}") };
     let mut watching = Watching::begin(client, services, Goal::Updated, subject, wait).await?;
     let mut asked = Instant::now();
     let (begun, mut last_words) = (stack.meta.unwrap_or_default().updated_at, None);
-    let own = stack.clone();
+    let (own, mut has_settled) = (stack.clone(), false);
     loop {
         check_not_superseded(&own, &stack)?;
         // On the way back the service may go, and what it said with it.
@@ -129,6 +160,8 @@ async fn settle(
         }
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {
+            State::Deploying if has_settled => break,
+            State::Done => break,
             State::Deploying | State::RollingBack => {
                 if let Some(reason) = watching.unhealthy() {
                     let what =
@@ -137,10 +170,6 @@ async fn settle(
                         .why(reason)
                         .next(format!("swarmctl stack logs {name}")));
                 }
-            }
-            State::Done => {
-                watching.finish();
-                return Ok(stack);
             }
             State::Failed => {
                 let failure = Failure::failed(format!("{name} does not get there")).why(why());
@@ -157,12 +186,19 @@ async fn settle(
             }
             State::Removing => return Err(Failure::failed(format!("somebody has removed {name} meanwhile"))),
         }
-        while asked.elapsed() < ASK_EVERY {
+        has_settled = false;
+        while !has_settled && asked.elapsed() < ASK_EVERY {
             watching.next().await?;
+            has_settled = rollout.until == Until::Settled
+                && stack.state() == State::Deploying
+                && watching.has_settled()
+                && !watching.has_rolled_back(begun);
         }
         asked = Instant::now();
         stack = get(client, &name).await?;
     }
+    watching.finish();
+    Ok(stack)
 }
 
 /// Fails if the state of `current` describes another deployment than `own` and its automatic rollback.

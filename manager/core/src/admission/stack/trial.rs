@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use swarm_model::{
     FileKey, NetworkSpec, PortSpec, Service, ServiceSpec, Stack, StackRevision, StackState, StackStatus,
-    VolumeSpec,
+    UpdateState, VolumeSpec,
 };
 
 use super::service_diff;
@@ -100,7 +100,9 @@ impl<'a, 'b> Trial<'a, 'b> {
         let current = self.store.stack(&self.stack);
         let base = current.map_or(0, |stack| stack.version);
         let is_there = current.is_some_and(|stack| stack.status.state != StackState::Removing);
-        let is_done = is_there && self.changes.is_empty() && self.is_empty() && revision.is_some();
+        let is_repaired = current.is_some_and(|stack| self.has_undone_failure(stack));
+        let is_done =
+            is_there && !is_repaired && self.changes.is_empty() && self.is_empty() && revision.is_some();
         if dry_run || is_done && failure.is_none() {
             return Ok(Decision::AlreadyDone(self.into_subject()));
         }
@@ -110,7 +112,11 @@ impl<'a, 'b> Trial<'a, 'b> {
             (Some(_), None) => StackState::Deploying,
         };
         let message = failure.unwrap_or_default();
-        let status = StackStatus { state, since: self.admission.now, keep_failed, message };
+        // A deployment that overtakes another one also answers for the services that the other one changed.
+        let overtaken =
+            current.filter(|it| it.status.state == StackState::Deploying && state == StackState::Deploying);
+        let since = overtaken.map_or(self.admission.now, |stack| stack.status.since);
+        let status = StackStatus { state, since, keep_failed, message };
         let (stack, parts, claims) = (self.stack.clone(), self.parts, self.claims);
         let deployment = StackDeployment { stack, base, revision: revision.map(Arc::new), status, parts };
         let size = rmp_serde::to_vec_named(&deployment).map_or(u64::MAX, |bytes| bytes.len() as u64);
@@ -124,6 +130,18 @@ impl<'a, 'b> Trial<'a, 'b> {
             claims,
             subject: Subject::Deployment { stack: self.stack, changes, warnings },
         }))
+    }
+
+    /// Whether the stack failed and a service rolled back by itself. Deploying what runs now then needs a revision of its
+    /// own, or the stack would stay failed.
+    fn has_undone_failure(&self, stack: &Stack) -> bool {
+        let services = self.store.services().filter(|service| self.is_ours(&service.spec.labels));
+        let mut updates = services.filter_map(|service| service.update.as_ref());
+        stack.status.state == StackState::Failed
+            && updates.any(|update| {
+                matches!(update.state, UpdateState::RollbackStarted | UpdateState::RollbackCompleted)
+                    && update.started_at >= stack.status.since
+            })
     }
 
     /// Whether there is something to do for it.
