@@ -23,7 +23,7 @@ use swarm_proto::v1::from_task::Message as Said;
 use swarm_proto::v1::task_streams_client::TaskStreamsClient;
 use swarm_proto::v1::to_task::Message as Heard;
 use swarm_runtime::{
-    Container, ContainerError, CopySpec, ExecSpec, Session, SessionError, Streams, WindowSize,
+    Container, ContainerError, CopySpec, ExecSpec, Session, SessionError, Signal, Streams, WindowSize,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -141,7 +141,11 @@ impl Node {
             }
             Some(What::Stats(wanted)) => stats::stats(self, task, &wanted.task_ids, ends).await,
             Some(What::Top(_)) => stats::top(self, task, ends).await,
-            Some(What::Kill(_)) => self.kill(task, ends).await,
+            Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
+            Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
+                Ok(signal) => self.signal(task, signal, ends).await,
+                Err(error) => refuse(ends, not_tried(error.to_string())).await,
+            },
             Some(
                 What::ExportVolume(_)
                 | What::ImportVolume(_)
@@ -204,13 +208,14 @@ impl Node {
         }
     }
 
-    /// At once, whatever time it has to end. What that means for its service is for the managers.
-    async fn kill(&self, task: TaskId, (inbound, outbound): Ends) -> Result<(), Status> {
-        let killed = self.find(task).await.and_then(|(_, container)| match container.kill() {
+    /// Sends `signal` to the task's PID 1. If the task ends, its restart policy applies.
+    async fn signal(&self, task: TaskId, signal: Signal, (inbound, outbound): Ends) -> Result<(), Status> {
+        let send = |it: &Container| if signal == Signal::KILL { it.kill() } else { it.signal(signal) };
+        let sent = self.find(task).await.and_then(|(_, container)| match send(&container) {
             Ok(()) | Err(ContainerError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(not_tried(chain(&error))),
         });
-        if let Err(refusal) = killed {
+        if let Err(refusal) = sent {
             return refuse((inbound, outbound), refusal).await;
         }
         say(&outbound, Said::Ended(wire::TaskCommandEnded { exit_code: 0 })).await;

@@ -104,6 +104,7 @@ impl TaskStreams {
                 What::Exec(_)
                 | What::Attach(_)
                 | What::Kill(_)
+                | What::Signal(_)
                 | What::CopyOut(_)
                 | What::CopyIn(_)
                 | What::ExportVolume(_)

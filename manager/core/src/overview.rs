@@ -164,7 +164,7 @@ impl Overview {
             services,
             nodes,
         };
-        overview.detail = headline::detail(&overview);
+        overview.detail = headline::detail(&overview) + headline::rollbacks(view.store, now).as_str();
         overview
     }
 

@@ -56,6 +56,7 @@ pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<Vo
         | What::ExamineNetworks(_)
         | What::FetchLayers(_)
         | What::Kill(_)
+        | What::Signal(_)
         | What::Build(_) => return Ok(None),
     };
     Ok(Some(VolumeCall {

@@ -46,7 +46,7 @@ impl TaskStreams for TaskStreamCalls {
     type AnswerStream = Answers<v1::ToTask>;
 
     async fn exec(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::ExecStream> {
-        self.visit(request, |what| matches!(what, What::Exec(_) | What::Kill(_))).await
+        self.visit(request, |what| matches!(what, What::Exec(_) | What::Kill(_) | What::Signal(_))).await
     }
 
     async fn attach(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::AttachStream> {
@@ -265,6 +265,7 @@ fn noted(what: What) -> Option<(&'static str, String)> {
         What::Exec(exec) => Some(("exec", exec.args.first().cloned().unwrap_or_default())),
         What::Attach(_) => Some(("attach", String::new())),
         What::Kill(_) => Some(("kill", String::new())),
+        What::Signal(wanted) => Some(("signal", wanted.signal)),
         What::CopyOut(copy) => Some(("copy", format!("from {}", copy.path))),
         What::CopyIn(copy) => Some(("copy", format!("to {}", copy.path))),
         What::Stats(_)

@@ -108,6 +108,7 @@ impl Overview {
             (_, Some(Glance { summary, under_way: Some(way), .. })) => {
                 format!("{}, {} of {} run", way.what, summary.running, summary.desired)
             }
+            (_, Some(Glance { summary, .. })) if summary.is_stopped => "stopped".to_owned(),
             (_, Some(Glance { summary, .. })) if !summary.job.is_empty() => summary.job.clone(),
             (_, Some(Glance { summary, .. })) => format!("{} of {} run", summary.running, summary.desired),
             (_, None) => "new".to_owned(),

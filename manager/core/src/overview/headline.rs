@@ -1,12 +1,18 @@
 //! The first line, which is the answer, and the one below it.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use swarm_model::{Availability, NodeState, ObjectKind};
+use swarm_model::{Availability, NodeState, ObjectKind, StackState, StackStatus, Timestamp};
 
 use super::view::{ClusterOverview, Problem, ServiceGlance};
 use crate::observed::raft_membership::ManagerStatus;
+use crate::store::Store;
 use crate::views::wording::{count, sentence};
+
+/// Stopped services, and stacks that were rolled back, that are listed by name.
+const MAX_NAMED: usize = 5;
+const ROLLBACK_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) fn verdict(problems: &[Problem]) -> String {
     let warned = problems.iter().all(|problem| problem.is_warning);
@@ -37,7 +43,7 @@ pub(super) fn verdict(problems: &[Problem]) -> String {
 
 /// What is well.
 pub(super) fn detail(overview: &ClusterOverview) -> String {
-    let services = services(overview);
+    let services = format!("{}{}", services(overview), stopped(overview));
     let nodes = &overview.nodes;
     let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count();
     let managers = nodes.iter().filter_map(|node| node.view.manager);
@@ -74,7 +80,7 @@ fn services(overview: &ClusterOverview) -> String {
     let well: BTreeSet<&str> = overview.services.iter().filter(is_well).map(|it| &*it.summary.id).collect();
     let moving = overview.under_way.iter().filter(|it| it.subject.kind == ObjectKind::Service);
     let moving = moving.filter(|it| well.contains(&*it.subject.id)).count();
-    let well = total - bad - moving;
+    let well = overview.services.iter().filter(|it| is_well(it) && !it.summary.is_stopped).count() - moving;
     let changing = match moving {
         0 => String::new(),
         1 => ", one is on its way".to_owned(),
@@ -85,9 +91,31 @@ fn services(overview: &ClusterOverview) -> String {
         (_, _, 0) if moving > 0 => format!("{} on the way.", sentence(&count(moving, "service"))),
         (_, _, 0) => String::new(),
         (_, 0, 1) => format!("One service runs as asked{changing}."),
-        (_, 0, well) if moving == 0 => format!("All {well} services run as asked."),
+        (_, 0, well) if well == total => format!("All {well} services run as asked."),
         (_, 0, well) => format!("{well} services run as asked{changing}."),
         (_, _, 1) => format!("One other service runs as asked{changing}."),
         (_, _, well) => format!("The other {well} services run as asked{changing}."),
     }
+}
+
+/// E.g. ` Stopped: db, web.`
+fn stopped(overview: &ClusterOverview) -> String {
+    let stopped = overview.services.iter().filter(|service| service.summary.is_stopped);
+    let names: Vec<&str> = stopped.map(|service| service.summary.name.as_str()).collect();
+    match names.len() {
+        0 => String::new(),
+        1..=MAX_NAMED => format!(" Stopped: {}.", names.join(", ")),
+        more => format!(" {more} services are stopped."),
+    }
+}
+
+/// Recent automatic rollbacks, which may have come after `up` returned. They are no problem: the previous revision runs.
+pub(super) fn rollbacks(store: &Store, now: Timestamp) -> String {
+    let is_recent = |status: &StackStatus| {
+        status.state == StackState::RolledBack && now.since(status.since) < ROLLBACK_SHOWN
+    };
+    let stacks = store.stacks().filter(|stack| is_recent(&stack.status)).take(MAX_NAMED);
+    let notes =
+        stacks.map(|stack| format!(" Stack {} was rolled back: {}.", stack.name, stack.status.message));
+    notes.collect()
 }

@@ -63,9 +63,10 @@ struct Counts {
 
 impl Glance {
     pub fn of(view: &LeaderView<'_>, service: &Arc<Service>, now: Timestamp) -> Self {
+        let is_stopped = service.spec.stopped;
         let mut judge = Judge::new(view, service, now);
         let mut counts = Counts {
-            wanted: view.plan.slots_wanted(service, view.store, view.observed),
+            wanted: if is_stopped { 0 } else { view.plan.slots_wanted(service, view.store, view.observed) },
             ..Counts::default()
         };
         let (mut troubles, mut places) = (Vec::new(), BTreeMap::new());
@@ -76,7 +77,7 @@ impl Glance {
             of_slot.push(first);
             of_slot.extend(std::iter::from_fn(|| tasks.next_if(|next| next.slot == first.slot)));
             let is_surplus = service.spec.mode.slots().is_some_and(|slots| first.slot > slots);
-            let verdict = if is_surplus { None } else { judge.slot(&of_slot) };
+            let verdict = if is_surplus || is_stopped { None } else { judge.slot(&of_slot) };
             note_places(&mut places, &of_slot, verdict.as_ref());
             if let Some((state, found)) = verdict {
                 counts.note(first.slot, state);
@@ -87,7 +88,7 @@ impl Glance {
         if missing > 0 && !service.spec.mode.is_job() {
             troubles.extend(not_created(view, service, missing, &mut judge.due, now));
         }
-        troubles.extend(paused(service));
+        troubles.extend(paused(service).filter(|_| !is_stopped));
         troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.count));
         // Causes and remedies change with what nodes say, too, as which volumes they have.
         let again = (!troubles.is_empty()).then(|| now + super::LOOK);
@@ -199,7 +200,9 @@ fn paused(service: &Service) -> Option<Trouble> {
 fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> ServiceSummary {
     let spec = &service.spec;
     let mut slots = std::mem::take(&mut counts.slots);
-    if let Some(wanted) = spec.mode.slots().filter(|slots| *slots as usize <= ServiceSummary::MAX_SLOTS) {
+    if let Some(wanted) =
+        spec.mode.slots().filter(|slots| !spec.stopped && *slots as usize <= ServiceSummary::MAX_SLOTS)
+    {
         let missing = (1..=wanted).filter(|slot| !slots.iter().any(|(known, _)| known == slot));
         let missing: Vec<u32> = missing.collect();
         slots.extend(missing.into_iter().map(|slot| (slot, SlotState::Waits)));
@@ -218,7 +221,8 @@ fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> Ser
         slots,
         needs: spec.depends_on.keys().cloned().collect(),
         answers_on: answers_on(&service.ports),
-        job: if spec.mode.is_job() { job(view, service, counts) } else { String::new() },
+        is_stopped: spec.stopped,
+        job: if spec.mode.is_job() && !spec.stopped { job(view, service, counts) } else { String::new() },
     }
 }
 
@@ -251,7 +255,7 @@ fn under_way(
     counts: &Counts,
     troubles: &[Trouble],
 ) -> Option<UnderWay> {
-    if service.spec.mode.is_job() {
+    if service.spec.mode.is_job() || service.spec.stopped {
         return None;
     }
     let name = &service.spec.name;

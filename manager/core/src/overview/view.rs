@@ -117,6 +117,7 @@ pub struct ServiceSummary {
     pub answers_on: String,
     /// What it does next; empty: it is no job.
     pub job: String,
+    pub is_stopped: bool,
 }
 
 impl ServiceSummary {

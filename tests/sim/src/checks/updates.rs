@@ -38,7 +38,9 @@ pub fn check(step: &Step<'_>, seen: &Seen, memory: &mut Memory) -> Vec<String> {
         if !served(step, seen, memory, task, service) {
             continue;
         }
-        if task.revision != service.revision && always_starts_first(service) {
+        // Start-first falls back to stop-first when the successor needs the old task's room.
+        let lacks_room = step.after.slot(service.id, task.slot).any(|it| it.is_live() && it.node.is_none());
+        if task.revision != service.revision && always_starts_first(service) && !lacks_room {
             violations.push(format!("start-first took {}.{} out of service", service.spec.name, task.slot));
         }
         memory.down.insert((service.id, task.slot), (service.revision, step.now));
