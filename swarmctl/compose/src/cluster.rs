@@ -117,6 +117,11 @@ pub struct Permissions {
 
 /// The project directory and the cluster's volumes, as far as the translation depends on them.
 pub trait Surroundings {
+    /// A file that is not UTF-8, as a file to upload, if it is text in another encoding.
+    fn encoded_text(&self, _path: &str) -> Option<Local> {
+        None
+    }
+
     /// Classifies a path that is relative in the files. `is_written`: a service may write there.
     fn look(&self, path: &str, is_written: bool) -> Local;
 

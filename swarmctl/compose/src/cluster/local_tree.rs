@@ -43,7 +43,8 @@ impl LocalTree {
         for (source, Use { path, is_written, is_global }) in uses(project) {
             let exists = around.volume(&name(&project.name, &path)).is_some();
             let local = match around.look(&source, is_written) {
-                // A directory that is already a volume stays one.
+                // A file or directory that is already in a volume stays there.
+                data @ Local::DataFile { .. } if !exists => around.encoded_text(&source).unwrap_or(data),
                 data @ Local::Data { .. } if !exists => around.tracked(&source).unwrap_or(data),
                 local => local,
             };

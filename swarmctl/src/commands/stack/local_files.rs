@@ -40,6 +40,10 @@ impl Surroundings for ThisMachine<'_> {
         tracked(path).ok()
     }
 
+    fn encoded_text(&self, path: &str) -> Option<Local> {
+        encoded_text(path)
+    }
+
     fn can_sync(&self, path: &str) -> bool {
         can_sync(path)
     }
@@ -207,6 +211,16 @@ fn is_text(path: &str) -> bool {
     File::open(path).is_ok_and(|mut file| file.read_to_string(&mut text).is_ok()) && !text.contains('\0')
 }
 
+/// Recognizes UTF-16 and UTF-32 by their byte order marks, and 8-bit encodings by the absence of control characters.
+fn encoded_text(path: &str) -> Option<Local> {
+    let found = fs::metadata(path).ok().filter(|found| why_data(path, found, false).is_none())?;
+    let bytes = fs::read(path).ok().filter(|bytes| !bytes.is_empty())?;
+    let has_mark =
+        [&b"\xff\xfe"[..], b"\xfe\xff", b"\0\0\xfe\xff"].iter().any(|mark| bytes.starts_with(mark));
+    let is_printable = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace();
+    (has_mark || bytes.iter().all(is_printable)).then(|| Local::File(permissions(&found)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,6 +262,19 @@ mod tests {
             assert_eq!(why_data_unasked(&path(data)).is_none(), data == "uploads");
         }
         assert!(tracked(&path(".")).is_err() && tracked(&path("html/index")).is_err());
+    }
+
+    #[test]
+    fn text_in_other_encodings_is_uploaded() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let path = file.path().display().to_string();
+        let cases: [(&[u8], bool); 4] =
+            [(b"# caf\xe9\r\n", true), (b"\xff\xfea\0", true), (b"SQLite format 3\0", false), (b"", false)];
+        for (content, is_text) in cases {
+            fs::write(&path, content).expect("written");
+            assert!(matches!(look(&path, true), Local::DataFile { .. }));
+            assert_eq!(matches!(encoded_text(&path), Some(Local::File(_))), is_text, "{content:?}");
+        }
     }
 
     #[test]
