@@ -17,6 +17,7 @@ mod docker_login;
 mod failure;
 mod flags;
 mod interrupt;
+mod older_managers;
 mod output;
 mod parse;
 mod progress;

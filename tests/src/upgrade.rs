@@ -77,6 +77,9 @@ fn upgrade(
     let from = &*options.from;
     deploy(cluster, &["--mount", "type=volume,source=data,target=/data"])?;
     let contents = Contents::create(cluster, &from.join("swarmctl"), options.from_format)?;
+    if options.from_format < 13 {
+        check_new_client(cluster)?;
+    }
     let clients = Clients::start(cluster)?;
     let mut upgraded = BTreeSet::new();
     for step in THERE_AND_BACK.into_iter().chain(MOST) {
@@ -188,6 +191,17 @@ fn check_refused(cluster: &Cluster) -> anyhow::Result<()> {
         let output = cluster.ctl_at(number, &LIMITED);
         let refused = output.code != 0 && output.stderr.contains("--limit-disk needs a version of swarmd");
         ensure!(refused, "a disk limit at node {number}, while node {} knows none: {output:?}", LAST.0);
+    }
+    Ok(())
+}
+
+/// Older managers would ignore these options, and open the port at all addresses.
+fn check_new_client(cluster: &Cluster) -> anyhow::Result<()> {
+    let loopback = ["service", "create", "--name=local", "--publish=127.0.0.1:9000:80", "--detach", "demo:1"];
+    for command in [&loopback[..], &["stop", SERVICE]] {
+        let output = cluster.ctl(command);
+        let is_rejected = output.code == 1 && output.stderr.contains("that the managers do not support");
+        ensure!(is_rejected, "{command:?} with older managers: {output:?}");
     }
     Ok(())
 }

@@ -19,6 +19,7 @@ pub fn cluster(view: &ClusterView) -> v1::Cluster {
     let cluster = &view.cluster;
     v1::Cluster {
         id: cluster.id.to_string(),
+        state_format: Some(cluster.format),
         meta: Some(v1::Meta {
             version: cluster.version,
             created_at: cluster.created_at.as_micros(),

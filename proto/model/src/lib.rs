@@ -13,6 +13,7 @@ mod device;
 mod encryption;
 mod event;
 mod file;
+mod format_13;
 mod generic_resources;
 mod health;
 mod host_access;

@@ -16,6 +16,7 @@ use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
+use crate::older_managers;
 use crate::output::{ANY, Row, filter, print, short};
 use crate::progress::{self, Goal};
 
@@ -61,6 +62,7 @@ pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
 
 /// Creates a service; warnings go to stderr.
 pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Service> {
+    older_managers::check_service(client, &spec).await?;
     // With an id of ours, asking again never makes a second one.
     let request_id = Id::from_u128(rand::random()).to_string();
     let request = v1::CreateServiceRequest { spec: Some(spec), request_id };
@@ -156,6 +158,7 @@ async fn change_as(
         let service = get(client, name).await?;
         let mut spec = service.spec.clone().unwrap_or_default();
         edit(&mut spec);
+        older_managers::check_service(client, &spec).await?;
         let version = service.meta.map_or(0, |meta| meta.version);
         let request = v1::UpdateServiceRequest {
             service_id: service.id,

@@ -78,8 +78,7 @@ impl Contents {
     /// Checks the data in the running containers and in new ones. Returns what was checked.
     pub fn check(self, cluster: &Cluster) -> anyhow::Result<Vec<&'static str>> {
         if self.has_stack {
-            let plan = cluster.ctl(&["stack", "plan", "-c", &path(cluster, "compose.yaml"), "shop"]);
-            ensure!(plan.code == 0, "the stack differs from its Compose file: {plan:?}");
+            check_plan(cluster)?;
         }
         for (service, id) in &self.services {
             // Shims from before secrets do not support exec.
@@ -95,6 +94,7 @@ impl Contents {
             self.check_backup(cluster)?;
         }
         if self.has_stack {
+            self.check_redeployed(cluster)?;
             cluster.ctl_ok(&["stack", "rm", "shop"]);
         }
         let parts = [
@@ -118,6 +118,14 @@ impl Contents {
         Ok(())
     }
 
+    /// The first deployment with this version applies the new defaults and keeps the data.
+    fn check_redeployed(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let file = path(cluster, "compose.yaml");
+        cluster.ctl_ok(&["stack", "deploy", "-c", &file, "shop"]);
+        cluster.ctl_ok(&["stack", "plan", "-c", &file, "shop"]);
+        self.check_inside(cluster, "shop_db", &self.services[1].1)
+    }
+
     fn check_backup(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let (node, backups) = (format!("node-{NODE}"), path(cluster, "backups"));
         cluster
@@ -128,6 +136,29 @@ impl Contents {
         ensure!(found == (self.services[0].1.clone(), 1000, 1001), "the restored volume holds {found:?}");
         Ok(())
     }
+}
+
+/// The stack differs from its Compose file only in the defaults that format 13 added.
+fn check_plan(cluster: &Cluster) -> anyhow::Result<()> {
+    const DEFAULTS: [&str; 7] = [
+        "keep-unhealthy",
+        "primary-network",
+        "restart-backoff-reset",
+        "restart-delay",
+        "restart-in-place",
+        "rollback-order",
+        "update-order",
+    ];
+    let plan =
+        cluster.ctl(&["stack", "plan", "-c", &path(cluster, "compose.yaml"), "--format", "json", "shop"]);
+    ensure!(plan.code == 0 || plan.code == 2, "stack plan failed: {plan:?}");
+    for line in plan.stdout.lines() {
+        let change: serde_json::Value = serde_json::from_str(line)?;
+        let fields = change["Fields"].as_array().map_or(&[][..], Vec::as_slice);
+        let are_defaults = fields.iter().all(|field| DEFAULTS.iter().any(|name| field["Field"] == *name));
+        ensure!(change["Act"] == "update" && are_defaults, "the stack differs from its Compose file: {line}");
+    }
+    Ok(())
 }
 
 fn path(cluster: &Cluster, name: &str) -> String {

@@ -7,12 +7,11 @@ mod service_diff;
 mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use swarm_model::{
-    DesiredState, FileTarget, MountKind, NetworkSpec, RestartCondition, Service, ServiceSpec, SpecError,
-    Stack, StackRevision, StackState, Task, TaskState, VolumeSpec, service_name,
+    DesiredState, NetworkSpec, RestartCondition, Service, ServiceSpec, SpecError, Stack, StackRevision,
+    StackState, Task, TaskState, VolumeSpec, service_name,
 };
 
 use super::file::CreateFile;
@@ -71,10 +70,11 @@ impl Command for DeployStack {
             return Err(ApiError::TooLarge { what: "the number of stacks", size: limit + 1, limit });
         }
         let StackSpec { name, mut services, networks, volumes, files } = spec;
-        if admission.store.cluster().is_some_and(|cluster| cluster.format < CONTAINER_DEFAULTS_FORMAT) {
-            services.iter_mut().for_each(drop_container_defaults);
-        }
+        let has_older_nodes = admission.store.format() < CONTAINER_DEFAULTS_FORMAT;
         let mut trial = Trial::new(admission, name);
+        if has_older_nodes {
+            trial.warnings.extend(services.iter_mut().filter_map(ServiceSpec::drop_container_defaults));
+        }
         trial.remove_services(&services, |name| keep_removed || keep.iter().any(|kept| kept == name))?;
         let networks = trial.networks(networks)?;
         let volumes = trial.volumes(volumes)?;
@@ -83,31 +83,6 @@ impl Command for DeployStack {
         let services = trial.services(services, &files)?;
         let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
         trial.end(Ending { dry_run, keep_failed, ..Ending::of(revision) })
-    }
-}
-
-/// While older nodes remain, a stack is deployed as the older version would deploy it instead of being refused.
-fn drop_container_defaults(spec: &mut ServiceSpec) {
-    let container = &mut spec.task.container;
-    container.keep_unhealthy = false;
-    container.primary_network = None;
-    // Older nodes always have the strict privilege profile.
-    container.no_new_privileges = false;
-    for mount in &mut container.mounts {
-        if let MountKind::Bind { create, .. } = &mut mount.kind {
-            *create = false;
-        }
-    }
-    for file in &mut container.files {
-        if let FileTarget::Path { writable, .. } = &mut file.target {
-            *writable = false;
-        }
-    }
-    spec.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));
-    spec.task.placement.group = None;
-    spec.task.restart.in_place = false;
-    if spec.task.restart.backoff_reset.take().is_some() {
-        spec.task.restart.delay = swarm_model::RestartPolicy::default().delay;
     }
 }
 

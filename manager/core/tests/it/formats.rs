@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_manager_core::api::{
-    AnyAnswer, CreateFile, CreateService, DeployStack, EnrolOperator, InviteOperator, ListVolumes, OwnState,
-    PutImage, RemoveService, Request, StackSpec, UpdateNode, UpdateService,
+    AnyAnswer, CreateFile, CreateService, DeployStack, EnrolOperator, GetService, InviteOperator,
+    ListVolumes, OwnState, PutImage, RemoveService, Request, StackSpec, UpdateNode, UpdateService,
 };
 use swarm_manager_core::interface::{CheckpointState, LogEntry, ObjectKey, Recovered, StoredObject};
 use swarm_model::{
@@ -253,4 +253,45 @@ fn nothing_new_is_written_before_every_node_knows_it() {
         volumes.map(|it| (it.volume.name.clone(), it.volume.scope, it.volume.owner.node)).collect();
     let expect = [("data", VolumeScope::PerNode, None), ("db", VolumeScope::Single, home)];
     assert_eq!(volumes, expect.map(|(name, scope, owner)| (name.to_owned(), scope, owner)));
+}
+
+#[test]
+fn compose_defaults_are_dropped_until_all_nodes_are_upgraded() {
+    let mut world = old_cluster(77);
+    for host in 0..2 {
+        world.agents[host].state_format = 12;
+        world.restart_agent(host);
+    }
+    world.run_until("the cluster has format 12", |world| format(world) == 12);
+    let mut spec = specs::service("shop_web", 1);
+    spec.task.container.keep_unhealthy = true;
+    spec.task.restart.in_place = true;
+    spec.task.restart.delay = Duration::from_millis(100);
+    spec.task.restart.backoff_reset = Some(Duration::from_secs(10));
+    spec.ports.push(specs::port(Some(8080), PortMode::Ingress));
+    spec.ports[0].host_ips = vec![[127, 0, 0, 1].into()];
+    let deploy = |world: &mut World| {
+        let spec = StackSpec {
+            name: "shop".to_owned(),
+            services: vec![spec.clone()],
+            networks: Vec::new(),
+            volumes: Vec::new(),
+            files: Vec::new(),
+        };
+        let (keep, version) = (Vec::new(), None);
+        let deploy =
+            DeployStack { spec, version, dry_run: false, keep_removed: false, keep, keep_failed: false };
+        let warnings = world.command(deploy).expect("the stack is deployed").warnings;
+        (world.query(GetService("shop_web".to_owned())).expect("it exists").service.spec.clone(), warnings)
+    };
+
+    let (stored, warnings) = deploy(&mut world);
+    assert_eq!(warnings, ["service shop_web: loopback ports are not published until all nodes are upgraded"]);
+    assert!(stored.ports.is_empty() && !stored.needs_format_13());
+    assert_eq!(stored.task.restart, swarm_model::RestartPolicy::default());
+
+    upgrade(&mut world, 0);
+    upgrade(&mut world, 1);
+    let (stored, warnings) = deploy(&mut world);
+    assert_eq!((&stored.task, &stored.ports, warnings.len()), (&spec.task, &spec.ports, 0));
 }

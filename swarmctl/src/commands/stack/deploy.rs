@@ -14,6 +14,7 @@ use super::{deploy_request, images, local_files, name_clash, print_changes, prog
 use crate::cli::{DeployArgs, Pull, WaitArgs, WishArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
+use crate::older_managers;
 use crate::output::Format;
 
 /// Of `stack plan`, where something would change.
@@ -192,6 +193,7 @@ async fn prepare(
     seed_volumes::check_content_stays(client, &stack, &volumes).await?;
     deploy_request::scale(&mut stack, &wish.scale)?;
     stack.apply_container_defaults();
+    older_managers::adapt_stack(client, &mut stack).await?;
     if !wish.images.no_build {
         images::build(client, &mut stack, purpose, quiet).await?;
     }

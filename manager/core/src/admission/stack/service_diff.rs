@@ -406,7 +406,9 @@ mod tests {
             |it| it.update.order = Some(swarm_model::UpdateOrder::StopFirst),
             &["update-order:  > stop-first"],
         );
-        check(|it| it.task.container.oom_score_adj = 5, &["other settings:  > changed"]);
+        check(|it| it.task.container.oom_score_adj = 5, &["oom-score-adj:  > 5"]);
+        let label = |it: &mut ServiceSpec| drop(it.labels.insert(Stack::LABEL.to_owned(), "shop".to_owned()));
+        check(label, &["other settings:  > changed"]);
     }
 
     #[test]

@@ -1,0 +1,47 @@
+//! Service options that nodes and managers before state format 13 do not know.
+
+use std::net::IpAddr;
+
+use crate::{FileTarget, MountKind, RestartPolicy, ServiceSpec};
+
+impl ServiceSpec {
+    /// Removes the options that `swarmctl up` sets by itself, so that a cluster with older nodes deploys a Compose file as the
+    /// older version did. Returns a warning if that leaves a port unpublished.
+    pub fn drop_container_defaults(&mut self) -> Option<String> {
+        let container = &mut self.task.container;
+        container.keep_unhealthy = false;
+        container.primary_network = None;
+        // Older nodes always have the strict privilege profile.
+        container.no_new_privileges = false;
+        for mount in &mut container.mounts {
+            if let MountKind::Bind { create, .. } = &mut mount.kind {
+                *create = false;
+            }
+        }
+        for file in &mut container.files {
+            if let FileTarget::Path { writable, .. } = &mut file.target {
+                *writable = false;
+            }
+        }
+        self.task.placement.group = None;
+        self.task.restart.in_place = false;
+        if self.task.restart.backoff_reset.take().is_some() {
+            self.task.restart.delay = RestartPolicy::default().delay;
+        }
+        // Older nodes would open these ports at all addresses.
+        let ports = self.ports.len();
+        self.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));
+        (self.ports.len() != ports).then(|| {
+            format!("service {}: loopback ports are not published until all nodes are upgraded", self.name)
+        })
+    }
+
+    /// Whether a manager before format 13 would accept this spec and ignore a part of it.
+    pub fn needs_format_13(&self) -> bool {
+        let mut known = self.clone();
+        known.drop_container_defaults();
+        // Such a manager's nodes set it on every container.
+        known.task.container.no_new_privileges = self.task.container.no_new_privileges;
+        known != *self || self.stopped || self.ports.iter().any(|port| !port.host_ips.is_empty())
+    }
+}

@@ -1,0 +1,43 @@
+//! Managers before state format 13 silently ignore options that they do not know, e.g. the address of a published port.
+//! Later managers reject such options while older nodes remain, so only the older ones need these checks.
+
+use swarm_compose::cluster::Stack;
+use swarm_model::ServiceSpec;
+use swarm_proto::v1;
+
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+
+/// Fails if the managers would ignore a part of `spec`.
+pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()> {
+    // The manager reports an invalid spec.
+    let is_new = ServiceSpec::try_from(spec.clone()).is_ok_and(|spec| spec.needs_format_13());
+    if is_new && are_older(client).await? { Err(unsupported(&spec.name)) } else { Ok(()) }
+}
+
+/// For older managers, removes the defaults that they do not know. Fails if they would ignore another option.
+pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
+    if !are_older(client).await? {
+        return Ok(());
+    }
+    for member in stack.services.values_mut() {
+        if let Some(warning) = member.spec.drop_container_defaults() {
+            eprintln!("warning: {warning}");
+        }
+        if member.spec.needs_format_13() {
+            return Err(unsupported(&member.spec.name));
+        }
+    }
+    Ok(())
+}
+
+async fn are_older(client: &Client) -> Result<bool> {
+    let cluster = client.persist(|| async { client.clusters().get(v1::GetClusterRequest {}).await }).await?;
+    Ok(cluster.get_ref().state_format.is_none())
+}
+
+fn unsupported(service: &str) -> Failure {
+    Failure::failed(format!("service {service} uses an option that the managers do not support"))
+        .why("they run an older version than this swarmctl; nothing was changed")
+        .next("upgrade swarmd on all nodes, then repeat the command")
+}
