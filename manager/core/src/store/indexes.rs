@@ -35,6 +35,8 @@ pub(super) struct Indexes {
     network_addresses: OrdMap<NetworkId, OrdMap<Ipv4Addr, Holder>>,
     /// What services want for their tasks there, by the networks' names; in any of their revisions.
     chosen_addresses: OrdSet<(String, Ipv4Addr, ServiceId)>,
+    /// The fixed addresses of the stack deployment that is being applied, by network name. Empty between log entries.
+    pub reserved_addresses: OrdSet<(String, Ipv4Addr)>,
     /// With their slots.
     tasks_by_service: OrdMap<ServiceId, OrdSet<(u32, TaskId)>>,
     tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,

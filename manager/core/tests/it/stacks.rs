@@ -579,3 +579,32 @@ fn a_deployment_does_not_wait_for_a_replica_that_lost_its_node() {
     let running = world.running("shop_web");
     assert_eq!(running.iter().filter(|view| view.task.revision == 2).count(), 2);
 }
+
+#[test]
+fn automatic_addresses_skip_the_fixed_addresses_of_the_same_deployment() {
+    let mut world = World::with_agents(131, 1, 2);
+    let service = |name: &str, fixed: Option<u8>| {
+        let mut spec = specs::service(name, 1);
+        let container = &mut spec.task.container;
+        container.networks = [("shop_net".to_owned(), [].into())].into();
+        let address =
+            fixed.map(|last| swarm_model::ChosenAddress { ipv4: [10, 9, 0, last].into(), ipv6: None });
+        container.chosen_addresses.extend(address.map(|address| ("shop_net".to_owned(), address)));
+        spec
+    };
+    let mut spec = shop();
+    spec.networks[0].subnet = Some("10.9.0.0/24".parse().unwrap());
+    spec.services = vec![service("shop_a", None), service("shop_b", Some(2)), service("shop_c", Some(3))];
+    deployed(&mut world, &spec);
+    // The three virtual IPs and the task of shop_a have the addresses 4 to 7.
+    spec.services.extend([service("shop_d", None), service("shop_e", Some(8))]);
+    deployed(&mut world, &spec);
+    for (name, last) in [("shop_b", 2), ("shop_c", 3), ("shop_e", 8)] {
+        let tasks = world.running(name);
+        let addresses: Vec<_> = tasks[0].task.networks.values().map(std::net::Ipv4Addr::octets).collect();
+        assert_eq!(addresses, [[10, 9, 0, last]], "{name}");
+    }
+    spec.services.push(service("shop_f", Some(2)));
+    let error = world.command(asked(&spec)).unwrap_err();
+    assert!(format!("{error:?}").contains("10.9.0.2 in network shop_net"), "{error:?}");
+}

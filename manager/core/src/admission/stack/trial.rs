@@ -310,6 +310,7 @@ impl<'a, 'b> Trial<'a, 'b> {
             let spec = self.prepared(spec, files).map_err(|error| error.of(Kind::Service, &name))?;
             services.insert(name, spec);
         }
+        self.store.reserve_addresses(services.values());
         for (name, spec) in self.following(&services, files) {
             self.deploy(&spec).map_err(|error| error.of(Kind::Service, &name))?;
         }

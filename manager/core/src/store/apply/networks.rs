@@ -9,6 +9,9 @@ use swarm_model::{EndpointMode, Network, NetworkId, Service, ServiceId, ServiceS
 use super::{ApplyError, Changed, Result, Stamp};
 use crate::store::Store;
 
+/// Managers of earlier formats do not reserve addresses, and all managers must allocate the same ones.
+const RESERVATION_FORMAT: u32 = 13;
+
 impl Store {
     pub(super) fn create_network(&mut self, stamp: Stamp, network: Network) -> Result {
         if self.tables.networks.contains_key(&network.id) {
@@ -154,12 +157,17 @@ impl Store {
         service.addresses.retain(|network, _| named.contains(network));
     }
 
+    /// Excludes the fixed addresses of `specs` from automatic allocation, before their services exist.
+    pub fn reserve_addresses<'a>(&mut self, specs: impl Iterator<Item = &'a Arc<ServiceSpec>>) {
+        if self.format() >= RESERVATION_FORMAT {
+            let fixed = specs.flat_map(|spec| &spec.task.container.chosen_addresses);
+            self.indexes.reserved_addresses = fixed.map(|(name, it)| (name.clone(), it.ipv4)).collect();
+        }
+    }
+
     /// The next free one. Whoever gets it is entered into the indexes before another one is taken.
     fn take_address_in(&mut self, id: NetworkId) -> std::result::Result<Ipv4Addr, ApplyError> {
         let network = self.network(id).ok_or(ApplyError::Gone("network"))?;
-        if self.free_addresses(network) == 0 {
-            return Err(ApplyError::NetworkFull(network.spec.name.clone()));
-        }
         let all = std::iter::successors(Some(network.next_address), |address| Some(network.after(*address)));
         let name = &network.spec.name;
         let is_free = |it: &Ipv4Addr| {
@@ -167,7 +175,9 @@ impl Store {
                 && self.indexes.holder_in(id, *it).is_none()
                 && self.indexes.choosers(name, *it).next().is_none()
         };
-        let address = all.into_iter().find(is_free).expect("it has a free one");
+        let mut free = all.filter(is_free).take(self.free_addresses(network));
+        let address = free.find(|it| !self.indexes.reserved_addresses.contains(&(name.clone(), *it)));
+        let address = address.ok_or_else(|| ApplyError::NetworkFull(name.clone()))?;
         let next_address = network.after(address);
         if let Some(network) = self.tables.networks.get_mut(&id) {
             Arc::make_mut(network).next_address = next_address;

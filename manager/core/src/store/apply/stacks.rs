@@ -34,10 +34,12 @@ impl Store {
                 self.free_ports(update.service, &update.ports);
             }
         }
+        self.reserve_addresses(revision.iter().flat_map(|revision| revision.services.values()));
         let changes = parts
             .into_iter()
             .map(|part| self.apply_one(stamp, part))
             .collect::<std::result::Result<_, _>>()?;
+        self.indexes.reserved_addresses.clear();
         let mut stack = self.stack(&name).map_or_else(
             || Stack {
                 name,
