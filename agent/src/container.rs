@@ -8,7 +8,6 @@ mod files;
 mod health;
 mod mounts;
 
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use swarm_image::ImageConfig;
@@ -20,7 +19,7 @@ use swarm_runtime::{Confidential, EtcFiles, Hooks, InvalidSignal, Network, Signa
 
 use crate::devices::{Devices, given_devices};
 use crate::volumes::KnownVolumes;
-pub(crate) use etc::{has_ndots, resolv_conf, resolv_conf_with_names};
+pub(crate) use etc::{has_ndots, hosts, resolv_conf, resolv_conf_with_names};
 pub(crate) use files::{confidential, fill, given_files};
 pub(crate) use health::{arguments, health_check};
 pub(crate) use mounts::MountError;
@@ -66,17 +65,10 @@ pub(crate) fn container_spec(
     let facts = TaskFacts::new(assignment, node.node, &node.engine);
     let fill =
         |field, text: &str| facts.fill(text).map_err(|source| ContainerError::Template { field, source });
-    // What others know it by, if it is on a network with them.
-    let own_address = match assignment.networks.values().next() {
-        Some(place) => place.address,
-        None if spec.no_network => Ipv4Addr::LOCALHOST,
-        None => assignment.address,
-    };
-    let (hostname, address) = match (&spec.hostname, spec.host_network) {
-        (Some(hostname), false) => (fill("hostname", hostname)?, own_address),
-        (None, false) => (assignment.task.hostname(), own_address),
-        (Some(hostname), true) => (fill("hostname", hostname)?, node.engine.data_address),
-        (None, true) => (node.engine.hostname.clone(), node.engine.data_address),
+    let hostname = match &spec.hostname {
+        Some(hostname) => fill("hostname", hostname)?,
+        None if spec.host_network => node.engine.hostname.clone(),
+        None => assignment.task.hostname(),
     };
     let env = spec.env.iter().map(|variable| fill("env", variable)).collect::<Result<Vec<_>, _>>()?;
     mounts::check_epochs(assignment, &node.volumes)?;
@@ -117,8 +109,8 @@ pub(crate) fn container_spec(
         // Its first process must not outlive the shim that watches over its lease, whatever the program makes of itself.
         init: spec.init || assignment.is_fenced,
         etc_files: EtcFiles {
-            hosts: Some(etc::hosts(&hostname, address, &spec.hosts)),
-            // Written when the container starts.
+            // These two are written when the container starts.
+            hosts: None,
             resolv_conf: None,
             hostname: Some(format!("{hostname}\n")),
         },

@@ -355,11 +355,14 @@ pub fn entrypoint(text: &str) -> Vec<String> {
 
 /// `NAME:ADDRESS`.
 pub fn host(text: &str) -> Result<v1::HostEntry, String> {
+    let is_address = |address: &str| {
+        address == swarm_model::ContainerSpec::HOST_GATEWAY || address.parse::<std::net::IpAddr>().is_ok()
+    };
     match text.split_once([':', '=']) {
-        Some((name, address)) if !name.is_empty() && address.parse::<std::net::IpAddr>().is_ok() => {
+        Some((name, address)) if !name.is_empty() && is_address(address) => {
             Ok(v1::HostEntry { name: name.to_owned(), address: address.to_owned() })
         }
-        _ => Err(format!("{text:?} is not of the form NAME:ADDRESS")),
+        _ => Err(format!("{text:?} is not of the form NAME:ADDRESS or NAME:host-gateway")),
     }
 }
 

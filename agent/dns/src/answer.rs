@@ -62,6 +62,18 @@ pub fn reply(zones: &[Arc<Zone>], stack: Option<&str>, question: &[u8]) -> Reply
     }
 }
 
+/// Gives a service's only replica its own address for the service's name, because it cannot bind the virtual IP.
+/// `own`: the caller's address in each of its networks.
+pub fn prefer_own_address(answer: &mut Message, zones: &[Arc<Zone>], own: &[Ipv4Addr]) {
+    for record in &mut answer.answers {
+        let Some(address) = record.data.ip_addr() else { continue };
+        let in_zone = |zone: &Arc<Zone>| own.iter().find_map(|task| zone.only_replica(address, *task));
+        if let Some(task) = zones.iter().find_map(in_zone) {
+            record.data = task.into();
+        }
+    }
+}
+
 fn refuse(question: Message, code: ResponseCode) -> Reply {
     Reply::Answer { answer: refusal(&question, code), question }
 }

@@ -1,6 +1,7 @@
 //! Taking a task's questions, and answering them.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::answer::{Reply, Transport, encode, refusal, reply};
+use crate::answer::{Reply, Transport, encode, prefer_own_address, refusal, reply};
 use crate::{Names, SearchDomains, Upstream};
 
 /// A question is a name of at most 255 bytes and some options.
@@ -34,6 +35,9 @@ const ERROR_PAUSE: Duration = Duration::from_millis(10);
 pub struct Asker {
     /// The first that knows a name answers.
     pub networks: Vec<NetworkId>,
+    /// The task's addresses in those networks. A service's only replica gets them for the service's name. Empty: it gets
+    /// the virtual IP.
+    pub addresses: Vec<Ipv4Addr>,
     /// The task's stack. Its names take precedence on all networks.
     pub stack: Option<String>,
     pub upstream: Upstream,
@@ -150,7 +154,8 @@ impl Desk {
         let zones = self.names.zones(&self.asker.networks);
         match reply(&zones, self.asker.stack.as_deref(), question) {
             Reply::Nothing => Known::Nothing,
-            Reply::Answer { question, answer } => {
+            Reply::Answer { question, mut answer } => {
+                prefer_own_address(&mut answer, &zones, &self.asker.addresses);
                 encode(&answer, &question, transport).map_or(Known::Nothing, Known::Answer)
             }
             Reply::Unknown(question) => {

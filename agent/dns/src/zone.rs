@@ -110,6 +110,29 @@ impl Zone {
         Some((id, self.table.services[&id].backends.len()))
     }
 
+    /// `task` in the IP version of `address`, if `address` is the virtual IP of a service whose only replica is `task`.
+    pub fn only_replica(&self, address: IpAddr, task: Ipv4Addr) -> Option<IpAddr> {
+        let own = self.table.endpoints.get(&task)?;
+        let mut replicas = self.table.endpoints.values().filter(|other| other.service == own.service);
+        // During an update, two tasks have the name of the same slot.
+        if self.table.services.get(&own.service)?.address? != self.to_ipv4(address)?
+            || replicas.any(|other| other.name != own.name)
+        {
+            return None;
+        }
+        match address {
+            IpAddr::V4(_) => Some(task.into()),
+            IpAddr::V6(_) => Some(in_ipv6(self.table.ipv6_subnet?, task).into()),
+        }
+    }
+
+    fn to_ipv4(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        match address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(address) => from_ipv6(self.table.ipv6_subnet?, address),
+        }
+    }
+
     /// Addresses of a container's host name.
     pub fn find_host(&self, name: &str) -> Option<&[Ipv4Addr]> {
         self.find_in(&self.hosts, name)
@@ -133,10 +156,6 @@ impl Zone {
 
     /// Who has the address, with the network's name behind it.
     pub fn owner(&self, address: IpAddr) -> Option<String> {
-        let address = match address {
-            IpAddr::V4(address) => address,
-            IpAddr::V6(address) => from_ipv6(self.table.ipv6_subnet?, address)?,
-        };
-        self.owners.get(&address).map(|name| format!("{name}.{}", self.network))
+        self.owners.get(&self.to_ipv4(address)?).map(|name| format!("{name}.{}", self.network))
     }
 }

@@ -11,13 +11,15 @@ const UPSTREAM: &str = "/run/systemd/resolve/resolv.conf";
 /// Used where the node knows no server that a container could reach, as Docker does.
 const PUBLIC: [Ipv4Addr; 2] = [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
 
-/// /etc/hosts: loopback, the container's own name, and what the spec adds.
-pub(super) fn hosts(hostname: &str, address: Ipv4Addr, extra: &[(String, String)]) -> String {
+/// /etc/hosts: loopback, the container's own name, and what the spec adds. `host-gateway` stands for the address `node`.
+pub(crate) fn hosts(hostname: &str, address: Ipv4Addr, extra: &[(String, String)], node: Ipv4Addr) -> String {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
          ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
     );
+    let node = node.to_string();
     for (name, address) in extra {
+        let address = if address == ContainerSpec::HOST_GATEWAY { &node } else { address };
         let _ = writeln!(text, "{address}\t{name}");
     }
     let _ = writeln!(text, "{address}\t{hostname}");
@@ -152,8 +154,10 @@ mod tests {
 
     #[test]
     fn hosts_names_the_container_and_what_was_added() {
-        let text = hosts("web", Ipv4Addr::new(10, 192, 4, 11), &[("db".to_owned(), "10.0.0.9".to_owned())]);
+        let extra = [("host", "host-gateway"), ("db", "10.0.0.9")];
+        let extra = extra.map(|(name, address)| (name.to_owned(), address.to_owned()));
+        let text = hosts("web", Ipv4Addr::new(10, 192, 4, 11), &extra, Ipv4Addr::new(192, 0, 2, 1));
         assert!(text.starts_with("127.0.0.1\tlocalhost\n"), "{text}");
-        assert!(text.ends_with("10.0.0.9\tdb\n10.192.4.11\tweb\n"), "{text}");
+        assert!(text.ends_with("192.0.2.1\thost\n10.0.0.9\tdb\n10.192.4.11\tweb\n"), "{text}");
     }
 }

@@ -221,3 +221,25 @@ fn an_own_service_without_tasks_does_not_fall_through_to_another_stack() {
         assert_eq!(resolve(&zones, Some("live"), name, RecordType::A), [""; 0], "{name}");
     }
 }
+
+#[test]
+fn only_a_single_replica_gets_its_own_address_for_its_service() {
+    let address = |last| Ipv4Addr::new(10, 128, 0, last);
+    let resolve = |table: &NetworkTable, caller, kind| {
+        let zones = [Arc::new(Zone::new(&Arc::new(table.clone())))];
+        let Reply::Answer { mut answer, .. } = reply(&zones, None, &question("www", kind).to_vec().unwrap())
+        else {
+            panic!("no answer");
+        };
+        prefer_own_address(&mut answer, &zones, &[address(caller)]);
+        answer.answers[0].data.to_string()
+    };
+    let mut table = table();
+    assert_eq!(resolve(&table, 10, RecordType::A), "10.128.0.2");
+    table.endpoints.remove(&address(12));
+    // A start-first update has two tasks in one slot.
+    table.endpoints.get_mut(&address(11)).unwrap().name = "web.1".to_owned();
+    assert_eq!(resolve(&table, 10, RecordType::A), "10.128.0.10");
+    assert_eq!(resolve(&table, 11, RecordType::AAAA), "fd00:1::a80:b");
+    assert_eq!(resolve(&table, 20, RecordType::A), "10.128.0.2");
+}

@@ -65,8 +65,14 @@ impl Desk {
         };
         let networks = vec![NetworkId::from_u128(1)];
         let search = SearchDomains::from_resolv_conf(resolv_conf);
-        let asker =
-            Asker { networks, stack: None, upstream, forwards_short_names: !resolv_conf.is_empty(), search };
+        let asker = Asker {
+            networks,
+            addresses: Vec::new(),
+            stack: None,
+            upstream,
+            forwards_short_names: !resolv_conf.is_empty(),
+            search,
+        };
         self.names.answer(sockets, asker).unwrap()
     }
 }

@@ -25,13 +25,22 @@ impl Address {
             IpNet::V4(_) => (IpFamily::V4, 0, &[][..]),
             IpNet::V6(_) => (IpFamily::V6, CERTAINLY_FREE, OFF),
         };
-        let mut header = [family as u8, address.prefix_len(), flags, 0, 0, 0, 0, 0];
+        let scope = if address.addr().is_loopback() { libc::RT_SCOPE_HOST } else { libc::RT_SCOPE_UNIVERSE };
+        let mut header = [family as u8, address.prefix_len(), flags, scope, 0, 0, 0, 0];
         header[4..].copy_from_slice(&device.to_ne_bytes());
         let action = format!("add address {address} to device {device}");
         batch.push_tolerating(action, tolerated, libc::RTM_NEWADDR, REPLACE, &header, |a| {
             a.address(libc::IFA_LOCAL, address.addr());
             a.address(libc::IFA_ADDRESS, address.addr());
         });
+    }
+
+    pub fn delete(&self, batch: &mut Batch) {
+        let Self { device, address } = self;
+        let mut header = [IpFamily::of(address.addr()) as u8, address.prefix_len(), 0, 0, 0, 0, 0, 0];
+        header[4..].copy_from_slice(&device.to_ne_bytes());
+        let action = format!("delete address {address} of device {device}");
+        batch.push(action, libc::RTM_DELADDR, 0, &header, |a| a.address(libc::IFA_LOCAL, address.addr()));
     }
 }
 

@@ -5,6 +5,7 @@
 pub enum KernelFeature {
     Vxlan,
     Veth,
+    Forward,
     EgressHook,
     NetdevTables,
     ConntrackZones,
@@ -23,6 +24,7 @@ impl KernelFeature {
         match self {
             Self::Vxlan => "CONFIG_VXLAN (module vxlan)",
             Self::Veth => "CONFIG_VETH (module veth)",
+            Self::Forward => "CONFIG_NFT_FWD_NETDEV (module nft_fwd_netdev)",
             Self::EgressHook => "CONFIG_NETFILTER_EGRESS and CONFIG_NF_TABLES_NETDEV",
             Self::NetdevTables => "CONFIG_NF_TABLES_NETDEV",
             Self::ConntrackZones => "CONFIG_NF_CONNTRACK_ZONES",

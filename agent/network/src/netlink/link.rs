@@ -175,6 +175,32 @@ pub fn add_veth(
     batch.intend(Intent::needing(KernelFeature::Veth));
 }
 
+/// Creates a veth pair, both ends down: one here with `index`, the other in `netns` and in `group`.
+pub fn add_veth_with_index(
+    batch: &mut Batch,
+    index: u32,
+    here: VethEnd<'_>,
+    there: VethEnd<'_>,
+    netns: BorrowedFd<'_>,
+    group: u32,
+) {
+    let action = format!("add veth pair {}", there.name);
+    batch.push(action, libc::RTM_NEWLINK, CREATE, &header(index, 0, 0), |a| {
+        here.attributes(a);
+        a.nest(libc::IFLA_LINKINFO, |a| {
+            a.text(libc::IFLA_INFO_KIND, "veth");
+            a.nest(libc::IFLA_INFO_DATA, |a| {
+                a.nest_after(VETH_INFO_PEER, &header(0, 0, 0), |a| {
+                    there.attributes(a);
+                    a.u32(libc::IFLA_GROUP, group);
+                    a.u32(libc::IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
+                });
+            });
+        });
+    });
+    batch.intend(Intent::needing(KernelFeature::Veth));
+}
+
 /// Creates a bridge, down.
 pub fn add_bridge(batch: &mut Batch, name: &str, group: u32) {
     batch.push(format!("add bridge {name}"), libc::RTM_NEWLINK, CREATE, &header(0, 0, 0), |a| {

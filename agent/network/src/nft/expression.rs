@@ -418,6 +418,23 @@ pub fn reject_ipv4() -> Expression {
     .needing(KernelFeature::Reject)
 }
 
+/// The next hop of the packet's route.
+pub fn next_hop(family: Protocol, to: Register) -> Expression {
+    let key = match family {
+        Protocol::Ipv4 => 1,
+        Protocol::Ipv6 => 2,
+    };
+    Expression::new("rt", |a| {
+        a.be32(1, to.number());
+        a.be32(2, key);
+    })
+}
+
+/// Sends the frame through the interface whose index is in the register.
+pub fn forward(interface: Register) -> Expression {
+    Expression::new("fwd", |a| a.be32(1, interface.number())).needing(KernelFeature::Forward)
+}
+
 /// Largest TCP segment that fits the packet's route, in host byte order.
 pub fn route_max_segment(to: Register) -> Expression {
     const TCP_MAX_SEGMENT: u32 = 3;

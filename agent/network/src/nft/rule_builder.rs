@@ -1,5 +1,7 @@
 //! Rules in the words of `nft`: every word adds its text and its instructions, so that the two cannot differ.
 
+mod one_address;
+
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 

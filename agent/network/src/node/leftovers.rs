@@ -64,14 +64,14 @@ impl State {
         let known: BTreeSet<Ipv4Addr> = self.tasks.values().map(|task| task.address).collect();
         let named = self.tables.targets.iter().map(|target| target.0);
         let published = self.tables.host_ports.values().map(|target| *target.ip());
-        let confined = self.tables.confined.iter().copied();
+        let confined = self.tables.confined.iter().chain(&self.tables.host_access).copied();
         let strays: BTreeSet<Ipv4Addr> =
             named.chain(published).chain(confined).filter(|address| !known.contains(address)).collect();
         let mut changes = Changes::default();
         let mut senders = Senders::default();
         for address in strays {
             self.change_targets(address, &[], &mut changes);
-            self.release_confined(address, &mut changes);
+            self.reset_access(address, &mut changes);
             let gone = self.change_host_ports(address, &[], &mut changes);
             senders.translated_to.extend(gone.translated_to);
             senders.unanswered_by.extend(gone.unanswered_by);

@@ -344,8 +344,8 @@ impl NodeNetwork {
 
     /// Makes a network namespace that reaches what tasks reach, and that nobody reaches. There is room for nine at a time.
     pub fn attach_outbound(&self, name: &str) -> Result<OwnedFd, TaskError> {
-        let prepared =
-            self.pool.take().map_err(|source| TaskError::Prepare { name: name.to_owned(), source })?;
+        // Build steps expect `eth0`, as in Docker.
+        let prepared = self.create_namespace(name, "eth0")?;
         let mut state = self.state.lock();
         let parameters = state.tunnel.parameters;
         let mut addresses = parameters.plan.outbound_addresses(parameters.index);

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -23,7 +23,7 @@ use crate::netns;
 use crate::sysctl::Sysctl;
 
 /// A pair is a link of its own, so every pair has the same two addresses.
-const NODE_END_MAC: Mac = [0x02, 0xfe, 0, 0, 0, 1];
+pub const NODE_END_MAC: Mac = [0x02, 0xfe, 0, 0, 0, 1];
 pub const TASK_END_MAC: Mac = [0x02, 0xfe, 0, 0, 0, 2];
 /// The kernel fills in the first free number.
 const NODE_END: &str = "swt%d";
@@ -31,9 +31,12 @@ const NODE_END: &str = "swt%d";
 pub const TASK_DEVICES: &str = "swt*";
 /// Name of the task's end.
 pub const TASK_END: &str = "gw";
+/// Programs often take the first interface that the kernel lists, so this index puts the task's end after its overlay
+/// interfaces. Some kernels sort by the lowest byte of the index.
+const LAST_INDEX: u32 = 255;
 /// The task's next hop; link-local, so it collides with nothing.
 const NEXT_HOP: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
-const IPV6_NEXT_HOP: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
+pub const IPV6_NEXT_HOP: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// What containers expect of their namespace: ports below 1024 and ping without privileges, as Docker has it.
 const NAMESPACE_SETTINGS: [(&str, &str); 2] =
     [("net/ipv4/ip_unprivileged_port_start", "0"), ("net/ipv4/ping_group_range", "0 2147483647")];
@@ -206,12 +209,36 @@ pub fn connect(
     link::add_veth(&mut batch, here, there, netns.as_fd(), READY_GROUP, None);
     node.execute(batch)?;
     let (task_device, device) = ends(&mut socket)?.ok_or(PrepareError::Vanished)?;
+    configure(node, Prepared { netns, socket, task_device, device })
+}
+
+/// Creates a namespace without the pool. The task's end is named `interface` and is listed last.
+pub fn create(node_netns: BorrowedFd<'_>, mtu: u16, interface: &str) -> Result<Prepared, PrepareError> {
+    let make = || {
+        let mut node = Socket::open(Subsystem::Route)?;
+        let netns = enter_new()?;
+        let mut socket = Socket::open(Subsystem::Route)?;
+        let mut batch = Batch::new();
+        let here = VethEnd { name: interface, mac: Some(TASK_END_MAC), mtu: Some(mtu) };
+        let there = VethEnd { name: NODE_END, mac: Some(NODE_END_MAC), mtu: Some(mtu) };
+        link::add_veth_with_index(&mut batch, LAST_INDEX, here, there, node_netns, READY_GROUP);
+        socket.execute(batch)?;
+        let device = link::find(&mut socket, interface)?.and_then(|link| link.peer);
+        let device = device.ok_or(PrepareError::Vanished)?;
+        configure(&mut node, Prepared { netns, socket, task_device: LAST_INDEX, device })
+    };
+    netns::within(node_netns, make).map_err(PrepareError::Namespace)?
+}
+
+/// Configures both ends of a new pair, except for the task's address.
+fn configure(node: &mut Socket, mut prepared: Prepared) -> Result<Prepared, PrepareError> {
+    let device = prepared.device;
     let mut batch = Batch::new();
     link::without_ipv6(&mut batch, device);
     Entry::Device(node_end(device)).set(&mut batch);
     node.execute(batch)?;
-    set_up_inside(&mut socket, task_device)?;
-    Ok(Prepared { netns, socket, task_device, device })
+    set_up_inside(&mut prepared.socket, prepared.task_device)?;
+    Ok(prepared)
 }
 
 /// The node's end of a pair as it has to be.

@@ -54,6 +54,8 @@ pub const OPEN_TO_TASKS: &str = "open_to_tasks";
 
 /// Addresses of tasks that reach nothing but their networks.
 pub const CONFINED: &str = "confined";
+/// Addresses of tasks that may connect to every program on this node.
+pub const HOST_ACCESS: &str = "host_access";
 
 /// Published ports with the number of connections that were led to a backend, and that found none.
 pub const CONNECTIONS: &str = "connections";
@@ -201,6 +203,7 @@ fn inet_sets() -> Vec<Set> {
         set(OPEN_TO_TASKS, &[Protocol, Port], SetValue::None),
         set(LOOPBACK_PROGRAMS, &[Protocol, Port], SetValue::None),
         set(CONFINED, &[Ipv4], SetValue::None),
+        set(HOST_ACCESS, &[Ipv4], SetValue::None),
         set(CONNECTIONS, &[Protocol, Port], SetValue::Noted),
         set(REFUSED, &[Protocol, Port], SetValue::Noted),
     ]
@@ -295,6 +298,7 @@ fn input(parameters: &Parameters) -> Chain {
         unserved().tcp().port_in(Equal, UNSERVED).count_port(REFUSED).reject_with_reset(),
         unserved().port_in(Equal, UNSERVED).count_port(REFUSED).reject(),
         rule().icmp().accept(),
+        rule().iif_group(Equal, TASK_GROUP).source_in(Equal, HOST_ACCESS).accept(),
         // A node's services are no business of tasks, its own and those of other nodes, unless they are opened to them.
         rule().iif_group(Equal, TASK_GROUP).port_in(Different, OPEN_TO_TASKS).reject(),
         rule().service_class(FROM_TASK).port_in(Different, OPEN_TO_TASKS).reject(),

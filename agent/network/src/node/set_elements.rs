@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use swarm_model::Protocol;
 
 use super::ruleset::{
-    BACKENDS, BY_CLIENT, CONFINED, HOST_PORTS, LOOPBACK_PROGRAMS, NODES, OPEN_TO_TASKS, PEER_MAC, PEER_MARK,
-    PEER_ZONE, PUBLISHED, TARGETS, UNSERVED, pick_chain_name,
+    BACKENDS, BY_CLIENT, CONFINED, HOST_ACCESS, HOST_PORTS, LOOPBACK_PROGRAMS, NODES, OPEN_TO_TASKS,
+    PEER_MAC, PEER_MARK, PEER_ZONE, PUBLISHED, TARGETS, UNSERVED, pick_chain_name,
 };
 use crate::address_plan::{mark, tunnel_mac};
 use crate::ip_protocol::{number, protocol};
@@ -38,6 +38,8 @@ pub struct Tables {
     pub loopback: BTreeSet<Port>,
     /// Tasks that reach nothing but their networks.
     pub confined: BTreeSet<Ipv4Addr>,
+    /// Tasks that may connect to every program on this node.
+    pub host_access: BTreeSet<Ipv4Addr>,
 }
 
 impl Changes {
@@ -49,6 +51,9 @@ impl Changes {
         }
         for &node in &tables.nodes {
             changes.member(NODES, node, false, true);
+        }
+        for &task in &tables.host_access {
+            changes.member(HOST_ACCESS, task, false, true);
         }
         for &task in &tables.confined {
             changes.member(CONFINED, task, false, true);
@@ -189,6 +194,10 @@ impl Tables {
             targets: set(TARGETS)?.iter().filter_map(decode_target).collect(),
             host_ports: set(HOST_PORTS)?.iter().filter_map(decode_host_port).collect(),
             confined: set(CONFINED)?.iter().filter_map(|element| decode_address(&element.key)).collect(),
+            host_access: set(HOST_ACCESS)?
+                .iter()
+                .filter_map(|element| decode_address(&element.key))
+                .collect(),
             loopback: set(LOOPBACK_PROGRAMS)?
                 .iter()
                 .filter_map(|element| decode_port(&element.key))

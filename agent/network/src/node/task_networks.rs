@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
 
+use super::NodeNetwork;
+use super::kernel_features::missing_feature;
 use super::kernel_state::{State, Task};
 use super::mesh::note;
-use super::netns_pool::{self, Prepared};
-use super::ruleset::{CONFINED, TASK_GROUP};
+use super::netns_pool::{self, IPV6_NEXT_HOP, NODE_END_MAC, Prepared, TASK_END};
+use super::ruleset::{CONFINED, HOST_ACCESS, TASK_GROUP};
 use super::set_elements::{Changes, Port};
 use crate::conntrack::Senders;
-use crate::netlink::{Batch, NetlinkError, Socket, Subsystem, link};
+use crate::netlink::{Batch, NetlinkError, Socket, Subsystem, address, link};
+use crate::overlay::{OverlayError, Uplink};
 use crate::{HostPort, Target, TaskError, netns};
 
 /// The kernel's limit of a device's alias, without its terminating zero.
@@ -20,6 +23,55 @@ const MAX_ALIAS_BYTES: usize = 255;
 fn failed(name: &str) -> impl FnOnce(NetlinkError) -> TaskError {
     let name = name.to_owned();
     |source| TaskError::Netlink { name, source }
+}
+
+impl NodeNetwork {
+    /// Like [`Self::attach`], for a task that gets a primary network. Its gateway interface is listed last.
+    ///
+    /// # Errors
+    /// The name or address is in use, or the kernel refuses the namespace.
+    pub fn attach_for_primary(&self, name: &str, address: Ipv4Addr) -> Result<OwnedFd, TaskError> {
+        self.state.lock().check_free(name, address)?;
+        let prepared = self.create_namespace(name, TASK_END)?;
+        self.state.lock().attach(name, address, prepared)
+    }
+
+    pub(super) fn create_namespace(&self, name: &str, interface: &str) -> Result<Prepared, TaskError> {
+        let mtu = self.state.lock().tunnel.mtu;
+        netns_pool::create(self.host.as_fd(), mtu, interface)
+            .map_err(|source| TaskError::Prepare { name: name.to_owned(), source })
+    }
+
+    /// Moves a task's default route and published ports to a network that it has joined with `address`. On a kernel that cannot
+    /// redirect frames, they stay on the gateway interface and a warning is logged.
+    ///
+    /// # Errors
+    /// The task has not joined the network, or the kernel refuses a change.
+    pub fn set_primary(
+        &self,
+        name: &str,
+        number: u16,
+        address: Ipv4Addr,
+        gateway: Ipv4Addr,
+    ) -> Result<(), OverlayError> {
+        let uplink = self.state.lock().uplink(name)?;
+        let result = self.overlays.lock().set_primary(name, number, address, gateway, uplink);
+        if let Err(OverlayError::Netlink(error)) = &result
+            && let Some(option) = missing_feature(error)
+        {
+            tracing::warn!(task = name, "cannot set the task's primary network: the kernel lacks {option}");
+            return Ok(());
+        }
+        result
+    }
+
+    /// Lets an attached task connect to every program that listens on this node, except on loopback.
+    ///
+    /// # Errors
+    /// The task is not attached, or the kernel refuses the change.
+    pub fn allow_host_access(&self, name: &str) -> Result<(), TaskError> {
+        self.state.lock().allow_host_access(name)
+    }
 }
 
 impl State {
@@ -49,6 +101,10 @@ impl State {
         prepared: Prepared,
     ) -> Result<OwnedFd, TaskError> {
         self.check_free(name, address)?;
+        // The entries of a task that ended while no agent ran may not have been swept.
+        let mut changes = Changes::default();
+        self.reset_access(address, &mut changes);
+        self.commit(&changes).map_err(failed(name))?;
         let ipv6 = self.tunnel.parameters.ipv6;
         let (netns, device) = prepared.assign(address, ipv6).map_err(failed(name))?;
         let copy =
@@ -83,7 +139,10 @@ impl State {
         if node_end.is_none_or(|end| end.group != TASK_GROUP || end.peer != Some(task_device)) {
             return Err(missing());
         }
+        // A task with a primary network does not hold its gateway address, and its routes must stay.
+        let held = address::addresses(&mut inside).map_err(failed(name))?;
         if let Some(subnet) = self.tunnel.parameters.ipv6
+            && held.iter().any(|held| held.address.addr() == address)
             && let Err(error) = netns_pool::add_ipv6(&mut inside, task_device, address, subnet)
         {
             let error = &error as &dyn std::error::Error;
@@ -126,7 +185,32 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn release_confined(&mut self, address: Ipv4Addr, changes: &mut Changes) {
+    fn uplink(&self, name: &str) -> Result<Uplink, TaskError> {
+        Ok(Uplink {
+            interface: TASK_END,
+            address: self.address_of(name)?,
+            ipv6_subnet: self.tunnel.parameters.ipv6,
+            ipv6_next_hop: IPV6_NEXT_HOP,
+            node_mac: NODE_END_MAC,
+            node_address: self.data_address,
+        })
+    }
+
+    fn allow_host_access(&mut self, name: &str) -> Result<(), TaskError> {
+        let address = self.address_of(name)?;
+        if self.tables.host_access.insert(address) {
+            let mut changes = Changes::default();
+            changes.member(HOST_ACCESS, address, false, true);
+            self.commit(&changes).map_err(failed(name))?;
+        }
+        Ok(())
+    }
+
+    /// The next task with this address must inherit neither confinement nor host access.
+    pub(super) fn reset_access(&mut self, address: Ipv4Addr, changes: &mut Changes) {
+        if self.tables.host_access.remove(&address) {
+            changes.member(HOST_ACCESS, address, true, false);
+        }
         if self.tables.confined.remove(&address) {
             changes.member(CONFINED, address, true, false);
         }
@@ -216,7 +300,7 @@ impl State {
         let Some(task) = self.tasks.remove(name) else { return Ok(()) };
         let mut changes = Changes::default();
         self.change_targets(task.address, &[], &mut changes);
-        self.release_confined(task.address, &mut changes);
+        self.reset_access(task.address, &mut changes);
         let senders = self.change_host_ports(task.address, &[], &mut changes);
         let committed = self.commit(&changes).map_err(failed(name));
         // The device goes with the namespace, but not before the last process has left; the address is free now.

@@ -23,7 +23,7 @@ pub type ServiceChanges<'a> = BTreeMap<Ipv4Addr, Option<&'a BTreeSet<Ipv4Addr>>>
 #[derive(Debug)]
 pub struct Balancer {
     /// Opened in the task's namespace.
-    netfilter: Socket,
+    pub(super) netfilter: Socket,
     table: Table,
     /// Numbers of backends for which there is a chain.
     chains: BTreeSet<usize>,

@@ -9,6 +9,7 @@ use swarm_model::Protocol;
 
 use super::OverlayError;
 use super::balancer::{self, Balancer};
+use super::primary::Primary;
 use crate::listeners::Listeners;
 use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem, link};
 use crate::{TaskError, conntrack, netns};
@@ -21,6 +22,7 @@ pub struct Member {
     pub(super) balancer: Balancer,
     /// Network to the task's port there.
     pub(super) ports: BTreeMap<u16, u32>,
+    primary: Option<Primary>,
 }
 
 impl Member {
@@ -37,7 +39,24 @@ impl Member {
             route,
             balancer: Balancer::open(netfilter)?,
             ports: BTreeMap::new(),
+            primary: None,
         })
+    }
+
+    pub(super) fn set_primary(&mut self, primary: Primary) -> Result<(), OverlayError> {
+        primary.apply(&mut self.route, &mut self.balancer.netfilter)?;
+        self.primary = Some(primary);
+        Ok(())
+    }
+
+    /// Restores the tables and routes of the primary network. Returns whether any were missing.
+    pub(super) fn repair_primary(&mut self) -> Result<bool, OverlayError> {
+        let Some(primary) = &self.primary else { return Ok(false) };
+        let (route, netfilter) = (&mut self.route, &mut self.balancer.netfilter);
+        if primary.is_applied(route, netfilter)? {
+            return Ok(false);
+        }
+        primary.apply(route, netfilter).map(|()| true)
     }
 
     pub(super) fn unanswered(&self, gone: Arc<BTreeSet<Ipv4Addr>>) -> Unanswered {

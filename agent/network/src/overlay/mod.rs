@@ -7,6 +7,7 @@
 mod balancer;
 mod balancer_rules;
 mod member;
+mod primary;
 mod report;
 mod segment;
 
@@ -30,6 +31,8 @@ use crate::{TaskError, netns};
 use balancer::ServiceChanges;
 pub use member::Member;
 use member::{Left, Unanswered};
+use primary::Primary;
+pub use primary::Uplink;
 pub use report::OverlayReport;
 use segment::Segment;
 
@@ -318,6 +321,21 @@ impl Overlays {
         segment.netns.try_clone().map_err(OverlayError::Namespace)
     }
 
+    /// Makes a network that the task has joined with `address` its primary network.
+    pub fn set_primary(
+        &mut self,
+        task: &str,
+        number: u16,
+        address: Ipv4Addr,
+        gateway: Ipv4Addr,
+        uplink: Uplink,
+    ) -> Result<(), OverlayError> {
+        let ipv6_subnet = self.segments.get(&number).ok_or(OverlayError::Unknown { number })?.ipv6_subnet;
+        let member =
+            self.members.get_mut(task).ok_or_else(|| TaskError::Unknown { name: task.to_owned() })?;
+        member.set_primary(Primary { uplink, address, gateway, ipv6_subnet })
+    }
+
     /// Forgets a task. Gives what is left of it in the kernel.
     pub fn leave(&mut self, task: &str) -> Option<Left> {
         let member = self.members.remove(task)?;
@@ -355,6 +373,9 @@ impl Overlays {
         for (task, member) in later.into_iter().chain(earlier) {
             if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
                 tracing::warn!(task, "a task had changed its table of service addresses; restored it");
+            }
+            if member.repair_primary().is_ok_and(|was_changed| was_changed) {
+                tracing::warn!(task, "restored the tables and routes of a task's primary network");
             }
             if Instant::now() >= end {
                 return self.audited.clone_from(task);

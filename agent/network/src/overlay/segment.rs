@@ -56,7 +56,7 @@ pub struct Segment {
 }
 
 /// Hardware address of a task in an overlay.
-fn mac(address: Ipv4Addr) -> Mac {
+pub fn mac(address: Ipv4Addr) -> Mac {
     let [a, b, c, d] = address.octets();
     [0x02, 0x42, a, b, c, d]
 }

@@ -69,8 +69,8 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
         return report;
     }
     let ask = |looked: Looked| async move {
-        let Looked { table, member, others } = looked;
-        futures_util::join!(ask_tasks(&table, &member, others), ask_for_names(&table, &member))
+        let Looked { table, member, node, others } = looked;
+        futures_util::join!(ask_tasks(&table, &member, others), ask_for_names(&table, &member, node))
     };
     let mut asked = futures_util::stream::iter(looked).map(ask).buffer_unordered(NETWORKS_AT_ONCE);
     while let Some((unreached, names)) = asked.next().await {
@@ -85,6 +85,8 @@ struct Looked {
     table: Arc<NetworkTable>,
     /// That task's namespace.
     member: Arc<OwnedFd>,
+    /// The index of this node.
+    node: u16,
     others: Vec<Remote>,
 }
 
@@ -154,7 +156,7 @@ fn look_at(
         let node_address = network.data_address(endpoint.node)?;
         Some(Remote { node_address, address, name: endpoint.name.clone() })
     });
-    Some(Looked { others: others.collect(), member: Arc::new(member?), table })
+    Some(Looked { others: others.collect(), member: Arc::new(member?), node: network.index(), table })
 }
 
 /// Of those that get connections, one task of each other node first, then more of them. The nodes behind this one come first.
@@ -213,13 +215,18 @@ async fn is_there(member: Arc<OwnedFd>, address: Ipv4Addr) -> bool {
 }
 
 /// Asks as the task would, for a service of the network.
-async fn ask_for_names(table: &NetworkTable, member: &Arc<OwnedFd>) -> Option<wire::Finding> {
-    let named = table.services.values().find_map(|service| Some((&service.name, service.address?)));
-    let (name, address) = named?;
+async fn ask_for_names(table: &NetworkTable, member: &Arc<OwnedFd>, node: u16) -> Option<wire::Finding> {
+    let named =
+        table.services.iter().filter_map(|(id, service)| Some((&service.name, service.address?, *id)));
+    let (name, address, service) = named.min()?;
     // With the network's name behind it: the task may be on another one that has such a service, too.
     let name = &format!("{name}.{}", table.name);
+    let is_replica =
+        |task| table.endpoints.get(&task).is_some_and(|it| it.service == service && it.node == node);
     let problem = match look_up(Arc::clone(member), name).await {
         Ok(found) if found == [address] => return None,
+        // A service's only replica gets its own address.
+        Ok(found) if matches!(found[..], [task] if is_replica(task)) => return None,
         Ok(found) => format!("tasks that ask for {name} are told {found:?}, not {address}"),
         Err(error) => format!("tasks that ask for {name} get no answer: {error}"),
     };

@@ -4,19 +4,19 @@
 //! them. The next agent takes them back, and nobody's packet or question is lost.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_agent_core::{Event, Networks};
 use swarm_dns::{Answering, Asker, Names, PORT, SearchDomains, Upstream};
-use swarm_model::{Assignment, NetworkId, NetworkTable, SessionAffinity, Stack, TaskId};
+use swarm_model::{Assignment, ContainerSpec, NetworkId, NetworkTable, SessionAffinity, Stack, TaskId};
 use swarm_network::{NameSockets, NodeNetwork, Overlay};
 use swarm_runtime::Container;
 
 use super::{Local, answer_blocking, encryption, name};
-use crate::container::{has_ndots, resolv_conf};
+use crate::container::{self, has_ndots, resolv_conf};
 use crate::error_text::chain;
 
 /// As they are in the kernel, with their names.
@@ -36,8 +36,18 @@ pub(super) enum Membership {
         sockets: NameSockets,
     },
     Joined {
+        primary_network: Option<String>,
         _answering: Answering,
     },
+}
+
+impl Membership {
+    fn primary_network(&self) -> Option<String> {
+        match self {
+            Self::Adopted { assignment, .. } => assignment.spec.container.primary_network.clone(),
+            Self::Joined { primary_network, .. } => primary_network.clone(),
+        }
+    }
 }
 
 impl SharedNetworks {
@@ -127,6 +137,64 @@ fn overlay(table: &NetworkTable) -> Overlay {
     }
 }
 
+/// Creates a task's network namespace.
+pub(super) fn attach(network: &NodeNetwork, assignment: &Assignment) -> Result<OwnedFd, String> {
+    let name = name(assignment);
+    let netns = if assignment.spec.container.primary_network.is_some() {
+        network.attach_for_primary(&name, assignment.address)
+    } else {
+        network.attach(&name, assignment.address)
+    };
+    let netns = netns.map_err(|error| chain(&error))?;
+    allow_host_gateway(network, assignment)?;
+    Ok(netns)
+}
+
+fn allow_host_gateway(network: &NodeNetwork, assignment: &Assignment) -> Result<(), String> {
+    if assignment.spec.container.hosts.iter().any(|(_, address)| address == ContainerSpec::HOST_GATEWAY) {
+        network.allow_host_access(&name(assignment)).map_err(|error| chain(&error))?;
+    }
+    Ok(())
+}
+
+/// A task's networks with its addresses, in the order of its interfaces and DNS lookups: the primary network, then by name.
+fn in_order(
+    node: &Local,
+    network: &NodeNetwork,
+    assignment: &Assignment,
+    primary: Option<&str>,
+) -> Result<Vec<(NetworkId, Ipv4Addr, Arc<NetworkTable>)>, String> {
+    let mut tables = Vec::new();
+    for (id, place) in &assignment.networks {
+        tables.push((*id, place.address, programmed(node, network, *id)?));
+    }
+    tables.sort_by_key(|(.., table)| (primary != Some(table.name.as_str()), table.name.clone()));
+    Ok(tables)
+}
+
+/// The container's /etc/hosts. Its host name has the address of `eth0`.
+pub(super) fn hosts(
+    node: &Local,
+    network: &NodeNetwork,
+    assignment: &Assignment,
+    hostname: &str,
+) -> Result<String, String> {
+    let (spec, node_address) = (&assignment.spec.container, node.config.engine.data_address);
+    if spec.host_network {
+        return Ok(container::hosts(hostname, node_address, &spec.hosts, node_address));
+    }
+    let primary = match assignment.network_of {
+        Some(owner) => node.tasks.lock().get(&owner).and_then(|it| it.membership.as_ref()?.primary_network()),
+        None => spec.primary_network.clone(),
+    };
+    let address = match in_order(node, network, assignment, primary.as_deref())?.first() {
+        Some((_, address, _)) => *address,
+        None if spec.no_network => Ipv4Addr::LOCALHOST,
+        None => assignment.address,
+    };
+    Ok(container::hosts(hostname, address, &spec.hosts, node_address))
+}
+
 /// Joins a task that is about to start to its networks. Gives what its shim is to keep for [`adopt`].
 pub(super) fn join(
     node: &Local,
@@ -151,21 +219,20 @@ fn join_all(
 ) -> Result<Vec<OwnedFd>, String> {
     let name = name(assignment);
     let (mut namespaces, mut is_internal) = (Vec::new(), true);
-    let mut tables = Vec::new();
-    for (id, place) in &assignment.networks {
-        tables.push((*id, place, programmed(node, network, *id)?));
-    }
-    // IDs are random, so names decide the order of interfaces and of DNS lookups.
-    tables.sort_by(|(.., left), (.., right)| left.name.cmp(&right.name));
-    for (_, place, table) in &tables {
-        let joined = network.join(&name, table.number, place.address);
+    let spec = &assignment.spec.container;
+    let tables = in_order(node, network, assignment, spec.primary_network.as_deref())?;
+    for (_, address, table) in &tables {
+        let joined = network.join(&name, table.number, *address);
         namespaces.push(joined.map_err(|error| failed(table, &error))?);
+        if spec.primary_network.as_ref() == Some(&table.name) {
+            let result = network.set_primary(&name, table.number, *address, table.gateway);
+            result.map_err(|error| failed(table, &error))?;
+        }
         is_internal &= table.internal;
     }
     if is_internal {
         network.confine(&name).map_err(|error| chain(&error))?;
     }
-    let spec = &assignment.spec.container;
     let upstream = match (spec.dns.is_empty(), is_internal) {
         (true, true) => Upstream::Nobody,
         (true, false) => Upstream::Node,
@@ -178,8 +245,10 @@ fn join_all(
             netns: Arc::new(network.namespace(&name).map_err(|error| chain(&error))?),
         },
     };
+    let addresses = tables.iter().map(|(_, address, _)| *address);
     let asker = Asker {
         networks: tables.iter().map(|(id, ..)| *id).collect(),
+        addresses: if spec.primary_network.is_some() { addresses.collect() } else { Vec::new() },
         stack: assignment.service_labels.get(Stack::LABEL).cloned(),
         upstream,
         forwards_short_names: !has_ndots(spec),
@@ -187,7 +256,8 @@ fn join_all(
     };
     let answering = node.networks.names.answer(sockets, asker).map_err(|error| error.to_string())?;
     node.with_task(assignment.task, |local| {
-        local.membership = Some(Membership::Joined { _answering: answering })
+        let primary_network = spec.primary_network.clone();
+        local.membership = Some(Membership::Joined { primary_network, _answering: answering });
     });
     Ok(namespaces)
 }
@@ -199,6 +269,7 @@ pub(super) fn adopt(
     assignment: &Assignment,
     container: &Container,
 ) -> Result<(), String> {
+    allow_host_gateway(network, assignment)?;
     if assignment.networks.is_empty() {
         return Ok(());
     }

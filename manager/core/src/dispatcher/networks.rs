@@ -308,8 +308,9 @@ fn network_service(
     let aliases = |spec: &ServiceSpec| spec.task.container.networks.get(&network.spec.name).cloned();
     let former = || {
         let tasks = store.tasks_of_service(id).filter(|task| task.outcome.is_none());
-        let task = tasks.into_iter().find(|task| task.networks.contains_key(&network.id))?;
-        aliases(service.revisions.get(&task.revision)?)
+        let revisions =
+            tasks.filter(|task| task.networks.contains_key(&network.id)).map(|task| task.revision);
+        aliases(service.revisions.get(&revisions.max()?)?)
     };
     let aliases = aliases(&service.spec).or_else(former)?;
     let address = match service.spec.endpoint_mode {

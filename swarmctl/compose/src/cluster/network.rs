@@ -1,10 +1,11 @@
 //! How a service is reached, and reaches others.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use swarm_model::{ChosenAddress, Condition};
+use swarm_model::{ChosenAddress, Condition, ContainerSpec};
 
 use super::Stack;
 use super::draft::{Draft, text};
@@ -26,6 +27,25 @@ pub fn join(it: &mut Draft, node: &Node) -> Result<(), Error> {
         it.container().networks.insert(name, aliases);
     }
     Ok(())
+}
+
+/// Chooses the network of each service's default route as Docker does: one that is not internal, then by the highest
+/// `gw_priority`, the highest `priority` and the first name.
+pub fn choose_primary(project: &Project, stack: &mut Stack) {
+    let services: BTreeMap<_, _> = project.entries("services").collect();
+    let networks: BTreeMap<_, _> = project.entries("networks").collect();
+    for (name, member) in &mut stack.services {
+        let Some(service) = services.get(member.prepares.as_ref().unwrap_or(name)) else { continue };
+        let container = &mut member.spec.task.container;
+        let ranks = service.entries_of("networks").filter_map(|(key, options)| {
+            let network = networks.get(key)?;
+            let name = network.text_of("name");
+            let priority = |key| Reverse(options.get(key).and_then(Node::int).unwrap_or(0));
+            let rank = (network.is_true("internal"), priority("gw_priority"), priority("priority"), name);
+            container.networks.contains_key(name).then_some(rank)
+        });
+        container.primary_network = ranks.min().map(|(.., name)| name.to_owned());
+    }
 }
 
 fn address(network: &Node) -> Result<Option<ChosenAddress>, Error> {
@@ -109,9 +129,9 @@ pub fn hosts(node: &Node) -> Result<Vec<(String, String)>, Error> {
     let hosts = node.list().iter().map(|entry| {
         let line = text(entry);
         let (name, address) = line.split_once('=').unwrap_or((&line, ""));
-        if address.parse::<IpAddr>().is_err() {
-            let error = entry.error(format!("{name} leads to {address:?}, which is no address of a cluster"));
-            return Err(error.advice("write an address, or the name of a service where it is used"));
+        if address != ContainerSpec::HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
+            let error = entry.error(format!("has the invalid address {address:?} for {name}"));
+            return Err(error.advice("write an IP address or host-gateway"));
         }
         Ok((name.to_owned(), address.to_owned()))
     });

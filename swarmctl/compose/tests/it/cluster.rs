@@ -155,6 +155,29 @@ fn it_is_reached_by_its_ports_and_names() {
 }
 
 #[test]
+fn the_primary_network_is_chosen_by_priority_and_then_by_name() {
+    for (keys, primary) in [
+        ("init: true", r#""app_default""#),
+        ("networks: [six, front]", r#""app_front""#),
+        ("networks: {front: {}, six: {priority: 1}}", r#""app_six""#),
+        ("networks: {front: {priority: 9}, six: {gw_priority: 1}}", r#""app_six""#),
+    ] {
+        check(keys, &[("/task/container/primary_network", primary)]);
+    }
+    for mode in ["host", "none", "'service:db'"] {
+        let stack = stack(&format!("network_mode: {mode}")).unwrap();
+        assert_eq!(stack.services["web"].spec.task.container.primary_network, None, "{mode}");
+    }
+}
+
+#[test]
+fn extra_hosts_take_addresses_and_host_gateway() {
+    check("extra_hosts: {a: host-gateway}", &[("/task/container/hosts", r#"[["a", "host-gateway"]]"#)]);
+    let error = stack("extra_hosts: ['a:gateway']").map(drop).unwrap_err();
+    assert!(error.ends_with("write an IP address or host-gateway"), "{error}");
+}
+
+#[test]
 fn a_sidecar_is_beside_the_service_whose_network_it_shares() {
     check(
         "network_mode: 'service:db', container_name: proxy",

@@ -1,0 +1,155 @@
+//! Makes one of a task's overlay networks its primary network: the task uses that interface and address for all traffic.
+//!
+//! The node knows a task only by its gateway address, because overlay subnets may overlap. So two tables in the task's namespace
+//! connect the two interfaces. One translates between the two addresses. The other moves frames for the node from the overlay
+//! interface to the gateway interface. The node's firewall sees the same packets as without a primary network. A task that
+//! removes the tables only cuts itself off, until they are restored.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::Ipv6Net;
+use swarm_model::in_ipv6;
+
+use super::OverlayError;
+use super::segment::mac;
+use crate::netlink::address::{self, Address};
+use crate::netlink::link::{self, Link, Mac, Setting};
+use crate::netlink::neighbour::Neighbour;
+use crate::netlink::route::{MAIN_TABLE, Route, RouteTarget, STATIC, anywhere};
+use crate::netlink::{Batch, IpFamily, NetlinkError, Socket};
+use crate::nft::expression::Compare::Equal;
+use crate::nft::rule_builder::rule;
+use crate::nft::table::HookPoint;
+use crate::nft::{Chain, Family, Ownership, Table, Transaction, read};
+
+const TABLE: &str = "swarm_primary";
+/// Three chains translate addresses, and one redirects frames.
+const CHAINS: usize = 4;
+
+/// Replaces the gateway address, which programs would otherwise find and advertise to their peers. The interface needs some
+/// address: without one, even a loose reverse path filter drops every packet that arrives there.
+const PLACEHOLDER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+/// The value of `rp_filter` that accepts a packet although the route to its sender uses another interface.
+const LOOSE_PATH_FILTER: u32 = 2;
+
+/// A task's gateway interface, which connects it to its node.
+#[derive(Debug, Clone, Copy)]
+pub struct Uplink {
+    pub interface: &'static str,
+    /// The task's gateway address.
+    pub address: Ipv4Addr,
+    pub ipv6_subnet: Option<Ipv6Net>,
+    pub ipv6_next_hop: IpAddr,
+    pub node_mac: Mac,
+    pub node_address: Ipv4Addr,
+}
+
+#[derive(Debug)]
+pub struct Primary {
+    pub uplink: Uplink,
+    /// The task's address on the network.
+    pub address: Ipv4Addr,
+    /// The network's gateway address.
+    pub gateway: Ipv4Addr,
+    pub ipv6_subnet: Option<Ipv6Net>,
+}
+
+/// The addresses of one IP version.
+struct Translation {
+    own: IpAddr,
+    on_uplink: IpAddr,
+    next_hop: IpAddr,
+}
+
+impl Primary {
+    /// Loads the tables and moves the default routes. Routes that were moved before stay as they are, because the task may have
+    /// replaced them, e.g. with those of a VPN. Both sockets belong to the task's namespace.
+    pub fn apply(&self, route: &mut Socket, netfilter: &mut Socket) -> Result<(), OverlayError> {
+        let links = link::list(route)?;
+        let overlay = links.iter().find(|link| link.mac == Some(mac(self.address)));
+        let uplink = links.iter().find(|link| link.name == self.uplink.interface);
+        let (overlay, uplink) = overlay.zip(uplink).ok_or(OverlayError::Vanished)?;
+        let mut transaction = Transaction::new();
+        transaction.replace_table(&self.translation_table(overlay));
+        transaction.replace_table(&self.redirection_table(overlay, uplink));
+        transaction.commit(netfilter)?;
+        let mut batch = Batch::new();
+        link::configure(&mut batch, uplink.index, &[(Setting::RpFilter, LOOSE_PATH_FILTER)]);
+        Address { device: uplink.index, address: IpAddr::from(PLACEHOLDER).into() }.add(&mut batch);
+        for Translation { on_uplink, next_hop, .. } in self.unmoved(route)? {
+            Neighbour { device: overlay.index, address: next_hop, mac: self.uplink.node_mac }.set(&mut batch);
+            let destination = anywhere(IpFamily::of(next_hop));
+            let target = RouteTarget::Gateway(next_hop, overlay.index);
+            Route { destination, table: MAIN_TABLE, target, source: None, origin: STATIC }
+                .replace(&mut batch);
+            Address { device: uplink.index, address: on_uplink.into() }.delete(&mut batch);
+        }
+        Ok(route.execute(batch)?)
+    }
+
+    /// False if the task has flushed its tables, or if its gateway interface was recreated.
+    pub fn is_applied(&self, route: &mut Socket, netfilter: &mut Socket) -> Result<bool, NetlinkError> {
+        let chains = read::base_chains(netfilter)?.into_iter().filter(|chain| chain.table == TABLE);
+        Ok(chains.count() == CHAINS && self.unmoved(route)?.is_empty())
+    }
+
+    /// IPv6 stays on the gateway interface if the network has no IPv6 addresses.
+    fn translations(&self) -> impl Iterator<Item = Translation> + use<> {
+        let ipv4 = Translation {
+            own: self.address.into(),
+            on_uplink: self.uplink.address.into(),
+            next_hop: self.gateway.into(),
+        };
+        let ipv6 = self.ipv6_subnet.zip(self.uplink.ipv6_subnet).map(|(own, on_uplink)| Translation {
+            own: in_ipv6(own, self.address).into(),
+            on_uplink: in_ipv6(on_uplink, self.uplink.address).into(),
+            next_hop: self.uplink.ipv6_next_hop,
+        });
+        [ipv4].into_iter().chain(ipv6)
+    }
+
+    /// The IP versions for which the gateway interface still has its address.
+    fn unmoved(&self, route: &mut Socket) -> Result<Vec<Translation>, NetlinkError> {
+        let present = address::addresses(route)?;
+        let is_present = |it: &Translation| present.iter().any(|held| held.address.addr() == it.on_uplink);
+        Ok(self.translations().filter(is_present).collect())
+    }
+
+    fn translation_table(&self, overlay: &Link) -> Table {
+        let to_own = |it: Translation| rule().destination_is(it.on_uplink).dnat_to(it.own);
+        let inbound = self
+            .translations()
+            .map(|it| rule().iif(Equal, self.uplink.interface).destination_is(it.on_uplink).dnat_to(it.own));
+        // Health probes connect to the gateway address from inside. As in Docker, the network's gateway is the host.
+        let to_node = rule().destination_is(self.gateway.into()).dnat_to(self.uplink.node_address.into());
+        let local = self.translations().map(to_own).chain([to_node]);
+        let outbound = self
+            .translations()
+            .map(|it| rule().oif(Equal, &overlay.name).next_hop(it.next_hop).snat_to(it.on_uplink));
+        // Only the first match translates a connection. The task's own port forwarding has priority -100 and must come first.
+        // Its own masquerading has priority 100 and must come last, because the node drops the overlay address.
+        let chains = vec![
+            Chain::base("prerouting", "nat", HookPoint::Prerouting, -99, inbound),
+            Chain::base("output", "nat", HookPoint::Output, -99, local),
+            Chain::base("postrouting", "nat", HookPoint::Postrouting, 99, outbound),
+        ];
+        table(Family::Inet, chains)
+    }
+
+    fn redirection_table(&self, overlay: &Link, uplink: &Link) -> Table {
+        let rules = [rule().receiver_is(self.uplink.node_mac).forward_to(&uplink.name, uplink.index)];
+        let egress = Chain::base("egress", "filter", HookPoint::Egress(overlay.name.clone()), 0, rules);
+        table(Family::Netdev, vec![egress])
+    }
+}
+
+fn table(family: Family, chains: Vec<Chain>) -> Table {
+    Table {
+        family,
+        name: TABLE.to_owned(),
+        comment: "external traffic of the primary network".to_owned(),
+        ownership: Ownership::Shared,
+        sets: Vec::new(),
+        chains,
+    }
+}
