@@ -195,6 +195,7 @@ impl Stack {
         }
         volumes_from::check(&stack)?;
         network::share(&mut stack);
+        network::choose_primary(project, &mut stack);
         network::name_links(project, &mut stack);
         stack.drop_unused_files();
         for (name, member) in &stack.services {

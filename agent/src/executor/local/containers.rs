@@ -12,7 +12,7 @@ use swarm_runtime::{
 };
 
 use super::data_path::{publish, start_relays};
-use super::networks::join;
+use super::networks::{attach, hosts, join};
 use super::{Local, LocalTask, answer_blocking, name, state_writer};
 use crate::container::{confidential, fill, given_files, resolv_conf, resolv_conf_with_names, stop_signal};
 use crate::error_text::chain;
@@ -126,13 +126,14 @@ fn attach_and_start(
         let netns = loopback_alone().map_err(|error| StartFailure::Failed(chain(&error)))?;
         spec.network = Network::Netns(netns);
     } else if assignment.has_own_network() {
-        let netns = network
-            .attach(&name(assignment), assignment.address)
-            .map_err(|error| StartFailure::Failed(chain(&error)))?;
-        publish(network, assignment).map_err(StartFailure::Failed)?;
+        let netns = attach(network, assignment).map_err(StartFailure::Failed)?;
+        // A UDP flow that arrived before the primary network is set would never be translated to its address.
         spec.kept = join(node, network, assignment).map_err(StartFailure::Failed)?;
+        publish(network, assignment).map_err(StartFailure::Failed)?;
         spec.network = Network::Netns(netns);
     }
+    spec.etc_files.hosts =
+        Some(hosts(node, network, assignment, &spec.hostname).map_err(StartFailure::Failed)?);
     let container = node.runtime.start(spec).map_err(|error| match error {
         // The operator knows which task it is; what failed comes first.
         StartError::Failed {

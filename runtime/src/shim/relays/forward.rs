@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -60,14 +60,27 @@ async fn relay(mut client: TcpStream, from: SocketAddr, port: u16) -> io::Result
     sockopt::set_socket_keepalive(&client, true)?;
     sockopt::set_tcp_keepidle(&client, IDLE)?;
     sockopt::set_tcp_user_timeout(&client, u32::try_from(2 * IDLE.as_millis()).unwrap_or(u32::MAX))?;
-    let loopback =
-        [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].map(|it| SocketAddr::new(it, port));
-    let mut program = timeout(CONNECT_LIMIT, TcpStream::connect(&loopback[..])).await??;
+    let own = client.local_addr()?.ip().to_canonical();
+    let mut program = timeout(CONNECT_LIMIT, connect(own, port)).await??;
     prepare(&program)?;
     program.write_all(&header(from, SocketAddr::new(client.local_addr()?.ip(), port))).await?;
     let has_all = pass(&mut client, &mut program).await?;
     sockopt::set_socket_linger(&client, None)?;
     Ok(sockopt::set_socket_linger(&program, (!has_all).then_some(Duration::ZERO))?)
+}
+
+/// Connects from loopback to a program that listens on loopback, or only on the address `own`.
+async fn connect(own: IpAddr, port: u16) -> io::Result<TcpStream> {
+    let [ipv4, ipv6] = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
+    if let Ok(program) = TcpStream::connect(&[ipv4, ipv6].map(|it| SocketAddr::new(it, port))[..]).await {
+        return Ok(program);
+    }
+    let (socket, source) = match own {
+        IpAddr::V4(_) => (TcpSocket::new_v4()?, ipv4),
+        IpAddr::V6(_) => (TcpSocket::new_v6()?, ipv6),
+    };
+    socket.bind(SocketAddr::new(source, 0))?;
+    socket.connect(SocketAddr::new(own, port)).await
 }
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {

@@ -45,7 +45,7 @@ pub static NETWORK: &[Line<NetworkSpec>] = &[
     honoured("enable_ipv6", |it, node| { it.ipv6 = node.value == Value::Bool(true); Ok(()) }),
     nothing_to_do("ipam.driver"),
     refused("ipam.options", "there is one way to give addresses, without options", "leave it out"),
-    refused("ipam.config.*.ip_range", "the cluster chooses addresses of the whole subnet", "leave it out"),
+    near("ipam.config.*.ip_range", "automatic addresses come from the whole subnet, but skip fixed addresses", |_, _| Ok(true)),
     refused("ipam.config.*.aux_addresses", "the cluster chooses addresses", "leave it out"),
     but("one subnet of IPv4 and one of IPv6", honoured("ipam.config", |it, node| node.list().iter().try_for_each(|pool| add_pool(it, pool)))),
 ];
