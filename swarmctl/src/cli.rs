@@ -53,10 +53,10 @@ pub use volume::{BackupArgs, PruneArgs, StoreArgs, VolumeCommand};
 #[derive(Debug, Parser)]
 #[command(name = "swarmctl", version, propagate_version = true, infer_subcommands = false)]
 pub struct Cli {
-    /// Cluster to talk to, by the name of its context (swarmd dev makes "dev")
+    /// Context of the cluster to use, e.g. "dev" for swarmd dev
     #[arg(long, global = true, env = CONTEXT_VARIABLE, value_name = "NAME")]
     pub context: Option<String>,
-    /// Socket to talk to, instead of a context's
+    /// Unix socket of swarmd to use instead of a context
     #[arg(short = 'H', long, env = HOST_VARIABLE, value_name = "unix:///PATH")]
     pub host: Option<String>,
     #[command(subcommand)]
@@ -80,24 +80,24 @@ impl Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Say whether all is well; if not, what is wrong, why, and what to type. Exits with 1 then
+    /// Show the cluster's problems, their causes and suggested fixes; exit with 1 if there is a problem
     #[command(after_help = "Example, for scripts:\n  swarmctl status --format json")]
     Status(StatusArgs),
-    /// Tell the whole story of a service, task, node or stack: what is wrong with it, and what happened
+    /// Show the state, problems and recent events of a service, task, node or stack
     #[command(
         after_help = "Examples:\n  swarmctl explain web\n  swarmctl explain task web.2\n  swarmctl explain node node-3"
     )]
     Explain(ExplainArgs),
-    /// Make the cluster run the application of the Compose file here: all of it, in order, and only what changed
+    /// Build and deploy the Compose project in this directory; only changed services are updated
     Up(Box<UpArgs>),
-    /// Stop and remove that application. Its volumes stay
+    /// Stop and remove the Compose project in this directory; its volumes are kept
     Down(DownArgs),
     /// Manage a Compose project with Docker Compose's commands
     Compose(Box<ComposeArgs>),
-    /// Make, join and leave a cluster
+    /// Create, join and manage a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Choose the cluster that commands talk to
+    /// Manage contexts, which select the cluster that commands use
     #[command(subcommand)]
     Context(ContextCommand),
     /// Manage nodes
@@ -106,45 +106,45 @@ pub enum Command {
     /// Manage services
     #[command(subcommand)]
     Service(Box<ServiceCommand>),
-    /// Manage applications that Compose files describe
+    /// Manage stacks, the applications deployed from Compose files
     #[command(subcommand)]
     Stack(Box<StackCommand>),
-    /// Look at tasks
+    /// Manage tasks
     #[command(subcommand)]
     Task(TaskCommand),
     /// Manage the cluster's images
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Log the cluster in to registries, and say how they are reached
+    /// Manage the cluster's registry logins and settings
     #[command(subcommand)]
     Registry(RegistryCommand),
-    /// Manage secrets: files that tasks find in memory, and that are shown to nobody else
+    /// Manage secrets, in-memory files that only tasks can read
     #[command(subcommand)]
     Secret(FileCommand),
-    /// Manage configs: files that tasks find in memory
+    /// Manage configs, in-memory files for tasks
     #[command(subcommand)]
     Config(FileCommand),
-    /// Manage networks, on which services find each other by name
+    /// Manage networks, on which services reach each other by name
     #[command(subcommand)]
     Network(NetworkCommand),
-    /// Manage volumes: data that outlives tasks
+    /// Manage volumes and their backups
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Open the cluster in a browser: what is wrong, why, and what to type
+    /// Open the cluster's dashboard in a browser
     Ui(UiArgs),
-    /// Show who changed what, and what became of tasks
+    /// Show the audit log of changes and task events
     Events(EventsArgs),
     /// Run a command in a running task
     Exec(ExecArgs),
-    /// See what a task's own command writes, and write to it
+    /// Attach to the output and input of a task's main process
     Attach(AttachArgs),
-    /// Copy files out of a running task, or into it
+    /// Copy files between a running task and this machine
     Cp(CopyArgs),
-    /// Show what tasks use, every second
+    /// Show the resource usage of tasks, refreshed every second
     Stats(StatsArgs),
-    /// Show the cluster, live: what is wrong, why, and what to type; or the processes of a task
+    /// Show a live dashboard in the terminal, or the processes of a task
     Top(TopArgs),
-    /// Run one container on the cluster, attached, and pass its exit code on
+    /// Run a one-off container on the cluster and return its exit code
     Run(Box<RunArgs>),
     /// List the running tasks of all nodes
     Ps(PsArgs),
@@ -190,9 +190,9 @@ pub enum Command {
     /// Show disk usage
     #[command(subcommand)]
     System(SystemCommand),
-    /// Show the versions of swarmctl and of the node it talks to
+    /// Show the versions of swarmctl and swarmd
     Version(FormatArgs),
-    /// Print a completion script
+    /// Print a shell completion script
     Completion { shell: clap_complete::Shell },
 }
 
@@ -205,7 +205,7 @@ pub struct FormatArgs {
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Show it again whenever something changes
+    /// Refresh the output after every change
     #[arg(short, long)]
     pub watch: bool,
     #[command(flatten)]
@@ -214,7 +214,7 @@ pub struct StatusArgs {
 
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// What it is called: web, web.2, node-3. Where several things are, with service, task, node or stack in front
+    /// Name, e.g. web, web.2 or node-3; if it is ambiguous, put service, task, node or stack before it
     #[arg(required = true, num_args = 1..=2, value_names = ["KIND", "NAME"])]
     pub object: Vec<String>,
     #[command(flatten)]
@@ -225,13 +225,13 @@ pub struct ExplainArgs {
 pub struct ListArgs {
     #[command(flatten)]
     pub format: FormatArgs,
-    /// Show only ids
+    /// Show only IDs
     #[arg(short, long)]
     pub quiet: bool,
-    /// Show only what matches, as KEY=VALUE
+    /// Filter the output, e.g. name=web
     #[arg(short, long, value_parser = parse::key_value, value_name = "KEY=VALUE")]
     pub filter: Vec<(String, String)>,
-    /// Do not shorten ids
+    /// Do not truncate IDs
     #[arg(long)]
     pub no_trunc: bool,
 }

@@ -17,22 +17,22 @@ use swarm_runtime::{Failure, Signal, Timestamp};
 /// The name under which the program is this command line.
 const NAME: &str = "swarm-runtime";
 
-/// Run containers by the OCI runtime specification
+/// Run containers according to the OCI runtime specification
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
 pub struct Cli {
-    /// Where containers are kept
+    /// Directory for container state
     #[arg(long, value_name = "DIR", default_value = "/run/swarm-runtime")]
     root: PathBuf,
-    /// File that errors are written to, too
+    /// Also write errors to this file
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// Has no effect: errors say all that there is to say
+    /// Accepted for runc compatibility; has no effect
     #[arg(long)]
     debug: bool,
-    /// Refused: set the caller's cgroup driver to cgroupfs
+    /// Not supported: set the caller's cgroup driver to cgroupfs
     #[arg(long)]
     systemd_cgroup: bool,
     #[command(subcommand)]
@@ -53,31 +53,31 @@ enum Format {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a container of a bundle; its command waits for `start`
+    /// Create a container from a bundle; its command waits for `start`
     Create(Create),
-    /// Run the command of a container
+    /// Start the command of a created container
     Start { id: String },
     /// Show the state of a container
     State { id: String },
-    /// Send a signal to a container's first process
+    /// Send a signal to a container's PID 1
     Kill {
-        /// To all of its processes
+        /// Send the signal to all processes of the container
         #[arg(short, long)]
         all: bool,
         id: String,
         #[arg(default_value = "TERM")]
         signal: Signal,
     },
-    /// Remove a container that has ended
+    /// Remove a stopped container
     Delete {
-        /// Kill it if it runs
+        /// Kill the container if it is running
         #[arg(short, long)]
         force: bool,
         id: String,
     },
-    /// Create and start a container, and remove it when it has ended
+    /// Create and start a container, and remove it when it exits
     Run {
-        /// Leave it running
+        /// Return without waiting for the container
         #[arg(short, long)]
         detach: bool,
         #[command(flatten)]
@@ -96,37 +96,37 @@ enum Command {
         #[arg(short, long, value_enum, default_value_t = Format::Table)]
         format: Format,
     },
-    /// Stop all processes of a container where they are
+    /// Pause all processes of a container
     Pause { id: String },
-    /// Let them go on
+    /// Resume a paused container
     Resume { id: String },
-    /// Write a configuration to begin with
+    /// Write a default config.json
     Spec {
         #[arg(short, long, value_name = "DIR", default_value = ".")]
         bundle: PathBuf,
     },
-    /// Show what this runtime can do
+    /// Show the features of this runtime
     Features,
 }
 
 #[derive(Debug, Args)]
 struct Create {
-    /// Directory with config.json
+    /// Bundle directory, which contains config.json
     #[arg(short, long, value_name = "DIR", default_value = ".")]
     bundle: PathBuf,
-    /// Gets the number of the first process
+    /// Write the process ID of the container's PID 1 to this file
     #[arg(long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
-    /// Socket on which somebody waits for the terminal
+    /// Unix socket that receives the terminal's file descriptor
     #[arg(long, value_name = "PATH")]
     console_socket: Option<PathBuf>,
-    /// Open files after the standard ones that the container inherits
+    /// Number of file descriptors after stderr that the container inherits
     #[arg(long, value_name = "N", default_value_t = 0)]
     preserve_fds: u32,
     /// Keep the caller's session keyring
     #[arg(long)]
     no_new_keyring: bool,
-    /// Refused: the container could get out
+    /// Not supported: the container could escape from its root
     #[arg(long)]
     no_pivot: bool,
     id: String,
@@ -134,10 +134,10 @@ struct Create {
 
 #[derive(Debug, Args)]
 struct Exec {
-    /// File with the whole process, instead of the options below
+    /// JSON file that describes the process, instead of the options below
     #[arg(short, long, value_name = "FILE")]
     process: Option<PathBuf>,
-    /// Leave it running
+    /// Return without waiting for the process
     #[arg(short, long)]
     detach: bool,
     #[arg(long, value_name = "FILE")]
@@ -150,14 +150,14 @@ struct Exec {
     cwd: Option<String>,
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// Give it a terminal
+    /// Allocate a TTY
     #[arg(short, long)]
     tty: bool,
     #[arg(short, long, value_name = "UID[:GID]")]
     user: Option<String>,
     #[arg(short = 'g', long, value_name = "GID")]
     additional_gids: Vec<u32>,
-    /// Further capability, as CAP_NET_ADMIN
+    /// Additional capability, e.g. CAP_NET_ADMIN
     #[arg(short, long, value_name = "CAPABILITY")]
     cap: Vec<String>,
     #[arg(long)]

@@ -16,13 +16,13 @@ use swarm_runtime::{ContainerSpec, EtcFiles, Mount, Resources};
 
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Where images and the running container are kept
+    /// Directory for images and the running container
     #[arg(long, value_name = "DIR", default_value = "/var/lib/swarm/run")]
     directory: PathBuf,
-    /// Registry that is spoken to without TLS (localhost always is)
+    /// Registry to use without TLS; localhost never needs TLS
     #[arg(long = "insecure-registry", value_name = "HOST[:PORT]")]
     insecure_registries: Vec<String>,
-    /// Give the command a terminal
+    /// Allocate a TTY
     #[arg(short, long)]
     tty: bool,
     #[arg(short, long, value_name = "NAME=VALUE")]
@@ -33,16 +33,16 @@ pub struct RunArgs {
     user: Option<String>,
     #[arg(long)]
     hostname: Option<String>,
-    /// Program instead of the image's
+    /// Override the image's entrypoint
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
-    /// File or directory of this host, as /srv/data:/data:ro
+    /// Bind-mount a host file or directory, e.g. /srv/data:/data:ro
     #[arg(short, long = "volume", value_name = "SOURCE:TARGET[:ro]", value_parser = volume)]
     volumes: Vec<(PathBuf, String, bool)>,
-    /// This host's network, or none
+    /// Use the host's network, or no network
     #[arg(long, default_value = "host", value_parser = ["host", "none"])]
     network: String,
-    /// With private users its root is nobody on this host
+    /// User namespace; "private" maps container root to an unprivileged host UID
     #[arg(long, default_value = "host", value_parser = ["host", "private"])]
     userns: String,
     #[arg(long, value_name = "BYTES", value_parser = bytes)]
@@ -51,17 +51,17 @@ pub struct RunArgs {
     limit_cpu: Option<f64>,
     #[arg(long)]
     read_only: bool,
-    /// Run a small reaper as process 1
+    /// Run an init process as PID 1
     #[arg(long)]
     init: bool,
-    /// Give it every right that root has
+    /// Give the container all privileges of the host's root
     #[arg(long)]
     privileged: bool,
     #[arg(long, value_name = "CAPABILITY")]
     cap_add: Vec<String>,
     #[arg(long, value_name = "CAPABILITY")]
     cap_drop: Vec<String>,
-    /// Name of an image, or a file that `docker save` wrote
+    /// Image name, or an archive from `docker save`
     image: String,
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,

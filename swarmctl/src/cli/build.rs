@@ -17,63 +17,63 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Clone, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BuildArgs {
-    /// Directory that the Dockerfile copies from, or a git repository as URL[#REF[:DIRECTORY]]; - for none, with the Dockerfile on standard input
+    /// Build context: a directory, a git repository as URL[#REF[:DIRECTORY]], or - to read a Dockerfile from stdin without a context
     pub path: PathBuf,
-    /// Name of the image; several are possible [default: localhost/SERVICE of --deploy]
+    /// Image name; can be repeated [default: localhost/SERVICE with --deploy]
     #[arg(short, long = "tag", required_unless_present_any = ["deploy", "dry_run"], value_name = "NAME[:TAG]")]
     pub tags: Vec<String>,
-    /// The Dockerfile; - for standard input [default: PATH/Dockerfile]
+    /// Path of the Dockerfile, or - for stdin [default: PATH/Dockerfile]
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Build this stage, by name or number [default: the last one]
+    /// Stage to build, by name or number [default: the last stage]
     #[arg(long, value_name = "STAGE", default_value = "", hide_default_value = true)]
     pub target: String,
-    /// Value of an ARG; without one, that of the variable in this environment
+    /// Set a build argument; without a value, the value comes from the environment
     #[arg(long, value_parser = parse::env, value_name = "NAME[=VALUE]")]
     pub build_arg: Vec<Option<String>>,
-    /// File or variable of this machine that RUN --mount=type=secret sees, and nothing else
+    /// Local file or environment variable to expose to RUN --mount=type=secret
     #[arg(long, value_parser = build_secret, value_name = "id=ID,src=FILE|env=NAME")]
     pub secret: Vec<BuildSecret>,
-    /// SSH agent or keys of this machine that sign for RUN --mount=type=ssh
+    /// Local SSH agent or keys to expose to RUN --mount=type=ssh
     #[arg(long, value_parser = build_ssh, value_name = "default|ID[=SOCKET|KEY[,KEY]]")]
     pub ssh: Vec<BuildSsh>,
-    /// Another directory or image that the Dockerfile may name in FROM, COPY --from and RUN --mount
+    /// Additional directory or image for FROM, COPY --from and RUN --mount
     #[arg(long, value_parser = parse::key_value, value_name = "NAME=PATH|docker-image://IMAGE")]
     pub build_context: Vec<(String, String)>,
-    /// Have this service run the image: all its tasks at once, and back by itself if they fail
+    /// Update all tasks of this service to the image at once, and roll back if they fail
     #[arg(long, value_name = "SERVICE")]
     pub deploy: Option<String>,
-    /// Build again whenever a file changes, until Ctrl-C
+    /// Rebuild whenever a file changes, until Ctrl-C
     #[arg(long)]
     pub watch: bool,
-    /// List the stages and steps, and build nothing; no cluster is asked
+    /// List the stages and steps without building; needs no cluster
     #[arg(long, conflicts_with_all = ["deploy", "watch"])]
     pub dry_run: bool,
-    /// Use nothing that earlier builds left
+    /// Do not use cached build steps
     #[arg(long)]
     pub no_cache: bool,
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label: Vec<(String, String)>,
-    /// Platform of the image: one that nodes have
+    /// Target platform, e.g. linux/arm64; a node must have this platform
     #[arg(long, value_name = "OS/ARCH", default_value = "", hide_default_value = true)]
     pub platform: String,
-    /// plain: all output, line by line
+    /// Progress format; plain prints all output line by line
     #[arg(long, value_enum, default_value_t = ProgressForm::Auto)]
     pub progress: ProgressForm,
-    /// Show only the digest of the image
+    /// Print only the image digest
     #[arg(short, long)]
     pub quiet: bool,
-    /// Docker's habit; the image is always in the cluster's store
+    /// Accepted for Docker compatibility; images are always stored in the cluster
     #[arg(long, hide = true)]
     pub load: bool,
-    /// Docker's habit; a registry is always asked what the tag of a base image means, unless the cluster has a copy: that is then said
+    /// Accepted for Docker compatibility; base image tags are always resolved at the registry, unless the cluster stores that image
     #[arg(long, hide = true)]
     pub pull: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ProgressForm {
-    /// Live on a terminal
+    /// Live progress on a terminal
     #[value(alias = "tty")]
     Auto,
     Plain,

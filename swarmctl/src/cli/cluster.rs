@@ -11,9 +11,9 @@ use crate::parse;
 /// What an operator may do; each may what those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OperatorRole {
-    /// Look, watch, read logs
+    /// List and inspect objects, and read logs
     ReadOnly,
-    /// Change services, tasks and images
+    /// Also change services, tasks and images
     Deployer,
     /// Change everything
     Admin,
@@ -24,7 +24,7 @@ pub enum OperatorCommand {
     /// List operators
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Take their access back, at once
+    /// Revoke the access of operators immediately
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true, value_name = "NAME")]
@@ -34,31 +34,31 @@ pub enum OperatorCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Make a context with a token of 'swarmctl cluster operator-token'
+    /// Create a context from a token of 'swarmctl cluster operator-token'
     Create {
         name: String,
-        /// Managers, tried in order
+        /// Manager addresses, tried in order
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
         #[arg(long, env = "SWARMCTL_TOKEN", hide_env_values = true)]
         token: String,
-        /// Even if there is one of that name
+        /// Overwrite an existing context with this name
         #[arg(short, long)]
         force: bool,
     },
-    /// Make a context the one that commands talk to; "default" is this machine's daemon
+    /// Set the current context; "default" is the swarmd on this machine
     Use { name: String },
     /// List contexts
     #[command(visible_alias = "list")]
     Ls(FormatArgs),
-    /// Show a context, the current one where none is named
+    /// Show a context [default: the current context]
     #[command(visible_alias = "inspect")]
     Show {
         name: Option<String>,
         #[arg(short, long)]
         format: Option<Format>,
     },
-    /// Forget contexts and their keys
+    /// Remove contexts and their private keys
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
@@ -68,27 +68,27 @@ pub enum ContextCommand {
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Address that other nodes reach this one at [default: that of the default route]
+    /// Address at which other nodes reach this node [default: the source address of the default route]
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise_addr: Option<String>,
-    /// Address of the data path [default: the advertised one]
+    /// Address for container traffic between nodes [default: the advertised address]
     #[arg(long, value_name = "ADDRESS")]
     pub data_path_addr: Option<String>,
-    /// UDP port of the data path on all nodes, for the life of the cluster [default: 14789]
+    /// UDP port for container traffic between nodes; cannot be changed later [default: 14789]
     #[arg(long, value_name = "PORT")]
     pub data_path_port: Option<u16>,
-    /// Addresses of the tasks' gateway network
+    /// Address range of the gateway network, which connects tasks to their nodes
     #[arg(long, value_name = "CIDR")]
     pub gateway_pool: Option<String>,
     #[arg(long, value_enum, default_value = "active")]
     pub availability: Availability,
-    /// Life of nodes' certificates, 1h to 90 days [default: 90 days]
+    /// Validity period of node certificates, from 1h to 90 days [default: 90 days]
     #[arg(long, value_parser = parse::certificate_life, value_name = "DURATION")]
     pub cert_expiry: Option<Duration>,
-    /// Lock managers: after a restart they wait for the unlock key, which is printed once
+    /// Require the unlock key after a manager restarts; the key is printed once
     #[arg(long)]
     pub autolock: bool,
-    /// Encrypt everything that nodes carry for tasks: all networks, and connections to published ports
+    /// Encrypt all container traffic between nodes, including connections to published ports
     #[arg(long)]
     pub encrypt_networks: bool,
 }
@@ -96,96 +96,96 @@ pub struct InitArgs {
 /// For how long nodes may be silent before their tasks are replaced.
 #[derive(Debug, Args)]
 pub struct SilenceArgs {
-    /// A host that does not answer is lost after this time [default: 1.5s]
+    /// Time before the tasks of an unreachable host are replaced [default: 1.5s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub host_silence: Option<Duration>,
-    /// A node whose host answers, but not its agent [default: 30s]
+    /// The same, if the host is reachable but its swarmd is not responding [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub agent_silence: Option<Duration>,
-    /// A host that does not answer, while half of the nodes or more do not [default: 30s]
+    /// The same, if at least half of the nodes are unreachable [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub mass_silence: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Make a cluster with this node as its first manager
+    /// Create a cluster with this node as its first manager
     Init(InitArgs),
-    /// Change the cluster
+    /// Change the cluster's settings
     #[command(arg_required_else_help = true)]
     Update {
-        /// Life of nodes' certificates from their next renewal on, 1h to 90 days
+        /// Validity period of node certificates from their next renewal, from 1h to 90 days
         #[arg(long, value_parser = parse::certificate_life, value_name = "DURATION")]
         cert_expiry: Option<Duration>,
-        /// Let deployers mount a path of the nodes, or of an NFS server (SERVER:/PATH), with all below it
+        /// Allow deployers to mount this host path or NFS export (SERVER:/PATH) and its subdirectories
         #[arg(long, value_name = "PATH")]
         bind_path_add: Vec<String>,
         #[arg(long, value_name = "PATH")]
         bind_path_rm: Vec<String>,
-        /// Where each node tells load balancers whether it serves a published port: GET /80 has status 200 or 503 (0: nowhere)
+        /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 or 503; 0 disables it
         #[arg(long, value_name = "PORT")]
         health_port: Option<u16>,
-        /// Whether everything is encrypted that nodes carry for tasks: all networks, and connections to published ports. They go on
+        /// Encrypt all container traffic between nodes, including connections to published ports; no connection is interrupted
         #[arg(long, value_name = "true|false")]
         encrypt_networks: Option<bool>,
-        /// Have every node change its keys of encrypted networks now; they do it each day anyway, and no packet is lost
+        /// Rotate the WireGuard keys of all nodes now, without packet loss; they also rotate daily
         #[arg(long)]
         renew_network_keys: bool,
-        /// Whether managers wait for the unlock key after a restart
+        /// Require the unlock key after a manager restarts
         #[arg(long, value_name = "true|false")]
         autolock: Option<bool>,
         #[command(flatten)]
         silence: SilenceArgs,
     },
-    /// Print the root certificate, or replace it by a new one
+    /// Print or rotate the root CA certificate
     Ca {
-        /// Make a new root; every node renews its certificate, nothing is restarted, the join tokens change
+        /// Create a new root CA; all nodes renew their certificates without a restart, and the join tokens change
         #[arg(long)]
         rotate: bool,
-        /// Do not wait for the nodes
+        /// Do not wait for the nodes to renew their certificates
         #[arg(short, long, requires = "rotate")]
         detach: bool,
-        /// Show no progress
+        /// Do not show progress
         #[arg(short, long)]
         quiet: bool,
     },
     /// Show or rotate the key that unlocks managers after a restart
     UnlockKey {
-        /// Print the key only
+        /// Print only the key
         #[arg(short, long)]
         quiet: bool,
         #[arg(long)]
         rotate: bool,
     },
-    /// Unlock this manager; the key is read from the terminal, or from stdin
+    /// Unlock this manager with a key from the terminal or stdin
     Unlock,
-    /// Write the cluster's whole state to a file, while it runs
+    /// Back up the state of the running cluster to a file
     Backup {
         /// File to write, or "-" for stdout; with --verify, file to check
         file: std::path::PathBuf,
-        /// Only check that a backup is whole, and show what it holds
+        /// Check the integrity of a backup and show its contents
         #[arg(long)]
         verify: bool,
-        /// Encrypt it with the key in this file, which is made if it is missing: keep it elsewhere than the backup
+        /// Encrypt the backup with the key in this file, which is created if missing; store it separately from the backup
         #[arg(long, value_name = "FILE", conflicts_with = "verify")]
         key_file: Option<std::path::PathBuf>,
     },
-    /// Make this node the only manager of the cluster of a backup
+    /// Restore a cluster backup with this node as the only manager
     Restore {
         file: std::path::PathBuf,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(short, long)]
         yes: bool,
-        /// Address that other nodes reach this one at [default: that of the default route]
+        /// Address at which other nodes reach this node [default: the source address of the default route]
         #[arg(long, value_name = "HOST[:PORT]")]
         advertise_addr: Option<String>,
-        /// Address of the data path [default: the advertised one]
+        /// Address for container traffic between nodes [default: the advertised address]
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
     },
-    /// Make this manager the only one, where the others are lost for good
+    /// Make this manager the only manager, after the quorum is permanently lost
     Recover {
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(short, long)]
         yes: bool,
     },
@@ -193,7 +193,7 @@ pub enum ClusterCommand {
     Join {
         #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
         token: String,
-        /// Managers of the cluster, tried in order
+        /// Manager addresses, tried in order
         #[arg(required = true, value_name = "HOST[:PORT]")]
         managers: Vec<String>,
         #[arg(long, value_name = "HOST[:PORT]")]
@@ -201,7 +201,7 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
     },
-    /// Show or rotate the token that nodes join with
+    /// Show or rotate a join token
     JoinToken {
         role: Role,
         #[arg(short, long)]
@@ -209,33 +209,33 @@ pub enum ClusterCommand {
         #[arg(long)]
         rotate: bool,
     },
-    /// Take this node out of its cluster, once its tasks run elsewhere
+    /// Move this node's tasks to other nodes, then leave the cluster
     Leave {
-        /// Stop its tasks at once, and ask nobody
+        /// Stop the tasks immediately and leave without the managers' consent
         #[arg(short, long)]
         force: bool,
     },
-    /// Make a token by which somebody commands this cluster from their own machine
+    /// Create a token with which an operator can manage the cluster from another machine
     OperatorToken {
         #[arg(long, value_enum, default_value = "admin")]
         role: OperatorRole,
-        /// Who it is for [default: one is made up]
+        /// Name of the operator [default: a generated name]
         #[arg(long)]
         name: Option<String>,
-        /// How long the token may be used, once; at most 24h
+        /// Validity period of the single-use token, at most 24h
         #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "15m")]
         ttl: Duration,
-        /// Only the token
+        /// Print only the token
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Manage who may command this cluster
+    /// Manage operators, the users of the cluster
     #[command(subcommand)]
     Operator(OperatorCommand),
-    /// Show the cluster, as this node sees it
+    /// Show information about the cluster and this node
     Info(FormatArgs),
-    /// Give this node a new certificate now; it does so by itself in good time
+    /// Renew this node's certificate now; it is also renewed automatically
     Renew,
-    /// Look for what keeps this node, or the cluster, from its work
+    /// Check this node and the cluster for problems
     Doctor(FormatArgs),
 }

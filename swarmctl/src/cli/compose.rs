@@ -33,7 +33,7 @@ pub enum ComposeCommand {
     Config(ConfigArgs),
     /// List the project's running tasks
     Ps {
-        /// [default: all services]
+        /// Services to list [default: all services]
         services: Vec<String>,
         /// Print only the names of the services that have such tasks
         #[arg(long = "services", conflicts_with_all = ["quiet", "filter", "format"])]
@@ -43,7 +43,7 @@ pub enum ComposeCommand {
     },
     /// Show the logs of the project's services
     Logs {
-        /// [default: all services]
+        /// Services to show [default: all services]
         services: Vec<String>,
         #[command(flatten)]
         lines: LogLines,
@@ -64,7 +64,7 @@ pub enum ComposeCommand {
     Build(ComposeBuildArgs),
     /// Replace the tasks of the project's services, without applying changes to the files
     Restart {
-        /// [default: all services except scheduled jobs]
+        /// Services to restart [default: all services except scheduled jobs]
         services: Vec<String>,
         #[command(flatten)]
         wait: WaitArgs,
@@ -81,7 +81,7 @@ pub enum ComposeCommand {
 
 #[derive(Debug, Args)]
 pub struct ComposeBuildArgs {
-    /// [default: all services]
+    /// Services to build [default: all services]
     pub services: Vec<String>,
     /// Set a build argument; without a value, the value comes from the environment
     #[arg(long, value_parser = parse::env, value_name = "NAME[=VALUE]")]

@@ -55,7 +55,7 @@ pub struct RestartArgs {
 
 #[derive(Debug, Args)]
 pub struct ServicesArgs {
-    /// [default: all services of the Compose project in this directory]
+    /// Service names [default: all services of the Compose project in this directory]
     pub services: Vec<String>,
     #[command(flatten)]
     pub wait: WaitArgs,

@@ -8,19 +8,19 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Only later events: after an index (1234) or a time, e.g. 10m, 2020-01-02, RFC 3339 or Unix seconds (ten digits)
+    /// Only events after an index (1234) or a time, e.g. 10m, 2020-01-02, RFC 3339 or Unix seconds (ten digits)
     #[arg(long, value_name = "INDEX|DURATION|TIME")]
     pub since: Option<String>,
-    /// Wait for more
+    /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events about these
+    /// Only events about these object types
     #[arg(long = "type", value_enum, value_delimiter = ',', value_name = "TYPE")]
     pub kinds: Vec<EventKind>,
-    /// Only what matches, as KEY=VALUE: actor, verb, name, id, node, service, state
+    /// Filter by actor, verb, name, id, node, service or state, e.g. service=web
     #[arg(long, value_parser = parse::key_value, value_name = "KEY=VALUE")]
     pub filter: Vec<(String, String)>,
-    /// At most so many: the newest ones, or the first ones where --since or --filter is given
+    /// Maximum number of events: the newest, or the oldest with --since or --filter
     #[arg(short = 'n', long)]
     pub limit: Option<usize>,
     #[command(flatten)]

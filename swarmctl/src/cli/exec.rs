@@ -8,28 +8,28 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct ExecArgs {
-    /// Pass standard input on
+    /// Attach stdin
     #[arg(short, long)]
     pub interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a TTY
     #[arg(short, long)]
     pub tty: bool,
     /// Attach stdin without a TTY, as in Docker Compose
     #[arg(short = 'T', long, alias = "no-TTY", conflicts_with = "tty")]
     pub no_tty: bool,
-    /// As another user: uid[:gid] or name[:group]
+    /// Run as this user: uid[:gid] or name[:group]
     #[arg(short, long, default_value = "", hide_default_value = true)]
     pub user: String,
-    /// In another directory
+    /// Working directory in the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     pub workdir: String,
-    /// Environment variable, on top of the task's own
+    /// Set an additional environment variable
     #[arg(short, long, value_parser = parse::env, value_name = "KEY=VALUE")]
     pub env: Vec<Option<String>>,
-    /// Keys that leave the command running
+    /// Keys that detach from the command and leave it running
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     pub detach_keys: DetachKeys,
-    /// web.2, web if it has one task, or a task's id
+    /// Task name (web.2), task ID, or a service with one task
     pub task: String,
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub command: Vec<String>,
@@ -37,38 +37,38 @@ pub struct ExecArgs {
 
 #[derive(Debug, Args)]
 pub struct AttachArgs {
-    /// Only show what it writes
+    /// Do not attach stdin
     #[arg(long)]
     pub no_stdin: bool,
-    /// Keys that leave the task alone
+    /// Keys that detach from the task and leave it running
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     pub detach_keys: DetachKeys,
-    /// web.2, web if it has one task, or a task's id
+    /// Task name (web.2), task ID, or a service with one task
     pub task: String,
 }
 
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// TASK:PATH, a path here, or - for an archive on standard input
+    /// TASK:PATH, a local path, or - to read a tar archive from stdin
     pub source: String,
-    /// A path here, TASK:PATH, or - for an archive on standard output
+    /// A local path, TASK:PATH, or - to write a tar archive to stdout
     pub target: String,
-    /// Keep the numbers of owners and groups
+    /// Keep the UIDs and GIDs of the files
     #[arg(short, long)]
     pub archive: bool,
-    /// If the source is a link, copy what it leads to
+    /// Follow the source if it is a symbolic link
     #[arg(short = 'L', long)]
     pub follow_link: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct StatsArgs {
-    /// Services or tasks [default: all tasks that run]
+    /// Services or tasks [default: all running tasks]
     pub targets: Vec<String>,
-    /// How many connections services got from all nodes, and how many found no task; counted since the nodes' swarmd began
+    /// Show each service's connection count, and how many connections found no task, since each node's swarmd started
     #[arg(long, conflicts_with = "no_stream")]
     pub connections: bool,
-    /// Show them once
+    /// Print one sample and exit
     #[arg(long)]
     pub no_stream: bool,
     /// table, json, or a template such as '{{.Name}} {{.CPUPerc}}'
@@ -78,15 +78,15 @@ pub struct StatsArgs {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: whether all is well, for a script:\n  swarmctl top --once > /dev/null || echo look at it"
+    after_help = "Example, for scripts:\n  swarmctl top --once > /dev/null || echo unhealthy"
 )]
 pub struct TopArgs {
-    /// web.2, web if it has one task, or a task's id: shows its processes [default: the whole cluster]
+    /// Show the processes of this task, e.g. web.2 [default: show the cluster]
     pub task: Option<String>,
-    /// Print the first screen of the cluster as text, and end: with exit code 0 if all is well, else 1
+    /// Print the cluster's first screen as text; exit with 1 if there is a problem
     #[arg(long, conflicts_with = "task")]
     pub once: bool,
-    /// Of processes: table, json, or a template such as '{{.PID}} {{.Command}}'
+    /// Format of the process list: table, json, or a template such as '{{.PID}} {{.Command}}'
     #[arg(long, default_value = "table", value_name = "FORMAT")]
     pub format: Format,
 }

@@ -10,22 +10,22 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum FileCommand {
-    /// Create one from a file, or from standard input
+    /// Create a secret or config from a file or stdin
     Create {
-        /// Label
+        /// Set a label
         #[arg(short, long, value_parser = parse::label, value_name = "KEY=VALUE")]
         label: Vec<(String, String)>,
-        /// Fill it in for each task, as a Go template: `{{.Task.Slot}}`, `{{secret "password"}}`, `{{env "MODE"}}`
+        /// Expand the content for each task as a Go template, e.g. `{{.Task.Slot}}`, `{{secret "password"}}` or `{{env "MODE"}}`
         #[arg(long, value_parser = ["golang"], value_name = "golang")]
         template_driver: Option<String>,
         name: String,
-        /// What is to be in it; "-" is standard input
+        /// File with the content, or - for stdin
         file: PathBuf,
     },
-    /// List them
+    /// List secrets or configs
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show them in full; what is in a secret is never shown
+    /// Show details; the content of a secret is never shown
     Inspect {
         #[arg(required = true)]
         names: Vec<String>,
@@ -34,14 +34,14 @@ pub enum FileCommand {
         #[arg(short, long)]
         format: Option<Format>,
     },
-    /// Put something else in it: the services that use it are updated
+    /// Replace the content and update the services that use it
     Update {
         #[command(flatten)]
         args: FileUpdateArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Remove those that no service uses
+    /// Remove secrets or configs that no service uses
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
@@ -52,9 +52,9 @@ pub enum FileCommand {
 #[derive(Debug, Args)]
 pub struct FileUpdateArgs {
     pub name: String,
-    /// What is to be in it; "-" is standard input [default: what is in it now]
+    /// File with the new content, or - for stdin [default: keep the content]
     pub file: Option<PathBuf>,
-    /// Exchange it in the running tasks and send them this signal, as HUP, instead of replacing them
+    /// Replace the file in the running tasks and send them this signal, e.g. HUP, instead of replacing the tasks
     #[arg(long, value_name = "SIGNAL")]
     pub signal: Option<String>,
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]

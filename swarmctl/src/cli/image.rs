@@ -10,29 +10,29 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Build an image from a Dockerfile, on a node, for all nodes
+    /// Build an image from a Dockerfile on a node, and make it available to all nodes
     Build(Box<BuildArgs>),
-    /// Show what an image consists of, and who made it how
+    /// Show the layers of an image and the steps that created them
     History {
         image: String,
-        /// Do not shorten ids and commands
+        /// Do not truncate IDs and commands
         #[arg(long)]
         no_trunc: bool,
-        /// Show only ids
+        /// Show only IDs
         #[arg(short, long)]
         quiet: bool,
         /// table, json, or a template such as '{{.CreatedBy}}'
         #[arg(long, default_value = "table")]
         format: Format,
     },
-    /// Show images in full
+    /// Show details of images
     Inspect {
         #[arg(required = true)]
         images: Vec<String>,
         #[arg(short, long)]
         format: Option<Format>,
     },
-    /// Load an archive (docker save, OCI) for all nodes
+    /// Load a docker save or OCI archive for all nodes
     Load {
         /// Archive to read [default: stdin]
         #[arg(short, long, value_name = "FILE")]
@@ -43,7 +43,7 @@ pub enum ImageCommand {
     /// List the cluster's images
     #[command(visible_alias = "list")]
     Ls {
-        /// Only these; * stands for anything but a slash
+        /// Only images with these names; * matches anything except a slash
         #[arg(value_name = "NAME[:TAG]")]
         name: Option<String>,
         #[command(flatten)]
@@ -51,23 +51,23 @@ pub enum ImageCommand {
     },
     /// Remove the images that no service uses
     Prune {
-        /// Docker's flag: what has no name is always removed at once, so this is about all others
+        /// Accepted for Docker compatibility; untagged images are removed automatically, so prune always covers tagged images
         #[arg(short, long)]
         all: bool,
         /// Only images added before this time, e.g. until=24h, until=2020-01-02 or Unix seconds
         #[arg(long, value_parser = parse::key_value, value_name = "until=DURATION")]
         filter: Vec<(String, String)>,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(short, long, visible_alias = "yes")]
         force: bool,
     },
-    /// Pull from a registry for all nodes
+    /// Pull an image from a registry for all nodes
     Pull {
         image: String,
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Push to the registry that the name begins with, as the cluster is logged in there (swarmctl registry login)
+    /// Push an image to its registry with the cluster's login (swarmctl registry login)
     #[command(
         after_help = "Example:\n  swarmctl image tag shop/web:1 ghcr.io/shop/web:1\n  swarmctl image push ghcr.io/shop/web:1"
     )]
@@ -81,7 +81,7 @@ pub enum ImageCommand {
     Rm {
         #[arg(required = true)]
         images: Vec<String>,
-        /// Even if services use it
+        /// Remove the image even if services use it
         #[arg(short, long)]
         force: bool,
     },
@@ -93,7 +93,7 @@ pub enum ImageCommand {
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Give an image one more name
+    /// Add a name to an image
     Tag {
         source: String,
         #[arg(value_name = "NAME[:TAG]")]

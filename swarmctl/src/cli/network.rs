@@ -8,40 +8,40 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
-    /// Make a network: services on it find each other by name, on any host
+    /// Create a network; its services reach each other by name across all nodes
     #[command(after_help = EXAMPLE)]
     Create(CreateNetworkArgs),
     /// List networks
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show networks in full, with who is on them
+    /// Show details of networks and their services
     Inspect {
         #[arg(required = true)]
         networks: Vec<String>,
         #[arg(short, long)]
         format: Option<Format>,
-        /// Docker's habit; everything is always shown
+        /// Accepted for Docker compatibility; all details are always shown
         #[arg(short, long, hide = true)]
         verbose: bool,
     },
-    /// Look from every node whether tasks reach each other, names are answered, and the kernels hold what the managers say
+    /// Check connectivity, DNS and the kernel's network state on every node
     #[command(after_help = DOCTOR_EXAMPLE)]
     Doctor {
-        /// All networks and the published ports, where none is named
+        /// Network to check [default: all networks and the published ports]
         network: Option<String>,
         #[command(flatten)]
         format: FormatArgs,
     },
-    /// Remove networks that no service is on
+    /// Remove networks that no service uses
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
         networks: Vec<String>,
-        /// No error where there is none
+        /// Do not fail if a network is not found
         #[arg(short, long)]
         force: bool,
     },
-    /// Remove all networks that no service is on
+    /// Remove all networks that no service uses
     Prune(PruneArgs),
 }
 
@@ -49,43 +49,43 @@ const EXAMPLE: &str = "Example:
   swarmctl network create app
   swarmctl service create --name db --network app postgres
   swarmctl service create --name web --network app --publish 80 shop/web   # connects to db:5432
-  swarmctl network create --opt encrypted bank   # nobody between the nodes reads what goes there";
+  swarmctl network create --opt encrypted bank   # encrypts the traffic between nodes";
 
 const DOCTOR_EXAMPLE: &str = "Example:
-  swarmctl network doctor app   # ends with 1 if something is wrong, and says what to do about it";
+  swarmctl network doctor app   # prints each problem with its fix, and then exits with 1";
 
 #[derive(Debug, Args)]
 pub struct CreateNetworkArgs {
     pub name: String,
     #[arg(short, long, value_enum, default_value_t, hide = true)]
     pub driver: Driver,
-    /// Its addresses, as 10.9.0.0/16 [default: a free /22 of 10.128.0.0/10]; and of IPv6, as fd00:9::/64
+    /// IPv4 or IPv6 subnet, e.g. 10.9.0.0/16 or fd00:9::/64 [default: a free /22 of 10.128.0.0/10]
     #[arg(long)]
     pub subnet: Vec<String>,
-    /// Tasks and services have IPv6 addresses too
+    /// Enable IPv6 for tasks and services
     #[arg(long)]
     pub ipv6: bool,
-    /// The IPv4 address there that every node has itself [default: the first one]
+    /// IPv4 gateway address, which every node has on this network [default: the first address]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub gateway: String,
-    /// Largest packet, in bytes [default: as the nodes' own network allows]
+    /// MTU in bytes [default: derived from the MTU of the nodes]
     #[arg(long, value_name = "BYTES")]
     pub mtu: Option<u32>,
-    /// Encrypted: nodes pass on what tasks say to each other through WireGuard alone. Or Docker's form of --mtu:
-    /// com.docker.network.driver.mtu=1400
+    /// Driver option: "encrypted" sends traffic between nodes through WireGuard, and
+    /// com.docker.network.driver.mtu=1400 is the same as --mtu
     #[arg(short, long, value_parser = network_option, value_name = "encrypted")]
     pub opt: Vec<NetworkOption>,
-    /// Nothing leads out of the cluster, for tasks that are only on such networks
+    /// Block traffic to the outside for tasks that are only on internal networks
     #[arg(long)]
     pub internal: bool,
-    /// Docker's habit; swarmctl run can join every network
+    /// Accepted for Docker compatibility; swarmctl run can join any network without it
     #[arg(long)]
     pub attachable: bool,
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label: Vec<(String, String)>,
 }
 
-/// The only one that there is.
+/// The only supported driver
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 pub enum Driver {
     #[default]

@@ -23,10 +23,10 @@ pub enum Availability {
 pub struct NodeChange {
     #[arg(long, value_enum)]
     pub availability: Option<Availability>,
-    /// With a drain: move the node's volumes to other nodes, and their services with them. What cannot move runs on
+    /// With --availability drain: move the node's volumes and their services to other nodes; services that cannot move keep running
     #[arg(long, requires = "availability")]
     pub move_data: bool,
-    /// Do not wait until its volumes have moved
+    /// Do not wait for the volumes to move
     #[arg(short, long, requires = "move_data")]
     pub detach: bool,
     #[arg(long, value_enum)]
@@ -42,7 +42,7 @@ pub enum NodeCommand {
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show nodes in full ("self" is the one talked to)
+    /// Show details of nodes; "self" is the node that swarmctl is connected to
     Inspect {
         #[arg(required = true)]
         nodes: Vec<String>,
@@ -58,18 +58,18 @@ pub enum NodeCommand {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Change a node
+    /// Change a node's availability, role or labels
     Update {
         node: String,
         #[command(flatten)]
         change: NodeChange,
     },
-    /// Make nodes managers
+    /// Promote nodes to managers
     Promote {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Make managers workers
+    /// Demote managers to workers
     Demote {
         #[arg(required = true)]
         nodes: Vec<String>,
@@ -79,7 +79,7 @@ pub enum NodeCommand {
     Rm {
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Even if it is not down
+        /// Remove the node even if it is not down or holds data
         #[arg(short, long)]
         force: bool,
     },

@@ -5,24 +5,24 @@ use clap::{Args, Subcommand};
 use super::ListArgs;
 
 const EXAMPLES: &str = "Examples:
-  swarmctl registry login ghcr.io     # with the login of `docker login`, or it asks
-  swarmctl registry login -u ann --password-stdin ghcr.io < token
-  swarmctl registry login -u ann --ca lan-ca.pem registry.lan:5000";
+  swarmctl registry login ghcr.io     # uses the credentials of `docker login`, or prompts
+  swarmctl registry login -u USER --password-stdin ghcr.io < token
+  swarmctl registry login -u USER --ca lan-ca.pem registry.lan:5000";
 
 #[derive(Debug, Subcommand)]
 pub enum RegistryCommand {
-    /// Log the cluster in: every node pulls as this user from then on
+    /// Log the cluster in to a registry; all nodes then pull as this user
     #[command(after_help = EXAMPLES)]
     Login(LoginArgs),
-    /// Forget user and password
+    /// Remove the cluster's login for a registry
     Logout {
         #[arg(default_value = "docker.io")]
         registry: String,
     },
-    /// List the registries that the cluster knows something of
+    /// List the registries that have a login or settings
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Say how a registry is reached, without logging in
+    /// Change the TLS and mirror settings of a registry without logging in
     #[command(after_help = "Examples:
   swarmctl registry update --plain-http 10.0.0.5:5000
   swarmctl registry update --mirror-add mirror.lan:5000 docker.io")]
@@ -30,7 +30,7 @@ pub enum RegistryCommand {
         registry: String,
         #[command(flatten)]
         args: RegistryArgs,
-        /// Ask this one first, as HOST[:PORT], and /PATH where it keeps several registries
+        /// Mirror to try first, as HOST[:PORT][/PATH]
         #[arg(long, value_name = "MIRROR")]
         mirror_add: Vec<String>,
         #[arg(long, value_name = "MIRROR")]
@@ -40,16 +40,16 @@ pub enum RegistryCommand {
 
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// Host and port, as image names begin
+    /// Registry as in image names: HOST[:PORT]
     #[arg(default_value = "docker.io")]
     pub registry: String,
-    /// Who pulls [default: who `docker login` is logged in as here]
+    /// User name [default: the user of `docker login` on this machine]
     #[arg(short, long)]
     pub username: Option<String>,
-    /// Others see it in the list of processes, and it stays in the shell's history: rather --password-stdin
+    /// Password; prefer --password-stdin, because arguments appear in the process list and the shell history
     #[arg(short, long, conflicts_with = "password_stdin", requires = "username")]
     pub password: Option<String>,
-    /// Take the password from standard input
+    /// Read the password from stdin
     #[arg(long, requires = "username")]
     pub password_stdin: bool,
     #[command(flatten)]
@@ -58,10 +58,10 @@ pub struct LoginArgs {
 
 #[derive(Debug, Args)]
 pub struct RegistryArgs {
-    /// Believe these certificates (PEM) beside the nodes' own; "" for none any more
+    /// Trust the CA certificates in this PEM file in addition to the nodes' own; "" removes them
     #[arg(long, value_name = "FILE")]
     pub ca: Option<String>,
-    /// Speak to it without encryption
+    /// Use HTTP instead of HTTPS
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub plain_http: Option<bool>,
 }

@@ -10,18 +10,18 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Docker's habit; it is always removed
+    /// Accepted for Docker compatibility; the container is always removed
     #[arg(long, hide = true)]
     pub rm: bool,
-    /// Pass standard input on; with -t, keys and the window's size
+    /// Attach stdin; with -t, also forward keys and the window size
     #[arg(short, long)]
     pub interactive: bool,
-    /// Keys that leave the container running
+    /// Keys that detach from the container and leave it running
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     pub detach_keys: DetachKeys,
     #[command(flatten)]
     pub flags: CreateFlags,
-    /// Give up if it does not start in this time
+    /// Time limit for the container to start
     #[arg(long, value_parser = parse::duration, value_name = "DURATION", default_value = "2m")]
     pub timeout: Duration,
 }

@@ -11,20 +11,20 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {
-    /// Return at once
+    /// Return immediately instead of waiting
     #[arg(short, long, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", hide_default_value = true, value_name = "true|false")]
     pub detach: bool,
-    /// No progress
+    /// Do not show progress
     #[arg(short, long)]
     pub quiet: bool,
-    /// Give up waiting after this time; the operation goes on
+    /// Time limit for waiting; the operation continues afterwards
     #[arg(long, alias = "wait-timeout", value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
     pub timeout: Duration,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
-    /// Create a service; returns when all of it runs
+    /// Create a service and wait until all its tasks run
     Create {
         #[command(flatten)]
         flags: Box<CreateFlags>,
@@ -41,7 +41,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Show services in full
+    /// Show details of services
     Inspect {
         #[arg(required = true)]
         services: Vec<String>,
@@ -57,7 +57,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change a service
+    /// Change a service with a rolling update
     Update {
         service: String,
         #[command(flatten)]
@@ -65,16 +65,16 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Return to an earlier revision
+    /// Roll a service back to an earlier revision
     Rollback {
         service: String,
-        /// Revision to return to [default: the previous one]
+        /// Revision to roll back to [default: the previous revision]
         #[arg(long, value_name = "REVISION")]
         to: Option<u64>,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Start tasks elsewhere that wait for a node with their data: without that data
+    /// Abandon the data on an unavailable node, and start the waiting tasks on other nodes without it
     Relocate {
         #[command(flatten)]
         args: RelocateArgs,
@@ -99,7 +99,7 @@ pub struct RelocateArgs {
     /// Only this slot [default: all whose node is down, drained or removed]
     #[arg(long, value_name = "N")]
     pub slot: Option<u32>,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -117,7 +117,7 @@ pub struct LogsArgs {
 pub struct LogLines {
     #[arg(short, long)]
     pub follow: bool,
-    /// Last lines per task, or "all"
+    /// Number of lines to show from the end of each task's log, or "all"
     #[arg(short = 'n', long, default_value = "all")]
     pub tail: String,
     /// Only lines after this time, e.g. 10m, 2020-01-02, 2020-01-02T03:04:05 (local), RFC 3339 or Unix seconds
@@ -128,7 +128,7 @@ pub struct LogLines {
     pub until: Option<String>,
     #[arg(short, long)]
     pub timestamps: bool,
-    /// Lines only, without the task in front
+    /// Do not prefix lines with the task name
     #[arg(long, alias = "no-log-prefix")]
     pub raw: bool,
     #[arg(long)]
@@ -140,19 +140,19 @@ pub enum TaskCommand {
     /// List all tasks
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show tasks in full
+    /// Show details of tasks
     Inspect {
         #[arg(required = true)]
         tasks: Vec<String>,
         #[arg(short, long)]
         format: Option<Format>,
     },
-    /// End tasks at once, without their grace period; those that are still wanted are replaced
+    /// Kill tasks without a grace period; tasks that should be running are replaced
     #[command(
-        after_help = "Example: a task of a removed service, which swarmctl task ls shows:\n  swarmctl task kill 4x1c9"
+        after_help = "Example, with an ID from swarmctl task ls:\n  swarmctl task kill 4x1c9"
     )]
     Kill {
-        /// web.2, web if it has one task, or a task's id
+        /// Task name (web.2), task ID, or a service with one task
         #[arg(required = true)]
         tasks: Vec<String>,
     },

@@ -6,37 +6,37 @@ use super::{FormatArgs, ListArgs, LogLines, WaitArgs};
 use crate::parse;
 
 const UP: &str = "Examples:
-  swarmctl up                                       # compose.yaml, here or above
-  swarmctl up web                                   # that service, and those that it depends on
+  swarmctl up                                       # compose.yaml in this or a parent directory
+  swarmctl up web                                   # one service and its dependencies
   swarmctl up -f compose.yaml -f production.yaml --scale web=3
-What would change, without doing it: swarmctl stack plan";
+To preview the changes: swarmctl stack plan";
 
 const DOWN: &str = "Examples:
-  swarmctl down              # volumes stay, and the next swarmctl up finds them
-  swarmctl down --volumes    # with all that is in them
-  swarmctl down -p shop      # from anywhere";
+  swarmctl down              # keeps the volumes for the next swarmctl up
+  swarmctl down --volumes    # also deletes the volumes and their data
+  swarmctl down -p shop      # works outside the project directory";
 
 const DEPLOY: &str = "Examples:
   swarmctl stack deploy -c compose.yaml shop
   swarmctl stack deploy -c compose.yaml -c production.yaml --detach shop";
 
 const PLAN: &str =
-    "Exits with 0 if nothing would change, with 2 if something would, with 1 if it cannot be deployed.
+    "Exits with 0 if there are no changes, 2 if there are changes, and 1 if the stack cannot be deployed.
 
 Examples:
   swarmctl stack plan
   swarmctl stack plan -c compose.yaml --scale web=3 --format json shop";
 
-const ROLLBACK: &str = "Example: what there is to return to, and back to one of them:
+const ROLLBACK: &str = "Example:
   swarmctl stack history shop
   swarmctl stack rollback --to 3 shop";
 
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
-    /// Make the cluster run what Compose files say, under a name of your choice
+    /// Deploy Compose files as a stack
     #[command(after_help = DEPLOY)]
     Deploy {
-        /// [default: as the file says, or its directory's name]
+        /// Stack name [default: the file's name key, or the directory name]
         name: Option<String>,
         #[command(flatten)]
         deploy: DeployArgs,
@@ -55,38 +55,38 @@ pub enum StackCommand {
     Ls(ListArgs),
     /// List the tasks of a stack
     Ps {
-        /// [default: that of the Compose file here]
+        /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
         #[command(flatten)]
         list: ListArgs,
     },
     /// List the services of a stack
     Services {
-        /// [default: that of the Compose file here]
+        /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
         #[command(flatten)]
         list: ListArgs,
     },
     /// Show the logs of all services of a stack
     Logs {
-        /// [default: that of the Compose file here]
+        /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
         #[command(flatten)]
         lines: LogLines,
     },
-    /// Show what was deployed when, and by whom
+    /// Show the revisions of a stack and who deployed them
     History {
-        /// [default: that of the Compose file here]
+        /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
         #[command(flatten)]
         format: FormatArgs,
     },
-    /// Return the whole stack to an earlier revision, with its secrets and configs
+    /// Roll the whole stack back to an earlier revision, including its secrets and configs
     #[command(after_help = ROLLBACK)]
     Rollback {
-        /// [default: that of the Compose file here]
+        /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
-        /// Revision to return to [default: the previous one]
+        /// Revision to roll back to [default: the previous revision]
         #[arg(long, value_name = "REVISION")]
         to: Option<u64>,
         /// Only show what would change
@@ -95,18 +95,18 @@ pub enum StackCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Remove stacks. Their volumes stay
+    /// Remove stacks; their volumes are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
         #[arg(required = true)]
         names: Vec<String>,
-        /// Also their volumes, with all that is in them; but not those that are there for directories, as ./data
+        /// Also delete the volumes and their data, except volumes created from project directories such as ./data
         #[arg(short = 'v', long)]
         volumes: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Show what Compose files come to: put together, with all variables, in full. Needs no cluster
+    /// Print the merged Compose files with variables expanded; needs no cluster
     #[command(after_help = EXAMPLE)]
     Config(ConfigArgs),
 }
@@ -114,14 +114,14 @@ pub enum StackCommand {
 #[derive(Debug, Args)]
 #[command(after_help = UP)]
 pub struct UpArgs {
-    /// Only these services, and those that they depend on
+    /// Only these services and their dependencies
     pub services: Vec<String>,
     #[command(flatten)]
     pub deploy: DeployArgs,
     /// Wait until the new tasks have passed their monitor period, as stack deploy does [default: until they have run for a moment]
     #[arg(long)]
     pub monitor: bool,
-    /// Only show what would change, as stack plan does
+    /// Only show what would change, like stack plan
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -131,10 +131,10 @@ pub struct UpArgs {
 pub struct DownArgs {
     #[command(flatten)]
     pub project: ProjectArgs,
-    /// Also its volumes, with all that is in them; but not those that are there for directories, as ./data
+    /// Also delete the volumes and their data, except volumes created from project directories such as ./data
     #[arg(short = 'v', long)]
     pub volumes: bool,
-    /// Compose's habit; it is always so
+    /// Accepted for Compose compatibility; all services of the stack are always removed
     #[arg(long, hide = true)]
     pub remove_orphans: bool,
     #[command(flatten)]
@@ -148,13 +148,13 @@ pub struct WishArgs {
     pub project: ProjectArgs,
     #[command(flatten)]
     pub images: ImageArgs,
-    /// Run another number of tasks than the files say
+    /// Override the number of replicas of a service
     #[arg(long, value_parser = parse::key_value, value_name = "SERVICE=REPLICAS")]
     pub scale: Vec<(String, String)>,
-    /// Whether services that the files do not have any more are removed
+    /// Remove services that are no longer in the files
     #[arg(long, visible_alias = "prune", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "true|false")]
     pub remove_orphans: bool,
-    /// Replace all tasks, also those that did not change; if services are named, those of these. A job with a schedule runs only if it is named
+    /// Replace the tasks of all services, or of the named services, even if unchanged; a scheduled job runs only if it is named
     #[arg(long)]
     pub force_recreate: bool,
 }
@@ -163,12 +163,12 @@ pub struct WishArgs {
 pub struct DeployArgs {
     #[command(flatten)]
     pub wish: WishArgs,
-    /// If a service fails, only that one goes back to what it was, and not the whole stack
+    /// If a service fails, roll back only that service instead of the whole stack
     #[arg(long)]
     pub keep_failed: bool,
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// Compose's habit; it is always so, but for --detach
+    /// Accepted for Compose compatibility; the command waits unless you pass --detach
     #[arg(long = "wait", hide = true)]
     pub _wait: bool,
 }
@@ -176,13 +176,13 @@ pub struct DeployArgs {
 /// Where images come from.
 #[derive(Debug, Args)]
 pub struct ImageArgs {
-    /// Build no images: those are taken that the cluster or a registry has
+    /// Do not build images; use those in the cluster or a registry
     #[arg(long)]
     pub no_build: bool,
-    /// Compose's habit; images are always built, and steps that did not change cost nothing
+    /// Accepted for Compose compatibility; images are always built, with cached steps reused
     #[arg(long, hide = true, conflicts_with = "no_build")]
     pub build: bool,
-    /// always: ask registries again what the tags mean; missing: only for what is new; never: each node asks when it lacks the image
+    /// When to resolve image tags: always; missing, only for new images; never, only when a node lacks the image
     #[arg(long, visible_alias = "resolve-image", value_enum, default_value_t)]
     pub pull: Pull,
 }
@@ -197,26 +197,26 @@ pub enum Pull {
 }
 
 const EXAMPLE: &str = "Example:
-  swarmctl stack config                                    # compose.yaml, here or above
+  swarmctl stack config                                    # compose.yaml in this or a parent directory
   swarmctl stack config -f compose.yaml -f production.yaml --format json
   swarmctl stack config --quiet && echo fine";
 
 /// Which application is meant: Docker Compose's options, with the same defaults.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ProjectArgs {
-    /// Compose file; later ones add to earlier ones, - is the standard input [default: compose.yaml, here or above]
+    /// Compose file, or - for stdin; later files override earlier ones [default: compose.yaml in this or a parent directory]
     #[arg(short, long, short_alias = 'c', alias = "compose-file", value_name = "FILE")]
     pub file: Vec<String>,
-    /// File with variables [default: .env]
+    /// File with variables for interpolation [default: .env]
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<String>,
-    /// Also services of this profile; "*": of all
+    /// Enable a profile; "*" enables all profiles
     #[arg(long, value_name = "NAME")]
     pub profile: Vec<String>,
-    /// Where relative paths begin [default: where the first file is]
+    /// Base directory for relative paths [default: the directory of the first file]
     #[arg(long, value_name = "DIRECTORY")]
     pub project_directory: Option<String>,
-    /// [default: as the file says, or that directory's name]
+    /// Project name [default: the file's name key, or the directory name]
     #[arg(short, long, value_name = "NAME")]
     pub project_name: Option<String>,
 }
@@ -229,7 +229,7 @@ pub struct ConfigArgs {
     pub format: ModelFormat,
     #[command(flatten)]
     pub part: PartArgs,
-    /// Only these services, and those that they depend on
+    /// Only these services and their dependencies
     pub services: Vec<String>,
 }
 
@@ -244,25 +244,25 @@ pub enum ModelFormat {
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub struct PartArgs {
-    /// Only the names of services
+    /// Print only the service names
     #[arg(id = "service-names", long = "services")]
     pub services: bool,
-    /// Only the names of volumes
+    /// Print only the volume names
     #[arg(long)]
     pub volumes: bool,
-    /// Only the names of networks
+    /// Print only the network names
     #[arg(long)]
     pub networks: bool,
-    /// Only the images
+    /// Print only the image names
     #[arg(long)]
     pub images: bool,
-    /// Only the profiles
+    /// Print only the profile names
     #[arg(long)]
     pub profiles: bool,
-    /// Only the variables that can be used in the files
+    /// Print only the variables available for interpolation
     #[arg(long)]
     pub environment: bool,
-    /// Only say what is wrong
+    /// Only validate the files and print errors
     #[arg(short, long)]
     pub quiet: bool,
 }

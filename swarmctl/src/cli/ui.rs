@@ -4,15 +4,15 @@ use clap::Args;
 
 const EXAMPLE: &str = "Examples:
   swarmctl ui
-  swarmctl --context prod ui --port 8900 --no-open    # then from elsewhere: ssh -L 8900:127.0.0.1:8900 HOST";
+  swarmctl --context prod ui --port 8900 --no-open    # on another machine: ssh -L 8900:127.0.0.1:8900 HOST";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLE)]
 pub struct UiArgs {
-    /// Port of this machine's loopback [default: any that is free]
+    /// Port to listen on at 127.0.0.1 [default: a free port]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1024..), value_name = "PORT")]
     pub port: Option<u16>,
-    /// Only print the address
+    /// Print the URL without opening a browser
     #[arg(long)]
     pub no_open: bool,
 }

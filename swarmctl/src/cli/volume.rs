@@ -11,32 +11,32 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Make a volume (a service that mounts one makes it, too)
+    /// Create a volume; mounting a volume in a service also creates it
     Create {
         name: String,
         #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
         label: Vec<(String, String)>,
-        /// Each node has its own; else it exists once, and all tasks that mount it run on one node
+        /// Give each node its own volume [default: one volume, and all tasks that mount it run on its node]
         #[arg(long)]
         per_node: bool,
-        /// Keep a copy that is some seconds old on so many other nodes
+        /// Number of other nodes that keep a warm copy, which is a few seconds behind
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         warm_copy: u32,
     },
-    /// Change on how many other nodes a volume has a copy
+    /// Change the number of warm copies of a volume
     ///
-    /// The copies follow it while its service runs, which stands still for some milliseconds every few seconds. If its node is lost, a service
-    /// with --on-node-loss warm goes on with the newest one; others do after swarmctl service relocate.
+    /// The copies are updated while the service runs, which pauses it for some milliseconds every few seconds. If the node is lost, a service
+    /// with --on-node-loss warm fails over to the newest copy. Other services do so after swarmctl service relocate.
     Update {
         name: String,
-        /// 0 deletes them
+        /// Number of warm copies; 0 deletes them
         #[arg(long, value_name = "N")]
         warm_copy: u32,
     },
     /// List volumes
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show volumes in full
+    /// Show details of volumes
     Inspect {
         #[arg(required = true)]
         volumes: Vec<String>,
@@ -48,43 +48,43 @@ pub enum VolumeCommand {
     Rm {
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// No error where there is none
+        /// Do not fail if a volume is not found
         #[arg(short, long)]
         force: bool,
     },
-    /// Write all that a volume holds to standard output, as a tar archive
+    /// Write the contents of a volume to stdout as a tar archive
     Export {
         name: String,
-        /// Which one, where each node has its own
+        /// Node whose volume to export, for a per-node volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
     },
-    /// Have a volume hold what a tar archive does, and nothing else
+    /// Replace the contents of a volume with a tar archive
     Import {
         name: String,
-        /// The archive [default: standard input]
+        /// Archive to read [default: stdin]
         file: Option<PathBuf>,
-        /// Which one, where each node has its own; or where a new volume is to live
+        /// Node of a per-node volume, or the node for a new volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
-        /// Even if it is not empty
+        /// Overwrite a volume that is not empty
         #[arg(short, long)]
         force: bool,
     },
-    /// Back a volume up now, and with --every again and again
+    /// Back up a volume now, and on a schedule with --every
     ///
-    /// The copy is taken while programs write: of a database, let --pre-backup dump it into the volume, or have it settle its files.
+    /// Programs keep writing during the backup. For a database, use --pre-backup to write a consistent dump into the volume first.
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup(BackupArgs),
-    /// List the backups of a volume; without a name, the volumes that are backed up by themselves
+    /// List the backups of a volume, or all volumes that have a backup schedule
     Backups {
         name: Option<String>,
-        /// Where they are, if not where the volume's schedule puts them: a directory of its node, or s3://BUCKET/PREFIX
+        /// Backup location: a directory on the volume's node, or s3://BUCKET/PREFIX [default: the schedule's location]
         #[arg(long, value_name = "PLACE", requires = "name")]
         from: Option<String>,
         #[command(flatten)]
         store: StoreArgs,
-        /// Which node's directory, or volume
+        /// Node with the backup directory or the per-node volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
         #[command(flatten)]
@@ -93,52 +93,52 @@ pub enum VolumeCommand {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Have a volume hold what a backup does, and nothing else
+    /// Replace the contents of a volume with a backup
     ///
-    /// No task may mount it meanwhile. The volume is exchanged at once when all of the backup has come and is undamaged.
+    /// No task may mount the volume during the restore. The contents are replaced atomically after the whole backup is downloaded and verified.
     Restore {
         name: String,
-        /// As `volume backups` lists it [default: the newest]
+        /// Backup name from `volume backups` [default: the newest backup]
         #[arg(default_value = "", hide_default_value = true)]
         backup: String,
-        /// Where it is, if not where the volume's schedule puts it: a directory of its node, or s3://BUCKET/PREFIX
+        /// Backup location: a directory on the volume's node, or s3://BUCKET/PREFIX [default: the schedule's location]
         #[arg(long, value_name = "PLACE")]
         from: Option<String>,
         #[command(flatten)]
         store: StoreArgs,
-        /// Restore the backup of another volume into this one, which is made if it is not there
+        /// Restore a backup of this other volume; the target volume is created if it does not exist
         #[arg(long, value_name = "VOLUME")]
         of: Option<String>,
-        /// Which one, where each node has its own; or where a new volume is to live
+        /// Node of a per-node volume, or the node for a new volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
-        /// Even if the volume is not empty
+        /// Overwrite a volume that is not empty
         #[arg(short, long)]
         force: bool,
     },
-    /// Move a volume to another node while its service runs, which then stops and goes on there
+    /// Copy a volume to another node while its service runs, then restart the service on that node
     ///
-    /// All that services mount together with it moves with it. To the node where it is: gives up a move that is under way.
+    /// Volumes that services mount together with it move too. Naming the volume's current node cancels a move.
     Move {
         name: String,
         node: String,
-        /// Do not wait until it is there
+        /// Do not wait for the move to finish
         #[arg(short, long)]
         detach: bool,
-        /// Let the service run on while the rest would take longer to send than this [default: 10s]
+        /// Keep the service running until the remaining data can be sent within this time [default: 10s]
         #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         max_pause: Option<Duration>,
-        /// Read no more than this in a second for the first copy, so that the service keeps its disk: 50m [default: no limit]
+        /// Limit the first copy to this many bytes per second, e.g. 50m [default: no limit]
         #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
         max_rate: Option<u64>,
-        /// Even if the service leaves other data behind, or the other node has an old copy, which is deleted
+        /// Move even if the service leaves other data behind, or the target node has an old copy, which is deleted
         #[arg(short, long)]
         force: bool,
-        /// Go on with what the other node has of it, as after a cluster restore; nothing is copied or deleted
+        /// Use the copy that the target node already has, e.g. after cluster restore; nothing is copied or deleted
         #[arg(long, conflicts_with = "force")]
         adopt: bool,
     },
-    /// Show the volumes that no service uses; with --all, remove them and delete their data
+    /// List the volumes that no service uses; with --all, remove them and delete their data
     Prune(PruneArgs),
 }
 
@@ -152,28 +152,28 @@ const BACKUP_EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     pub name: String,
-    /// Where to: a directory of the volume's node, such as a mounted NAS, or s3://BUCKET/PREFIX [default: where its schedule
-    /// puts them]
+    /// Backup location: a directory on the volume's node, e.g. a mounted NAS, or s3://BUCKET/PREFIX [default: the
+    /// schedule's location]
     #[arg(long, value_name = "PLACE")]
     pub to: Option<String>,
     #[command(flatten)]
     pub store: StoreArgs,
-    /// Which one, where each node has its own
+    /// Node whose volume to back up, for a per-node volume
     #[arg(long, default_value = "", hide_default_value = true)]
     pub node: String,
-    /// Do it again so long after each one: 6h
+    /// Repeat the backup at this interval, e.g. 6h
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub every: Option<Duration>,
-    /// Of those made by the schedule, keep so many [default: 14]
+    /// Number of scheduled backups to keep [default: 14]
     #[arg(long, value_name = "NUMBER")]
     pub keep: Option<u32>,
-    /// Run this in a task that mounts the volume before each copy; if it fails, there is none
+    /// Command to run before each backup, in a task that mounts the volume; if it fails, the backup fails
     #[arg(long, value_name = "COMMAND")]
     pub pre_backup: Option<String>,
-    /// Run it in a task of this service, where several mount the volume
+    /// Service in which --pre-backup runs, if several services mount the volume
     #[arg(long = "in", value_name = "SERVICE", requires = "pre_backup")]
     pub service: Option<String>,
-    /// Do not back it up by itself any more; the backups stay
+    /// Remove the backup schedule; existing backups are kept
     #[arg(long, conflicts_with_all = ["to", "every", "keep", "pre_backup"])]
     pub stop_schedule: bool,
 }
@@ -181,26 +181,26 @@ pub struct BackupArgs {
 /// Of an S3-compatible store.
 #[derive(Debug, Args)]
 pub struct StoreArgs {
-    /// Of a store that is not Amazon's: https://s3.example.com
+    /// URL of an S3-compatible store other than Amazon S3, e.g. https://s3.example.com
     #[arg(long, default_value = "", hide_default_value = true, value_name = "URL")]
     pub endpoint: String,
-    /// [default: us-east-1]
+    /// S3 region [default: us-east-1]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub region: String,
-    /// The cluster's secret with the store's credentials, written as ~/.aws/credentials is
+    /// Cluster secret with the S3 credentials, in the format of ~/.aws/credentials
     #[arg(long, default_value = "", hide_default_value = true)]
     pub secret: String,
 }
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Also those with a name, with their data. Those without one go with their tasks, so that else nothing is removed
+    /// Also remove named volumes and their data; without this flag nothing is removed, as anonymous volumes are deleted with their tasks
     #[arg(short, long)]
     pub all: bool,
-    /// Only those with a label, as label=KEY or label=KEY=VALUE
+    /// Only volumes with a label, e.g. label=KEY or label=KEY=VALUE
     #[arg(long, value_parser = parse::key_value, value_name = "label=KEY")]
     pub filter: Vec<(String, String)>,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long, visible_alias = "yes")]
     pub force: bool,
 }

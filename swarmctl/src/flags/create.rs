@@ -10,23 +10,23 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct CreateFlags {
-    /// Name of the service [default: made from the image's]
+    /// Service name [default: derived from the image name]
     #[arg(long)]
     pub name: Option<String>,
-    /// How many tasks it has, where, and whether they end
+    /// Service mode
     #[arg(long, value_enum, default_value = "replicated")]
     mode: Mode,
-    /// Publish ports even where a program of a node has them; those nodes leave them to it
+    /// Publish a port even if a program on a node uses it; on that node, the program keeps the port
     #[arg(long)]
     force: bool,
-    /// File of environment variables
+    /// Read environment variables from a file
     #[arg(long, value_parser = EnvFile, value_name = "FILE")]
     env_file: Vec<Vec<String>>,
     #[command(flatten)]
     options: Options<false>,
     #[command(flatten)]
     pub task: TaskFlags,
-    /// Image, as NAME[:TAG|@DIGEST]; whatever follows is the container's command instead of the image's
+    /// Image as NAME[:TAG|@DIGEST], followed by the command to run instead of the image's CMD
     #[arg(required = true, num_args = 1.., trailing_var_arg = true, value_names = ["IMAGE", "COMMAND"])]
     image_and_command: Vec<String>,
 }

@@ -15,43 +15,43 @@ const TIMES: [&str; 5] =
 
 #[derive(Debug, Default, Args)]
 pub struct HealthFlags {
-    /// Command that tells whether a container is healthy: a line for its shell, or ["program","argument"]; empty: the image's
+    /// Health check command: a shell line or ["program","argument"]; '' uses the image's check
     #[arg(long, value_parser = CommandLine, value_name = "COMMAND", group = "health_test")]
     health_cmd: Option<Line>,
-    /// Path that answers with 2xx or 3xx while a container is healthy, as /healthz or 8080/healthz; needs no program in it
+    /// HTTP health check, e.g. /healthz or 8080/healthz; status 2xx or 3xx is healthy; needs no program in the image
     #[arg(long, value_parser = parse::http_check, value_name = "[PORT]/PATH", group = "health_test")]
     health_http: Option<Http>,
-    /// Port that takes connections while a container is healthy; needs no program in it
+    /// TCP health check on this port; needs no program in the image
     #[arg(long, value_name = "PORT", group = "health_test")]
     health_tcp: Option<u16>,
-    /// No health check, whatever the image says
+    /// Disable the health check, including the image's
     #[arg(long, group = "health_test", conflicts_with_all = TIMES)]
     no_healthcheck: bool,
-    /// Between two checks [default: the image's, else 30s]
+    /// Time between health checks [default: the image's value, or 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     health_interval: Option<Duration>,
-    /// For one check [default: the image's, else 30s]
+    /// Time limit of a health check [default: the image's value, or 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     health_timeout: Option<Duration>,
-    /// Failures in a row that make a container unhealthy [default: the image's, else 3]
+    /// Consecutive failures that make a container unhealthy [default: the image's value, or 3]
     #[arg(long, value_name = "N")]
     health_retries: Option<u32>,
-    /// Time to start in which failures do not count
+    /// Time after the start during which failed checks do not count
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     health_start_period: Option<Duration>,
-    /// Longest pause between two checks until a container is healthy [default: the image's, else 5s]
+    /// Maximum time between checks until the container is first healthy [default: the image's value, or 5s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     health_start_interval: Option<Duration>,
-    /// Command that is run in a container once it has started; the task runs when it has succeeded. Empty: none
+    /// Command to run in the container after it starts; the task counts as running once it succeeds; '' for none
     #[arg(long, value_parser = CommandLine, value_name = "COMMAND")]
     post_start: Option<Line>,
-    /// Time that it has [default: 30s]
+    /// Time limit of --post-start [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     post_start_timeout: Option<Duration>,
-    /// Command that is run in a container before its stop signal. Empty: none
+    /// Command to run in the container before the stop signal; '' for none
     #[arg(long, value_parser = CommandLine, value_name = "COMMAND")]
     pre_stop: Option<Line>,
-    /// Time that it has [default: 30s]
+    /// Time limit of --pre-stop [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pre_stop_timeout: Option<Duration>,
 }

@@ -6,13 +6,13 @@ use v1::service_mode::{Global, GlobalJob, Mode as Wire, Replicated, ReplicatedJo
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// As many tasks as --replicas says
+    /// Run as many tasks as --replicas sets
     Replicated,
-    /// One on each node
+    /// Run one task on each eligible node
     Global,
-    /// Until as many tasks ended well as --replicas says
+    /// Run until --replicas tasks have succeeded
     ReplicatedJob,
-    /// Until one ended well on each node
+    /// Run until one task has succeeded on each eligible node
     GlobalJob,
 }
 

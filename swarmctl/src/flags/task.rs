@@ -31,87 +31,87 @@ pub enum Order {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum OnNodeLoss {
-    /// A new task starts elsewhere at once
+    /// Start a new task on another node immediately
     Replace,
-    /// The task goes on with its data when its node is back; nothing starts elsewhere
+    /// Wait for the node to return with its data
     Wait,
-    /// Its data is on storage that the nodes share: a new task starts elsewhere once the old one cannot write any more
+    /// For shared storage: start a new task on another node once the old task can no longer write
     Fence,
-    /// As fence, with the newest warm copy of its volume: see volume create --warm-copy
+    /// Like fence, with the newest warm copy of the volume; see volume create --warm-copy
     Warm,
 }
 
 #[derive(Debug, Default, Args)]
 pub struct TaskFlags {
-    /// Number of tasks; of a job, how many have to end well
+    /// Number of tasks; for a job, the number of tasks that must succeed
     #[arg(long)]
     pub replicas: Option<u32>,
-    /// Most tasks of a job at the same time (0: all)
+    /// Maximum number of a job's tasks that run at once (0: no limit)
     #[arg(long, value_name = "N")]
     pub max_concurrent: Option<u32>,
-    /// Most tasks per node (0: no limit)
+    /// Maximum number of tasks per node (0: no limit)
     #[arg(long, value_name = "N")]
     replicas_max_per_node: Option<u32>,
-    /// Most CPUs, as 0.5
+    /// CPU limit, e.g. 0.5
     #[arg(long, value_parser = parse::cpus, value_name = "CPUS")]
     limit_cpu: Option<u64>,
-    /// Most memory, as 512m
+    /// Memory limit, e.g. 512m
     #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
     limit_memory: Option<u64>,
-    /// Most processes and threads (0: the default, 4096)
+    /// Limit of processes and threads (0: the default, 4096)
     #[arg(long, value_name = "N")]
     limit_pids: Option<u64>,
-    /// Most that is written to the container's own file system, as 2g (volumes do not count; 0: no limit)
+    /// Size limit of the container's writable layer, e.g. 2g; volumes do not count (0: no limit)
     #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
     limit_disk: Option<u64>,
-    /// CPUs set aside on the node
+    /// CPUs to reserve on the node, e.g. 0.5
     #[arg(long, value_parser = parse::cpus, value_name = "CPUS")]
     reserve_cpu: Option<u64>,
-    /// Memory set aside on the node
+    /// Memory to reserve on the node, e.g. 512m
     #[arg(long, value_parser = parse::bytes, value_name = "BYTES")]
     reserve_memory: Option<u64>,
-    /// When a task that ended is replaced [default: any]
+    /// When to restart a task that has exited [default: any]
     #[arg(long, value_enum)]
     pub restart_condition: Option<Condition>,
-    /// Base of the back-off between restarts [default: 5s]
+    /// Initial delay of the restart backoff [default: 5s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     restart_delay: Option<Duration>,
-    /// Restarts before giving up (0: no limit)
+    /// Maximum number of restarts (0: no limit)
     #[arg(long, value_name = "N")]
     restart_max_attempts: Option<u64>,
-    /// Time in which attempts are counted
+    /// Time window in which restarts count towards the maximum
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     restart_window: Option<Duration>,
     /// Run time after which the restart delay is reset and exit code 0 is no failure, e.g. 10s [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     restart_backoff_reset: Option<Duration>,
-    /// What becomes of a task whose node is lost [default: wait with a writable volume or bind mount, else replace]
+    /// Action when a task's node is down [default: wait if the service has a writable volume or bind mount, otherwise replace]
     #[arg(long, value_enum)]
     on_node_loss: Option<OnNodeLoss>,
-    /// Tasks updated at the same time (0: all) [default: 1]
+    /// Number of tasks to update at once (0: all) [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u64>,
-    /// Pause between updates
+    /// Delay between batches of an update
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     update_delay: Option<Duration>,
-    /// What a failed update does [default: rollback]
+    /// Action when an update fails [default: rollback]
     #[arg(long, value_enum)]
     update_failure_action: Option<Action>,
-    /// How long a new task is watched [default: 5s]
+    /// Time for which each new task is monitored for failure [default: 5s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     update_monitor: Option<Duration>,
-    /// Share of failures that is tolerated, 0 to 1
+    /// Fraction of tasks that may fail during an update, from 0 to 1
     #[arg(long, value_name = "RATIO")]
     update_max_failure_ratio: Option<f64>,
-    /// [default: start-first, unless the service has a volume, a host port or a limit of replicas per node]
+    /// Whether the new task starts before the old task stops [default: start-first, unless the service has a volume, a host port or a limit of replicas per node]
     #[arg(long, value_enum)]
     update_order: Option<Order>,
-    /// Tasks rolled back at the same time (0: all) [default: 1]
+    /// Number of tasks to roll back at once (0: all) [default: 1]
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u64>,
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     rollback_delay: Option<Duration>,
-    /// What a failed rollback does [default: pause]
+    /// Action when a rollback fails [default: pause]
     #[arg(long, value_enum)]
     rollback_failure_action: Option<Action>,
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
@@ -120,7 +120,7 @@ pub struct TaskFlags {
     rollback_max_failure_ratio: Option<f64>,
     #[arg(long, value_enum)]
     rollback_order: Option<Order>,
-    /// Do not ask the registry for the image's digest
+    /// Do not resolve the image tag to a digest at the registry
     #[arg(long)]
     pub no_resolve_image: bool,
     #[command(flatten)]

@@ -12,13 +12,13 @@ pub struct UpdateFlags {
     /// New image
     #[arg(long)]
     image: Option<String>,
-    /// New arguments
+    /// New command arguments
     #[arg(long, value_name = "COMMAND", allow_hyphen_values = true)]
     args: Option<String>,
     /// Replace all tasks even if nothing changed
     #[arg(long)]
     force: bool,
-    /// Return to the previous revision
+    /// Roll back to the previous revision
     #[arg(long)]
     pub rollback: bool,
     #[command(flatten)]
