@@ -26,6 +26,8 @@ mod whole_file;
 
 #[cfg(test)]
 mod interface_tests;
+#[cfg(test)]
+mod manual_tests;
 
 use std::process::ExitCode;
 
