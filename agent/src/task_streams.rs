@@ -7,6 +7,7 @@
 
 mod backup;
 mod build;
+mod port_forward;
 mod relay;
 mod stats;
 mod volume;
@@ -139,6 +140,7 @@ impl Node {
             Some(What::CopyIn(wire::CopyToTask { path, owners })) => {
                 self.talk(task, ends, move |inside| copy(inside, &CopySpec::In { path, owners })).await
             }
+            Some(What::Connect(wanted)) => port_forward::connect(self, task, wanted.port, ends).await,
             Some(What::Stats(wanted)) => stats::stats(self, task, &wanted.task_ids, ends).await,
             Some(What::Top(_)) => stats::top(self, task, ends).await,
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,

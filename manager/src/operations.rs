@@ -29,7 +29,7 @@ use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
 pub use choose_builder::BuildCall;
 pub use images::Step;
-pub use task_visits::Visit;
+pub use task_visits::{Visit, choose, choose_any};
 pub use volumes::VolumeCall;
 pub use watch::Filter;
 

@@ -103,6 +103,7 @@ impl TaskStreams {
             Some(
                 What::Exec(_)
                 | What::Attach(_)
+                | What::Connect(_)
                 | What::Kill(_)
                 | What::Signal(_)
                 | What::CopyOut(_)

@@ -34,7 +34,7 @@ pub use container::{
     ContainerCommand, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, SystemCommand,
 };
 pub use events::EventsArgs;
-pub use exec::{AttachArgs, CopyArgs, ExecArgs, StatsArgs, TopArgs};
+pub use exec::{AttachArgs, CopyArgs, ExecArgs, PortForwardArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};
 pub use image::ImageCommand;
 pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
@@ -138,6 +138,8 @@ pub enum Command {
     Exec(ExecArgs),
     /// Attach to the output and input of a task's main process
     Attach(AttachArgs),
+    /// Forward local TCP ports to a running task
+    PortForward(PortForwardArgs),
     /// Copy files between a running task and this machine
     Cp(CopyArgs),
     /// Show the resource usage of tasks, refreshed every second

@@ -17,6 +17,7 @@ mod network;
 mod node;
 mod operator;
 mod overview;
+mod port_forward;
 mod recovery;
 mod registry;
 mod relocate;
@@ -113,6 +114,7 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
         Command::Events(args) => events::run(client, args).await?,
         Command::Exec(args) => return exec::exec(client, args).await,
         Command::Attach(args) => return exec::attach(client, args).await,
+        Command::PortForward(args) => port_forward::run(client, args).await?,
         Command::Cp(args) => return exec::copy::run(client, args).await,
         Command::Stats(args) => exec::stats::stats(client, args).await?,
         Command::Top(TopArgs { task: Some(task), format, .. }) => {

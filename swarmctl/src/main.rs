@@ -22,6 +22,7 @@ mod output;
 mod parse;
 mod progress;
 mod prompt;
+mod published_ports;
 mod whole_file;
 
 #[cfg(test)]

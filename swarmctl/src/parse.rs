@@ -15,7 +15,9 @@ use swarm_proto::v1;
 pub use dependency::{dependency, overlap, shown as dependency_shown};
 pub use file::{config, secret};
 pub use mount::mount;
+#[cfg(test)]
 pub use port::ports;
+pub use port::{ForwardedPort, add_ports, forwarded_port, remove_ports};
 
 /// Lines of an environment file that are read at the most.
 const MAX_ENV_FILE_BYTES: usize = 1 << 20;

@@ -4,6 +4,7 @@
 mod context;
 mod directory;
 mod nodes;
+mod port_proxy;
 mod ports;
 
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cli::DevArgs;
 use directory::Place;
 use nodes::Nodes;
+use port_proxy::PortProxy;
 
 /// How long the nodes may take to remove their containers at the end.
 const STOP: Duration = Duration::from_secs(20);
@@ -53,6 +55,7 @@ impl Cluster {
             self.nodes.start(number, &self.network, &self.place)?;
         }
         self.nodes.form_cluster(&self.network, &self.place).await?;
+        let mut proxy = PortProxy::new(&self.network).context("cannot prepare the port proxy")?;
         context::write(&args.name, &self.place.socket(1))?;
         println!(
             "cluster {:?} of {} nodes is ready in {:.1} s; talk to it with: swarmctl --context {} node ls",
@@ -63,7 +66,7 @@ impl Cluster {
         );
         let manager = self.place.socket(1);
         tokio::select! {
-            () = ports::follow(&manager, &self.network) => Ok(()),
+            () = ports::follow(&manager, &self.network, &mut proxy) => Ok(()),
             outcome = self.nodes.watch() => outcome,
         }
     }

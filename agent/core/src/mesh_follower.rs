@@ -2,7 +2,7 @@
 //! newest table: what came meanwhile is done in one go afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use swarm_model::{Cluster, Encryption, MeshDelta, PortPolicy, Protocol, TableVersion, Traffic, TunnelKey};
@@ -19,6 +19,8 @@ pub struct Mesh {
     pub ports: BTreeMap<(Protocol, u16), Vec<SocketAddrV4>>,
     /// How connections to a port are spread, where that is not as usual.
     pub policies: BTreeMap<(Protocol, u16), PortPolicy>,
+    /// The addresses of the ports that are not published at all addresses.
+    pub host_ips: BTreeMap<(Protocol, u16), Vec<IpAddr>>,
     /// Nodes with their keys of encrypted tunnels, where they have any.
     pub tunnel_keys: BTreeMap<u16, Vec<TunnelKey>>,
     pub encryption: Encryption,
@@ -36,12 +38,14 @@ impl Mesh {
         }
         for (port, backends) in delta.ports {
             self.policies.remove(&port);
+            self.host_ips.remove(&port);
             match backends {
                 Some(backends) => self.ports.insert(port, backends),
                 None => self.ports.remove(&port),
             };
         }
         self.policies.extend(delta.policies);
+        self.host_ips.extend(delta.host_ips);
         self.tunnel_keys.extend(delta.tunnel_keys);
     }
 }

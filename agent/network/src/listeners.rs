@@ -12,10 +12,14 @@ use swarm_model::Protocol;
 
 use crate::netlink::{NetlinkError, Socket, Subsystem};
 
+/// The addresses of the ports that are not published at all addresses.
+pub type HostIps = BTreeMap<(Protocol, u16), Vec<IpAddr>>;
+
 /// A socket that listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
     pub reach: Reach,
+    address: IpAddr,
     /// The kernel's number of the socket.
     inode: u32,
     user: u32,
@@ -58,11 +62,15 @@ impl Listeners {
     }
 
     /// All listeners, by port. Those of UDP on ephemeral ports are found by the second look that sees them.
-    pub fn look(&mut self) -> Result<BTreeMap<(Protocol, u16), Listener>, NetlinkError> {
+    /// On a port in `host_ips`, listeners at other addresses are omitted.
+    pub fn look(&mut self, host_ips: &HostIps) -> Result<BTreeMap<(Protocol, u16), Listener>, NetlinkError> {
         let mut found = BTreeMap::new();
         for family in FAMILIES {
             for (protocol, state) in [(Protocol::Tcp, TCP_LISTEN), (Protocol::Udp, UDP_UNCONNECTED)] {
                 self.ask(family, protocol, state, |port, listener| {
+                    if host_ips.get(&(protocol, port)).is_some_and(|ips| !listener.overlaps(ips)) {
+                        return;
+                    }
                     let known = found.entry((protocol, port)).or_insert(listener);
                     if known.reach < listener.reach {
                         *known = listener;
@@ -140,11 +148,13 @@ impl ListeningPrograms {
 
     /// Names by port. Takes some 0.1 ms, and a look through all processes when a program is new.
     ///
+    /// On a port in `host_ips`, exactly the programs at one of its addresses are reported, even on loopback.
+    ///
     /// # Errors
     /// The kernel cannot be asked.
-    pub fn look(&mut self) -> Result<BTreeMap<(Protocol, u16), String>, NetlinkError> {
-        let mut found = self.listeners.look()?;
-        found.retain(|_, listener| listener.reach == Reach::Everywhere);
+    pub fn look(&mut self, host_ips: &HostIps) -> Result<BTreeMap<(Protocol, u16), String>, NetlinkError> {
+        let mut found = self.listeners.look(host_ips)?;
+        found.retain(|port, listener| listener.reach == Reach::Everywhere || host_ips.contains_key(port));
         let mut room = 0..MAX_LASTING;
         found.retain(|&port, _| !self.listeners.is_for_clients(port) || room.next().is_some());
         let known = std::mem::take(&mut self.names);
@@ -170,10 +180,17 @@ fn parse(body: &[u8]) -> Option<(u16, Listener)> {
         IpAddr::V6(_) => Reach::Everywhere,
     };
     let number = |at: usize| Some(u32::from_ne_bytes(body.get(at..at + 4)?.try_into().ok()?));
-    Some((port, Listener { reach, user: number(64)?, inode: number(68)? }))
+    Some((port, Listener { reach, address, user: number(64)?, inode: number(68)? }))
 }
 
 impl Listener {
+    /// Whether the socket receives traffic for one of these addresses. A socket on `::` is taken to be dual-stack.
+    fn overlaps(&self, addresses: &[IpAddr]) -> bool {
+        let is_wildcard_for =
+            |ip: &IpAddr| self.address.is_unspecified() && (self.address.is_ipv6() || ip.is_ipv4());
+        addresses.iter().any(|ip| *ip == self.address || is_wildcard_for(ip))
+    }
+
     /// Root's, or that of an account that a package made: not of somebody who logs in, nor `nobody`.
     pub fn is_of_system(&self) -> bool {
         self.user < 1_000
@@ -205,7 +222,7 @@ mod tests {
         let everywhere = TcpListener::bind("0.0.0.0:0").unwrap();
         let inside = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = UdpSocket::bind("0.0.0.0:0").unwrap();
-        let found = Listeners::open().unwrap().look().unwrap();
+        let found = Listeners::open().unwrap().look(&HostIps::new()).unwrap();
         let listener = found[&(Protocol::Tcp, everywhere.local_addr().unwrap().port())];
         assert_eq!(listener.reach, Reach::Everywhere);
         let own = fs::read_to_string("/proc/self/comm").unwrap();
@@ -219,7 +236,7 @@ mod tests {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         let port = (Protocol::Udp, socket.local_addr().unwrap().port());
         let mut programs = ListeningPrograms::open().unwrap();
-        assert!(!programs.look().unwrap().contains_key(&port));
-        assert!(programs.look().unwrap().contains_key(&port));
+        assert!(!programs.look(&HostIps::new()).unwrap().contains_key(&port));
+        assert!(programs.look(&HostIps::new()).unwrap().contains_key(&port));
     }
 }

@@ -1,7 +1,7 @@
 //! What a node is told about published ports: values only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use swarm_model::{ClusterEncryption, Protocol, TunnelKey};
 
@@ -15,6 +15,8 @@ pub struct Mesh {
     pub ports: BTreeMap<(Protocol, u16), Vec<SocketAddrV4>>,
     /// Ports that lead each client to the same backend, through whatever node it comes, as long as that is there.
     pub by_client: BTreeSet<(Protocol, u16)>,
+    /// The sorted addresses of the ports that are not published at all addresses.
+    pub host_ips: BTreeMap<(Protocol, u16), Vec<IpAddr>>,
     /// Keys of those nodes for encrypted tunnels, the oldest first. Where there are none, nothing encrypted gets there.
     pub tunnel_keys: BTreeMap<u16, Vec<TunnelKey>>,
     /// This node replaces keys of its own that are older, in seconds since the Unix epoch.
@@ -50,11 +52,13 @@ pub struct Target {
 }
 
 /// A port of this node alone that leads to a port of one task (`mode=host`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
     pub protocol: Protocol,
-    /// The node's port, on all its addresses, loopback among them.
+    /// The node's port.
     pub published: u16,
     /// The task's port.
     pub target: u16,
+    /// The sorted addresses at which the port is published. Empty: all of the node's, including loopback.
+    pub host_ips: Vec<IpAddr>,
 }

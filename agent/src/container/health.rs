@@ -98,6 +98,7 @@ mod tests {
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
             host_ips: Vec::new(),
+            published_range: None,
         }];
         let healthcheck = given.map(|words| Healthcheck {
             test: words.iter().map(ToString::to_string).collect(),

@@ -257,7 +257,7 @@ impl LocalExecutor {
             config,
         });
         let recovered = recover::recover(&node)?;
-        node.work.spawn(data_path::report_programs(node.stopping.clone(), managers.clone()));
+        node.work.spawn(data_path::report_programs(Arc::clone(&node), managers.clone()));
         node.work.spawn(encryption::tend(Arc::clone(&node), managers.clone()));
         node.work.spawn(leases::keep(Arc::clone(&node)));
         node.work.spawn(state_writer::write(Arc::clone(&node)));

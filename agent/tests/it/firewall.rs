@@ -26,6 +26,7 @@ fn echo_server(number: u8, image: &ImageRef, published: u16) -> Assignment {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     };
     task.ports = vec![port];
     task

@@ -7,15 +7,20 @@ use swarm_model::{ManagerMessage, OperatorRole, Principal, TaskStreamCall};
 
 use super::{OperationError, Operations};
 use crate::engine::AGENT_PAUSE;
-use choose_task::{choose, nothing_runs, runs};
+use choose_task::{nothing_runs, runs};
 
 pub(super) use choose_task::choose_writer;
+pub use choose_task::{choose, choose_any};
+
+/// Chooses among the tasks of a service or slot, which the operator called by the given name.
+type Choice = fn(&str, Vec<TaskView>) -> Result<TaskView, ApiError>;
 
 /// What an operator wants to do in a task.
 #[derive(Debug)]
 pub struct Visit {
     /// By id, by `service.slot`, or by the name of a service with one task.
     pub task: String,
+    pub choice: Choice,
     /// What is noted in the audit trail, as `exec` and a command; `None`: they only look.
     pub noted: Option<(&'static str, String)>,
     /// Names the stream for which the operator waits.
@@ -30,9 +35,9 @@ impl Operations {
     /// # Errors
     /// No such task runs, its agent is not connected, or the operator may not.
     pub async fn call_agent(&self, by: Principal, visit: Visit) -> Result<String, OperationError> {
-        let Visit { task: called, noted, stream, manager } = visit;
+        let Visit { task: called, choice, noted, stream, manager } = visit;
         let found = loop {
-            match self.find_running(&called).await {
+            match self.find_running(&called, choice).await {
                 // What runs, a new leader learns from the agents.
                 Err(OperationError::Api(ApiError::FailedPrecondition(_))) if self.engine.awaits_agents() => {
                     tokio::time::sleep(AGENT_PAUSE).await;
@@ -83,7 +88,7 @@ impl Operations {
         Err(ApiError::FailedPrecondition(format!("{hostname} is not connected: see swarmctl node ls")).into())
     }
 
-    async fn find_running(&self, called: &str) -> Result<TaskView, OperationError> {
+    async fn find_running(&self, called: &str, choose: Choice) -> Result<TaskView, OperationError> {
         let named = match self.engine.query(GetTask(called.to_owned())).await {
             Ok(task) => task,
             Err(unknown @ ApiError::NotFound { .. }) => {

@@ -49,6 +49,7 @@ pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<Vo
         What::ListBackups(it) => (&it.name, &it.node, None, read(&it.place)?, None),
         What::Exec(_)
         | What::Attach(_)
+        | What::Connect(_)
         | What::CopyOut(_)
         | What::CopyIn(_)
         | What::Stats(_)

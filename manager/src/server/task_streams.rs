@@ -18,7 +18,7 @@ use super::callers::{asked, principal};
 use super::forward_to_leader::{Forward, Led};
 use super::sessions::calling_member;
 use super::{Answers, Reply, backups, builds};
-use crate::operations::{BuildCall, Operations, Visit};
+use crate::operations::{BuildCall, Operations, Visit, choose, choose_any};
 use crate::task_streams::Place;
 
 /// For the first message of a stream.
@@ -46,7 +46,10 @@ impl TaskStreams for TaskStreamCalls {
     type AnswerStream = Answers<v1::ToTask>;
 
     async fn exec(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::ExecStream> {
-        self.visit(request, |what| matches!(what, What::Exec(_) | What::Kill(_) | What::Signal(_))).await
+        self.visit(request, |what| {
+            matches!(what, What::Exec(_) | What::Kill(_) | What::Signal(_) | What::Connect(_))
+        })
+        .await
     }
 
     async fn attach(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::AttachStream> {
@@ -148,7 +151,8 @@ impl TaskStreams for TaskStreamCalls {
                 | What::FetchLayers(v1::FetchLayers { node, .. }),
             ) => self.operations.call_node(node, stream_id, manager).await?,
             (None, what) => {
-                let visit = Visit { task, noted: noted(what), stream: stream_id, manager };
+                let choice = if matches!(what, What::Connect(_)) { choose_any } else { choose };
+                let visit = Visit { task, choice, noted: noted(what), stream: stream_id, manager };
                 self.operations.call_agent(by, visit).await?
             }
         };
@@ -266,6 +270,8 @@ fn noted(what: What) -> Option<(&'static str, String)> {
         What::Attach(_) => Some(("attach", String::new())),
         What::Kill(_) => Some(("kill", String::new())),
         What::Signal(wanted) => Some(("signal", wanted.signal)),
+        What::Connect(v1::ConnectToPort { port: 0 }) => Some(("port-forward", String::new())),
+        What::Connect(connect) => Some(("port-forward", connect.port.to_string())),
         What::CopyOut(copy) => Some(("copy", format!("from {}", copy.path))),
         What::CopyIn(copy) => Some(("copy", format!("to {}", copy.path))),
         What::Stats(_)

@@ -28,6 +28,7 @@ impl ServiceSpec {
         if self.task.restart.backoff_reset.take().is_some() {
             self.task.restart.delay = RestartPolicy::default().delay;
         }
+        self.ports.iter_mut().for_each(|port| port.published_range = None);
         // Older nodes would open these ports at all addresses.
         let ports = self.ports.len();
         self.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));

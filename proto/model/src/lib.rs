@@ -75,8 +75,8 @@ pub use operator::{
 pub use placement::{Constraint, ConstraintError, ConstraintKey, Operator, Placement, SpreadBy};
 pub use policy::{FailureAction, RestartCondition, RestartPolicy, UpdateOrder, UpdatePolicy};
 pub use port::{
-    DataPort, FORMER_MANAGER_PORT, HostPort, MANAGER_PORT, MAX_BACKENDS, PortMode, PortPolicy, PortSpec,
-    Protocol, SessionAffinity, Traffic,
+    DataPort, FORMER_MANAGER_PORT, HostPort, MANAGER_PORT, MAX_BACKENDS, PortMode, PortNumbers, PortPolicy,
+    PortRange, PortSpec, Protocol, SessionAffinity, Traffic,
 };
 pub use resources::{Limits, Resources};
 pub use service::{Service, ServiceSpec, UpdateState, UpdateStatus};

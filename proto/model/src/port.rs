@@ -1,9 +1,13 @@
 //! Published ports.
 
+mod range;
+
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+
+pub use range::{PortNumbers, PortRange};
 
 /// Where managers listen for nodes and operators (TCP). Docker Swarm's, which may run on the same hosts, have the port before it.
 pub const MANAGER_PORT: u16 = 2378;
@@ -106,6 +110,9 @@ pub struct PortSpec {
     /// The port is published only at these addresses, on the nodes that have them. Empty: at all addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ips: Vec<IpAddr>,
+    /// First and last port of the range from which an automatic port is chosen, instead of [`PortSpec::AUTOMATIC`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published_range: Option<(u16, u16)>,
 }
 
 impl PortSpec {
@@ -114,6 +121,17 @@ impl PortSpec {
     /// Relays listen behind the ports that the kernel gives to connections. Their number is a prime: round ports do not meet.
     const FIRST_RELAY: u16 = 61_000;
     const RELAYS: u16 = 4_523;
+
+    /// Adds the addresses of `other`, which publishes the same port. No address means all addresses.
+    pub fn add_host_ips(&mut self, other: &Self) {
+        if self.host_ips.is_empty() || other.host_ips.is_empty() {
+            self.host_ips.clear();
+        } else {
+            self.host_ips.extend(&other.host_ips);
+            self.host_ips.sort_unstable();
+            self.host_ips.dedup();
+        }
+    }
 
     /// The port of a task that connections are led to.
     pub fn backend_port(&self) -> u16 {

@@ -264,7 +264,7 @@ impl Assignment {
     /// Whether both cannot run on one node at a time: they have the same address, a port of the node, a resource, or the same
     /// data.
     pub fn excludes(&self, other: &Self) -> bool {
-        let ports = |ports: &[PortSpec]| -> Vec<_> {
+        let ports = |ports: &[PortSpec]| -> std::collections::BTreeSet<_> {
             let host = ports.iter().filter(|port| port.mode == PortMode::Host);
             host.map(|port| (port.protocol, port.published)).collect()
         };
@@ -280,7 +280,7 @@ impl Assignment {
         are_apart && (self.address == other.address || same_address)
             || same_name
             || same_slot && self.keeps_data && other.keeps_data
-            || !own.is_empty() && ports(&other.ports).iter().any(|port| own.contains(port))
+            || !own.is_empty() && !ports(&other.ports).is_disjoint(&own)
     }
 
     /// Whether both write to the same volume or directory of the node. Judged by names: links are not followed.

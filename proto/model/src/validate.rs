@@ -124,13 +124,8 @@ impl ServiceSpec {
                 let reason = format!("port {} with mode=host always leads to its own node", port.target);
                 return Err(invalid("publish", reason));
             }
-            if port.host_ips.len() > MAX_HOST_IPS {
-                let (count, limit) = (port.host_ips.len(), MAX_HOST_IPS);
-                return Err(SpecError::TooMany { field: "host-ip", count, limit });
-            }
-            if let Some(address) = port.host_ips.iter().find(|it| it.is_unspecified() || it.is_multicast()) {
-                return Err(invalid("host-ip", format!("{address} is not the address of a host")));
-            }
+            check_host_ips(port)?;
+            check_published_range(port)?;
             if port.proxy_protocol {
                 self.check_relay(port)?;
             }
@@ -310,6 +305,41 @@ fn strings<'a>(field: &'static str, values: impl IntoIterator<Item = &'a String>
 
 fn count(field: &'static str, count: usize) -> Result<(), SpecError> {
     if count > MAX_ENTRIES { Err(SpecError::TooMany { field, count, limit: MAX_ENTRIES }) } else { Ok(()) }
+}
+
+fn check_host_ips(port: &crate::PortSpec) -> Result<(), SpecError> {
+    use std::net::IpAddr;
+    if port.host_ips.len() > MAX_HOST_IPS {
+        let (count, limit) = (port.host_ips.len(), MAX_HOST_IPS);
+        return Err(SpecError::TooMany { field: "host-ip", count, limit });
+    }
+    for address in &port.host_ips {
+        let reason = match address {
+            _ if address.is_unspecified() || address.is_multicast() => "is not the address of a host",
+            IpAddr::V4(ip) if ip.is_broadcast() => "is not the address of a host",
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+                "is not supported: link-local traffic is not routed"
+            }
+            IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => {
+                "is not supported: write it as an IPv4 address"
+            }
+            IpAddr::V4(_) | IpAddr::V6(_) => continue,
+        };
+        return Err(invalid("host-ip", format!("{address} {reason}")));
+    }
+    Ok(())
+}
+
+fn check_published_range(port: &crate::PortSpec) -> Result<(), SpecError> {
+    let Some((first, last)) = port.published_range else { return Ok(()) };
+    let reason = if first == 0 || first > last {
+        format!("invalid port range {first}-{last}")
+    } else if port.mode == PortMode::Host {
+        format!("port {} with mode=host needs a single published port, not {first}-{last}", port.target)
+    } else {
+        return Ok(());
+    };
+    Err(invalid("publish", reason))
 }
 
 fn invalid(field: &'static str, reason: String) -> SpecError {

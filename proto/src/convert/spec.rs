@@ -423,6 +423,12 @@ impl TryFrom<wire::PortSpec> for model::PortSpec {
             traffic: traffic(spec.traffic)?,
             proxy_protocol: spec.proxy_protocol,
             host_ips: host_ips(&spec.host_ips)?,
+            published_range: match spec.published_range {
+                Some(range) => {
+                    Some((port("published port", range.first)?, port("published port", range.last)?))
+                }
+                None => None,
+            },
         })
     }
 }
@@ -442,6 +448,9 @@ impl From<&model::PortSpec> for wire::PortSpec {
             traffic: wire_traffic(spec.traffic),
             proxy_protocol: spec.proxy_protocol,
             host_ips: spec.host_ips.iter().map(ToString::to_string).collect(),
+            published_range: spec
+                .published_range
+                .map(|(first, last)| wire::port_spec::Range { first: first.into(), last: last.into() }),
         }
     }
 }

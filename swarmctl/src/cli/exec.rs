@@ -36,6 +36,16 @@ pub struct ExecArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct PortForwardArgs {
+    /// Service, slot (e.g. web.2) or task ID
+    #[arg(value_name = "SERVICE")]
+    pub task: String,
+    /// Port to forward, e.g. 5432 or 8080:80; :80 picks a free local port; the default address is 127.0.0.1
+    #[arg(required = true, value_parser = parse::forwarded_port, value_name = "[ADDRESS:][LOCAL_PORT:]PORT")]
+    pub ports: Vec<parse::ForwardedPort>,
+}
+
+#[derive(Debug, Args)]
 pub struct AttachArgs {
     /// Do not attach stdin
     #[arg(long)]

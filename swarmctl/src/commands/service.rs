@@ -19,6 +19,7 @@ use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
 use crate::older_managers;
 use crate::output::{ANY, Row, filter, print, short};
 use crate::progress::{self, Goal};
+use crate::published_ports;
 
 /// Times that an update is tried again where somebody else changed the service in between.
 const MAX_CONFLICTS: u32 = 5;
@@ -63,6 +64,7 @@ pub async fn get(client: &Client, name: &str) -> Result<v1::Service> {
 /// Creates a service; warnings go to stderr.
 pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Service> {
     older_managers::check_service(client, &spec).await?;
+    published_ports::warn_of_unknown_addresses(client, [&spec]).await;
     // With an id of ours, asking again never makes a second one.
     let request_id = Id::from_u128(rand::random()).to_string();
     let request = v1::CreateServiceRequest { spec: Some(spec), request_id };
@@ -352,14 +354,13 @@ pub async fn list(
 
 fn row(service: &v1::Service, full: bool) -> Row {
     let spec = service.spec.clone().unwrap_or_default();
-    let ports: Vec<String> = service.ports.iter().map(port).collect();
     Row::default()
         .column("ID", "ID", short(&service.id, full))
         .column("NAME", "Name", spec.name.clone())
         .column("MODE", "Mode", Mode::of(&spec).name())
         .column("REPLICAS", "Replicas", replicas(service, &spec))
         .column("IMAGE", "Image", short_image(&image(&spec)))
-        .column("PORTS", "Ports", ports.join(", "))
+        .column("PORTS", "Ports", published_ports::list(&service.ports))
         .field("FullID", service.id.clone())
         .labels(&spec.labels)
 }
@@ -386,10 +387,4 @@ pub fn image(spec: &v1::ServiceSpec) -> String {
         .and_then(|container| container.image.as_ref())
         .map(|image| image.name.clone())
         .unwrap_or_default()
-}
-
-/// `*:8080->80/tcp`, as Docker shows it.
-pub fn port(port: &v1::PortSpec) -> String {
-    let protocol = if port.protocol() == v1::port_spec::Protocol::Udp { "udp" } else { "tcp" };
-    format!("*:{}->{}/{protocol}", port.published, port.target)
 }

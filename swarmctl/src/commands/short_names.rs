@@ -66,6 +66,7 @@ fn arguments(command: &mut Command) -> Vec<&mut String> {
     match command {
         Command::Exec(args) => vec![&mut args.task],
         Command::Attach(args) => vec![&mut args.task],
+        Command::PortForward(args) => vec![&mut args.task],
         Command::Cp(args) => [&mut args.source, &mut args.target]
             .into_iter()
             .filter(|path| super::exec::copy::in_task(path).is_some())

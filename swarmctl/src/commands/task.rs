@@ -154,7 +154,7 @@ fn desired(task: &v1::Task) -> &'static str {
 
 fn host_ports(task: &v1::Task) -> String {
     let host = task.ports.iter().filter(|port| port.mode() == v1::port_spec::Mode::Host);
-    host.map(super::service::port).collect::<Vec<_>>().join(", ")
+    crate::published_ports::list(host)
 }
 
 /// Docker shows `nginx:latest`, not `docker.io/library/nginx:latest`.

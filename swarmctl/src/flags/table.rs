@@ -71,9 +71,9 @@ static DEFINITIONS: &[Definition] = &[
     list("label", ("KEY=VALUE", "KEY"), "Label of the service",
         |spec, text| { let (key, value) = parse::label(text)?; spec.labels.insert(key, value); Ok(()) },
         |spec, key| spec.labels.remove(key).is_some()).short('l'),
-    list("publish", ("PORT", "PORT"), "Port, as 8080:80, 8080:80/udp or published=8080,target=80,mode=host; traffic=prefer-local|local-only: to tasks of the node that is asked; proxy-protocol=v2: for programs that want that header; to remove: 80, 80/udp or 8080:80",
-        |spec, text| { parse::ports(text)?.into_iter().for_each(|port| put(&mut spec.ports, port, |a, b| number(a) == number(b))); Ok(()) },
-        |spec, wanted| take(&mut spec.ports, |port| names_port(wanted, port))).short('p'),
+    list("publish", ("PORT", "PORT"), "Port, as 8080:80, 8080:80/udp, 127.0.0.1:8080:80 or published=8080,target=80,mode=host; traffic=prefer-local|local-only: to tasks of the node that is asked; proxy-protocol=v2: for programs that want that header; to remove: 80, 80/udp or 8080:80",
+        |spec, text| parse::add_ports(&mut spec.ports, text),
+        |spec, wanted| parse::remove_ports(&mut spec.ports, wanted)).short('p'),
     list("constraint", ("KEY==VALUE", "KEY==VALUE"), "Where tasks may run, as node.labels.ssd==true",
         |spec, text| { put(&mut placement(spec).constraints, text.to_owned(), |a, b| squeezed(a) == squeezed(b)); Ok(()) },
         |spec, text| take(&mut placement(spec).constraints, |old| squeezed(old) == squeezed(text))),
@@ -387,22 +387,6 @@ fn move_name(
     let (from, to) = lists(container);
     take(from, |old| old.eq_ignore_ascii_case(name));
     put(to, name.to_owned(), |a, b| a.eq_ignore_ascii_case(b));
-}
-
-/// `80`, `80/udp` (target), or `8080:80`.
-/// What a port is told apart by.
-fn number(port: &v1::PortSpec) -> (i32, i32, u32, u32) {
-    (port.protocol, port.mode, port.target, port.published)
-}
-
-fn names_port(wanted: &str, port: &v1::PortSpec) -> bool {
-    let (numbers, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
-    let shown = if port.protocol == v1::port_spec::Protocol::Udp as i32 { "udp" } else { "tcp" };
-    let target = numbers.rsplit(':').next().unwrap_or(numbers);
-    let published = numbers.split_once(':').map(|(published, _)| published);
-    target == port.target.to_string()
-        && protocol == shown
-        && published.is_none_or(|text| text == port.published.to_string())
 }
 
 #[cfg(test)]

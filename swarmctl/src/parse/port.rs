@@ -1,16 +1,89 @@
 //! Published ports, in Docker's forms.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+
 use swarm_proto::v1;
 
 use super::key_value;
 
-/// Ports that one range may name.
-const MAX_RANGE: u16 = 1_000;
-
-/// A published port: `80`, `8080:80`, `8080:80/udp`, `8000-8002:80-82`, or
-/// `published=8080,target=80,protocol=tcp,mode=host`. A range gives several.
+/// A published port: `80`, `8080:80`, `127.0.0.1:8080:80/udp`, `8000-8002:80-82`, `8000-8010:80`, or
+/// `published=8080,target=80,protocol=tcp,mode=host`. A range of targets gives several.
 pub fn ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
     if text.contains('=') { long_port(text).map(|port| vec![port]) } else { short_ports(text) }
+}
+
+/// Adds the ports of a `--publish` value. A port that is already in the list gets the new options. Its host addresses
+/// are combined with the new ones if both name any, and replaced otherwise.
+pub fn add_ports(list: &mut Vec<v1::PortSpec>, text: &str) -> Result<(), String> {
+    let key = |port: &v1::PortSpec| {
+        let range = port.published_range.map(|range| (range.first, range.last));
+        (port.protocol, port.mode, port.target, port.published, range)
+    };
+    let positions: BTreeMap<_, _> = list.iter().map(key).zip(0..).collect();
+    for mut port in ports(text)? {
+        let Some(&position) = positions.get(&key(&port)) else {
+            list.push(port);
+            continue;
+        };
+        let old: &mut v1::PortSpec = &mut list[position];
+        if !port.host_ips.is_empty() {
+            port.host_ips.append(&mut old.host_ips);
+        }
+        *old = port;
+    }
+    Ok(())
+}
+
+/// Removes the ports that a `--publish-rm` value names: a target or a range of targets, optionally with the
+/// published port. If the value has an address, only that address is removed. Returns whether anything matched.
+pub fn remove_ports(list: &mut Vec<v1::PortSpec>, text: &str) -> bool {
+    let unwanted = short_ports(text).unwrap_or_default();
+    let unwanted: BTreeMap<_, _> = unwanted.iter().map(|port| ((port.protocol, port.target), port)).collect();
+    let mut found = false;
+    list.retain_mut(|port| {
+        let named = unwanted.get(&(port.protocol, port.target));
+        let Some(named) = named.filter(|named| [0, port.published].contains(&named.published)) else {
+            return true;
+        };
+        let is_other_range = named.published_range.is_some() && named.published_range != port.published_range;
+        if is_other_range || !named.host_ips.iter().all(|ip| port.host_ips.contains(ip)) {
+            return true;
+        }
+        found = true;
+        port.host_ips.retain(|ip| !named.host_ips.contains(ip));
+        !named.host_ips.is_empty() && !port.host_ips.is_empty()
+    });
+    found
+}
+
+/// An argument of `port-forward`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ForwardedPort {
+    /// Port 0 is any free port.
+    pub local: SocketAddr,
+    /// The port in the task.
+    pub port: u16,
+}
+
+/// `[ADDRESS:][LOCAL_PORT:]PORT`. An empty local port is any free port.
+pub fn forwarded_port(text: &str) -> Result<ForwardedPort, String> {
+    let invalid =
+        || format!("invalid port {text:?}: write 80, 8080:80 or 127.0.0.1:8080:80; only TCP is supported");
+    let numbers = text.strip_suffix("/tcp").unwrap_or(text);
+    let (front, port) = numbers.rsplit_once(':').unwrap_or((numbers, numbers));
+    let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
+    // `::1:8080` is also an IPv6 address, so an address without a local port needs brackets.
+    if let Some(address) = address(front).filter(|address| address.is_ipv4() || front.ends_with(']')) {
+        return Ok(ForwardedPort { local: SocketAddr::new(address, port), port });
+    }
+    let (host, local) = match front.rsplit_once(':') {
+        Some((host, local)) => (address(host).ok_or_else(invalid)?, local),
+        None => (Ipv4Addr::LOCALHOST.into(), front),
+    };
+    let local = if local.is_empty() { 0 } else { local.parse().map_err(|_| invalid())? };
+    Ok(ForwardedPort { local: SocketAddr::new(host, local), port })
 }
 
 fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
@@ -19,32 +92,53 @@ fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
     };
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = port_protocol(protocol).ok_or_else(refuse)?;
-    let (published, target) = match numbers.split_once(':') {
-        Some((published, target)) => {
-            (Some(range(published).ok_or_else(refuse)?), range(target).ok_or_else(refuse)?)
-        }
-        None => (None, range(numbers).ok_or_else(refuse)?),
+    let mut parts = numbers.rsplitn(3, ':');
+    let target = parts.next().and_then(range).ok_or_else(refuse)?;
+    let (published, host) = (parts.next(), parts.next());
+    let host_ips = host.map(host_ips).transpose()?.unwrap_or_default();
+    let published = published.filter(|text| !text.is_empty() || host.is_none());
+    let published = published.map(|text| range(text).ok_or_else(refuse)).transpose()?;
+    let (first, published_range) = match published {
+        None => (0, None),
+        Some(published) if published.len() == target.len() => (*published.start(), None),
+        Some(published) if target.len() == 1 => (0, Some(wire_range(&published))),
+        Some(_) => return Err(format!("{text:?}: both ranges must have the same length")),
     };
-    if published.as_ref().is_some_and(|published| published.len() != target.len()) {
-        return Err(format!("{text:?}: both ranges must have the same length"));
-    }
-    let first = published.map_or(0, |published| *published.start());
-    let port = |(offset, target): (u16, u16)| v1::PortSpec {
+    let port = |(offset, target): (u32, u16)| v1::PortSpec {
         protocol,
         mode: v1::port_spec::Mode::Ingress as i32,
         target: target.into(),
         traffic: v1::port_spec::Traffic::Cluster as i32,
         proxy_protocol: false,
-        host_ips: Vec::new(),
-        published: if first == 0 { 0 } else { u32::from(first) + u32::from(offset) },
+        host_ips: host_ips.clone(),
+        published_range,
+        published: if first == 0 { 0 } else { u32::from(first) + offset },
     };
     Ok((0..).zip(target).map(port).collect())
 }
 
-fn range(text: &str) -> Option<std::ops::RangeInclusive<u16>> {
+fn range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (first.parse::<u16>().ok()?, last.parse::<u16>().ok()?);
-    (first >= 1 && last >= first && last - first < MAX_RANGE).then_some(first..=last)
+    (first >= 1 && last >= first).then_some(first..=last)
+}
+
+fn wire_range(range: &RangeInclusive<u16>) -> v1::port_spec::Range {
+    v1::port_spec::Range { first: (*range.start()).into(), last: (*range.end()).into() }
+}
+
+/// An IP address. An IPv6 address may be in brackets.
+fn address(text: &str) -> Option<IpAddr> {
+    let bare = text.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(text);
+    bare.parse().ok().map(|address: IpAddr| address.to_canonical())
+}
+
+/// Empty for `0.0.0.0` and `::`, which mean all addresses.
+fn host_ips(text: &str) -> Result<Vec<String>, String> {
+    let address = address(text).ok_or_else(|| {
+        format!("invalid host address {text:?}: write an IP address, e.g. 127.0.0.1 or [::1]")
+    })?;
+    Ok(if address.is_unspecified() { Vec::new() } else { vec![address.to_string()] })
 }
 
 fn port_protocol(text: &str) -> Option<i32> {
@@ -64,6 +158,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
         traffic: v1::port_spec::Traffic::Cluster as i32,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     };
     for field in text.split(',') {
         let (key, value) = key_value(field)?;
@@ -76,6 +171,11 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                 .ok_or(format!("{value:?} is not a port"))
         };
         match key.as_str() {
+            "published" if value.contains('-') => {
+                let range = range(&value).ok_or(format!("invalid port range {value:?}"))?;
+                port.published_range = Some(wire_range(&range));
+            }
+            "host_ip" | "host-ip" => port.host_ips.extend(host_ips(&value)?),
             "published" => port.published = number()?,
             "target" => port.target = number()?,
             "protocol" => {
@@ -109,7 +209,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
             }
             _ => {
                 return Err(format!(
-                    "{text:?}: unknown key {key:?}; known are published, target, protocol, mode, traffic and proxy-protocol"
+                    "{text:?}: unknown key {key:?}; known are published, target, protocol, mode, host_ip, traffic and proxy-protocol"
                 ));
             }
         }
@@ -132,6 +232,54 @@ mod tests {
         }
     }
 
+    /// Applies `--publish` values, and `--publish-rm` for values that start with `-`.
+    fn listed(flags: &[&str]) -> String {
+        let mut list = Vec::new();
+        for flag in flags {
+            match flag.strip_prefix('-') {
+                Some(text) => assert!(remove_ports(&mut list, text), "{flag}"),
+                None => add_ports(&mut list, flag).expect("a valid port"),
+            }
+        }
+        crate::published_ports::list(&list)
+    }
+
+    #[test]
+    fn host_addresses_and_ranges_are_added_and_removed() {
+        let (ipv4, ipv6) = ("127.0.0.1:8080:80", "published=8080,target=80,host_ip=::1");
+        assert_eq!(listed(&[ipv6, ipv4]), "127.0.0.1:8080->80/tcp, [::1]:8080->80/tcp");
+        assert_eq!(listed(&[ipv4, ipv6, "-[::1]:8080:80"]), "127.0.0.1:8080->80/tcp");
+        assert_eq!(listed(&[ipv4, "-127.0.0.1:8080:80"]), "");
+        assert_eq!(listed(&[ipv4, ipv6, "-80"]), "");
+        assert_eq!(listed(&[ipv4, "[::]:8080:80"]), "*:8080->80/tcp");
+        assert_eq!(listed(&["8080:80", ipv4]), "127.0.0.1:8080->80/tcp");
+        assert_eq!(listed(&["127.0.0.1::80/udp"]), "127.0.0.1:0->80/udp");
+        assert_eq!(listed(&["8000-8010:80"]), "*:8000-8010->80/tcp");
+        assert_eq!(
+            listed(&["70-79:80", "90-99:80", "8080:80", "-70-79:80"]),
+            "*:90-99->80/tcp, *:8080->80/tcp"
+        );
+        assert_eq!(listed(&["1-5000:1-5000", "-3-5000"]), "*:1-2->1-2/tcp");
+    }
+
+    #[test]
+    fn forwarded_ports_default_to_the_same_port_on_loopback() {
+        for (text, local) in [
+            ("80", "127.0.0.1:80"),
+            ("8080:80", "127.0.0.1:8080"),
+            (":80", "127.0.0.1:0"),
+            ("0.0.0.0:80", "0.0.0.0:80"),
+            ("[::1]:80", "[::1]:80"),
+            ("[::1]:8080:80/tcp", "[::1]:8080"),
+            ("127.0.0.2::80", "127.0.0.2:0"),
+        ] {
+            assert_eq!(forwarded_port(text), Ok(ForwardedPort { local: local.parse().unwrap(), port: 80 }));
+        }
+        for bad in ["", "0", "80:", "53/udp", "70000:80", "host:80", "1:2:3"] {
+            assert!(forwarded_port(bad).is_err(), "{bad}");
+        }
+    }
+
     #[test]
     fn ports_take_short_and_long_forms() {
         assert_eq!(shown("80"), "0:80:1:1");
@@ -145,6 +293,9 @@ mod tests {
             "8080:70000",
             "1-3:1-2",
             "target=x",
+            "localhost:80:80",
+            "127.0.0.1:80",
+            "target=80,host_ip=x",
             "published=80",
             "80/sctp",
             "target=80,foo=1",

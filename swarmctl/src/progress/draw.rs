@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use swarm_model::Stack;
+use swarm_model::{PortMode, PortRange, Stack};
 use swarm_proto::v1;
 
 use super::convergence::{self, Goal, Picture, REASON_AFTER, Verdict};
@@ -177,10 +177,11 @@ pub fn redrawn(lines_before: usize, frame: &[String]) -> String {
 
 /// `   :8080 on any node   :9000 where its tasks run`.
 fn reached_at(ports: &[v1::PortSpec]) -> String {
+    let ports = crate::published_ports::from_wire(ports);
     let (host, mesh): (Vec<_>, Vec<_>) =
-        ports.iter().partition(|port| port.mode() == v1::port_spec::Mode::Host);
-    let shown = |ports: Vec<&v1::PortSpec>, place: &str| {
-        let ports: String = ports.iter().map(|port| format!(":{} ", port.published)).collect();
+        PortRange::group(&ports).into_iter().partition(|range| range.first.mode == PortMode::Host);
+    let shown = |ranges: Vec<PortRange<'_>>, place: &str| {
+        let ports: String = ranges.iter().flat_map(|range| range.endpoints("")).map(|it| it + " ").collect();
         if ports.is_empty() { String::new() } else { format!("   {ports}{place}") }
     };
     shown(mesh, "on any node") + &shown(host, "where its tasks run")
@@ -236,7 +237,7 @@ mod tests {
         let ports = |text: &str| crate::parse::ports(text).expect("a port");
         let mut both = ports("8080-8081:80-81");
         both.extend(ports("published=9000,target=90,mode=host"));
-        assert_eq!(reached_at(&both), "   :8080 :8081 on any node   :9000 where its tasks run");
+        assert_eq!(reached_at(&both), "   :8080-8081 on any node   :9000 where its tasks run");
         assert_eq!(reached_at(&[]), "");
     }
 

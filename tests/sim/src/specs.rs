@@ -299,6 +299,7 @@ fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     }
 }
 

@@ -69,6 +69,7 @@ impl World {
                 traffic,
                 proxy_protocol: false,
                 host_ips: Vec::new(),
+                published_range: None,
             }];
             services.push(spec);
         }

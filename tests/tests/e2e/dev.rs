@@ -1,15 +1,20 @@
 //! `swarmd dev`: a throw-away cluster that leaves nothing, however it ends.
 
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 use swarm_network::DevNetwork;
 use swarm_test_support::{BoundedChild, BoundedReader, run_bounded};
-use swarm_tests::e2e::{binary, cgroups_of, demo_image, eventually, get, require_root, signal, unique_name};
+use swarm_tests::e2e::{
+    binary, busybox_image, cgroups_of, demo_image, eventually, get, require_root, signal, try_get,
+    unique_name,
+};
 use tempfile::TempDir;
+
+use crate::host_ports::{UDP_RECEIVED, udp_received};
 
 struct Dev {
     name: String,
@@ -125,4 +130,68 @@ fn the_next_dev_cluster_cleans_up_after_one_that_was_killed() {
     next.serve();
     signal(&next.child, Signal::TERM);
     next.assert_nothing_left();
+}
+
+#[test]
+fn ports_with_host_addresses_are_proxied_only_at_those_addresses() {
+    let dev = Dev::start(unique_name(), home());
+    let image = demo_image("demo:1", "1").write(dev.home.path());
+    dev.ctl(&["image", "load", "-i", &image.display().to_string()]);
+    // The address that the machine uses to reach a node is its own address on the cluster's bridge.
+    let nodes: serde_json::Value = serde_json::from_str(&dev.ctl(&["node", "inspect", "node-1"])).unwrap();
+    let node: Ipv4Addr = nodes[0]["Status"]["Addr"].as_str().unwrap().parse().unwrap();
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    socket.connect((node, 9)).unwrap();
+    let (machine, loopback) = (socket.local_addr().unwrap().ip(), Ipv4Addr::LOCALHOST.into());
+
+    let port = free_port();
+    let publish = format!("published={port},target=80,host_ip={loopback},mode=host");
+    dev.ctl(&["service", "create", "--name", "web", "--update-monitor", "1s", "-p", &publish, "demo:1"]);
+    let check = |open, closed| {
+        eventually("the port answers", || try_get((open, port)));
+        assert!(try_get((closed, port)).is_err() && try_get((node, port)).is_err());
+    };
+    check(loopback, machine);
+    for (open, closed) in [(machine, loopback), (loopback, machine)] {
+        let publish = format!("{open}:{port}:80");
+        dev.ctl(&["service", "update", "--publish-rm", "80", "--publish-add", &publish, "web"]);
+        check(open, closed);
+    }
+    dev.ctl(&["service", "rm", "web"]);
+    eventually("the port is released", || {
+        TcpListener::bind((loopback, port)).map_err(|error| error.to_string())
+    });
+}
+
+#[test]
+fn a_udp_sender_with_a_fixed_source_port_follows_the_service() {
+    let dev = Dev::start(unique_name(), home());
+    let image = busybox_image("busybox:1").write(dev.home.path());
+    dev.ctl(&["image", "load", "-i", &image.display().to_string()]);
+    let (sender, port) = (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), free_port());
+    let send = || sender.send_to(b"x", (Ipv4Addr::LOCALHOST, port)).unwrap();
+    let check = |when: &str| {
+        eventually(&format!("a datagram arrives {when}"), || {
+            send();
+            udp_received(&dev.ctl(&[&["exec", "sink"][..], &UDP_RECEIVED].concat()))
+        });
+    };
+    for address in ["", "127.0.0.1:", ""] {
+        send();
+        let publish = format!("{address}{port}:514/udp");
+        dev.ctl(&[
+            "service",
+            "create",
+            "--name=sink",
+            "--init",
+            "--update-monitor=100ms",
+            "-p",
+            &publish,
+            "busybox:1",
+        ]);
+        check(&format!("after {publish} was published"));
+        dev.ctl(&["service", "update", "--force", "sink"]);
+        check("after an update");
+        dev.ctl(&["service", "rm", "sink"]);
+    }
 }

@@ -9,7 +9,7 @@ mod rules;
 mod subnet;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Child, Command};
 
@@ -17,11 +17,12 @@ use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use swarm_model::Protocol;
 
+use crate::conntrack::{self, Senders};
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, LOOPBACK_INDEX, Setting, VethEnd};
 use crate::netlink::route::{MAIN_TABLE, Route, RouteTarget, STATIC};
-use crate::netlink::{Batch, NetlinkError, Socket, Subsystem};
-use crate::node::{foreign_firewalls, forwarding};
+use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, Subsystem};
+use crate::node::{DEV_PROXY, foreign_firewalls, forwarding};
 use crate::{DevError, netns, sys};
 
 /// Device group of all bridges of development networks.
@@ -62,6 +63,8 @@ struct State {
     down: BTreeSet<u16>,
     /// Data addresses of nodes that are no members any more.
     left: BTreeSet<Ipv4Addr>,
+    /// The node addresses and UDP ports that the programmed rules translate to.
+    udp_backends: BTreeSet<SocketAddrV4>,
 }
 
 impl DevNetwork {
@@ -88,6 +91,7 @@ impl DevNetwork {
                 published: BTreeSet::new(),
                 down: BTreeSet::new(),
                 left: BTreeSet::new(),
+                udp_backends: BTreeSet::new(),
             };
             let network = Self { name: name.clone(), subnet, bridge, nodes, state: Mutex::new(state) };
             network.program(&mut network.state.lock())?;
@@ -223,7 +227,27 @@ impl DevNetwork {
             nodes: up.filter(|address| !state.left.contains(address)).collect(),
             ports: &state.published,
         };
-        rules.transaction().commit(&mut state.netfilter).map_err(|source| self.failed(source))
+        rules.transaction().commit(&mut state.netfilter).map_err(|source| self.failed(source))?;
+        let udp = state.published.iter().filter(|(protocol, _)| *protocol == Protocol::Udp);
+        let backends =
+            udp.flat_map(|&(_, port)| rules.nodes.iter().map(move |&node| SocketAddrV4::new(node, port)));
+        let before = std::mem::replace(&mut state.udp_backends, backends.collect());
+        // A UDP sender with a fixed source port keeps its conntrack entry, which new rules do not affect.
+        let stale = Senders {
+            translated_to: before.difference(&state.udp_backends).copied().collect(),
+            untranslated: state.udp_backends.difference(&before).map(SocketAddrV4::port).collect(),
+            ..Senders::default()
+        };
+        let forgotten = conntrack::forget_udp(&mut state.netfilter, &[IpFamily::V4], &stale);
+        forgotten.map(drop).map_err(|source| self.failed(source))
+    }
+
+    /// Lets a socket in a node's namespace reach a port with host addresses at the node's loopback address.
+    ///
+    /// # Errors
+    /// The process may not set socket marks.
+    pub fn mark_as_proxy(socket: &impl AsFd) -> std::io::Result<()> {
+        Ok(nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::Mark, &DEV_PROXY)?)
     }
 
     fn failed(&self, source: NetlinkError) -> DevError {

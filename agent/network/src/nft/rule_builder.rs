@@ -373,6 +373,20 @@ impl RuleBuilder {
         )
     }
 
+    /// Whether protocol, destination port and destination address are in the set of the packet's family.
+    pub fn port_and_address_in(self, comparison: Compare, ipv4_set: &str, ipv6_set: &str) -> Self {
+        let lookup = |address, set| {
+            port()
+                .into_iter()
+                .chain([make::payload(address, C), make::lookup(set, A, membership(comparison))])
+        };
+        let text = |family, set| format!("{PORT} . {family} daddr {}@{set}", sign(comparison));
+        self.add_each(
+            |rule| rule.add(text("ip", ipv4_set), lookup(Payload::IPV4_DESTINATION, ipv4_set)),
+            |rule| rule.add(text("ip6", ipv6_set), lookup(Payload::IPV6_DESTINATION, ipv6_set)),
+        )
+    }
+
     /// The connection is in one of these states.
     pub fn state(self, states: &[State]) -> Self {
         let bits = states.iter().fold(0, |bits, &state| bits | state as u32);

@@ -35,4 +35,11 @@ impl State {
         backends.dedup();
         Some(backends.len())
     }
+
+    /// [`Self::backends_of`], or `None` if the port is published only on loopback.
+    pub fn external_backends_of(&self, port: Port) -> Option<usize> {
+        let host_ips = self.tables.restrictions.effective().get(&port);
+        let is_local = host_ips.is_some_and(|ips| ips.iter().all(std::net::IpAddr::is_loopback));
+        self.backends_of(port).filter(|_| !is_local)
+    }
 }

@@ -77,6 +77,9 @@ fn write_ports(text: &mut String, tables: &Tables) {
     for ((protocol, port), target) in &tables.host_ports {
         line(text, format_args!("  {protocol}/{port} -> {target}"));
     }
+    for ((protocol, port), addresses) in tables.restrictions.effective() {
+        line(text, format_args!("{protocol}/{port} is published only at {addresses:?}"));
+    }
     line(text, format_args!("\nreachable from other nodes"));
     for (address, protocol, port) in &tables.targets {
         line(text, format_args!("  {address}:{port}/{protocol}"));

@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
 
 use super::set_elements::{Port, Tables};
-use crate::listeners::{Listener, Listeners, Reach};
+use crate::listeners::{HostIps, Listener, Listeners, Reach};
 use crate::netlink::NetlinkError;
 
 /// For so long a program keeps its port without listening: one that restarts would never get it back.
@@ -30,13 +30,13 @@ impl Programs {
         let (free_since, latecomers) = Default::default();
         let mut programs = Self { listeners: Listeners::open()?, left, free_since, latecomers };
         // Some are found by a second look only, and the next one may decide.
-        programs.look();
+        programs.look(tables.restrictions.effective());
         Ok(programs)
     }
 
     /// No further port is left to anybody where the kernel does not tell who listens.
-    pub fn look(&mut self) -> BTreeMap<Port, Listener> {
-        self.listeners.look().unwrap_or_else(|error| {
+    pub fn look(&mut self, host_ips: &HostIps) -> BTreeMap<Port, Listener> {
+        self.listeners.look(host_ips).unwrap_or_else(|error| {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot see which ports programs of this machine have");
             BTreeMap::new()

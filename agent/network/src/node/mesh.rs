@@ -28,9 +28,10 @@ impl State {
         // Nodes come before backends on them, and go after.
         self.route.execute(appear)?;
         self.settle_peers(&mesh.nodes, &mut changes);
+        let mut senders = self.restrict_mesh(mesh, &mut changes);
         self.leave_ports(&mesh.ports, &mut changes);
         self.change_affinity(&mesh.by_client, &mut changes)?;
-        let senders = self.change_ports(&mesh.ports, &mut changes);
+        self.change_ports(&mesh.ports, &mut changes, &mut senders);
         self.commit(&changes)?;
         self.route.execute(vanish)?;
         self.release(senders);
@@ -91,9 +92,13 @@ impl State {
         self.tables.nodes = after;
     }
 
-    /// Gives the connections that have to be forgotten afterwards.
-    fn change_ports(&mut self, wanted: &BTreeMap<Port, Vec<SocketAddrV4>>, changes: &mut Changes) -> Senders {
-        let mut senders = Senders::default();
+    /// Adds the connections that must be forgotten afterwards to `senders`.
+    fn change_ports(
+        &mut self,
+        wanted: &BTreeMap<Port, Vec<SocketAddrV4>>,
+        changes: &mut Changes,
+        senders: &mut Senders,
+    ) {
         for (&port, backends) in wanted.iter().filter(|(port, _)| !self.programs.left.contains_key(port)) {
             let before = self.tables.ports.get(&port);
             if before == Some(backends) {
@@ -106,7 +111,7 @@ impl State {
                 backend_slots::assign(before.map_or(&[], Vec::as_slice), backends)
             };
             if before != Some(&after) {
-                note(&mut senders, port, before.map(Vec::as_slice), &after);
+                note(senders, port, before.map(Vec::as_slice), &after);
                 changes.port(port, by_client, before.map(Vec::as_slice), Some(&after));
                 self.tables.ports.insert(port, after);
             }
@@ -115,12 +120,11 @@ impl State {
         self.tables.ports.retain(|&port, before| {
             let stays = wanted.contains_key(&port);
             if !stays {
-                note(&mut senders, port, Some(before), &[]);
+                note(senders, port, Some(before), &[]);
                 changes.port(port, by_client.contains(&port), Some(before), None);
             }
             stays
         });
-        senders
     }
 
     /// Ports that lead their clients in another way from now on begin anew.

@@ -9,6 +9,7 @@ mod dump;
 mod firewall_socket;
 pub(crate) mod foreign_firewalls;
 pub(crate) mod forwarding;
+mod host_ips;
 mod host_programs;
 pub(crate) mod kernel_features;
 mod kernel_state;
@@ -36,6 +37,7 @@ use parking_lot::Mutex;
 use swarm_model::{ClusterEncryption, TunnelKey};
 
 use crate::address_plan::AddressPlan;
+use crate::listeners::HostIps;
 use crate::netlink::{NetlinkError, Socket, Subsystem};
 use crate::netns;
 use crate::nft::TABLE;
@@ -50,7 +52,7 @@ use kernel_state::State;
 use netns_pool::Pool;
 pub use netns_pool::loopback_alone;
 use repair_loop::Watcher;
-pub(crate) use ruleset::{LOOPBACK, TUNNEL};
+pub(crate) use ruleset::{DEV_PROXY, LOOPBACK, TUNNEL};
 use ruleset::{NO_ROUTER, Parameters};
 use tunnel::{TUNNEL_OVERHEAD, Tunnel, Wanted};
 
@@ -374,6 +376,11 @@ impl NodeNetwork {
         self.state.lock().set_host_ports(name, ports)
     }
 
+    /// The addresses of the ports that are not published at all addresses.
+    pub fn host_ips(&self) -> HostIps {
+        self.state.lock().tables.restrictions.effective().clone()
+    }
+
     /// Removes a task's rules at once and lets its namespace go. Unknown names are nothing to do.
     pub fn detach(&self, name: &str) -> Result<(), TaskError> {
         let detached = self.state.lock().detach(name);
@@ -401,9 +408,9 @@ impl NodeNetwork {
         Ok(self.state.lock().figures()?)
     }
 
-    /// How many tasks get this node's connections to a published port; `None`: it does not serve it.
+    /// How many tasks get this node's connections to a published port; `None`: it serves it at most on loopback.
     pub fn backends_of(&self, port: (Protocol, u16)) -> Option<usize> {
-        self.state.lock().backends_of(port)
+        self.state.lock().external_backends_of(port)
     }
 
     /// Where other nodes reach the tunnel of this one; `None`: the node is not known.

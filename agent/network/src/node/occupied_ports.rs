@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use super::kernel_state::State;
 use super::mesh::note;
 use super::set_elements::{Changes, Port};
-use crate::backend_slots;
 use crate::conntrack::Senders;
-use crate::listeners::{Listener, Reach};
+use crate::listeners::{HostIps, Listener, Reach};
 use crate::netlink::NetlinkError;
+use crate::{HostPort, backend_slots};
 
 /// For so long after a port was given up, it is known who came later there: longer than the pause between two tasks.
 const SUCCESSION: Duration = Duration::from_secs(600);
@@ -28,10 +28,20 @@ impl State {
         !self.tables.serves(port) && self.programs.latecomers.get(port).is_none_or(|(it, _)| it != program)
     }
 
-    /// The program that keeps a task from a host port.
-    pub(super) fn program_on(&mut self, port: Port) -> Option<Listener> {
-        let program = self.programs.look().remove(&port)?;
-        (program.reach == Reach::Everywhere && self.was_first(&port, &program)).then_some(program)
+    /// The first of these host ports that a program keeps a task from, with that program.
+    pub(super) fn program_on(&mut self, ports: &[HostPort]) -> Option<(u16, Listener)> {
+        if ports.is_empty() {
+            return None;
+        }
+        let number = |port: &HostPort| (port.protocol, port.published);
+        let restricted = ports.iter().filter(|port| !port.host_ips.is_empty());
+        let host_ips: HostIps = restricted.map(|port| (number(port), port.host_ips.clone())).collect();
+        let listening = self.programs.look(&host_ips);
+        ports.iter().map(number).find_map(|port| {
+            let program = listening.get(&port)?;
+            let conflicts = program.reach == Reach::Everywhere || host_ips.contains_key(&port);
+            (conflicts && self.was_first(&port, program)).then_some((port.1, *program))
+        })
     }
 
     /// The cluster gives these ports up.
@@ -39,7 +49,7 @@ impl State {
         if ports.is_empty() {
             return;
         }
-        let listening = self.programs.look();
+        let listening = self.programs.look(self.tables.restrictions.effective());
         for (port, program) in ports.iter().filter_map(|port| listening.get_key_value(port)) {
             // One that was left loopback had no more than that.
             if program.reach == Reach::Everywhere || !self.tables.loopback.contains(port) {
@@ -62,7 +72,7 @@ impl State {
         if !published.keys().any(is_new) {
             return;
         }
-        let listening = self.programs.look();
+        let listening = self.programs.look(self.tables.restrictions.effective());
         for (&port, backends) in published.iter().filter(|(port, _)| is_new(port)) {
             if !before.contains_key(&port) {
                 let program = listening.get(&port).filter(|it| it.reach == Reach::Everywhere);
@@ -86,7 +96,7 @@ impl State {
         if new.is_empty() {
             return;
         }
-        let listening = self.programs.look();
+        let listening = self.programs.look(self.tables.restrictions.effective());
         let published: Vec<Port> = self.tables.ports.keys().chain(new).copied().collect();
         self.keep_loopback(&listening, published.into_iter(), &BTreeSet::new(), changes);
     }
@@ -123,7 +133,7 @@ impl State {
 
     /// Looks at the programs again: a port whose program has gone is served from now on.
     pub fn follow_programs(&mut self) -> Result<(), NetlinkError> {
-        let listening = self.programs.listeners.look()?;
+        let listening = self.programs.listeners.look(self.tables.restrictions.effective())?;
         let (mut changes, mut senders) = (Changes::default(), Senders::default());
         self.programs.latecomers.retain(|_, (_, at)| at.elapsed() < SUCCESSION);
         let abandoned = self.programs.abandoned(&self.tables.loopback, &listening, Instant::now());

@@ -49,6 +49,11 @@ pub const UNSERVED: &str = "unserved";
 pub const TARGETS: &str = "targets";
 /// Ports of this node alone to a task's port.
 pub const HOST_PORTS: &str = "host_ports";
+/// Published ports that are open only at certain addresses.
+pub const RESTRICTED: &str = "restricted";
+/// The addresses at which those ports are open.
+pub const RESTRICTED_IPV4: &str = "restricted_ipv4";
+pub const RESTRICTED_IPV6: &str = "restricted_ipv6";
 /// Ports of nodes that tasks may use although no task is behind them.
 pub const OPEN_TO_TASKS: &str = "open_to_tasks";
 
@@ -70,6 +75,9 @@ const FROM_TASK: u8 = 0x2b;
 
 /// Mark of what a user of the node sends into the tunnel. The frame around it keeps the mark, which no user can set, and the user's socket.
 const TUNNELLED: u32 = 0x4000_0000;
+/// Mark of the connections that `swarmd dev` proxies from its machine to a node's loopback address. They reach a
+/// restricted port whatever its addresses are. Setting a mark requires `CAP_NET_ADMIN` or `CAP_NET_RAW` on the node.
+pub const DEV_PROXY: u32 = 0x2000_0000;
 
 /// Chains that are there where this node switched the machine's forwarding on, for IPv4 and for IPv6. They tell the next process so.
 pub const NO_ROUTER: [&str; 2] = ["no_ipv4_router", "no_ipv6_router"];
@@ -138,6 +146,15 @@ impl Parameters {
     fn rule(&self) -> RuleBuilder {
         if self.ipv6.is_some() { rule() } else { rule().ipv4() }
     }
+
+    /// Begins a rule for packets to a restricted port at an address where it is not published.
+    fn at_other_address(&self) -> RuleBuilder {
+        self.rule().port_in(Equal, RESTRICTED).port_and_address_in(
+            Different,
+            RESTRICTED_IPV4,
+            RESTRICTED_IPV6,
+        )
+    }
 }
 
 /// The table that sends packets back to the node through which their connection came in.
@@ -189,7 +206,7 @@ pub fn inet_table(parameters: &Parameters) -> Table {
 }
 
 fn inet_sets() -> Vec<Set> {
-    use Field::{Ether, Index, Ipv4, Mark, Port, Protocol, Zone};
+    use Field::{Ether, Index, Ipv4, Ipv6, Mark, Port, Protocol, Zone};
     let set = |name, key, value| Set { name, key, value };
     vec![
         set(PEER_MARK, &[Ether], SetValue::Fields(&[Mark])),
@@ -200,6 +217,9 @@ fn inet_sets() -> Vec<Set> {
         set(UNSERVED, &[Protocol, Port], SetValue::None),
         set(TARGETS, &[Ipv4, Protocol, Port], SetValue::None),
         set(HOST_PORTS, &[Protocol, Port], SetValue::Fields(&[Ipv4, Port])),
+        set(RESTRICTED, &[Protocol, Port], SetValue::None),
+        set(RESTRICTED_IPV4, &[Protocol, Port, Ipv4], SetValue::None),
+        set(RESTRICTED_IPV6, &[Protocol, Port, Ipv6], SetValue::None),
         set(OPEN_TO_TASKS, &[Protocol, Port], SetValue::None),
         set(LOOPBACK_PROGRAMS, &[Protocol, Port], SetValue::None),
         set(CONFINED, &[Ipv4], SetValue::None),
@@ -267,6 +287,9 @@ fn nat_prerouting(parameters: &Parameters) -> Chain {
     let rules = [
         // Publishing the tunnel's own port must not cut the node off.
         rule().udp_to(parameters.vxlan_port).accept(),
+        // A neighbour can send packets for 127.0.0.1 to this node. The kernel drops them only if they are not translated.
+        rule().destination(LOOPBACK).accept(),
+        parameters.at_other_address().accept(),
         for_node().dnat_by_port(HOST_PORTS, parameters.ipv6),
         for_node().verdict_by_port(PUBLISHED),
         // What a task wants of another node's published port is served from here. Over IPv6 it goes there: nobody knows all addresses
@@ -280,6 +303,7 @@ fn nat_output(parameters: &Parameters) -> Chain {
     let rules = [
         // A database that listens on 127.0.0.1 is not lost to its own machine because the cluster publishes the port.
         parameters.rule().destination_is_loopback().port_in(Equal, LOOPBACK_PROGRAMS).accept(),
+        parameters.at_other_address().unmarked(DEV_PROXY).accept(),
         parameters.rule().local_destination().dnat_by_port(HOST_PORTS, parameters.ipv6),
         parameters.rule().local_destination().verdict_by_port(PUBLISHED),
     ];
@@ -287,7 +311,9 @@ fn nat_output(parameters: &Parameters) -> Chain {
 }
 
 fn input(parameters: &Parameters) -> Chain {
-    let unserved = || parameters.rule().state(&[State::New]);
+    let unserved = || parameters.rule().state(&[State::New]).port_in(Equal, UNSERVED);
+    let unrestricted = || unserved().port_in(Different, RESTRICTED);
+    let at_own_address = || unserved().port_and_address_in(Equal, RESTRICTED_IPV4, RESTRICTED_IPV6);
     let rules = [
         rule().state(&[State::Established, State::Related]).accept(),
         // The tunnel leads to tasks alone.
@@ -295,8 +321,10 @@ fn input(parameters: &Parameters) -> Chain {
         // Their programs answer there, also while the service has no task.
         parameters.rule().destination_is_loopback().port_in(Equal, LOOPBACK_PROGRAMS).accept(),
         // `new`: the port may also be the local end of a connection that the node itself opened.
-        unserved().tcp().port_in(Equal, UNSERVED).count_port(REFUSED).reject_with_reset(),
-        unserved().port_in(Equal, UNSERVED).count_port(REFUSED).reject(),
+        unrestricted().tcp().count_port(REFUSED).reject_with_reset(),
+        unrestricted().count_port(REFUSED).reject(),
+        at_own_address().tcp().count_port(REFUSED).reject_with_reset(),
+        at_own_address().count_port(REFUSED).reject(),
         rule().icmp().accept(),
         rule().iif_group(Equal, TASK_GROUP).source_in(Equal, HOST_ACCESS).accept(),
         // A node's services are no business of tasks, its own and those of other nodes, unless they are opened to them.

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use swarm_model::Protocol;
 
+use super::host_ips::Restrictions;
 use super::ruleset::{
     BACKENDS, BY_CLIENT, CONFINED, HOST_ACCESS, HOST_PORTS, LOOPBACK_PROGRAMS, NODES, OPEN_TO_TASKS,
     PEER_MAC, PEER_MARK, PEER_ZONE, PUBLISHED, TARGETS, UNSERVED, pick_chain_name,
@@ -31,6 +32,7 @@ pub struct Tables {
     pub by_client: BTreeSet<Port>,
     pub targets: BTreeSet<(Ipv4Addr, Protocol, u16)>,
     pub host_ports: BTreeMap<Port, SocketAddrV4>,
+    pub restrictions: Restrictions,
     /// Ports of nodes that tasks may use: the operator's choice.
     pub open_to_tasks: BTreeSet<Port>,
     /// Published ports that programs of this machine have on loopback addresses. One that is not served is theirs on
@@ -67,6 +69,7 @@ impl Changes {
         for (&port, &target) in &tables.host_ports {
             changes.host_port(port, None, Some(target));
         }
+        tables.restrictions.load(&mut changes);
         for &port in &tables.open_to_tasks {
             changes.replace(OPEN_TO_TASKS, None, Some(port_element(port)));
         }
@@ -153,7 +156,7 @@ fn port_key(port: Port) -> Vec<u8> {
     concatenate(&[&[number(port.0)], &port.1.to_be_bytes()])
 }
 
-fn port_element(port: Port) -> Element {
+pub fn port_element(port: Port) -> Element {
     Element { key: port_key(port), value: ElementValue::None }
 }
 
@@ -188,7 +191,7 @@ impl Tables {
         let by_client = ElementValue::Goto(pick_chain_name(BY_CLIENT));
         let published = set(PUBLISHED)?;
         let by_client = published.iter().filter(|element| element.value == by_client);
-        Ok(Self {
+        let tables = Self {
             ports,
             by_client: by_client.filter_map(|element| decode_port(&element.key)).collect(),
             targets: set(TARGETS)?.iter().filter_map(decode_target).collect(),
@@ -203,7 +206,8 @@ impl Tables {
                 .filter_map(|element| decode_port(&element.key))
                 .collect(),
             ..Self::default()
-        })
+        };
+        Ok(Self { restrictions: Restrictions::read(socket, family, &tables)?, ..tables })
     }
 }
 

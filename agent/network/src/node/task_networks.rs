@@ -244,12 +244,12 @@ impl State {
             if let Some(holder) = self.other_holder((port.protocol, port.published), address) {
                 return Err(TaskError::PortInUse { name: name.to_owned(), port: port.published, holder });
             }
-            if let Some(program) = self.program_on((port.protocol, port.published)) {
-                let (port, program) = (port.published, program.program());
-                return Err(TaskError::PortTaken { name: name.to_owned(), port, program });
-            }
+        }
+        if let Some((port, program)) = self.program_on(ports) {
+            return Err(TaskError::PortTaken { name: name.to_owned(), port, program: program.program() });
         }
         let mut changes = Changes::default();
+        self.restrict_host_ports(ports, &mut changes);
         let numbers: Vec<Port> = ports.iter().map(|port| (port.protocol, port.published)).collect();
         self.keep_loopback_of(&numbers, &mut changes);
         let senders = self.change_host_ports(address, ports, &mut changes);
@@ -285,6 +285,7 @@ impl State {
         self.note_latecomers(&gone.iter().map(|(port, _)| *port).collect::<Vec<_>>());
         for (port, target) in gone {
             self.tables.host_ports.remove(&port);
+            self.tables.restrictions.set_host_mode(port, &[], changes);
             changes.host_port(port, Some(target), None);
             note(&mut senders, port, Some(&[target]), &[]);
         }

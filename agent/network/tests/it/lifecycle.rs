@@ -45,6 +45,31 @@ fn a_restart_disturbs_neither_open_nor_new_connections() {
     });
 }
 
+#[test]
+fn a_loopback_port_stays_restricted_across_a_restart_and_a_hand_over() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        let loopback = std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, PORT);
+        let mut mesh = world.mesh(PORT, &[&task]);
+        mesh.host_ips.insert((Protocol::Tcp, PORT), vec![(*loopback.ip()).into()]);
+        world.apply(&mesh);
+        assert_eq!(world.node(1).backends_of((Protocol::Tcp, PORT)), None, "load balancers cannot use it");
+        let check = |world: &World| {
+            assert_eq!(world.at_node(1, || tcp(loopback)).unwrap().name, "web.1");
+            assert!(world.at_client(|| tcp(world.endpoint(1, PORT))).is_err());
+        };
+        check(world);
+        world.nodes.clear();
+        world.open(1);
+        check(world);
+        world.nodes.remove(&1).unwrap().hand_over().unwrap();
+        world.held.clear();
+        check(world);
+        world.open(1);
+        check(world);
+    });
+}
+
 /// The version before owned tables replaces a table of IPv4 that nobody owns, and knows no other.
 #[test]
 fn a_daemon_that_hands_over_leaves_rules_that_an_earlier_version_can_take_over() {
@@ -130,7 +155,7 @@ fn names_addresses_and_ports_are_held_once() {
         assert!(matches!(node.attach("web.2", task.address), Err(TaskError::AddressInUse { .. })));
         assert!(matches!(node.attach("web.2", task_address(2, 0)), Err(TaskError::ForeignAddress { .. })));
         let host = host_port(Protocol::Tcp, 9000);
-        node.set_host_ports("web.1", &[host]).unwrap();
+        node.set_host_ports("web.1", std::slice::from_ref(&host)).unwrap();
         node.attach("web.2", task_address(1, 1)).unwrap();
         assert!(matches!(node.set_host_ports("web.2", &[host]), Err(TaskError::PortInUse { .. })));
         let stranger = File::open("/proc/thread-self/ns/net").unwrap().into();

@@ -197,7 +197,7 @@ pub fn task_address(node: u16, number: u32) -> Ipv4Addr {
 }
 
 pub fn host_port(protocol: Protocol, published: u16) -> HostPort {
-    HostPort { protocol, published, target: TASK_PORT }
+    HostPort { protocol, published, target: TASK_PORT, host_ips: Vec::new() }
 }
 
 pub struct Task {

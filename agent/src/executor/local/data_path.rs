@@ -18,7 +18,6 @@ use swarm_model::{
 use swarm_network::{HostPort, ListeningPrograms, NodeNetwork, NodeNetworkConfig, Target, socket_within};
 use swarm_runtime::{Container, Held};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use super::{Local, answer_blocking, encryption, firewall_holder, name, networks};
 use crate::error_text::chain;
@@ -316,7 +315,12 @@ pub(super) fn publish(network: &NodeNetwork, assignment: &Assignment) -> Result<
                 targets.push(Target { protocol: port.protocol, target_port: port.backend_port() });
             }
             (PortMode::Host, Some(published)) => {
-                host_ports.push(HostPort { protocol: port.protocol, published, target: port.backend_port() });
+                host_ports.push(HostPort {
+                    protocol: port.protocol,
+                    published,
+                    target: port.backend_port(),
+                    host_ips: port.host_ips.clone(),
+                });
             }
             (PortMode::Host, None) => {}
         }
@@ -368,6 +372,7 @@ pub(super) fn program_mesh(node: Arc<Local>, mesh: Arc<Mesh>) {
             nodes: mesh.nodes.clone(),
             ports: mesh.ports.clone(),
             by_client: by_client.map(|(port, _)| *port).collect(),
+            host_ips: mesh.host_ips.clone(),
             tunnel_keys: mesh.tunnel_keys.clone(),
             renew_before,
             encryption: of_all,
@@ -394,7 +399,7 @@ pub(super) fn ask_hosts(node: &Arc<Local>, hosts: BTreeMap<u16, Ipv4Addr>, port:
 }
 
 /// Tells the managers which ports programs of this machine have, for as long as the agent runs.
-pub(super) async fn report_programs(stopping: CancellationToken, managers: Managers) {
+pub(super) async fn report_programs(node: Arc<Local>, managers: Managers) {
     let mut programs = match ListeningPrograms::open() {
         Ok(programs) => programs,
         Err(error) => {
@@ -407,10 +412,14 @@ pub(super) async fn report_programs(stopping: CancellationToken, managers: Manag
     let mut ticks = tokio::time::interval(PROGRAMS_INTERVAL);
     loop {
         tokio::select! {
-            () = stopping.cancelled() => return,
+            () = node.stopping.cancelled() => return,
             _ = ticks.tick() => {}
         }
-        let look = tokio::task::spawn_blocking(move || (programs.look(), programs));
+        let network = node.network.open_now();
+        let look = tokio::task::spawn_blocking(move || {
+            let host_ips = network.map(|network| network.host_ips()).unwrap_or_default();
+            (programs.look(&host_ips), programs)
+        });
         let Ok((found, back)) = look.await else { return };
         programs = back;
         match found {

@@ -1,6 +1,7 @@
 //! Published ports: which are free, and which a service gets that names none.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use swarm_model::{HostPort, MAX_BACKENDS, PortMode, PortSpec, Protocol, Service, TunnelKey};
 
@@ -16,18 +17,27 @@ struct Ports<'a> {
     current: Option<&'a Service>,
     /// What nodes themselves answer on.
     of_nodes: BTreeMap<HostPort, &'static str>,
+    /// The host-mode ports of other services.
+    of_tasks: BTreeMap<HostPort, &'a Service>,
+    program_on: &'a dyn Fn(HostPort) -> Option<String>,
 }
 
 pub(super) fn publish(
     store: &Store,
     claims: &PendingClaims,
+    program_on: &dyn Fn(HostPort) -> Option<String>,
     wanted: &[PortSpec],
     current: Option<&Service>,
 ) -> Result<Vec<PortSpec>, ApiError> {
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
-    Ports { store, claims, current, of_nodes: ports_of_nodes(store) }.publish(wanted)
+    let mut of_tasks = BTreeMap::new();
+    for other in store.services().filter(|other| current.is_none_or(|own| own.id != other.id)) {
+        let ports = other.ports.iter().filter(|port| port.mode == PortMode::Host);
+        of_tasks.extend(ports.filter_map(host_port).map(|port| (port, &**other)));
+    }
+    Ports { store, claims, current, of_nodes: ports_of_nodes(store), of_tasks, program_on }.publish(wanted)
 }
 
 /// Refuses more tasks than connections are balanced over.
@@ -57,17 +67,29 @@ impl Ports<'_> {
         for port in wanted {
             let Some(published) = port.published else { continue };
             let number = HostPort { protocol: port.protocol, published };
-            self.check_free(number)?;
+            self.check_free(number, port)?;
             if port.mode == PortMode::Ingress {
                 self.check_no_host_port(number)?;
-                own.insert(number);
             }
+            own.insert(number);
         }
+        let mut held: BTreeMap<_, Vec<u16>> = BTreeMap::new();
+        for port in self.current.into_iter().flat_map(|service| &service.ports) {
+            held.entry((port.mode, port.protocol, port.target)).or_default().extend(port.published);
+        }
+        // The numbers of each range that have not been tried yet.
+        let mut untried = BTreeMap::new();
         let mut ports = Vec::with_capacity(wanted.len());
         for port in wanted {
             let published = match port.published {
                 Some(published) => published,
-                None => self.automatic(port, &own)?,
+                None => {
+                    let held =
+                        held.get(&(port.mode, port.protocol, port.target)).map_or(&[][..], Vec::as_slice);
+                    let untried =
+                        untried.entry((port.protocol, port.published_range)).or_insert_with(|| choices(port));
+                    self.automatic(port, held, untried, &own)?
+                }
             };
             own.insert(HostPort { protocol: port.protocol, published });
             ports.push(PortSpec { published: Some(published), ..port.clone() });
@@ -75,7 +97,7 @@ impl Ports<'_> {
         Ok(ports)
     }
 
-    fn check_free(&self, port: HostPort) -> Result<(), ApiError> {
+    fn check_free(&self, port: HostPort, spec: &PortSpec) -> Result<(), ApiError> {
         let own = self.current.map(|service| service.id);
         let holder = match self.store.port_holder(port) {
             Some(holder) if Some(holder) == own => return Ok(()),
@@ -90,19 +112,17 @@ impl Ports<'_> {
         Err(ApiError::AlreadyExists {
             what: format!("published port {port}"),
             holder,
-            advice: "publish another port, or leave the number out to get a free one",
+            advice: if spec.host_ips.is_empty() {
+                "publish another port, or leave the number out to get a free one"
+            } else {
+                "a port number cannot be shared, even at different host addresses, so publish another port"
+            },
         })
     }
 
     /// A node's own port of that number would hide the service on that node.
     fn check_no_host_port(&self, number: HostPort) -> Result<(), ApiError> {
-        let own = self.current.map(|service| service.id);
-        let has_it = |port: &PortSpec| {
-            port.mode == PortMode::Host
-                && port.protocol == number.protocol
-                && port.published == Some(number.published)
-        };
-        match self.store.services().find(|other| Some(other.id) != own && other.ports.iter().any(has_it)) {
+        match self.of_tasks.get(&number) {
             Some(holder) => Err(ApiError::AlreadyExists {
                 what: format!("port {number}"),
                 holder: format!("tasks of service {:?}, each on its node", holder.spec.name),
@@ -112,28 +132,43 @@ impl Ports<'_> {
         }
     }
 
-    fn automatic(&self, port: &PortSpec, own: &BTreeSet<HostPort>) -> Result<u16, ApiError> {
+    /// Keeps a number that the service has `held` for this target, or takes the first free one.
+    fn automatic(
+        &self,
+        port: &PortSpec,
+        held: &[u16],
+        untried: &mut RangeInclusive<u16>,
+        own: &BTreeSet<HostPort>,
+    ) -> Result<u16, ApiError> {
         let number = |published| HostPort { protocol: port.protocol, published };
-        let before = self.current.into_iter().flat_map(|service| &service.ports).filter(|held| {
-            held.mode == port.mode && held.protocol == port.protocol && held.target == port.target
-        });
-        let kept = before
-            .filter_map(|held| held.published)
-            .find(|published| PortSpec::AUTOMATIC.contains(published) && !own.contains(&number(*published)));
+        let range = choices(port);
+        let kept = held.iter().copied().find(|held| range.contains(held) && !own.contains(&number(*held)));
         let free = |published: &u16| {
             let port = number(*published);
             !self.of_nodes.contains_key(&port)
+                && !self.of_tasks.contains_key(&port)
                 && self.store.port_holder(port).is_none()
                 && !self.claims.has_port(port)
                 && !own.contains(&port)
+                && (self.program_on)(port).is_none()
         };
-        kept.or_else(|| PortSpec::AUTOMATIC.into_iter().find(free)).ok_or_else(|| {
-            ApiError::FailedPrecondition(format!(
-                "all automatic {} ports ({} to {}) are published; name a port outside of them",
-                port.protocol,
-                PortSpec::AUTOMATIC.start(),
-                PortSpec::AUTOMATIC.end()
-            ))
+        kept.or_else(|| untried.find(free)).ok_or_else(|| {
+            let (protocol, first, last) = (port.protocol, range.start(), range.end());
+            ApiError::FailedPrecondition(match port.published_range {
+                Some(_) => format!("all {protocol} ports from {first} to {last} are in use; publish a larger range"),
+                None => format!(
+                    "all automatic {protocol} ports ({first} to {last}) are published; name a port outside of them"
+                ),
+            })
         })
     }
+}
+
+/// The range from which an automatic port is chosen.
+fn choices(port: &PortSpec) -> RangeInclusive<u16> {
+    port.published_range.map_or(PortSpec::AUTOMATIC, |(first, last)| first..=last)
+}
+
+fn host_port(port: &PortSpec) -> Option<HostPort> {
+    Some(HostPort { protocol: port.protocol, published: port.published? })
 }

@@ -34,7 +34,7 @@ impl Command for RollbackService {
             admission.check_company(spec, Some(&service.spec))?;
         }
         let ports = service.revisions.get(&to).map_or(&[][..], |spec| &spec.ports);
-        let ports = publish(admission.store, admission.claims, ports, Some(service))?;
+        let ports = publish(admission.store, admission.claims, admission.program_on, ports, Some(service))?;
         let replicas = match service
             .revisions
             .get(&to)
@@ -142,7 +142,7 @@ pub(crate) fn automatic_rollback(
     status: UpdateStatus,
 ) -> Option<ServiceUpdate> {
     let wanted = &service.revisions.get(&to)?.ports;
-    let ports = publish(store, claims, wanted, Some(service));
+    let ports = publish(store, claims, &|_| None, wanted, Some(service));
     let kept = ports.is_err();
     let mut update = rollback_update(service, to, ports.unwrap_or_else(|_| service.ports.clone()), status)?;
     if kept {

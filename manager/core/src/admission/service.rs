@@ -69,7 +69,7 @@ impl Command for CreateService {
         admission.check_networks(&spec, None)?;
         admission.check_circle(&spec, None)?;
         admission.check_company(&spec, None)?;
-        let ports = publish(admission.store, admission.claims, &spec.ports, None)?;
+        let ports = publish(admission.store, admission.claims, admission.program_on, &spec.ports, None)?;
         let claims = Claims {
             ports: ingress(&ports),
             used_files: used_files(&spec),
@@ -142,7 +142,8 @@ impl Command for UpdateService {
         admission.check_networks(&spec, Some(service))?;
         admission.check_circle(&spec, Some(&service.spec))?;
         admission.check_company(&spec, Some(&service.spec))?;
-        let ports = publish(admission.store, admission.claims, &spec.ports, Some(service))?;
+        let ports =
+            publish(admission.store, admission.claims, admission.program_on, &spec.ports, Some(service))?;
         let replaces = replaces_tasks(service, &spec, &ports);
         let reaches_nodes = replaces || spec.ports != service.spec.ports;
         let is_quiet = !reaches_nodes && is_quiet_revision(service, &spec);
@@ -271,8 +272,16 @@ impl Admission<'_> {
         if spec.task.force_update > forced_before {
             return Ok(());
         }
-        let held = current.map(|service| ingress(&service.ports)).unwrap_or_default();
-        let mut new = ingress(&spec.ports).into_iter().filter(|port| !held.contains(port));
+        // Nodes do not report the address of a program, so a port with host addresses cannot be checked here.
+        let unrestricted = |ports: &[PortSpec]| -> BTreeSet<HostPort> {
+            let ports =
+                ports.iter().filter(|port| port.mode == PortMode::Ingress && port.host_ips.is_empty());
+            ports
+                .filter_map(|port| Some(HostPort { protocol: port.protocol, published: port.published? }))
+                .collect()
+        };
+        let held = current.map(|service| unrestricted(&service.ports)).unwrap_or_default();
+        let mut new = unrestricted(&spec.ports).into_iter().filter(|port| !held.contains(port));
         match new.find_map(|port| Some((port, (self.program_on)(port)?))) {
             Some((port, holder)) => Err(ApiError::AlreadyExists {
                 what: format!("port {port}"),

@@ -316,6 +316,7 @@ fn publishing(name: &str, mode: PortMode, published: u16) -> ServiceSpec {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     };
     ServiceSpec { ports: vec![port], ..spec(name) }
 }
@@ -329,6 +330,22 @@ fn a_port_that_a_program_of_a_node_has_is_refused_unless_forced() {
     assert!(refused.starts_with("port 22/tcp is taken by sshd on node a; publish another port"), "{refused}");
     web.task.force_update = 1;
     bench.admit(create(&web)).unwrap();
+}
+
+#[test]
+fn a_port_from_a_range_skips_ports_of_services_and_host_programs() {
+    let mut bench = Bench::new();
+    bench.create(publishing("mesh", PortMode::Ingress, 20));
+    bench.create(publishing("host", PortMode::Host, 21));
+    let from_range = |name| {
+        let mut spec = publishing(name, PortMode::Ingress, 0);
+        (spec.ports[0].published, spec.ports[0].published_range) = (None, Some((20, 23)));
+        spec
+    };
+    assert_eq!(bench.create(from_range("web")).ports[0].published, Some(23));
+    let refused = bench.admit(CreateService { spec: Arc::new(from_range("late")), request_id: None });
+    let refused = refused.unwrap_err().to_string();
+    assert!(refused.starts_with("all tcp ports from 20 to 23 are in use"), "{refused}");
 }
 
 #[test]

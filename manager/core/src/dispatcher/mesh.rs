@@ -4,7 +4,7 @@
 //! per batch, and versions keep a distance that grows with their cost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use swarm_model::{
@@ -24,12 +24,15 @@ pub(super) const MAX_DISTANCE: Duration = Duration::from_millis(250);
 /// Nodes alone may wait longer, until a backend takes them along: while thousands of them join, each version goes to all.
 const NODES_FACTOR: u32 = 10;
 const MAX_NODES_DISTANCE: Duration = Duration::from_secs(2);
+/// Agents with an older state format ignore the host addresses of a port.
+const HOST_IPS_FORMAT: u32 = 13;
 
 #[derive(Debug, Default)]
 struct Port {
     service: Option<ServiceId>,
     target: u16,
     policy: PortPolicy,
+    host_ips: Vec<IpAddr>,
     backends: BTreeSet<SocketAddrV4>,
 }
 
@@ -54,6 +57,8 @@ pub(crate) struct Mesh {
     suspended: BTreeSet<u32>,
     /// Addresses of tasks that say that they are not healthy: no new connections either.
     unhealthy: BTreeSet<Ipv4Addr>,
+    /// The last sessions of agents that would open a port with host addresses at all addresses.
+    old_sessions: BTreeMap<NodeId, SessionId>,
     /// Nothing is sent before what runs is known: agents keep what the leader before sent.
     open: bool,
     not_before: Timestamp,
@@ -72,6 +77,7 @@ impl Mesh {
             encryption: Encryption::default(),
             suspended: BTreeSet::new(),
             unhealthy: BTreeSet::new(),
+            old_sessions: BTreeMap::new(),
             open: false,
             not_before: Timestamp::ZERO,
             nodes_not_before: Timestamp::ZERO,
@@ -130,7 +136,8 @@ impl Mesh {
             let target = port.backend_port();
             let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, target)).collect();
             let policy = PortPolicy { traffic: port.traffic, affinity };
-            self.ports.insert(number, Port { service: Some(service), target, policy, backends });
+            let host_ips = port.host_ips.clone();
+            self.ports.insert(number, Port { service: Some(service), target, policy, host_ips, backends });
             self.services.entry(service).or_default().push(number);
             self.table.mark(row(number));
         }
@@ -219,6 +226,15 @@ impl Mesh {
         self.table.progress(node)
     }
 
+    /// Records the state format of a session's agent. An older agent can register after the cluster was upgraded.
+    pub fn set_format(&mut self, node: NodeId, session: SessionId, format: u32) {
+        if format < HOST_IPS_FORMAT {
+            self.old_sessions.insert(node, session);
+        } else {
+            self.old_sessions.remove(&node);
+        }
+    }
+
     pub fn connect(&mut self, node: NodeId, session: SessionId) {
         self.table.connect(node, session);
     }
@@ -266,11 +282,14 @@ impl Mesh {
         }
         let mut last: Option<(Option<u64>, MeshDelta)> = None;
         for Recipient { session, base } in self.table.take_recipients() {
-            let delta = match &last {
+            let mut delta = match &last {
                 Some((known, delta)) if *known == base => delta.clone(),
                 _ => self.delta(base),
             };
             last = Some((base, delta.clone()));
+            if !delta.host_ips.is_empty() && self.old_sessions.values().any(|old| *old == session) {
+                remove_restricted_ports(&mut delta);
+            }
             effects.push(Effect::Session { session, message: ManagerMessage::Mesh(delta) });
         }
     }
@@ -344,8 +363,19 @@ impl Mesh {
                 delta.ports.insert((protocol, published), port.map(offered));
                 let policy = port.map(|port| port.policy).filter(|policy| *policy != PortPolicy::default());
                 delta.policies.extend(policy.map(|policy| ((protocol, published), policy)));
+                if let Some(port) = port.filter(|port| !port.host_ips.is_empty()) {
+                    delta.host_ips.insert((protocol, published), port.host_ips.clone());
+                }
             }
         }
+    }
+}
+
+/// Turns each port with host addresses into a removal.
+fn remove_restricted_ports(delta: &mut MeshDelta) {
+    for port in std::mem::take(&mut delta.host_ips).into_keys() {
+        delta.ports.insert(port, None);
+        delta.policies.remove(&port);
     }
 }
 

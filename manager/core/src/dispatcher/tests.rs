@@ -66,6 +66,7 @@ mod mesh {
                 traffic: swarm_model::Traffic::Cluster,
                 proxy_protocol: false,
                 host_ips: Vec::new(),
+                published_range: None,
             };
             mesh.set_service(WEB, &[port], SessionAffinity::None, &[]);
             mesh.set_node(1, Ipv4Addr::LOCALHOST, &[]);
@@ -241,6 +242,7 @@ mod mesh {
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
             host_ips: Vec::new(),
+            published_range: None,
         };
         let other = ServiceId::from_u128(2);
         bench.mesh.set_service(other, &[spec], SessionAffinity::None, &[address(20)]);

@@ -42,6 +42,7 @@ impl Leader {
         self.assignments.open(node, session);
         self.files.open(node, session, registration.state_format, store);
         self.note_format(node, registration.state_format, store);
+        self.mesh.set_format(node, session, registration.state_format);
         self.connect_tables(node, session);
         self.observed.volumes.session_changed(node);
         self.silence_changed(node, store, watch);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    NodeId, PortMode, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp, UpdateState,
-    UpdateStatus, legacy_text,
+    NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp,
+    UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::slot::{Found, Judge, Verdict, Why};
@@ -228,10 +228,11 @@ fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> Ser
 
 fn answers_on(ports: &[PortSpec]) -> String {
     let of = |mode: PortMode, place: &str| {
-        let ports = ports.iter().filter(|port| port.mode == mode).filter_map(|port| {
-            let protocol = if port.protocol == Protocol::Udp { "/udp" } else { "" };
-            Some(format!(":{}{protocol}", port.published?))
-        });
+        let ports =
+            PortRange::group(ports).into_iter().filter(|range| range.first.mode == mode).flat_map(|range| {
+                let protocol = if range.first.protocol == Protocol::Udp { "/udp" } else { "" };
+                range.endpoints("").into_iter().map(move |endpoint| endpoint + protocol)
+            });
         let ports: Vec<String> = ports.collect();
         (!ports.is_empty()).then(|| format!("{} of {place}", ports.join(" ")))
     };

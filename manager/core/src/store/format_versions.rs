@@ -32,7 +32,7 @@
 //!   subnets that the cluster chooses hold no node.
 //! - 12: the PROXY protocol.
 //! - 13: unhealthy containers that keep running; the run time that resets the restart back-off; restarts in place;
-//!   stopped services; primary networks; `host-gateway`; ports at host addresses; created bind sources; writable configs;
+//!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -341,7 +341,8 @@ structs! {
         protocol, mode, target, published,
         #[since(9, "--publish traffic=…")] traffic,
         #[since(12, "--publish proxy-protocol=v2")] proxy_protocol,
-        #[since(13, "a port published at a host address")] host_ips
+        #[since(13, "a port published at a host address")] host_ips,
+        #[since(13, "a published port range with one target port")] published_range
     }
     UpdatePolicy { parallelism, delay, failure_action, monitor, max_failure_ratio_millionths, order }
     Service {

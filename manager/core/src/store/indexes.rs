@@ -1,6 +1,6 @@
 //! Secondary indexes: derived from the tables, never stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use imbl::{OrdMap, OrdSet};
@@ -141,9 +141,9 @@ impl Indexes {
 
     /// But for `kept`, and for those that another service has by now.
     pub fn free_ports(&mut self, service: &Service, kept: &[PortSpec]) {
+        let kept: BTreeSet<HostPort> = ingress(kept).collect();
         for port in ingress(&service.ports) {
-            let is_kept = ingress(kept).any(|kept| kept == port);
-            if !is_kept && self.published.get(&port) == Some(&service.id) {
+            if !kept.contains(&port) && self.published.get(&port) == Some(&service.id) {
                 self.published.remove(&port);
             }
         }

@@ -115,6 +115,7 @@ pub(crate) fn ingress(published: u16) -> PortSpec {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     }
 }
 

@@ -232,6 +232,56 @@ fn a_worker_that_missed_the_upgrade_holds_up_nobody_and_gets_nothing_new() {
     promotion(&mut world).expect("it can by now");
 }
 
+fn loopback_stack() -> DeployStack {
+    let mut web = specs::service("shop_web", 1);
+    web.ports = vec![specs::port(Some(7170), PortMode::Ingress), specs::port(Some(7171), PortMode::Ingress)];
+    web.ports[0].host_ips = vec![std::net::Ipv4Addr::LOCALHOST.into()];
+    let spec = StackSpec {
+        name: "shop".to_owned(),
+        services: vec![web],
+        networks: Vec::new(),
+        volumes: Vec::new(),
+        files: Vec::new(),
+    };
+    DeployStack {
+        spec,
+        version: None,
+        dry_run: false,
+        keep_removed: false,
+        keep: Vec::new(),
+        keep_failed: false,
+    }
+}
+
+#[test]
+fn a_loopback_port_is_refused_while_older_nodes_remain() {
+    let mut world = old_cluster(77);
+    world.agents[0].state_format = STATE_FORMAT;
+    world.agents[1].state_format = 12;
+    (0..2).for_each(|host| world.restart_agent(host));
+    world.run_until("the format is raised", |world| format(world) == 12);
+    let refused = world.command(loopback_stack()).expect_err("host-1 would open the port").to_string();
+    assert!(refused.starts_with("a port published at a host address needs"), "{refused}");
+    assert!(refused.contains("run an older one: host-1."), "{refused}");
+}
+
+#[test]
+fn a_worker_that_missed_the_upgrade_gets_no_loopback_port() {
+    let mut world = old_cluster(78);
+    world.vanish(1);
+    upgrade(&mut world, 0);
+    world.run_until("the format is raised", |world| format(world) == STATE_FORMAT);
+    world.command(loopback_stack()).expect("every node that is up supports it");
+    world.revive(1);
+    let has = |world: &World, host: usize, port| {
+        world.agents[host].mesh.contains_key(&(swarm_model::Protocol::Tcp, port))
+    };
+    world.run_until("the worker has the open port", |world| has(world, 1, 7171));
+    assert!(has(&world, 0, 7170) && !has(&world, 1, 7170));
+    upgrade(&mut world, 1);
+    assert!(has(&world, 1, 7170));
+}
+
 #[test]
 fn nothing_new_is_written_before_every_node_knows_it() {
     let mut world = old_cluster(73);

@@ -1,5 +1,6 @@
 //! Which task an operator means who wants to talk with one.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use swarm_manager_core::api::{ApiError, TaskView};
@@ -32,6 +33,21 @@ pub fn choose(called: &str, tasks: Vec<TaskView>) -> Result<TaskView, ApiError> 
         return Err(ApiError::FailedPrecondition(name_all(called, &running)));
     }
     running.into_values().next().ok_or_else(|| nothing_runs(called, other.as_ref()))
+}
+
+/// The task that is most likely to accept a connection: a running one before a starting or stopping one, then the
+/// lowest slot, so that consecutive connections reach the same task.
+///
+/// # Errors
+/// No task runs.
+pub fn choose_any(called: &str, tasks: Vec<TaskView>) -> Result<TaskView, ApiError> {
+    let (running, others): (Vec<_>, Vec<_>) = tasks.into_iter().partition(runs);
+    let order = |view: &TaskView| {
+        let task = &view.task;
+        (view.status.state != TaskState::Running, !task.is_live(), task.slot, Reverse(task.created_at))
+    };
+    let chosen = running.into_iter().min_by_key(order);
+    chosen.ok_or_else(|| nothing_runs(called, others.into_iter().fold(None, newer).as_ref()))
 }
 
 /// The one in which a command runs before the volume that they write to is copied: one that runs, if there is any. One that starts or

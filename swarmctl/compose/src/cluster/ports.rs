@@ -1,5 +1,6 @@
 //! The published ports of a service.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use swarm_model::{PortMode, PortSpec, Protocol};
@@ -8,29 +9,41 @@ use super::draft::{Draft, number};
 use crate::error::Error;
 use crate::yaml_node::Node;
 
-/// Who may reach such a port is on the same machine; on a cluster those are the other services.
-pub fn is_loopback(address: &Node) -> bool {
-    address
-        .text()
-        .and_then(|address| address.parse().ok())
-        .is_some_and(|address: IpAddr| address.is_loopback())
-}
-
-pub fn publish(it: &mut Draft, node: &Node) -> Result<(), Error> {
+/// Translates the `ports` list. Entries that differ only in their address become one port.
+pub fn publish(it: &mut Draft, list: &Node) -> Result<(), Error> {
     if it.container().host_network {
         return Ok(());
     }
-    let address: Option<IpAddr> = node.text_of("host_ip").parse().ok();
-    match address {
-        Some(address) if address.is_loopback() => return Ok(()),
-        Some(address) if !address.is_unspecified() => {
-            let error = node.error(format!("is published at {address}, which one node has at the most"));
-            return Err(error.advice("leave the address out: it is published on all nodes then"));
+    let ports = &mut it.member.spec.ports;
+    let mut positions: BTreeMap<(Protocol, u16), usize> = BTreeMap::new();
+    for node in list.list() {
+        let port = port(node)?;
+        let Some(published) = port.published else {
+            ports.push(port);
+            continue;
+        };
+        let position = *positions.entry((port.protocol, published)).or_insert(ports.len());
+        match ports.get_mut(position) {
+            None => ports.push(port),
+            Some(first) if (first.target, first.mode) == (port.target, port.mode) => {
+                first.add_host_ips(&port)
+            }
+            Some(_) => {
+                let reason =
+                    format!("publishes {published}/{} twice with different targets or modes", port.protocol);
+                return Err(node
+                    .error(reason)
+                    .advice("a port has one target at all its addresses, so publish another port"));
+            }
         }
-        _ => {}
     }
-    let published = node.text_of("published");
-    let port = PortSpec {
+    Ok(())
+}
+
+fn port(node: &Node) -> Result<PortSpec, Error> {
+    let address = node.text_of("host_ip").parse().ok().map(|ip: IpAddr| ip.to_canonical());
+    let (first, last) = published(node)?;
+    Ok(PortSpec {
         protocol: match node.text_of("protocol") {
             "udp" => Protocol::Udp,
             "tcp" => Protocol::Tcp,
@@ -38,12 +51,23 @@ pub fn publish(it: &mut Draft, node: &Node) -> Result<(), Error> {
         },
         mode: if node.text_of("mode") == "host" { PortMode::Host } else { PortMode::Ingress },
         target: number(node.get("target").unwrap_or(node))?,
-        // Of a range, the cluster chooses; and also where none is given.
-        published: published.parse().ok(),
+        published: (first == last && first != 0).then_some(first),
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
-        host_ips: Vec::new(),
-    };
-    it.member.spec.ports.push(port);
-    Ok(())
+        host_ips: address.into_iter().filter(|ip| !ip.is_unspecified()).collect(),
+        published_range: (first != last).then_some((first, last)),
+    })
+}
+
+/// The first and last port of `published`. Both are 0 for an automatic port.
+fn published(node: &Node) -> Result<(u16, u16), Error> {
+    let text = node.text_of("published");
+    if text.is_empty() {
+        return Ok((0, 0));
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    first.parse().ok().zip(last.parse().ok()).ok_or_else(|| {
+        node.error(format!("has the invalid published port {text:?}"))
+            .advice("write a port or a range, e.g. 8000-8010")
+    })
 }

@@ -80,13 +80,17 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
             .filter(|it| !it.is_empty())
             .map_or_else(String::new, |it| format!("that of service {it}")),
     );
-    let port = |port: &v1::PortSpec| match (traffic(port), port.proxy_protocol) {
-        ("cluster", false) => super::port(port),
-        ("cluster", true) => format!("{} (PROXY protocol)", super::port(port)),
-        (traffic, false) => format!("{} ({traffic})", super::port(port)),
-        (traffic, true) => format!("{} ({traffic}, PROXY protocol)", super::port(port)),
+    let port = |range: &swarm_model::PortRange<'_>| {
+        let mapping = crate::published_ports::mapping(range);
+        match (traffic(&range.first.into()), range.first.proxy_protocol) {
+            ("cluster", false) => mapping,
+            ("cluster", true) => format!("{mapping} (PROXY protocol)"),
+            (traffic, false) => format!("{mapping} ({traffic})"),
+            (traffic, true) => format!("{mapping} ({traffic}, PROXY protocol)"),
+        }
     };
-    line("Ports", &service.ports.iter().map(port).collect::<Vec<_>>().join(", "));
+    let ports = crate::published_ports::from_wire(&service.ports);
+    line("Ports", &swarm_model::PortRange::group(&ports).iter().map(port).collect::<Vec<_>>().join(", "));
     if spec.session_affinity() != v1::SessionAffinity::None {
         println!("Affinity:       {}", session_affinity(spec));
     }

@@ -85,6 +85,7 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], unt
             print_changes::brief(&spec.name, &changes).into_iter().chain(print_changes::notes(&notes));
         lines.for_each(|line| eprintln!("{line}"));
     }
+    crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::fill(client, &spec, beginnings, wait.quiet).await?;
     for edits in edits {
         edits.summary().filter(|_| !wait.quiet).into_iter().for_each(|line| eprintln!("{line}"));

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use swarm_model::{PortMode, PortRange, Protocol};
 use swarm_proto::v1;
-use swarm_proto::v1::port_spec::{Mode, Protocol};
 use swarm_proto::v1::stack::State;
 use tonic::Code as Status;
 
@@ -16,7 +16,7 @@ use crate::progress::{Goal, Subject, Watching, unhealthy_reason};
 /// How often it is asked how the stack is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 /// Ports of programs that no browser opens.
-const NOT_HTTP: [u32; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
+const NOT_HTTP: [u16; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
 /// How long a deployment is followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -277,24 +277,36 @@ async fn show_addresses(client: &Client, stack: &v1::Stack) -> Result<()> {
     for service in published {
         let own_name = name(service);
         let own_name = own_name.strip_prefix(&format!("{}_", stack.name)).unwrap_or(&own_name);
-        for port in &service.ports {
-            println!("{own_name}  {}", address(node, port));
+        for range in PortRange::group(&crate::published_ports::from_wire(&service.ports)) {
+            println!("{own_name}  {}", address(node, &range));
         }
     }
     Ok(())
 }
 
-fn address(node: &str, port: &v1::PortSpec) -> String {
-    let place = if port.mode() == Mode::Host { "where its tasks run" } else { "on any node" };
+fn address(node: &str, range: &PortRange<'_>) -> String {
+    let port = range.first;
+    let place = match port.mode {
+        PortMode::Host => "where its tasks run",
+        PortMode::Ingress if port.host_ips.is_empty() => "on any node",
+        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => "locally on any node",
+        PortMode::Ingress => "on the nodes with that address",
+    };
     let scheme = match port.target {
-        _ if port.protocol() == Protocol::Udp => "udp://",
+        _ if port.protocol == Protocol::Udp => "udp://",
+        _ if port != range.last => "",
         443 | 8443 => "https://",
         target if NOT_HTTP.contains(&target) => "",
         _ => "http://",
     };
-    match port.mode() {
-        Mode::Host => format!("port {}, {place}", port.published),
-        Mode::Unspecified | Mode::Ingress => format!("{scheme}{node}:{}   ({place})", port.published),
+    match range.published() {
+        Some(published) if port.mode == PortMode::Host && port.host_ips.is_empty() => {
+            format!("port {published}, {place}")
+        }
+        _ => {
+            let urls: Vec<_> = range.endpoints(node).iter().map(|it| format!("{scheme}{it}")).collect();
+            format!("{}   ({place})", urls.join(" "))
+        }
     }
 }
 
@@ -318,7 +330,12 @@ mod tests {
 
     #[test]
     fn what_a_browser_opens_has_its_scheme() {
-        let shown = |text: &str| address("10.0.0.1", &crate::parse::ports(text).expect("a port")[0]);
+        let shown = |text: &str| {
+            let ports = crate::published_ports::from_wire(&crate::parse::ports(text).expect("a port"));
+            address("10.0.0.1", &PortRange::group(&ports)[0])
+        };
+        assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (locally on any node)");
+        assert_eq!(shown("70-79:70-79/udp"), "udp://10.0.0.1:70-79   (on any node)");
         assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
         assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");
         assert_eq!(shown("5433:5432"), "10.0.0.1:5433   (on any node)");

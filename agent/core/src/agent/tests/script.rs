@@ -402,6 +402,7 @@ fn host_port(number: &str) -> PortSpec {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     }
 }
 

@@ -1,11 +1,11 @@
 //! What a change of a service is to people: field by field, each called as on the command line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use swarm_model::legacy_text::audit;
 use swarm_model::{
-    ContainerSpec, FileTarget, HealthCheck, HealthTest, Mount, MountKind, PortMode, PortSpec, Resources,
+    ContainerSpec, FileTarget, HealthCheck, HealthTest, Mount, MountKind, PortMode, PortRange, Resources,
     RestartPolicy, Service, ServiceMode, ServiceSpec, Stack, UpdatePolicy,
 };
 
@@ -62,6 +62,10 @@ fn changed(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
         before.remove("digest");
         after.remove("digest");
     }
+    if let Some((old_ports, new_ports)) = changed_ports(old, new) {
+        before.insert("publish".to_owned(), old_ports);
+        after.insert("publish".to_owned(), new_ports);
+    }
     let mut names: Vec<String> = before.keys().chain(after.keys()).cloned().collect();
     names.sort_unstable();
     names.dedup();
@@ -81,6 +85,20 @@ fn changed(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
         changes.push(FieldChange::new("other settings", "", "changed"));
     }
     changes
+}
+
+/// Both port lists without their common entries, which could push the change past the end of a truncated line.
+/// `None` if no entry is common or none differs.
+fn changed_ports(old: &ServiceSpec, new: &ServiceSpec) -> Option<(String, String)> {
+    let entries =
+        |spec: &ServiceSpec| -> BTreeSet<String> { PortRange::group(&spec.ports).iter().map(port).collect() };
+    let (old, new) = (entries(old), entries(new));
+    let only_in = |own: &BTreeSet<String>, other| {
+        let mut text = list(["…".to_owned()].into_iter().chain(own.difference(other).cloned()));
+        cut(&mut text, MAX_VALUE);
+        text
+    };
+    (old != new && !old.is_disjoint(&new)).then(|| (only_in(&old, &new), only_in(&new, &old)))
 }
 
 pub(super) fn summary(changes: &[StackChange]) -> String {
@@ -135,7 +153,7 @@ impl Fields {
         }
         let labels = spec.labels.iter().filter(|(key, _)| *key != Stack::LABEL);
         labels.for_each(|(key, value)| fields.put(&format!("label.{key}"), quoted(value)));
-        fields.put("publish", list(spec.ports.iter().map(port)));
+        fields.put("publish", list(PortRange::group(&spec.ports).iter().map(port)));
         fields.policy("update", &spec.update);
         fields.policy("rollback", &spec.rollback);
         fields.debug("on-node-loss", &spec.on_node_loss);
@@ -342,8 +360,9 @@ fn familiar(name: &str) -> &str {
     name.strip_prefix("library/").unwrap_or(name)
 }
 
-fn port(port: &PortSpec) -> String {
-    let published = port.published.map(|published| format!("{published}:")).unwrap_or_default();
+fn port(range: &PortRange<'_>) -> String {
+    let port = range.first;
+    let published = range.published().map(|published| format!("{published}:")).unwrap_or_default();
     let mode = if port.mode == PortMode::Host { " on its node" } else { "" };
     let traffic = if port.traffic == swarm_model::Traffic::default() {
         String::new()
@@ -356,7 +375,7 @@ fn port(port: &PortSpec) -> String {
     } else {
         format!(" at {}", port.host_ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and "))
     };
-    format!("{published}{}/{}{at}{mode}{traffic}{proxy}", port.target, port.protocol)
+    format!("{published}{}/{}{at}{mode}{traffic}{proxy}", range.targets(), port.protocol)
 }
 
 fn source(mount: &Mount) -> String {
@@ -394,6 +413,15 @@ mod tests {
         let told =
             changed(&old, &new).into_iter().map(|it| format!("{}: {} > {}", it.field, it.before, it.after));
         assert_eq!(told.collect::<Vec<_>>(), expect);
+    }
+
+    #[test]
+    fn a_port_change_omits_the_unchanged_ports() {
+        let old = ServiceSpec { ports: [70, 80, 81, 82].map(ingress).into(), ..spec("web") };
+        let mut new = old.clone();
+        new.ports[0].host_ips = vec![std::net::Ipv4Addr::LOCALHOST.into()];
+        let expected = FieldChange::new("publish", "…, 70:80/tcp", "…, 70:80/tcp at 127.0.0.1");
+        assert_eq!(changed(&old, &new), [expected]);
     }
 
     #[test]

@@ -74,6 +74,7 @@ pub fn set(spec: &mut ServiceSpec, word: &str) {
             traffic: swarm_model::Traffic::Cluster,
             proxy_protocol: false,
             host_ips: Vec::new(),
+            published_range: None,
         }),
         "restart" => {
             restart.condition = match value {

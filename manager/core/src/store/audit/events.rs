@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use swarm_model::legacy_text::audit;
 use swarm_model::{
     Actor, ChangeRecord, ClusterEncryption, ContainerSpec, EngineDescription, FileKind, FileObject,
-    Happening, NodeId, NodeRecord, NodeSpec, ObjectKind, OperatorId, Outcome, PortSpec, Service, ServiceId,
-    ServiceMode, ServiceSpec, StackState, Task, TaskId, TaskRecord, TaskStep, UpdateState,
+    Happening, NodeId, NodeRecord, NodeSpec, ObjectKind, OperatorId, Outcome, PortRange, PortSpec, Service,
+    ServiceId, ServiceMode, ServiceSpec, StackState, Task, TaskId, TaskRecord, TaskStep, UpdateState,
 };
 
 use crate::store::{Action, NewContent, NewTask, ServiceUpdate, Store, VolumeVisit};
@@ -486,11 +486,12 @@ fn by_key(env: &[String]) -> BTreeMap<String, String> {
 }
 
 fn ports(ports: &[PortSpec]) -> String {
-    let one = |port: &PortSpec| match port.published {
-        Some(published) => format!("{published}:{}", port.target),
-        None => port.target.to_string(),
+    let one = |range: &PortRange<'_>| match range.published() {
+        Some(published) if range.first.host_ips.is_empty() => format!("{published}:{}", range.targets()),
+        Some(_) => format!("{}:{}", range.endpoints("").join(","), range.targets()),
+        None => range.targets().to_string(),
     };
-    ports.iter().map(one).collect::<Vec<_>>().join(" ")
+    PortRange::group(ports).iter().map(one).collect::<Vec<_>>().join(" ")
 }
 
 /// `what old -> new`, one after the other.

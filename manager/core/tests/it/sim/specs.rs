@@ -86,6 +86,7 @@ pub fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
         traffic: swarm_model::Traffic::Cluster,
         proxy_protocol: false,
         host_ips: Vec::new(),
+        published_range: None,
     }
 }
 

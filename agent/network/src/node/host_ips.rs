@@ -1,0 +1,138 @@
+//! Restricts published ports to certain addresses of the node.
+//!
+//! A restriction changes in the same transaction as its port, and a new daemon reads it back from the kernel, so a
+//! restricted port is never open at other addresses.
+
+use std::net::IpAddr;
+
+use swarm_model::Protocol;
+
+use super::kernel_state::State;
+use super::ruleset::{RESTRICTED, RESTRICTED_IPV4, RESTRICTED_IPV6};
+use super::set_elements::{Changes, Port, Tables, decode_port, port_element};
+use crate::conntrack::Senders;
+use crate::listeners::HostIps;
+use crate::netlink::{NetlinkError, Socket};
+use crate::nft::{Family, TABLE, read};
+use crate::{HostPort, Mesh};
+
+/// The restrictions of a node's ports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Restrictions {
+    mesh: HostIps,
+    host_mode: HostIps,
+    /// Both of the above, as programmed. A port is in both modes only while an update changes its mode. It is
+    /// then restricted if either mode restricts it.
+    effective: HostIps,
+}
+
+impl Restrictions {
+    /// Reads the restrictions that belong to the ports of `tables` from the kernel.
+    pub fn read(socket: &mut Socket, family: Family, tables: &Tables) -> Result<Self, NetlinkError> {
+        let mut effective = HostIps::new();
+        for set in [RESTRICTED_IPV4, RESTRICTED_IPV6] {
+            let elements = read::elements(socket, family, TABLE, set)?;
+            for (port, address) in elements.iter().filter_map(|element| decode(&element.key)) {
+                effective.entry(port).or_default().push(address);
+            }
+        }
+        effective.values_mut().for_each(|addresses| addresses.sort_unstable());
+        let (mut mesh, mut host_mode) = (effective.clone(), effective.clone());
+        mesh.retain(|port, _| tables.ports.contains_key(port) || !tables.host_ports.contains_key(port));
+        host_mode.retain(|port, _| tables.host_ports.contains_key(port));
+        Ok(Self { mesh, host_mode, effective })
+    }
+
+    pub const fn effective(&self) -> &HostIps {
+        &self.effective
+    }
+
+    /// Adds all restrictions to an empty table.
+    pub fn load(&self, changes: &mut Changes) {
+        for (&port, addresses) in &self.effective {
+            change_elements(port, &[], addresses, changes);
+        }
+    }
+
+    /// Sets the addresses of a host-mode port. Empty: all addresses, or the port is removed.
+    pub fn set_host_mode(&mut self, port: Port, addresses: &[IpAddr], changes: &mut Changes) {
+        put(&mut self.host_mode, port, addresses);
+        self.program(port, changes);
+    }
+
+    fn program(&mut self, port: Port, changes: &mut Changes) {
+        let after = self.host_mode.get(&port).or_else(|| self.mesh.get(&port)).cloned().unwrap_or_default();
+        change_elements(port, addresses_of(&self.effective, port), &after, changes);
+        put(&mut self.effective, port, &after);
+    }
+}
+
+impl State {
+    /// Applies the restrictions of the mesh. A port whose addresses change is removed, so that the caller adds it as
+    /// a new port: other host programs may conflict with it now. Returns the flows that must be forgotten.
+    pub(super) fn restrict_mesh(&mut self, mesh: &Mesh, changes: &mut Changes) -> Senders {
+        let mut senders = Senders::default();
+        let before = &self.tables.restrictions.mesh;
+        let differs = |port: &Port| before.get(port) != mesh.host_ips.get(port);
+        let added = mesh.host_ips.keys().filter(|port| !before.contains_key(port));
+        let changed: Vec<Port> = before.keys().chain(added).copied().filter(differs).collect();
+        for port in changed {
+            put(&mut self.tables.restrictions.mesh, port, addresses_of(&mesh.host_ips, port));
+            self.tables.restrictions.program(port, changes);
+            self.programs.left.remove(&port);
+            if self.tables.loopback.remove(&port) {
+                changes.loopback(port, true, false);
+            }
+            if mesh.ports.contains_key(&port)
+                && let Some(slots) = self.tables.ports.remove(&port)
+            {
+                changes.port(port, self.tables.by_client.contains(&port), Some(&slots), None);
+                if port.0 == Protocol::Udp {
+                    senders.translated_to.extend(slots);
+                }
+            }
+        }
+        senders
+    }
+
+    pub(super) fn restrict_host_ports(&mut self, ports: &[HostPort], changes: &mut Changes) {
+        for port in ports {
+            self.tables.restrictions.set_host_mode((port.protocol, port.published), &port.host_ips, changes);
+        }
+    }
+}
+
+fn addresses_of(host_ips: &HostIps, port: Port) -> &[IpAddr] {
+    host_ips.get(&port).map_or(&[], Vec::as_slice)
+}
+
+fn put(host_ips: &mut HostIps, port: Port, addresses: &[IpAddr]) {
+    if addresses.is_empty() {
+        host_ips.remove(&port);
+    } else {
+        host_ips.insert(port, addresses.to_vec());
+    }
+}
+
+fn change_elements(port: Port, before: &[IpAddr], after: &[IpAddr], changes: &mut Changes) {
+    let restricted = |addresses: &[IpAddr]| (!addresses.is_empty()).then(|| port_element(port));
+    changes.replace(RESTRICTED, restricted(before), restricted(after));
+    for address in before.iter().chain(after) {
+        let (set, octets) = match address {
+            IpAddr::V4(address) => (RESTRICTED_IPV4, address.octets().to_vec()),
+            IpAddr::V6(address) => (RESTRICTED_IPV6, address.octets().to_vec()),
+        };
+        let mut element = port_element(port);
+        element.key.extend(octets);
+        let within = |addresses: &[IpAddr]| addresses.contains(address).then(|| element.clone());
+        changes.replace(set, within(before), within(after));
+    }
+}
+
+/// A key is the protocol and the port, each padded to four bytes, and then the address.
+fn decode(key: &[u8]) -> Option<(Port, IpAddr)> {
+    let octets = key.get(8..)?;
+    let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    let address = ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()?;
+    Some((decode_port(key)?, address))
+}

@@ -1,0 +1,140 @@
+//! Relays one TCP connection between an operator and a port inside a task's network namespace.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use bytes::Bytes;
+use swarm_model::TaskId;
+use swarm_network::socket_within;
+use swarm_proto::task_stream::{PIECE_BYTES, QUEUE, Window};
+use swarm_proto::v1 as wire;
+use swarm_proto::v1::from_task::Message as Said;
+use swarm_proto::v1::to_task::Message as Heard;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
+
+use super::{Ends, Node, not_tried, refuse, say, see_out};
+use crate::wait_for_ports::listen_addresses;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Outbound = mpsc::Sender<wire::FromTask>;
+
+pub async fn connect(node: &Node, task: TaskId, port: u32, ends: Ends) -> Result<(), Status> {
+    let (known, container) = match node.find(task).await {
+        Ok(found) => found,
+        Err(refusal) => return refuse(ends, refusal).await,
+    };
+    let task_name = format!("{}.{}", known.service_name, known.slot);
+    let opened = if port == 0 { Ok(None) } else { open(container.init_pid(), port).await.map(Some) };
+    let socket = match opened {
+        Ok(socket) => socket,
+        Err(error) => {
+            let reason = format!("cannot connect to port {port} of {task_name}: {error}");
+            return refuse(ends, not_tried(reason)).await;
+        }
+    };
+    let (mut inbound, outbound) = ends;
+    let begun =
+        wire::TaskStreamBegun { task_name, node_hostname: node.hostname.to_string(), terminal: false };
+    say(&outbound, Said::Begun(begun)).await;
+    if let Some(socket) = socket {
+        relay(socket, &mut inbound, &outbound).await?;
+    }
+    drop(outbound);
+    see_out(inbound).await;
+    Ok(())
+}
+
+/// Returns when both directions are closed, the connection fails or the operator disconnects.
+async fn relay(
+    mut socket: TcpStream,
+    inbound: &mut Streaming<wire::ToTask>,
+    outbound: &Outbound,
+) -> Result<(), Status> {
+    let window = Window::default();
+    let (reader, writer) = socket.split();
+    let (input, pieces) = mpsc::channel(QUEUE);
+    let copy = async {
+        // A failed write must not discard a response that the server sent before it closed the connection.
+        let write = async { write_input(pieces, writer, outbound).await.or(Ok(())) };
+        tokio::try_join!(write, read_output(reader, &window, outbound))
+    };
+    tokio::select! {
+        result = receive(inbound, input, &window) => result,
+        // The operator detects a failure by the missing `Ended` message.
+        _ = copy => Ok(()),
+    }
+}
+
+/// Connects to the address that the server is bound to.
+async fn open(pid: i32, port: u32) -> io::Result<TcpStream> {
+    let port = u16::try_from(port).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let bound = tokio::task::spawn_blocking(move || listen_addresses(pid, port)).await?;
+    let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+    let address = bound.into_iter().min_by_key(|ip| (!ip.is_loopback(), *ip)).unwrap_or(loopback);
+    match open_at(pid, SocketAddr::new(address, port)).await {
+        // A server can bind `::` even if IPv6 is disabled in its namespace.
+        Err(_) if address.is_ipv6() => open_at(pid, SocketAddr::new(loopback, port)).await,
+        opened => opened,
+    }
+}
+
+async fn open_at(pid: i32, address: SocketAddr) -> io::Result<TcpStream> {
+    let create = move || socket_within(File::open(format!("/proc/{pid}/ns/net"))?.as_fd(), address.ip());
+    let socket = TcpSocket::from_std_stream(tokio::task::spawn_blocking(create).await??.into());
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(address)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Returns when the operator disconnects. Never waits for the server, so acknowledgements are not held up.
+async fn receive(
+    inbound: &mut Streaming<wire::ToTask>,
+    input: mpsc::Sender<Bytes>,
+    window: &Window,
+) -> Result<(), Status> {
+    let mut input = Some(input);
+    while let Some(message) = inbound.message().await? {
+        match message.message {
+            Some(Heard::Input(piece)) => {
+                let sent = input.as_ref().map(|input| input.try_send(piece));
+                if let Some(Err(mpsc::error::TrySendError::Full(_))) = sent {
+                    return Err(Status::resource_exhausted("the input exceeds the flow control window"));
+                }
+            }
+            Some(Heard::InputEnd(_)) => input = None,
+            Some(Heard::Taken(pieces)) => window.give(pieces),
+            _ => return Err(Status::invalid_argument("unexpected message in a forwarded connection")),
+        }
+    }
+    Ok(())
+}
+
+async fn write_input(
+    mut pieces: mpsc::Receiver<Bytes>,
+    mut writer: WriteHalf<'_>,
+    outbound: &Outbound,
+) -> io::Result<()> {
+    while let Some(piece) = pieces.recv().await {
+        writer.write_all(&piece).await?;
+        say(outbound, Said::Taken(1)).await;
+    }
+    writer.shutdown().await
+}
+
+async fn read_output(mut reader: ReadHalf<'_>, window: &Window, outbound: &Outbound) -> io::Result<()> {
+    let mut piece = vec![0; PIECE_BYTES];
+    while let length @ 1.. = reader.read(&mut piece).await? {
+        window.take().await;
+        say(outbound, Said::Stdout(Bytes::copy_from_slice(&piece[..length]))).await;
+    }
+    say(outbound, Said::Ended(wire::TaskCommandEnded { exit_code: 0 })).await;
+    Ok(())
+}

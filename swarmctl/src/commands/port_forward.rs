@@ -1,0 +1,154 @@
+//! `port-forward`: forwards local TCP ports to ports inside a task. Each connection is one task stream.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use swarm_proto::task_stream::{PIECE_BYTES, QUEUE, Window};
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::from_task::Message as FromTask;
+use swarm_proto::v1::to_task::{InputEnd, Message as ToTask};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tonic::Streaming;
+
+use super::exec::{Says, begin_with, say};
+use crate::cli::PortForwardArgs;
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+
+/// Half of the streams that a manager or an agent allows, so that `exec` keeps working. Further clients wait.
+const MAX_CONNECTIONS: usize = 64;
+/// After a failure to accept a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Runs until it is interrupted. A failed connection is reported and does not affect the others.
+pub async fn run(client: &Client, args: PortForwardArgs) -> Result<()> {
+    let PortForwardArgs { task, ports } = args;
+    let mut listeners = Vec::new();
+    for forward in &ports {
+        let listener = TcpListener::bind(forward.local).await.map_err(|error| {
+            Failure::failed(format!("cannot listen on {}: {error}", forward.local))
+                .next(format!("choose another local port, or write :{} for a free one", forward.port))
+        })?;
+        listeners.push((listener, forward.port));
+    }
+    // Fails now if no task runs or the operator lacks permission.
+    open(client, &task, 0).await?;
+    for (listener, port) in &listeners {
+        println!("Forwarding from {} -> {port}", listener.local_addr()?);
+    }
+    let mut clients = stream::select_all(
+        listeners
+            .iter()
+            .map(|(listener, port)| stream::repeat(()).then(move |()| accept(listener, *port)).boxed()),
+    );
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some((socket, peer, port)) = clients.next(), if connections.len() < MAX_CONNECTIONS => {
+                let task = &task;
+                connections.push(async move { (peer, forward(client, task, port, socket).await) });
+            }
+            Some((peer, result)) = connections.next() => if let Err(failure) = result {
+                eprintln!("warning: connection from {peer} failed: {}", failure.in_a_line());
+            },
+        }
+    }
+}
+
+async fn accept(listener: &TcpListener, port: u16) -> (TcpStream, SocketAddr, u16) {
+    loop {
+        match listener.accept().await {
+            Ok((socket, peer)) => return (socket, peer, port),
+            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}
+
+/// Opens a stream to `port` of a task that the manager chooses. Port 0 only checks that this is possible.
+async fn open(client: &Client, task: &str, port: u16) -> Result<(Says, Streaming<v1::FromTask>)> {
+    let what = Some(What::Connect(v1::ConnectToPort { port: port.into() }));
+    let (outbound, queue) = begin_with(v1::BeginTaskStream { task: task.to_owned(), what }).await;
+    let mut inbound = client.task_streams().exec(queue).await?.into_inner();
+    match inbound.message().await?.and_then(|message| message.message) {
+        Some(FromTask::Begun(_)) => Ok((outbound, inbound)),
+        Some(FromTask::Refused(refused)) => Err(Failure::failed(refused.reason)),
+        _ => Err(Failure::failed("the manager closed the stream before the connection was open")),
+    }
+}
+
+async fn forward(client: &Client, task: &str, port: u16, mut socket: TcpStream) -> Result<()> {
+    let result = match open(client, task, port).await {
+        Ok((outbound, inbound)) => relay(&mut socket, &outbound, inbound).await,
+        Err(failure) => Err(failure),
+    };
+    if result.is_err() {
+        // Close with a reset, so that the client does not take a partial response for a complete one.
+        socket.set_zero_linger()?;
+    }
+    result
+}
+
+async fn relay(socket: &mut TcpStream, outbound: &Says, inbound: Streaming<v1::FromTask>) -> Result<()> {
+    socket.set_nodelay(true)?;
+    let window = Window::default();
+    let (reader, writer) = socket.split();
+    let (output, pieces) = mpsc::channel(QUEUE);
+    let download = async {
+        let write = async { write_output(pieces, writer, outbound).await.map_err(Failure::from) };
+        tokio::try_join!(receive(inbound, output, &window), write)
+    };
+    tokio::select! {
+        result = download => result.map(drop),
+        Err(error) = read_input(reader, &window, outbound) => Err(error.into()),
+    }
+}
+
+/// Returns when the agent ends the stream. Never waits for the client, so acknowledgements are not held up.
+async fn receive(
+    mut inbound: Streaming<v1::FromTask>,
+    output: mpsc::Sender<Vec<u8>>,
+    window: &Window,
+) -> Result<()> {
+    let mut output = Some(output);
+    while let Some(message) = inbound.message().await? {
+        match (message.message, &output) {
+            (Some(FromTask::Stdout(piece)), Some(output)) => output
+                .try_send(piece.into())
+                .map_err(|_| Failure::failed("the output exceeds the flow control window"))?,
+            (Some(FromTask::Ended(_)), _) => output = None,
+            (Some(FromTask::Taken(pieces)), _) => window.give(pieces),
+            _ => return Err(Failure::failed("unexpected message in a forwarded connection")),
+        }
+    }
+    output.map_or(Ok(()), |_| Err(Failure::failed("the task reset the connection")))
+}
+
+async fn write_output(
+    mut pieces: mpsc::Receiver<Vec<u8>>,
+    mut writer: WriteHalf<'_>,
+    outbound: &Says,
+) -> io::Result<()> {
+    while let Some(piece) = pieces.recv().await {
+        writer.write_all(&piece).await?;
+        say(outbound, ToTask::Taken(1)).await;
+    }
+    // This fails only if the client has already closed the connection.
+    let _ = writer.shutdown().await;
+    Ok(())
+}
+
+async fn read_input(mut reader: ReadHalf<'_>, window: &Window, outbound: &Says) -> io::Result<()> {
+    let mut piece = vec![0; PIECE_BYTES];
+    while let length @ 1.. = reader.read(&mut piece).await? {
+        window.take().await;
+        say(outbound, ToTask::Input(piece[..length].to_vec().into())).await;
+    }
+    say(outbound, ToTask::InputEnd(InputEnd {})).await;
+    Ok(())
+}
