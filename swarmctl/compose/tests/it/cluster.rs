@@ -129,7 +129,8 @@ fn it_is_reached_by_its_ports_and_names() {
         "ports: ['8080:80', '127.0.0.1:1:1', {target: 53, published: 53, protocol: udp, mode: host}], networks: {front: {aliases: [x]}}, container_name: shop",
         &[
             ("/ports/0/published", "8080"),
-            ("/ports/1", r#"{"protocol": "Udp", "mode": "Host", "target": 53, "published": 53}"#),
+            ("/ports/1/host_ips", r#"["127.0.0.1"]"#),
+            ("/ports/2", r#"{"protocol": "Udp", "mode": "Host", "target": 53, "published": 53}"#),
             ("/task/container/networks", r#"{"app_front": ["shop", "web", "x"]}"#),
         ],
     );
@@ -175,6 +176,21 @@ fn extra_hosts_take_addresses_and_host_gateway() {
     check("extra_hosts: {a: host-gateway}", &[("/task/container/hosts", r#"[["a", "host-gateway"]]"#)]);
     let error = stack("extra_hosts: ['a:gateway']").map(drop).unwrap_err();
     assert!(error.ends_with("write an IP address or host-gateway"), "{error}");
+}
+
+#[test]
+fn ports_keep_their_host_addresses_and_ranges() {
+    check("ports: ['[::1]:80:80', '127.0.0.1:80:80']", &[("/ports/0/host_ips", r#"["127.0.0.1", "::1"]"#)]);
+    let open = r#"[{"protocol": "Tcp", "mode": "Ingress", "target": 80, "published": 80}]"#;
+    check("ports: ['0.0.0.0:80:80', '[::]:80:80']", &[("/ports", open)]);
+    check(
+        "ports: ['8000-8010:80', {target: 81, published: 70-79, host_ip: 10.0.0.1}]",
+        &[
+            ("/ports/0/published_range", "[8000, 8010]"),
+            ("/ports/1/published_range", "[70, 79]"),
+            ("/ports/1/host_ips", r#"["10.0.0.1"]"#),
+        ],
+    );
 }
 
 #[test]
@@ -320,8 +336,8 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
         "compose.yaml:2:40: services.web.networks.front.mac_address cannot be: the cluster chooses addresses: leave it out",
     );
     check_refused(
-        "ports: ['10.0.0.1:80:80']",
-        "compose.yaml:2:29: services.web.ports is published at 10.0.0.1, which one node has at the most: leave the address out: it is published on all nodes then",
+        "ports: ['10.0.0.1:80:80', '10.0.0.2:80:81']",
+        "compose.yaml:2:47: services.web.ports publishes 80/tcp twice with different targets or modes: a port has one target at all its addresses, so publish another port",
     );
     check_refused(
         "x-swarm: {cron: x}",

@@ -358,6 +358,7 @@ fn port(port: &v1::PortSpec) -> Value {
         "PublishedPort": port.published,
         "PublishMode": mode,
         "HostIPs": port.host_ips,
+        "PublishedRange": port.published_range.map(|range| format!("{}-{}", range.first, range.last)),
         "Traffic": traffic(port),
         "ProxyProtocol": if port.proxy_protocol { "v2" } else { "none" },
     })

@@ -346,7 +346,8 @@ impl<'a, 'b> Trial<'a, 'b> {
                 && current.spec.ports != spec.ports
             {
                 let automatic = |port: &&PortSpec| {
-                    port.published.is_some_and(|published| PortSpec::AUTOMATIC.contains(&published))
+                    port.published_range.is_some()
+                        || port.published.is_some_and(|published| PortSpec::AUTOMATIC.contains(&published))
                 };
                 let kept = spec.ports.iter().chain(current.ports.iter().filter(automatic));
                 self.store.free_ports(current.id, &kept.cloned().collect::<Vec<_>>());
