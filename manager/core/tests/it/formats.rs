@@ -254,13 +254,15 @@ fn loopback_stack() -> DeployStack {
 }
 
 #[test]
-fn a_loopback_port_is_refused_while_older_nodes_remain() {
+fn a_port_at_a_host_address_is_refused_while_older_nodes_remain() {
     let mut world = old_cluster(77);
     world.agents[0].state_format = STATE_FORMAT;
     world.agents[1].state_format = 12;
     (0..2).for_each(|host| world.restart_agent(host));
     world.run_until("the format is raised", |world| format(world) == 12);
-    let refused = world.command(loopback_stack()).expect_err("host-1 would open the port").to_string();
+    let mut deploy = loopback_stack();
+    deploy.spec.services[0].ports[0].host_ips = vec![[192, 168, 1, 5].into()];
+    let refused = world.command(deploy).expect_err("host-1 would open the port").to_string();
     assert!(refused.starts_with("a port published at a host address needs"), "{refused}");
     assert!(refused.contains("run an older one: host-1."), "{refused}");
 }
