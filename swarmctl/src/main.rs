@@ -26,6 +26,8 @@ mod published_ports;
 mod whole_file;
 
 #[cfg(test)]
+mod cli_reference_tests;
+#[cfg(test)]
 mod interface_tests;
 #[cfg(test)]
 mod manual_tests;

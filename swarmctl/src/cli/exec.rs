@@ -87,9 +87,7 @@ pub struct StatsArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Example, for scripts:\n  swarmctl top --once > /dev/null || echo unhealthy"
-)]
+#[command(after_help = "Example, for scripts:\n  swarmctl top --once > /dev/null || echo unhealthy")]
 pub struct TopArgs {
     /// Show the processes of this task, e.g. web.2 [default: show the cluster]
     pub task: Option<String>,

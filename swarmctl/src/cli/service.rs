@@ -148,9 +148,7 @@ pub enum TaskCommand {
         format: Option<Format>,
     },
     /// Kill tasks without a grace period; tasks that should be running are replaced
-    #[command(
-        after_help = "Example, with an ID from swarmctl task ls:\n  swarmctl task kill 4x1c9"
-    )]
+    #[command(after_help = "Example, with an ID from swarmctl task ls:\n  swarmctl task kill 4x1c9")]
     Kill {
         /// Task name (web.2), task ID, or a service with one task
         #[arg(required = true)]
