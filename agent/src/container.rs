@@ -12,8 +12,8 @@ use std::path::PathBuf;
 
 use swarm_image::ImageConfig;
 use swarm_model::{
-    Assignment, ContainerSpec, Demand, EngineDescription, Limits, NodeId, Resources, TaskFacts, TaskSpec,
-    TemplateError, variable_of,
+    Assignment, ContainerSpec, Demand, EngineDescription, Limits, NodeId, PrivilegeProfile, Resources,
+    TaskFacts, TaskSpec, TemplateError, variable_of,
 };
 use swarm_runtime::{Confidential, EtcFiles, Hooks, InvalidSignal, Network, Signal};
 
@@ -90,6 +90,7 @@ pub(crate) fn container_spec(
         mounts,
         read_only_root: spec.read_only,
         resources: resources(spec, limits, reservations),
+        docker_capabilities: assignment.privileges == PrivilegeProfile::Docker,
         cap_add: spec.cap_add.clone(),
         cap_drop: spec.cap_drop.clone(),
         sysctls: spec.sysctls.clone(),

@@ -69,6 +69,8 @@ pub struct ContainerSpec {
     pub read_only_root: bool,
     /// Limits and weights.
     pub resources: Resources,
+    /// The default set also has `AUDIT_WRITE`, `MKNOD` and `NET_RAW`, as in Docker.
+    pub docker_capabilities: bool,
     /// Capabilities on top of the default set, with or without `CAP_`, or `ALL`.
     pub cap_add: Vec<String>,
     /// Capabilities taken from the default set, or `ALL`.

@@ -28,7 +28,9 @@ use crate::output::Format;
 use crate::parse;
 
 pub use build::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
-pub use cluster::{ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, SilenceArgs};
+pub use cluster::{
+    ClusterCommand, ContextCommand, InitArgs, OperatorCommand, OperatorRole, Privileges, SilenceArgs,
+};
 pub use compose::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRunArgs};
 pub use container::{
     ContainerCommand, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, SystemCommand,

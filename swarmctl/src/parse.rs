@@ -289,8 +289,10 @@ pub fn session_affinity(text: &str) -> Result<v1::SessionAffinity, String> {
 /// `no-new-privileges[=false]` and `seccomp=unconfined|default`, with `:` for `=` as Docker allows.
 pub fn security_opt(container: &mut v1::ContainerSpec, text: &str) -> Result<(), String> {
     match text.replacen(':', "=", 1).as_str() {
-        "no-new-privileges" | "no-new-privileges=true" => container.new_privileges = false,
-        "no-new-privileges=false" => container.new_privileges = true,
+        "no-new-privileges" | "no-new-privileges=true" => {
+            (container.new_privileges, container.no_new_privileges) = (false, true)
+        }
+        "no-new-privileges=false" => (container.new_privileges, container.no_new_privileges) = (true, false),
         "seccomp=unconfined" => container.seccomp_unconfined = true,
         "seccomp=default" => container.seccomp_unconfined = false,
         _ => {

@@ -62,6 +62,7 @@ pub const TABLE: &[(&str, Audience, Way)] = &[
     ("Clusters/SetEncryption", Admins, Write),
     ("Clusters/SetHealthPort", Admins, Write),
     ("Clusters/SetNodeLoss", Admins, Write),
+    ("Clusters/SetPrivileges", Admins, Write),
     ("Events/Subscribe", Readers, Here),
     ("Files/Create", Deployers, Write),
     ("Files/Get", Readers, Read),

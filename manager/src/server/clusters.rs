@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     GetCluster, RenewTunnelKeys, SetBindPaths, SetCertificateLife, SetEncryption, SetHealthPort, SetNodeLoss,
+    SetPrivileges,
 };
 use swarm_pki::JoinToken;
 use swarm_proto::v1;
@@ -66,6 +67,13 @@ impl Clusters for Operations {
         let (by, v1::SetHealthPortRequest { port }) = asked(request)?;
         let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("{port} is no port")))?;
         Ok(Response::new(views::cluster(&self.command(by, SetHealthPort(port)).await?)))
+    }
+
+    async fn set_privileges(&self, request: Request<v1::SetPrivilegesRequest>) -> Reply<v1::Cluster> {
+        let (by, v1::SetPrivilegesRequest { profile }) = asked(request)?;
+        let profile = v1::PrivilegeProfile::try_from(profile)
+            .map_err(|_| Status::invalid_argument(format!("invalid privilege profile {profile}")))?;
+        Ok(Response::new(views::cluster(&self.command(by, SetPrivileges(profile.into())).await?)))
     }
 
     async fn set_encryption(&self, request: Request<v1::SetEncryptionRequest>) -> Reply<v1::Cluster> {

@@ -44,6 +44,7 @@ pub fn cluster(view: &ClusterView) -> v1::Cluster {
         }),
         bind_paths: cluster.bind_paths.clone(),
         health_port: cluster.health_port.into(),
+        privileges: v1::PrivilegeProfile::from(cluster.privileges) as i32,
         data_port: cluster.data_port.0.into(),
         encryption: v1::ClusterEncryption::from(cluster.encryption) as i32,
         unencrypted: view.unencrypted.iter().map(waiting).collect(),

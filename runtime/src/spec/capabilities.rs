@@ -18,19 +18,24 @@ const DEFAULT: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::SYS_CHROOT);
 
+/// Docker's default capabilities.
+const DOCKER: CapabilitySet =
+    DEFAULT.union(CapabilitySet::AUDIT_WRITE).union(CapabilitySet::MKNOD).union(CapabilitySet::NET_RAW);
+
 /// Those of a container.
 pub fn of(spec: &ContainerSpec) -> Result<CapabilitySet, InvalidSpec> {
-    if spec.privileged { Ok(known_to_this_host()) } else { resolve(&spec.cap_add, &spec.cap_drop) }
+    let default = if spec.docker_capabilities { DOCKER } else { DEFAULT };
+    if spec.privileged { Ok(known_to_this_host()) } else { resolve(default, &spec.cap_add, &spec.cap_drop) }
 }
 
 /// The default set with `add` and without `drop`. As in Docker, `ALL` in either comes first, so
 /// `drop: ALL, add: CHOWN` gives just that one.
-fn resolve(add: &[String], drop: &[String]) -> Result<CapabilitySet, InvalidSpec> {
+fn resolve(default: CapabilitySet, add: &[String], drop: &[String]) -> Result<CapabilitySet, InvalidSpec> {
     let all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
     let mut result = match (all(add), all(drop)) {
         (true, _) => known_to_this_host(),
         (false, true) => CapabilitySet::empty(),
-        (false, false) => DEFAULT,
+        (false, false) => default,
     };
     let single = |name: &&String| !name.eq_ignore_ascii_case("ALL");
     for name in drop.iter().filter(single) {
@@ -63,7 +68,7 @@ mod tests {
 
     fn check(add: &[&str], drop: &[&str], expect: Result<CapabilitySet, &str>) {
         let owned = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
-        match (resolve(&owned(add), &owned(drop)), expect) {
+        match (resolve(DEFAULT, &owned(add), &owned(drop)), expect) {
             (Ok(found), Ok(expect)) => assert_eq!(found, expect),
             (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
             (found, expect) => panic!("{found:?}, not {expect:?}"),
@@ -78,7 +83,7 @@ mod tests {
 
     #[test]
     fn the_default_set_has_nothing_that_rules_the_host() {
-        let default = resolve(&[], &[]).unwrap();
+        let default = resolve(DEFAULT, &[], &[]).unwrap();
         assert_eq!(default.bits().count_ones(), 11);
         assert!(!default.contains(CapabilitySet::SYS_ADMIN));
         check(&["MKNOD"], &["CHOWN"], Ok((default - CapabilitySet::CHOWN) | CapabilitySet::MKNOD));

@@ -93,6 +93,15 @@ pub struct InitArgs {
     pub encrypt_networks: bool,
 }
 
+/// The privileges of a container whose service sets none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Privileges {
+    /// Docker's default capabilities; setuid programs such as sudo work
+    Docker,
+    /// No raw sockets, device nodes or audit log writes; setuid programs gain no privileges
+    Strict,
+}
+
 /// For how long nodes may be silent before their tasks are replaced.
 #[derive(Debug, Args)]
 pub struct SilenceArgs {
@@ -125,6 +134,9 @@ pub enum ClusterCommand {
         /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 or 503; 0 disables it
         #[arg(long, value_name = "PORT")]
         health_port: Option<u16>,
+        /// Default privileges of new tasks; running tasks keep theirs
+        #[arg(long, value_name = "PROFILE")]
+        privileges: Option<Privileges>,
         /// Encrypt all container traffic between nodes, including connections to published ports; no connection is interrupted
         #[arg(long, value_name = "true|false")]
         encrypt_networks: Option<bool>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use swarm_proto::v1;
 
 use super::{autolock, encryption, recovery};
-use crate::cli::{Availability, ClusterCommand, InitArgs, Role, SilenceArgs};
+use crate::cli::{Availability, ClusterCommand, InitArgs, Privileges, Role, SilenceArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::output::{Format, Row, print, rfc3339};
@@ -22,6 +22,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             bind_path_add,
             bind_path_rm,
             health_port,
+            privileges,
             encrypt_networks,
             renew_network_keys,
             silence,
@@ -32,6 +33,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             if renew_network_keys {
                 client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;
             }
+            set_privileges(client, privileges).await?;
             set_node_loss(client, &silence).await?;
             set_bind_paths(client, bind_path_add, bind_path_rm).await?;
             update(client, cert_expiry, autolock).await?;
@@ -121,6 +123,24 @@ async fn set_bind_paths(client: &Client, add: Vec<String>, remove: Vec<String>) 
         client.clusters().set_bind_paths(v1::SetBindPathsRequest { add, remove }).await?;
     }
     Ok(())
+}
+
+async fn set_privileges(client: &Client, privileges: Option<Privileges>) -> Result<()> {
+    let profile = match privileges {
+        Some(Privileges::Docker) => v1::PrivilegeProfile::Docker,
+        Some(Privileges::Strict) => v1::PrivilegeProfile::Strict,
+        None => return Ok(()),
+    };
+    client.clusters().set_privileges(v1::SetPrivilegesRequest { profile: profile as i32 }).await?;
+    println!(
+        "New tasks get this profile. To apply it to a running service: swarmctl service update --force SERVICE"
+    );
+    Ok(())
+}
+
+/// The cluster's privilege profile.
+pub async fn privileges(client: &Client) -> Result<v1::PrivilegeProfile> {
+    Ok(client.clusters().get(v1::GetClusterRequest {}).await?.into_inner().privileges())
 }
 
 async fn set_node_loss(client: &Client, silence: &SilenceArgs) -> Result<()> {
@@ -272,6 +292,10 @@ type Fields = Vec<(&'static str, String)>;
 async fn about_cluster(client: &Client, with_id: bool) -> Result<Fields> {
     let cluster = client.clusters().get(v1::GetClusterRequest {}).await?.into_inner();
     let encryption = encryption::state(cluster.encryption());
+    let privileges = match cluster.privileges() {
+        v1::PrivilegeProfile::Docker => "docker",
+        v1::PrivilegeProfile::Strict => "strict",
+    };
     let mut fields = if with_id { vec![("Cluster", cluster.id)] } else { Vec::new() };
     fields.extend([
         ("Leader", cluster.leader_id),
@@ -286,6 +310,7 @@ async fn about_cluster(client: &Client, with_id: bool) -> Result<Fields> {
         ("Encryption", encryption.to_owned()),
         ("Created", rfc3339(cluster.meta.map_or(0, |meta| meta.created_at))),
         ("Autolock", cluster.autolock.to_string()),
+        ("Privileges", privileges.to_owned()),
         ("BindPaths", cluster.bind_paths.join(", ")),
         (
             "HealthPort",

@@ -54,7 +54,10 @@ fn has_id_prefix(object: &Value, name: &str) -> bool {
 
 async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Value> {
     Ok(match kind {
-        ObjectKind::Service => service::service_object(&service::get(client, name).await?),
+        ObjectKind::Service => service::service_object(
+            &service::get(client, name).await?,
+            super::cluster::privileges(client).await?,
+        ),
         ObjectKind::Task => task::inspect(client, name.to_owned()).await?,
         ObjectKind::Image => image::inspect::get(client, name.to_owned()).await?,
         ObjectKind::Network => network::object(&network::get(client, name).await?),

@@ -103,7 +103,8 @@ pub async fn explain(client: &Client, args: &ExplainArgs) -> Result<()> {
     });
     let story = answer.await?.into_inner();
     if args.format.format != Format::Table {
-        return print_objects(vec![json::of_story(&story)], Some(&args.format.format));
+        let profile = super::cluster::privileges(client).await?;
+        return print_objects(vec![json::of_story(&story, profile)], Some(&args.format.format));
     }
     let mut page = Page::new();
     page.story(&story);

@@ -46,7 +46,8 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
                 found.iter().for_each(pretty::show);
                 return Ok(());
             }
-            print_objects(found.iter().map(json::service_object).collect(), format.as_ref())
+            let profile = super::cluster::privileges(client).await?;
+            print_objects(found.iter().map(|it| json::service_object(it, profile)).collect(), format.as_ref())
         }
         ServiceCommand::Scale { targets, wait } => scale(client, &targets, &wait).await,
         ServiceCommand::Update { service, flags, wait } => update(client, &service, &flags, &wait).await,

@@ -41,7 +41,7 @@ pub async fn all(client: &Client) -> Result<Vec<v1::Task>> {
 
 pub async fn inspect(client: &Client, task: String) -> Result<Value> {
     let task = client.tasks().get(v1::GetTaskRequest { task }).await?.into_inner();
-    let mut object = object(&task);
+    let mut object = object(&task, super::cluster::privileges(client).await?);
     object["Status"]["Health"] = health::of(client, &task).await;
     Ok(object)
 }
@@ -177,7 +177,7 @@ fn capital(text: &str) -> String {
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }
 
-pub fn object(task: &v1::Task) -> Value {
+pub fn object(task: &v1::Task, profile: v1::PrivilegeProfile) -> Value {
     let status = task.status.clone().unwrap_or_default();
     let meta = task.meta.unwrap_or_default();
     json!({
@@ -198,7 +198,7 @@ pub fn object(task: &v1::Task) -> Value {
         "NotBefore": rfc3339(task.not_before),
         "DesiredState": desired(task),
         "GenericResources": super::service::generic_resources(&task.generic_resources),
-        "Spec": task.spec.as_ref().map(super::service::task_object),
+        "Spec": task.spec.as_ref().map(|spec| super::service::task_object(spec, profile)),
         "Status": {
             "State": task_state(status.state()),
             "Timestamp": rfc3339(status.at),

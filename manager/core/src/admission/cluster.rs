@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_model::{
     Autolock, Cluster, ClusterEncryption, ClusterId, DataPort, HostPort, JoinSecrets, MAX_CERTIFICATE_LIFE,
-    NodeLoss, NodeRole, NodeState, PortSpec, Protocol, RootRotation, STATE_FORMAT, Secret, is_plain_source,
+    NodeLoss, NodeRole, NodeState, PortSpec, PrivilegeProfile, Protocol, RootRotation, STATE_FORMAT, Secret,
+    ServiceSpec, is_plain_source,
 };
 
 use super::node::{NewNode, new_node};
 use super::ports::ports_of_nodes;
+use super::stack::CONTAINER_DEFAULTS_FORMAT;
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::store::{Action, addresses};
 use crate::views::{ApiError, ClusterView, Kind, lookup};
@@ -83,7 +86,7 @@ impl Command for Box<CreateCluster> {
             health_port: 0,
             data_port: create.data_port,
             tunnel_keys_since: None,
-            privileges: swarm_model::PrivilegeProfile::Strict,
+            privileges: PrivilegeProfile::Docker,
             encryption: ClusterEncryption::Off,
             format: STATE_FORMAT,
         };
@@ -254,6 +257,18 @@ impl Command for SetHealthPort {
     }
 }
 
+/// Sets the default privileges of new tasks. Running tasks keep theirs.
+#[derive(Debug, Clone)]
+pub struct SetPrivileges(pub PrivilegeProfile);
+
+impl Command for SetPrivileges {
+    type Answer = ClusterView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        admission.change_cluster(Action::SetPrivileges { profile: self.0 })
+    }
+}
+
 /// Every node makes new keys for encrypted networks, and changes to them without losing a packet.
 #[derive(Debug, Clone)]
 pub struct RenewTunnelKeys;
@@ -314,6 +329,13 @@ impl Command for SetAutolock {
 impl Admission<'_> {
     pub(super) fn need_cluster(&self) -> Result<&Cluster, ApiError> {
         self.store.cluster().map(|cluster| &**cluster).ok_or_else(lookup::no_cluster)
+    }
+
+    /// Older nodes cannot store `no_new_privileges`. They always set it, so the option is accepted and dropped.
+    pub(super) fn drop_implied_privilege_option(&self, spec: &mut Arc<ServiceSpec>) {
+        if spec.task.container.no_new_privileges && self.store.format() < CONTAINER_DEFAULTS_FORMAT {
+            Arc::make_mut(spec).task.container.no_new_privileges = false;
+        }
     }
 
     fn change_cluster(&self, action: Action) -> Result<Decision, ApiError> {

@@ -61,6 +61,7 @@ impl Command for CreateService {
         }
         check_schedule(&spec, admission.now)?;
         admission.choose_files(&mut spec)?;
+        admission.drop_implied_privilege_option(&mut spec);
         admission.check_host_access(&spec, None)?;
         check_follow_tag(&spec, None)?;
         admission.check_size(&spec, None)?;
@@ -115,6 +116,7 @@ impl Command for UpdateService {
         let service = lookup::service(admission.store, &service)?;
         check_version(service, version)?;
         admission.choose_files(&mut spec)?;
+        admission.drop_implied_privilege_option(&mut spec);
         if spec.name != service.spec.name {
             return Err(ApiError::Invalid(SpecError::Invalid {
                 field: "name",

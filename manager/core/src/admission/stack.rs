@@ -30,7 +30,7 @@ const MAX_SERVICES: usize = 500;
 const MAX_OTHERS: usize = 1_000;
 
 /// The state format of the options that `swarmctl up` sets by default for a service with one replica.
-const CONTAINER_DEFAULTS_FORMAT: u32 = 13;
+pub(super) const CONTAINER_DEFAULTS_FORMAT: u32 = 13;
 
 /// What a stack is to be. The specs are valid by themselves.
 #[derive(Debug, Clone)]

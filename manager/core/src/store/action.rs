@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use swarm_model::{
     AbsenceCause, Actor, BackupSchedule, Cluster, ClusterEncryption, Content, DesiredState,
     EngineDescription, Enrolment, FileId, FileObject, Image, Network, NetworkId, Node, NodeId, NodeLoss,
-    NodeRole, NodeSpec, OperatorAccount, OperatorId, Outcome, PortSpec, RootRotation, STATE_FORMAT, Secret,
-    Service, ServiceId, ServiceSpec, StackRevision, StackStatus, TaskId, Timestamp, TunnelKey, UpdateStatus,
-    Volume,
+    NodeRole, NodeSpec, OperatorAccount, OperatorId, Outcome, PortSpec, PrivilegeProfile, RootRotation,
+    STATE_FORMAT, Secret, Service, ServiceId, ServiceSpec, StackRevision, StackStatus, TaskId, Timestamp,
+    TunnelKey, UpdateStatus, Volume,
 };
 
 /// First byte of every payload.
@@ -49,6 +49,9 @@ pub(crate) enum Action {
     },
     SetHealthPort {
         port: u16,
+    },
+    SetPrivileges {
+        profile: PrivilegeProfile,
     },
     /// Made from the cluster at version `base`; takes the place of one that is under way.
     BeginRootRotation {

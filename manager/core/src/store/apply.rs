@@ -165,6 +165,9 @@ impl Store {
             Action::SetHealthPort { port } => {
                 self.set_in_cluster(stamp, |cluster| cluster.health_port = port)
             }
+            Action::SetPrivileges { profile } => {
+                self.set_in_cluster(stamp, |cluster| cluster.privileges = profile)
+            }
             Action::RenewTunnelKeys => {
                 self.set_in_cluster(stamp, |cluster| cluster.tunnel_keys_since = Some(stamp.at))
             }

@@ -199,6 +199,7 @@ enums! {
         #[since(1, "cluster update --host-silence, --agent-silence and --mass-silence")] SetNodeLoss { loss },
         #[since(3, "cluster update --bind-path-add and --bind-path-rm")] SetBindPaths { paths },
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
+        #[since(13, "cluster update --privileges")] SetPrivileges { profile },
         #[since(10, "cluster update --renew-network-keys")] RenewTunnelKeys,
         #[since(10, "cluster update --encrypt-networks")] SetEncryption { encryption },
         BeginRootRotation { base, rotation },

@@ -19,7 +19,7 @@ pub fn of(overview: &v1::ClusterOverview) -> Value {
     })
 }
 
-pub fn of_story(story: &v1::Explanation) -> Value {
+pub fn of_story(story: &v1::Explanation, profile: v1::PrivilegeProfile) -> Value {
     let fact = |fact: &v1::explanation::Fact| (fact.name.clone(), Value::from(fact.value.clone()));
     let exclusion = |it: &v1::explanation::Exclusion| json!({ "Nodes": it.nodes, "Rule": it.rule, "Closest": it.closest });
     json!({
@@ -28,7 +28,7 @@ pub fn of_story(story: &v1::Explanation) -> Value {
         "Problems": story.problems.iter().map(problem).collect::<Vec<_>>(),
         "Facts": story.facts.iter().map(fact).collect::<serde_json::Map<_, _>>(),
         "Exclusions": story.exclusions.iter().map(exclusion).collect::<Vec<_>>(),
-        "Tasks": story.tasks.iter().map(task::object).collect::<Vec<_>>(),
+        "Tasks": story.tasks.iter().map(|it| task::object(it, profile)).collect::<Vec<_>>(),
         "History": story.history.iter().map(events::object).collect::<Vec<_>>(),
         "LastWords": story.last_words,
     })

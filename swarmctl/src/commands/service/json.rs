@@ -7,7 +7,7 @@ use swarm_proto::v1;
 
 use crate::output::rfc3339;
 
-pub fn service_object(service: &v1::Service) -> Value {
+pub fn service_object(service: &v1::Service, profile: v1::PrivilegeProfile) -> Value {
     let spec = service.spec.clone().unwrap_or_default();
     let meta = service.meta.unwrap_or_default();
     json!({
@@ -20,7 +20,7 @@ pub fn service_object(service: &v1::Service) -> Value {
         "Spec": {
             "Name": spec.name,
             "Labels": spec.labels,
-            "TaskTemplate": spec.task.as_ref().map(task_object),
+            "TaskTemplate": spec.task.as_ref().map(|task| task_object(task, profile)),
             "Mode": mode(&spec),
             "DependsOn": spec.depends_on.iter().map(dependency).collect::<Vec<_>>(),
             "Schedule": spec.schedule.as_ref().map(|schedule| json!({
@@ -136,13 +136,13 @@ pub fn on_node_loss(what: v1::OnNodeLoss) -> &'static str {
     }
 }
 
-pub fn task_object(task: &v1::TaskSpec) -> Value {
+pub fn task_object(task: &v1::TaskSpec, profile: v1::PrivilegeProfile) -> Value {
     let limits = task.limits.unwrap_or_default();
     let reservations = task.reservations.unwrap_or_default();
     let restart = task.restart.unwrap_or_default();
     let placement = task.placement.clone().unwrap_or_default();
     json!({
-        "ContainerSpec": task.container.as_ref().map(container_object),
+        "ContainerSpec": task.container.as_ref().map(|container| container_object(container, profile)),
         "Resources": {
             "Limits": { "NanoCPUs": limits.cpu_nanos, "MemoryBytes": limits.memory_bytes, "Pids": limits.pids, "DiskBytes": limits.disk_bytes },
             "Reservations": {
@@ -194,7 +194,9 @@ pub fn generic_resources(resources: &[v1::GenericResource]) -> Vec<Value> {
     resources.iter().flat_map(entries).collect()
 }
 
-fn container_object(container: &v1::ContainerSpec) -> Value {
+fn container_object(container: &v1::ContainerSpec, profile: v1::PrivilegeProfile) -> Value {
+    let no_new_privileges =
+        container.no_new_privileges || profile == v1::PrivilegeProfile::Strict && !container.new_privileges;
     let image = container.image.clone().unwrap_or_default();
     let name = if image.digest.is_empty() { image.name } else { format!("{}@{}", image.name, image.digest) };
     json!({
@@ -215,7 +217,7 @@ fn container_object(container: &v1::ContainerSpec) -> Value {
         "OpenStdin": container.open_stdin,
         "Privileged": container.privileged,
         "Privileges": {
-            "NoNewPrivileges": !container.new_privileges,
+            "NoNewPrivileges": no_new_privileges,
             "Seccomp": { "Mode": if container.seccomp_unconfined { "unconfined" } else { "default" } },
         },
         "NetworkMode": match container.network_of.as_str() {

@@ -66,6 +66,9 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
             return cluster(store, by, format!("deployers may mount: {}", paths.join(", ")));
         }
         Action::SetHealthPort { port } => return cluster(store, by, format!("health port {port}")),
+        Action::SetPrivileges { profile } => {
+            return cluster(store, by, format!("privilege profile {profile:?}").to_lowercase());
+        }
         Action::RenewTunnelKeys => {
             return cluster(store, by, "keys of encrypted networks renewed".to_owned());
         }
