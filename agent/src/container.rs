@@ -88,6 +88,7 @@ pub(crate) fn container_spec(
         confidential: Confidential::default(),
         shared: assignment.bind_paths.iter().map(PathBuf::from).chain(partly_mounted).collect(),
         mounts,
+        host_paths: mounts::host_paths(&spec.mounts, &facts)?,
         read_only_root: spec.read_only,
         resources: resources(spec, limits, reservations),
         docker_capabilities: assignment.privileges == PrivilegeProfile::Docker,

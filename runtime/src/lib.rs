@@ -58,6 +58,6 @@ pub use shim::lease::since_boot;
 pub use shim::{Held, Holder};
 pub use signal::{InvalidSignal, Signal};
 pub use spec::{
-    ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks, InvalidSpec, Mount,
-    Network, Resources, Ulimit, WindowSize,
+    ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks, IfMissing,
+    InvalidSpec, Mount, Network, Resources, Ulimit, WindowSize,
 };

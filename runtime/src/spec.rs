@@ -65,6 +65,8 @@ pub struct ContainerSpec {
     pub shared: Vec<PathBuf>,
     /// Mounts on top of the image, in this order.
     pub mounts: Vec<Mount>,
+    /// The bind sources that an operator chose. The node records that they existed.
+    pub host_paths: BTreeMap<PathBuf, IfMissing>,
     /// The root filesystem refuses writes.
     pub read_only_root: bool,
     /// Limits and weights.
@@ -112,6 +114,15 @@ pub struct ContainerSpec {
     pub etc_files: EtcFiles,
     /// Kept in the container's directory and in its OCI annotations; no meaning here.
     pub labels: BTreeMap<String, String>,
+}
+
+/// What happens if the source of a bind mount does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IfMissing {
+    /// The container does not start.
+    Fail,
+    /// The source is created as a directory, unless it existed before.
+    Create,
 }
 
 /// Where a container's network comes from.

@@ -1,10 +1,12 @@
 //! What is mounted into a container: directories of the node, named volumes, memory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use swarm_image::ImageConfig;
 use swarm_model::{Assignment, Mount, MountKind, NameError, TaskFacts, TemplateError, volume_name};
+use swarm_runtime::IfMissing;
 
 use crate::volumes::KnownVolumes;
 
@@ -42,6 +44,25 @@ pub(super) fn mounts(
     // One inside of another comes after it, or it would be hidden.
     mounts.sort_by_key(|mount| Path::new(mount.target()).components().count());
     Ok(mounts)
+}
+
+/// The sources of the spec's bind mounts. A source is created only if every mount of it allows that.
+pub(super) fn host_paths(
+    mounts: &[Mount],
+    facts: &TaskFacts<'_>,
+) -> Result<BTreeMap<PathBuf, IfMissing>, MountError> {
+    let mut paths = BTreeMap::new();
+    for Mount { kind, target, .. } in mounts {
+        let MountKind::Bind { source, create } = kind else { continue };
+        let source = facts
+            .fill_path(source)
+            .map_err(|source| MountError::Template { target: target.clone(), source })?;
+        let missing = paths.entry(PathBuf::from(source)).or_insert(IfMissing::Create);
+        if !create {
+            *missing = IfMissing::Fail;
+        }
+    }
+    Ok(paths)
 }
 
 /// Refuses to make volumes anew that this node has handed on.

@@ -28,7 +28,9 @@ fn shim_messages_are_read_whole() {
 fn recorded_containers_are_read_whole() {
     for recording in recordings() {
         let (mut exit_codes, mut output) = (Vec::new(), Vec::new());
-        let paths = entries(&recording.path(CONTAINERS)).into_iter().filter(|path| path.is_dir());
+        let paths = entries(&recording.path(CONTAINERS))
+            .into_iter()
+            .filter(|path| path.is_dir() && !path.ends_with(".bind-history"));
         for directory in paths.map(Directory::new) {
             assert_json_kept(&directory.join("container.json"), &Launch::read(&directory).unwrap());
             assert_json_kept(&directory.join("state.json"), &State::read(&directory).unwrap());

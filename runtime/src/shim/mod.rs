@@ -18,6 +18,7 @@ macro_rules! note {
 }
 
 mod abort_connections;
+mod bind_history;
 mod client;
 pub(crate) mod control_protocol;
 mod cut_off_storage;

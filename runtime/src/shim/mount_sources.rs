@@ -4,23 +4,30 @@
 //! every signal. So a process that has nothing else touches it: no file, no mount, no cgroup of a container. It is given a
 //! few seconds, and abandoned.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, openat, statx};
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags, mkdirat, openat,
+    statx,
+};
+use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::bind_history::{BindHistory, Fact};
 use super::nfs;
 use crate::atomic_files::open_inside;
+use crate::container_directory::{Directory, Launch};
 use crate::failure::Failure;
 use crate::fd_passing::{self, Packet};
 use crate::launch::Source;
 use crate::process::ProcessId;
-use crate::spec::Mount;
+use crate::spec::{IfMissing, Mount};
 use crate::sys::{self, Fork, exit_now};
 
 /// How long a path may take to answer. A local one takes microseconds, one on a living server milliseconds.
@@ -30,6 +37,12 @@ const ANSWER_LIMIT_BYTES: usize = 256;
 
 const DIRECTORY: &[u8] = b"d";
 const FILE: &[u8] = b"f";
+/// A directory that is the root of a mount on the host.
+const MOUNT_POINT: &[u8] = b"m";
+/// The source, or a directory above it, existed before and is missing.
+const VANISHED: &[u8] = b"v";
+/// The source was a mount point before, and is an empty directory now.
+const UNMOUNTED: &[u8] = b"u";
 
 /// A path of the host, and where a container wants it.
 #[derive(Debug, Clone, Copy)]
@@ -58,8 +71,37 @@ impl<'a> Bind<'a> {
     }
 }
 
+/// How host paths are resolved and created.
+struct Rules<'a> {
+    /// No link leads out of these directories.
+    shared: &'a [PathBuf],
+    /// `None` for containers that have no operator-chosen paths.
+    host_paths: Option<(&'a BTreeMap<PathBuf, IfMissing>, &'a BindHistory)>,
+}
+
+impl Rules<'_> {
+    fn of(&self, source: &Path) -> Option<(IfMissing, &BindHistory)> {
+        let (paths, history) = self.host_paths?;
+        Some((*paths.get(source)?, history))
+    }
+}
+
 /// Opens the sources of bind mounts. No link leads out of a directory that is `shared`.
 pub fn open(binds: &[Bind<'_>], shared: &[PathBuf]) -> Result<Vec<Source>, Failure> {
+    open_all(binds, &Rules { shared, host_paths: None })
+}
+
+/// Like [`open`], and creates and records the host paths of the container's spec.
+pub fn open_or_create(
+    binds: &[Bind<'_>],
+    launch: &Launch,
+    directory: &Directory,
+) -> Result<Vec<Source>, Failure> {
+    let history = BindHistory::of(directory);
+    open_all(binds, &Rules { shared: &launch.shared, host_paths: Some((&launch.spec.host_paths, &history)) })
+}
+
+fn open_all(binds: &[Bind<'_>], rules: &Rules<'_>) -> Result<Vec<Source>, Failure> {
     if binds.is_empty() {
         return Ok(Vec::new());
     }
@@ -71,7 +113,7 @@ pub fn open(binds: &[Bind<'_>], shared: &[PathBuf]) -> Result<Vec<Source>, Failu
         Fork::Child => {
             let socket = sys::keep_only(theirs);
             for bind in binds {
-                if answer(&socket, bind, shared).is_err() {
+                if !answer(&socket, bind, rules).unwrap_or(false) {
                     break;
                 }
             }
@@ -80,59 +122,112 @@ pub fn open(binds: &[Bind<'_>], shared: &[PathBuf]) -> Result<Vec<Source>, Failu
         Fork::Parent { child } => child,
     };
     drop(theirs);
-    binds.iter().map(|Bind { source, target, .. }| receive(&socket, opener, source, target)).collect()
+    binds.iter().map(|bind| receive(&socket, opener, bind, rules)).collect()
 }
 
-/// The opener: touches a path and passes on what is there.
-fn answer(socket: &OwnedFd, bind: &Bind<'_>, shared: &[PathBuf]) -> io::Result<()> {
-    match touch(bind, shared) {
-        Ok((mount, kind)) => fd_passing::send(socket, kind, &[mount.as_fd()]),
-        Err(error) => {
-            let reason = match error.kind() {
-                io::ErrorKind::NotFound => "does not exist on this node".to_owned(),
-                io::ErrorKind::CrossesDevices => {
-                    "leads out of a directory that other containers write to, by a link in there".to_owned()
-                }
-                _ => format!("cannot be used: {}", crate::failure::reason(error)),
-            };
-            fd_passing::send(socket, reason.as_bytes(), &[])
+/// The opener: touches a path and passes on what is there. Returns whether the path can be mounted.
+fn answer(socket: &OwnedFd, bind: &Bind<'_>, rules: &Rules<'_>) -> io::Result<bool> {
+    let reason = match touch(bind, rules) {
+        Ok((Some(mount), kind)) => return fd_passing::send(socket, kind, &[mount.as_fd()]).map(|()| true),
+        Ok((None, loss)) => loss.to_vec(),
+        Err(error) => match error.kind() {
+            io::ErrorKind::NotFound => "does not exist on this node".to_owned(),
+            io::ErrorKind::CrossesDevices => {
+                "leads out of a directory that other containers write to, by a link in there".to_owned()
+            }
+            _ => format!("cannot be used: {}", crate::failure::reason(error)),
         }
-    }
+        .into_bytes(),
+    };
+    fd_passing::send(socket, &reason, &[]).map(|()| false)
 }
 
-fn touch(bind: &Bind<'_>, shared: &[PathBuf]) -> io::Result<(OwnedFd, &'static [u8])> {
-    let mount = match bind.nfs_options {
-        Some(options) => nfs::mount(&bind.source.to_string_lossy(), options)?,
-        None => copy(bind, shared)?,
+/// Returns the mount and its kind, or no mount and the way in which the source was lost.
+fn touch(bind: &Bind<'_>, rules: &Rules<'_>) -> io::Result<(Option<OwnedFd>, &'static [u8])> {
+    let (mount, is_mount_point) = if let Some(options) = bind.nfs_options {
+        (nfs::mount(&bind.source.to_string_lossy(), options)?, false)
+    } else {
+        let history = rules.of(bind.source).filter(|(missing, _)| *missing == IfMissing::Create);
+        let history = history.map(|(_, history)| history);
+        let found = match (locate(bind.source, rules.shared), history) {
+            (Err(Errno::NOENT), Some(history)) => create(bind.source, rules.shared, history)?,
+            (found, _) => Some(found?),
+        };
+        let Some(found) = found else { return Ok((None, VANISHED)) };
+        let attributes = statx(&found, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)?.stx_attributes;
+        let is_mount_point = attributes.contains(StatxAttributes::MOUNT_ROOT);
+        if let Some(history) = history
+            && !is_mount_point
+            && history.has(bind.source, Fact::WasMountPoint)?
+            && is_empty_directory(&found)?
+        {
+            return Ok((None, UNMOUNTED));
+        }
+        let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        flags.set(OpenTreeFlags::AT_RECURSIVE, bind.recursive);
+        (open_tree(found, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?, is_mount_point)
     };
     // The root of a mount opens even if its server is gone: it must be asked.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     let found = statx(&mount, "", flags, StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::SIZE)?;
     let kind = match FileType::from_raw_mode(found.stx_mode.into()) {
+        FileType::Directory if is_mount_point => MOUNT_POINT,
         FileType::Directory => DIRECTORY,
         _ => FILE,
     };
-    Ok((mount, kind))
+    Ok((Some(mount), kind))
 }
 
-/// Looks a path up, once, and copies the mount that is there.
-fn copy(Bind { source, recursive, .. }: &Bind<'_>, shared: &[PathBuf]) -> io::Result<OwnedFd> {
-    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    flags.set(OpenTreeFlags::AT_RECURSIVE, *recursive);
+/// Looks a path up, once.
+fn locate(path: &Path, shared: &[PathBuf]) -> Result<OwnedFd, Errno> {
+    // Unlike `O_PATH`, this triggers an automount at the end of the path.
+    let open = |path| open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC);
     // Of several the outermost: whoever writes to it may have exchanged the others.
-    let outermost = shared.iter().filter(|shared| source.starts_with(shared)).min();
-    let Some((directory, below)) =
-        outermost.and_then(|shared| Some((shared, source.strip_prefix(shared).ok()?)))
-    else {
-        return Ok(open_tree(CWD, *source, flags)?);
+    let outermost = shared.iter().filter(|shared| path.starts_with(shared) && path != *shared).min();
+    match outermost.and_then(|shared| Some((shared, path.strip_prefix(shared).ok()?))) {
+        Some((directory, below)) => {
+            open_inside(open(directory.as_path())?, below, OFlags::PATH, ResolveFlags::BENEATH)
+        }
+        None => open(path),
+    }
+}
+
+/// Creates a directory and its missing parents, with Docker's owner and mode. Returns `None` if one of them existed before.
+fn create(source: &Path, shared: &[PathBuf], history: &BindHistory) -> io::Result<Option<OwnedFd>> {
+    let mut path = PathBuf::from("/");
+    let mut parent = locate(&path, shared)?;
+    for name in source.components().skip(1) {
+        path.push(name);
+        // The record is read first, because another shim may create and record the directory at any time.
+        let existed = history.has(&path, Fact::Existed)?;
+        parent = match locate(&path, shared) {
+            Err(Errno::NOENT) if existed => return Ok(None),
+            Err(Errno::NOENT) => match mkdirat(&parent, name.as_os_str(), Mode::from_raw_mode(0o755)) {
+                Ok(()) | Err(Errno::EXIST) => locate(&path, shared)?,
+                Err(error) => return Err(error.into()),
+            },
+            found => found?,
+        };
+    }
+    Ok(Some(parent))
+}
+
+fn is_empty_directory(found: &OwnedFd) -> io::Result<bool> {
+    let directory = match openat(found, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
+        Err(Errno::NOTDIR) => return Ok(false),
+        opened => opened?,
     };
-    let directory = openat(CWD, directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let found = open_inside(directory, below, OFlags::PATH, ResolveFlags::BENEATH)?;
-    Ok(open_tree(found, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?)
+    for entry in Dir::new(directory)? {
+        if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The shim: waits for the next answer.
-fn receive(socket: &OwnedFd, opener: i32, source: &Path, target: &str) -> Result<Source, Failure> {
+fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) -> Result<Source, Failure> {
+    let Bind { source, target, .. } = *bind;
     let failed = |error: io::Error| Failure::setup("open the sources of mounts", &error);
     let mut answered = [PollFd::new(socket, PollFlags::IN)];
     if poll(&mut answered, Some(&ANSWER_WAIT)).map_err(|error| failed(error.into()))? == 0 {
@@ -144,13 +239,32 @@ fn receive(socket: &OwnedFd, opener: i32, source: &Path, target: &str) -> Result
     let mut answer = [0; ANSWER_LIMIT_BYTES];
     let Packet { length, files, .. } = fd_passing::receive(socket, &mut answer).map_err(failed)?;
     let kind = match &answer[..length] {
-        DIRECTORY => FileType::Directory,
+        DIRECTORY | MOUNT_POINT => FileType::Directory,
         FILE => FileType::RegularFile,
-        reason => {
-            let reason = String::from_utf8_lossy(reason).into_owned();
+        refusal => {
+            let reason = explain(refusal, source);
             return Err(Failure::Source { path: source.to_owned(), target: target.to_owned(), reason });
         }
     };
+    if let Some((_, history)) = rules.of(source) {
+        let recorded = history.record(source, &answer[..length] == MOUNT_POINT);
+        recorded.map_err(|error| Failure::setup("record the source of a bind mount", &error))?;
+    }
     let missing = || failed(io::Error::other("an answer came without its file"));
     Ok(Source { mount: files.into_iter().next().ok_or_else(missing)?, kind })
+}
+
+fn explain(refusal: &[u8], source: &Path) -> String {
+    let quoted = source.display().to_string().replace('\'', r"'\''");
+    match refusal {
+        VANISHED => format!(
+            "is missing, but it or a missing parent existed on this node before. Mount its disk or restore it. To start with an \
+             empty directory, run on this node: mkdir -p '{quoted}'"
+        ),
+        UNMOUNTED => format!(
+            "is empty, but a file system was mounted there before. Mount it again. To start without it, run on this node: \
+             touch '{quoted}/.keep'"
+        ),
+        reason => String::from_utf8_lossy(reason).into_owned(),
+    }
 }

@@ -5,7 +5,7 @@ use v1::mount::Kind;
 
 use super::{bytes, switch};
 
-const KNOWN: &str = "type, source, target, readonly, volume-nocopy, volume-subpath, volume-opt, tmpfs-size, tmpfs-mode and nfs-opts";
+const KNOWN: &str = "type, source, target, readonly, bind-create-src, volume-nocopy, volume-subpath, volume-opt, tmpfs-size, tmpfs-mode and nfs-opts";
 
 /// What was said of a mount.
 #[derive(Default)]
@@ -14,6 +14,7 @@ struct Words {
     source: String,
     target: String,
     read_only: bool,
+    create: bool,
     no_copy: bool,
     subpath: String,
     tmpfs: v1::mount::Tmpfs,
@@ -58,6 +59,7 @@ impl Words {
             "source" | "src" => value.clone_into(&mut self.source),
             "target" | "destination" | "dst" => value.clone_into(&mut self.target),
             "readonly" | "ro" => self.read_only = switch(value)?,
+            "bind-create-src" => self.create = switch(value)?,
             "volume-nocopy" => self.no_copy = switch(value)?,
             "volume-subpath" => value.clone_into(&mut self.subpath),
             "volume-opt" => return self.read_volume_option(value),
@@ -93,6 +95,9 @@ impl Words {
         if !is_of("volume") && (self.no_copy || !self.subpath.is_empty() || self.volume.kind.is_some()) {
             return Err(": volume-nocopy, volume-subpath and volume-opt are for type=volume".to_owned());
         }
+        if !is_of("bind") && self.create {
+            return Err(": bind-create-src is for type=bind".to_owned());
+        }
         if !is_of("tmpfs") && self.tmpfs != v1::mount::Tmpfs::default() {
             return Err(": tmpfs-size and tmpfs-mode are for type=tmpfs".to_owned());
         }
@@ -116,7 +121,7 @@ impl Words {
             _ => return Err(": a mount's type is bind, volume, tmpfs or nfs".to_owned()),
         };
         Ok(v1::Mount {
-            bind_create: false,
+            bind_create: self.create,
             target: self.target,
             read_only: self.read_only,
             volume_no_copy: self.no_copy,

@@ -26,7 +26,7 @@ fn containers(data: &Path) -> Vec<String> {
         .filter_map(|directory| std::fs::read_dir(data.join(directory)).ok())
         .flatten()
         .flatten()
-        .filter(|entry| entry.path().is_dir())
+        .filter(|entry| entry.path().is_dir() && entry.file_name() != ".bind-history")
         .map(|entry| entry.path().display().to_string())
         .collect()
 }

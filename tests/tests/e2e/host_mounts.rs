@@ -1,1 +1,151 @@
-//! Tests follow.
+//! Bind mounts of host paths and project files in Compose stacks.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use swarm_tests::e2e::{Cluster, Output, busybox_image, eventually};
+
+/// The stack `app`, and a directory that stands for the hosts' file systems.
+struct App {
+    cluster: Cluster,
+    host: PathBuf,
+}
+
+impl App {
+    fn start(nodes: u16) -> Self {
+        let cluster = Cluster::start(nodes);
+        let image = busybox_image("busybox:1").write(cluster.directory());
+        cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+        let host = cluster.directory().join("host");
+        fs::create_dir(&host).expect("the directory is created");
+        Self { cluster, host }
+    }
+
+    /// `HOST` in the keys stands for the host directory.
+    fn up(&self, options: &[&str], services: &[(&str, &str)]) -> Output {
+        let line = |(name, keys): &(&str, &str)| {
+            let keys = keys.replace("HOST", &self.host.display().to_string());
+            format!("  {name}: {{image: 'busybox:1', init: true, {keys}}}\n")
+        };
+        let path = self.cluster.directory().join("compose.yaml");
+        let services: String = services.iter().map(line).collect();
+        fs::write(&path, format!("name: app\nservices:\n{services}")).expect("the file is written");
+        self.cluster.ctl(&[&["up", "-f", &path.display().to_string()], options].concat())
+    }
+
+    #[track_caller]
+    fn up_ok(&self, services: &[(&str, &str)]) {
+        let output = self.up(&[], services);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
+
+    #[track_caller]
+    fn shell(&self, service: &str, script: &str) -> String {
+        self.cluster.ctl_ok(&["exec", &format!("app_{service}"), "sh", "-ec", script])
+    }
+
+    /// Waits until a task of the service was refused with this text.
+    fn wait_for_error(&self, service: &str, text: &str) {
+        eventually("a task fails with the expected error", || {
+            let tasks = self.cluster.tasks(&format!("app_{service}"));
+            if tasks.iter().any(|task| task.error.contains(text)) {
+                Ok(())
+            } else {
+                Err(format!("{tasks:?}"))
+            }
+        });
+    }
+
+    fn replace_task(&self, service: &str) {
+        self.cluster.ctl_ok(&["service", "scale", &format!("app_{service}=0")]);
+        self.cluster.ctl_ok(&["service", "scale", "--detach", &format!("app_{service}=1")]);
+    }
+}
+
+#[test]
+fn a_missing_bind_directory_is_created_only_where_compose_creates_it() {
+    let app = App::start(1);
+    let long = "{type: bind, source: HOST/long, target: /long, bind: {create_host_path: true}}";
+    app.up_ok(&[("web", &format!("volumes: ['HOST/a/b:/b', 'HOST/a/b/c:/c', 'HOST/ro:/ro:ro', {long}]"))]);
+    app.shell("web", "echo x > /c/file");
+    assert_eq!(app.shell("web", "cat /b/c/file"), "x\n");
+    for name in ["a", "a/b/c", "ro", "long"] {
+        let found = fs::metadata(app.host.join(name)).expect("the directory was created");
+        assert_eq!((found.mode(), found.uid()), (0o40755, 0), "{name}");
+    }
+    // The first deployment could write to `a/b`, so a link in it is untrusted.
+    symlink(&app.host, app.host.join("a/b/link")).expect("the link is created");
+    let refused = [
+        ("long", "volumes: [{type: bind, source: HOST/absent, target: /x}]"),
+        ("socket", "volumes: ['HOST/docker.sock:/x']"),
+        ("link", "volumes: ['HOST/a/b/link/escaped:/x']"),
+    ];
+    app.up(&["--detach"], &refused);
+    app.wait_for_error("long", "does not exist on this node");
+    app.wait_for_error("socket", "does not exist on this node");
+    app.wait_for_error("link", "leads out of a directory");
+    assert!(["absent", "docker.sock", "escaped"].iter().all(|name| !app.host.join(name).exists()));
+    let option = format!("--mount=type=bind,source={}/flag,target=/x,bind-create-src", app.host.display());
+    app.cluster.ctl_ok(&["service", "create", "--name", "flag", "--init", &option, "busybox:1"]);
+    assert!(app.host.join("flag").is_dir());
+    app.cluster.finish();
+}
+
+#[test]
+fn a_bind_directory_that_vanished_is_not_created_again() {
+    let mut app = App::start(1);
+    let db = [("db", "volumes: ['HOST/disk/db:/data']")];
+    app.up_ok(&db);
+    app.shell("db", "echo rows > /data/table");
+    let (disk, away) = (app.host.join("disk"), app.host.join("away"));
+    fs::rename(&disk, &away).expect("the directory is moved");
+    app.cluster.restart_daemon(1);
+    app.cluster.wait_node(1, "Ready");
+    app.replace_task("db");
+    let fix = format!("mkdir -p '{}/db'", disk.display());
+    app.wait_for_error("db", &fix);
+    // Neither a new service nor a sibling directory recreates the parent.
+    app.cluster.ctl_ok(&["stack", "rm", "app"]);
+    app.up(&["--detach"], &[db[0], ("cache", "volumes: ['HOST/disk/cache:/data']")]);
+    app.wait_for_error("db", &fix);
+    app.wait_for_error("cache", "existed on this node before");
+    assert!(!disk.exists());
+    fs::rename(&away, &disk).expect("the directory is moved back");
+    app.cluster.wait_running("app_db", 1);
+    app.cluster.wait_running("app_cache", 1);
+    assert_eq!(app.shell("db", "cat /data/table"), "rows\n");
+    app.cluster.finish();
+}
+
+/// A tmpfs that stands for a disk. It is unmounted when dropped.
+struct Disk<'a>(&'a Path);
+
+impl<'a> Disk<'a> {
+    fn mount(path: &'a Path) -> Self {
+        mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some("size=1m"))
+            .expect("tmpfs is mounted");
+        Self(path)
+    }
+}
+
+impl Drop for Disk<'_> {
+    fn drop(&mut self) {
+        let _ = umount2(self.0, MntFlags::MNT_DETACH);
+    }
+}
+
+#[test]
+fn a_task_does_not_start_on_the_empty_mount_point_of_its_disk() {
+    let app = App::start(1);
+    let disk = Disk::mount(&app.host);
+    app.up_ok(&[("db", "volumes: ['HOST:/data']")]);
+    assert_eq!(app.shell("db", "echo rows > /data/table; stat -f -c %T /data"), "tmpfs\n");
+    drop(disk);
+    app.replace_task("db");
+    app.wait_for_error("db", &format!("touch '{}/.keep'", app.host.display()));
+    fs::write(app.host.join(".keep"), "").expect("the file is written");
+    app.cluster.wait_running("app_db", 1);
+    app.cluster.finish();
+}

@@ -3,6 +3,7 @@
 use swarm_model::{Mount, MountKind};
 
 use super::draft::{Draft, LocalMount, number, text};
+use super::local_files::is_within;
 use crate::error::Error;
 use crate::units;
 use crate::yaml_node::Node;
@@ -17,7 +18,7 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
             it.local.push(LocalMount { source, target, read_only, place: node.place.clone() });
             return Ok(());
         }
-        "bind" => MountKind::Bind { source, create: false },
+        "bind" => MountKind::Bind { create: is_created(node), source },
         "volume" if source.is_empty() => MountKind::Anonymous { no_copy },
         "volume" => match it.shared.volumes.get(&source).cloned() {
             Some(MountKind::Volume { name, .. }) => {
@@ -40,6 +41,15 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
     };
     it.container().mounts.push(Mount { kind, target, read_only });
     Ok(())
+}
+
+/// Whether a missing bind source is created. A directory in the place of a socket or device would break its owner on the node.
+pub fn is_created(mount: &Node) -> bool {
+    let source = mount.text_of("source");
+    let is_kernel =
+        ["/dev", "/proc", "/sys"].iter().any(|top| is_within(source, top)) && !is_within(source, "/dev/shm");
+    let is_socket = matches!(source.rsplit_once('.'), Some((_, "sock" | "socket")));
+    mount.get("bind").is_some_and(|bind| bind.is_true("create_host_path")) && !is_kernel && !is_socket
 }
 
 /// `/run` or `/run:size=64m,mode=1777`.
