@@ -23,7 +23,7 @@ pub struct Confidential {
     pub files: Vec<GivenFile>,
 }
 
-/// A file that a container finds, and cannot write to.
+/// A file that a container finds.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GivenFile {
     /// Absolute path in the container. Directories are made as needed.
@@ -32,6 +32,19 @@ pub struct GivenFile {
     pub gid: u32,
     pub mode: u32,
     pub content: Vec<u8>,
+    pub access: FileAccess,
+}
+
+/// Whether a container can change a given file, and where its copy is kept.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileAccess {
+    /// The file is in memory.
+    #[default]
+    ReadOnly,
+    /// Changes last until the container exits.
+    WritableInMemory,
+    /// The copy is part of the container's writable layer. Not for secrets.
+    WritableOnDisk,
 }
 
 /// A file as it is listed before the contents of all.
@@ -42,6 +55,8 @@ struct Listed {
     gid: u32,
     mode: u32,
     bytes: usize,
+    #[serde(default)]
+    access: FileAccess,
 }
 
 impl Confidential {
@@ -74,12 +89,12 @@ impl Confidential {
         let env = line(&mut reader)?;
         let list: Vec<Listed> = line(&mut reader)?;
         let mut files = Vec::with_capacity(list.len());
-        for Listed { target, uid, gid, mode, bytes } in list {
+        for Listed { target, uid, gid, mode, bytes, access } in list {
             let mut content = Vec::new();
             if reader.by_ref().take(bytes as u64).read_to_end(&mut content)? < bytes {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            files.push(GivenFile { target, uid, gid, mode, content });
+            files.push(GivenFile { target, uid, gid, mode, content, access });
         }
         Ok(Self { env, files })
     }
@@ -128,8 +143,15 @@ impl Read for FromStart {
 
 impl GivenFile {
     fn listed(&self) -> Listed {
-        let Self { target, uid, gid, mode, content } = self;
-        Listed { target: target.clone(), uid: *uid, gid: *gid, mode: *mode, bytes: content.len() }
+        let Self { target, uid, gid, mode, content, access } = self;
+        Listed {
+            target: target.clone(),
+            uid: *uid,
+            gid: *gid,
+            mode: *mode,
+            bytes: content.len(),
+            access: *access,
+        }
     }
 }
 
@@ -157,6 +179,7 @@ mod tests {
             gid: 2,
             mode: 0o440,
             content: content.to_vec(),
+            access: FileAccess::WritableInMemory,
         };
         let files = vec![file("/a", b"one\ntwo"), file("/b", b""), file("/c", &[0, 255])];
         let given = Confidential { env: vec!["A=b\nc".to_owned()], files };

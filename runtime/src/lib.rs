@@ -43,7 +43,7 @@ mod signal;
 mod sys;
 
 pub use cgroup::{CgroupError, Usage};
-pub use confidential::{Confidential, GivenFile};
+pub use confidential::{Confidential, FileAccess, GivenFile};
 pub use container::{Container, Process};
 pub use disk_usage::{Written, stored_bytes};
 pub use error::{AdoptError, ContainerError, OpenError, RemoveError, SessionError, StartError};

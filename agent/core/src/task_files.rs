@@ -3,13 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{Assignment, Content, FileKey, FileTarget, FileVersion, FilesDelta, TableVersion};
+use swarm_model::{
+    Assignment, Content, FileKey, FileKind, FileTarget, FileVersion, FilesDelta, TableVersion,
+};
 
 use crate::table_version::{Table, Verdict};
 
 /// A secret or config as a task finds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFile {
+    pub kind: FileKind,
     pub target: FileTarget,
     pub content: Content,
     /// Tells a running task that it is another one now.
@@ -57,7 +60,7 @@ impl Files {
         let files = assignment.spec.container.files.iter().map(|usage| {
             let FileVersion { content, signal, is_template, .. } =
                 self.files.get(&usage.file).cloned().ok_or_else(|| usage.file.clone())?;
-            Ok(TaskFile { target: usage.target.clone(), content, signal, is_template })
+            Ok(TaskFile { kind: usage.file.kind, target: usage.target.clone(), content, signal, is_template })
         });
         files.collect()
     }

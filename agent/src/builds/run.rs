@@ -18,8 +18,8 @@ use swarm_model::ContainerSpec as TaskContainer;
 use swarm_network::NodeNetwork;
 use swarm_runtime::logs::{ReadOptions, Reader};
 use swarm_runtime::{
-    Confidential, Container, ContainerSpec, EtcFiles, Exit, GivenFile, MergedLayers, Mount, Network, Outcome,
-    Resources, Runtime,
+    Confidential, Container, ContainerSpec, EtcFiles, Exit, FileAccess, GivenFile, MergedLayers, Mount,
+    Network, Outcome, Resources, Runtime,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -320,7 +320,14 @@ impl Build {
                 MountKind::Secret { id, required, mode, uid, gid } => {
                     if let Some(content) = secret(id, *required)? {
                         let (mode, uid, gid, content) = (*mode, *uid, *gid, content.clone());
-                        around.confidential.files.push(GivenFile { target, uid, gid, mode, content });
+                        around.confidential.files.push(GivenFile {
+                            target,
+                            uid,
+                            gid,
+                            mode,
+                            content,
+                            access: FileAccess::ReadOnly,
+                        });
                     }
                 }
                 MountKind::Ssh { id, required, mode, uid, gid } => {

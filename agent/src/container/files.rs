@@ -1,8 +1,8 @@
 //! Secrets and configs as the runtime takes them.
 
 use swarm_agent_core::TaskFile;
-use swarm_model::{Assignment, FileTarget, TaskFacts, TemplateError};
-use swarm_runtime::{Confidential, GivenFile};
+use swarm_model::{Assignment, FileKind, FileTarget, TaskFacts, TemplateError};
+use swarm_runtime::{Confidential, FileAccess, GivenFile};
 
 /// Fills in those that are templates.
 pub(crate) fn fill(
@@ -43,12 +43,18 @@ pub(crate) fn confidential(files: &[TaskFile]) -> Result<Confidential, String> {
 /// Those that are files.
 pub(crate) fn given_files(files: &[TaskFile]) -> Vec<GivenFile> {
     let files = files.iter().filter_map(|file| match &file.target {
-        FileTarget::Path { path, uid, gid, mode, .. } => Some(GivenFile {
+        FileTarget::Path { path, uid, gid, mode, writable } => Some(GivenFile {
             target: path.clone(),
             uid: *uid,
             gid: *gid,
             mode: *mode,
             content: file.content.0.to_vec(),
+            access: match writable {
+                false => FileAccess::ReadOnly,
+                // A template may include secrets.
+                true if file.kind == FileKind::Config && !file.is_template => FileAccess::WritableOnDisk,
+                true => FileAccess::WritableInMemory,
+            },
         }),
         FileTarget::Env { .. } => None,
     });

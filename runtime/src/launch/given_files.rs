@@ -17,8 +17,9 @@ use rustix::thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_sp
 use super::detached_mounts::DetachedMount;
 use super::rootfs::{RootFs, leave_host_mounts};
 use super::user_namespace::{UserNamespace, owner_outside};
+use super::writable_copies::WritableCopy;
 use crate::atomic_files::open_inside;
-use crate::confidential::GivenFile;
+use crate::confidential::{FileAccess, GivenFile};
 use crate::container_directory::Directory;
 use crate::failure::{Failure, reason};
 use crate::process::ended;
@@ -30,6 +31,8 @@ const PROGRAM: u32 = 0o111;
 const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
 /// What `statfs` says of a file system in memory.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
+/// How much the writable files in memory can grow, together.
+const GROWTH_LIMIT_BYTES: usize = 16 << 20;
 
 /// Mounts the files into a root file system that is being made, in this process's own mount namespace.
 pub fn mount(
@@ -39,8 +42,18 @@ pub fn mount(
     users: Option<&UserNamespace>,
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::setup("make the files of secrets and configs", &error);
-    let mounts = detached(files.iter(), directory.path(), users).map_err(failed)?;
-    for (file, mount) in files.iter().zip(mounts) {
+    let in_memory = || files.iter().filter(|file| file.access != FileAccess::WritableOnDisk);
+    let mounts = detached(in_memory(), directory.path(), users).map_err(failed)?;
+    let mut mounts: Vec<_> = in_memory().zip(mounts).collect();
+    for (number, file) in
+        files.iter().enumerate().filter(|(_, file)| file.access == FileAccess::WritableOnDisk)
+    {
+        mounts.push((
+            file,
+            WritableCopy::new(directory, number, file).mount(ATTRIBUTES, users).map_err(failed)?,
+        ));
+    }
+    for (file, mount) in mounts {
         root.attach(&file.target, FileType::RegularFile, &mount)
             .map_err(|reason| Failure::Mount { target: file.target.clone(), reason })?;
     }
@@ -49,19 +62,24 @@ pub fn mount(
 
 /// Each file as a mount that is attached nowhere. `place` is covered for a moment, in this process's own mount namespace.
 fn detached<'a>(
-    files: impl Iterator<Item = &'a GivenFile>,
+    files: impl Iterator<Item = &'a GivenFile> + Clone,
     place: &Path,
     users: Option<&UserNamespace>,
 ) -> io::Result<Vec<DetachedMount>> {
+    let pages = files.clone().map(|file| file.content.len().next_multiple_of(rustix::param::page_size()));
+    let size = (pages.sum::<usize>() + GROWTH_LIMIT_BYTES).to_string();
     let mut files = files.enumerate().peekable();
     if files.peek().is_none() {
         return Ok(Vec::new());
     }
-    let memory = DetachedMount::new("tmpfs", &[("mode", "0700")], ATTRIBUTES)?;
+    let memory = DetachedMount::new("tmpfs", &[("mode", "0700"), ("size", size.as_str())], ATTRIBUTES)?;
     memory.attach(File::open(place)?)?;
     let mounts = files.map(|(number, file)| {
         let name = number.to_string();
         write(&memory, &name, file, users)?;
+        if file.access != FileAccess::ReadOnly {
+            return DetachedMount::copy(&memory, name, ATTRIBUTES);
+        }
         let attributes = ATTRIBUTES | MountAttrFlags::MOUNT_ATTR_RDONLY;
         let is_program = file.mode & PROGRAM != 0;
         let inert = if is_program { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_NOEXEC };
@@ -98,8 +116,12 @@ pub fn renew(
     if ended(init.as_fd())? {
         return Err(Errno::SRCH.into());
     }
-    let mut old = Vec::new();
-    for file in files {
+    let (mut old, mut updated) = (Vec::new(), Vec::new());
+    for (number, file) in files.iter().enumerate() {
+        if file.access == FileAccess::WritableOnDisk {
+            updated.extend(WritableCopy::new(directory, number, file).update()?.then_some(file));
+            continue;
+        }
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY;
         let there = open_inside(&root, Path::new(&file.target), flags, ResolveFlags::IN_ROOT)?;
         if !is_equal(there, &file.content)? {
@@ -117,7 +139,7 @@ pub fn renew(
                 .map_err(|_| io::Error::other("the thread that exchanges files has panicked"))?
         })?;
     }
-    Ok(old.into_iter().map(|file| file.target.clone()).collect())
+    Ok(old.into_iter().chain(updated).map(|file| file.target.clone()).collect())
 }
 
 fn is_equal(file: OwnedFd, content: &[u8]) -> io::Result<bool> {

@@ -25,6 +25,7 @@ mod subreaper;
 mod user;
 pub(crate) mod user_namespace;
 pub(crate) mod wait_for_start;
+mod writable_copies;
 
 use std::fs;
 use std::io;

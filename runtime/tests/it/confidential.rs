@@ -3,13 +3,20 @@
 use std::fs;
 use std::path::Path;
 
-use swarm_runtime::{Confidential, GivenFile, Signal};
+use swarm_runtime::{Confidential, FileAccess, GivenFile, Signal};
 
 use crate::support::Host;
 use crate::talk::{output, shell};
 
 fn file(target: &str, content: &str) -> GivenFile {
-    GivenFile { target: target.to_owned(), uid: 7, gid: 8, mode: 0o440, content: content.into() }
+    GivenFile {
+        target: target.to_owned(),
+        uid: 7,
+        gid: 8,
+        mode: 0o440,
+        content: content.into(),
+        access: FileAccess::ReadOnly,
+    }
 }
 
 /// Files below a directory that hold `text`.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use swarm_runtime::{Confidential, GivenFile, Mount, SessionEvent};
+use swarm_runtime::{Confidential, FileAccess, GivenFile, Mount, SessionEvent};
 
 use crate::support::Host;
 use crate::talk::{output, shell};
@@ -34,8 +34,14 @@ fn root_of_a_container_is_nobody_on_the_host() {
         readonly: false,
         from_image: false,
     }];
-    let key =
-        GivenFile { target: "/run/key".to_owned(), uid: 7, gid: 8, mode: 0o400, content: b"k".to_vec() };
+    let key = GivenFile {
+        target: "/run/key".to_owned(),
+        uid: 7,
+        gid: 8,
+        mode: 0o400,
+        content: b"k".to_vec(),
+        access: FileAccess::ReadOnly,
+    };
     spec.confidential = Confidential { env: Vec::new(), files: vec![key] };
     // More than its walls would let it do: but for a user namespace it could do all of this.
     spec.cap_add = ["SYS_ADMIN", "MKNOD"].map(str::to_owned).to_vec();

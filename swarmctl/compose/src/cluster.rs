@@ -107,12 +107,30 @@ pub enum Local {
     Nothing,
 }
 
-/// What a file's permissions say of it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The mode and owner of a project file. The container sees the same, as with a bind mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permissions {
-    pub is_program: bool,
+    /// Without the setuid, setgid and sticky bits.
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl Default for Permissions {
+    fn default() -> Self {
+        Self { mode: 0o644, uid: 0, gid: 0 }
+    }
+}
+
+impl Permissions {
+    pub fn is_program(self) -> bool {
+        self.mode & 0o100 != 0
+    }
+
     /// Only its owner may read it, as a private key: it is a secret.
-    pub is_private: bool,
+    pub fn is_private(self) -> bool {
+        self.mode & 0o077 == 0
+    }
 }
 
 /// The project directory and the cluster's volumes, as far as the translation depends on them.

@@ -3,7 +3,7 @@
 use swarm_model::FileKind;
 use swarm_proto::v1;
 
-use super::key_value;
+use super::{key_value, switch};
 
 /// A secret that a service uses: see [`file`].
 pub fn secret(text: &str) -> Result<v1::FileUse, String> {
@@ -41,6 +41,7 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
             "source" | "src" => usage.source = value,
             "target" | "destination" | "dst" => usage.target = value,
             "env" => usage.env = value,
+            "writable" => usage.writable = switch(&value)?,
             "uid" => usage.uid = number()?,
             "gid" => usage.gid = number()?,
             "mode" => {
@@ -49,12 +50,13 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
             }
             _ => {
                 return Err(format!(
-                    "{text:?}: unknown key {key:?}; known are source, target, env, uid, gid and mode"
+                    "{text:?}: unknown key {key:?}; known are source, target, env, uid, gid, mode and writable"
                 ));
             }
         }
     }
-    let is_file = !usage.target.is_empty() || usage.mode.is_some() || usage.uid + usage.gid > 0;
+    let is_file =
+        !usage.target.is_empty() || usage.mode.is_some() || usage.writable || usage.uid + usage.gid > 0;
     match (usage.source.is_empty(), usage.env.is_empty()) {
         (true, _) => Err(format!("{text:?} has no source")),
         (false, false) if is_file => Err(format!("{text:?}: it is either a file or a variable")),
@@ -72,6 +74,10 @@ mod tests {
         assert_eq!((long.source.as_str(), long.target.as_str()), ("key", "/run/secrets/tls/key.pem"));
         assert_eq!((long.uid, long.gid, long.mode), (7, 8, Some(0o400)));
         assert_eq!(config("nginx.conf").unwrap().target, "/nginx.conf");
+        assert!(
+            config("source=a,writable=true").unwrap().writable
+                && secret("source=a,env=B,writable=true").is_err()
+        );
         assert_eq!(secret("source=db,env=PGPASSWORD").unwrap().env, "PGPASSWORD");
         for bad in ["target=/x", "source=a,mode=9", "source=a,uid=root", "source=a,env=B,target=/x", "a=b"] {
             assert!(secret(bad).is_err(), "{bad}");

@@ -1,7 +1,7 @@
 //! Bind mounts of host paths and project files in Compose stacks.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -147,5 +147,45 @@ fn a_task_does_not_start_on_the_empty_mount_point_of_its_disk() {
     app.wait_for_error("db", &format!("touch '{}/.keep'", app.host.display()));
     fs::write(app.host.join(".keep"), "").expect("the file is written");
     app.cluster.wait_running("app_db", 1);
+    app.cluster.finish();
+}
+
+#[test]
+fn a_project_file_keeps_its_metadata_and_is_writable_unless_mounted_read_only() {
+    let app = App::start(1);
+    let project = app.cluster.directory();
+    for (name, mode) in [("app.conf", 0o640), ("key", 0o600)] {
+        let path = project.join(name);
+        fs::write(&path, "a=1\n").expect("the file is written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the mode is set");
+        chown(&path, Some(1000), Some(1001)).expect("the owner is set");
+    }
+    let volumes = "volumes: ['./app.conf:/etc/app.conf', './key:/key:rw', './app.conf:/ro:ro']";
+    let services = [("web", &*format!("read_only: true, {volumes}")), ("reader", "volumes_from: ['web:ro']")];
+    app.up_ok(&services);
+    let metadata = "stat -c '%a %u:%g' /etc/app.conf /key /ro";
+    let edit = "for f in /etc/app.conf /key; do chown 7 $f; echo b=2 >> $f; cat $f; done; cat /ro";
+    for user_namespace in ["host", "private"] {
+        // A new task starts with the uploaded content.
+        app.cluster.ctl_ok(&[
+            "service",
+            "update",
+            "--force",
+            "--userns",
+            user_namespace,
+            "--update-monitor",
+            "100ms",
+            "app_web",
+        ]);
+        assert_eq!(app.shell("web", metadata), "640 1000:1001\n600 1000:1001\n640 1000:1001\n");
+        assert_eq!(app.shell("web", edit), "a=1\nb=2\na=1\nb=2\na=1\n");
+    }
+    for (service, path) in [("web", "/ro"), ("reader", "/etc/app.conf")] {
+        assert!(app.shell(service, &format!("touch {path} 2>&1 || true")).contains("Read-only file system"));
+    }
+    // A secret stays in memory, and its size is bounded.
+    let grown = app.shell("web", "stat -f -c %T /key; dd if=/dev/zero of=/key bs=1M count=20 2>&1 || true");
+    assert!(grown.starts_with("tmpfs\n") && grown.contains("No space left"), "{grown}");
+    assert_eq!(fs::read_to_string(project.join("app.conf")).expect("the file is read"), "a=1\n");
     app.cluster.finish();
 }

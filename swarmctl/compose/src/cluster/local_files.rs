@@ -1,6 +1,6 @@
 //! Files and directories beside the Compose file, which nodes do not have. What is content is sent along; what is data begins a volume.
 //!
-//! Nothing that a service writes may get lost: nobody can write to content.
+//! An uploaded directory is read-only, so that no data is lost there. Of a single file, each task gets its own writable copy.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,7 @@ use crate::project::Project;
 /// Of secrets, configs and volumes.
 const MAX_NAME: usize = 63;
 const SENT: &str = "sent along with each deployment: changes come with the next one";
-const READ_ONLY: &str =
-    "sent along with each deployment, and read-only: for a service that writes there, mount its directory";
+const WRITABLE: &str = "uploaded with each deployment; a task's changes to it are lost when the task is replaced: to keep them, mount its directory";
 const TRACKED: &str = "tracked by git, so sent along with each deployment, and read-only: for a service that writes there, put a file \
                        .gitkeep into it";
 const SEPARATE: &str =
@@ -34,8 +33,12 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &Loc
                 let (source, target) = (local.source.clone(), local.target.clone());
                 let name = name(&project.name, &entry.path);
                 uploaded.push(target.clone());
-                give(draft, stack, Given { name, source, target, permissions: *permissions });
-                if local.read_only { SENT.to_owned() } else { READ_ONLY.to_owned() }
+                give(
+                    draft,
+                    stack,
+                    Given { name, source, target, permissions: *permissions, writable: !local.read_only },
+                );
+                if local.read_only { SENT.to_owned() } else { WRITABLE.to_owned() }
             }
             (Local::Files(files), None) => {
                 uploaded.push(local.target.clone());
@@ -52,7 +55,11 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &Loc
                     if !hidden.iter().any(|other| is_within(&target, other)) {
                         let name =
                             name(&project.name, format!("{}/{below}", entry.path).trim_start_matches('/'));
-                        give(draft, stack, Given { name, source, target, permissions: *permissions });
+                        give(
+                            draft,
+                            stack,
+                            Given { name, source, target, permissions: *permissions, writable: false },
+                        );
                     }
                 }
                 if local.read_only { SENT.to_owned() } else { TRACKED.to_owned() }
@@ -149,14 +156,15 @@ struct Given {
     source: String,
     target: String,
     permissions: Permissions,
+    writable: bool,
 }
 
 /// As a config, or a secret, which operators who may only look do not see. The container finds it in its place.
 fn give(draft: &mut Draft, stack: &mut Stack, given: Given) {
-    let Given { name, source, target, permissions: Permissions { is_program, is_private } } = given;
-    let kind = if is_private { FileKind::Secret } else { FileKind::Config };
-    let mode = if is_program { 0o555 } else { 0o444 };
-    let target = FileTarget::Path { path: target, uid: 0, gid: 0, mode, writable: false };
+    let Given { name, source, target, permissions, writable } = given;
+    let kind = if permissions.is_private() { FileKind::Secret } else { FileKind::Config };
+    let Permissions { mode, uid, gid } = permissions;
+    let target = FileTarget::Path { path: target, uid, gid, mode, writable };
     let file = FileKey { kind, name: name.clone(), version: 0 };
     draft.container().files.push(FileUse { file, target });
     let file = File { labels: BTreeMap::new(), is_template: false, content: Content::Path(source) };

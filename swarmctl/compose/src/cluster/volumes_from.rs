@@ -113,7 +113,12 @@ pub(super) fn inherit(stack: &mut Stack, name: &str) {
         let is_uploaded = |file: &FileUse| {
             path_of(file).is_some_and(|path| uploaded.iter().any(|top| is_visible(path, top)))
         };
-        container.files.extend(from.files.into_iter().filter(is_uploaded));
+        for mut file in from.files.into_iter().filter(is_uploaded) {
+            if let FileTarget::Path { writable, .. } = &mut file.target {
+                *writable &= !read_only;
+            }
+            container.files.push(file);
+        }
         if let Some(mounts) = stack.mount_sources.get_mut(name) {
             mounts.uploaded.extend(uploaded);
         }

@@ -26,11 +26,9 @@ fn stack(service: &str) -> Result<Stack, String> {
     let project = open(&request(), &files).map_err(|error| format!("not even read: {error}"))?;
     let look = |path: &str, is_written: bool| match path {
         "/app/web.conf" => Local::File(Permissions::default()),
-        "/app/web.key" => Local::File(Permissions { is_program: false, is_private: true }),
+        "/app/web.key" => Local::File(Permissions { mode: 0o600, uid: 7, gid: 8 }),
         "/app/site" if is_written => Local::Data { why: String::new() },
-        "/app/site" => {
-            Local::Files(vec![("a/b".to_owned(), Permissions { is_program: true, is_private: false })])
-        }
+        "/app/site" => Local::Files(vec![("a/b".to_owned(), Permissions { mode: 0o755, uid: 0, gid: 0 })]),
         _ => Local::Nothing,
     };
     Stack::new(&project, &look)
@@ -267,7 +265,7 @@ fn it_finds_its_files_wherever_it_runs() {
         notes,
         [
             "./site: the volume app.site from now on, which begins with what is in it",
-            "./web.conf: sent along with each deployment, and read-only: for a service that writes there, mount its directory",
+            "./web.conf: uploaded with each deployment; a task's changes to it are lost when the task is replaced: to keep them, mount its directory",
             "./new: not there: it is the volume app.new",
             "~/db: not there: it is the volume app.f4763218-db",
         ]
@@ -282,7 +280,7 @@ fn a_directory_that_nobody_writes_to_is_sent_along() {
             ("/task/container/mounts/0/kind/Tmpfs/mode", "493"),
             ("/task/container/files/0/file/name", r#""app.d14d551b-site-a-b""#),
             ("/task/container/files/0/target/Path/path", r#""/s/a/b""#),
-            ("/task/container/files/0/target/Path/mode", "365"),
+            ("/task/container/files/0/target/Path/mode", "493"),
         ],
     );
 }

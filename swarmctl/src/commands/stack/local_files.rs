@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -184,12 +184,11 @@ impl Content {
 }
 
 fn permissions(found: &Metadata) -> Permissions {
-    let mode = found.permissions().mode();
-    Permissions { is_program: mode & 0o100 != 0, is_private: mode & 0o077 == 0 }
+    Permissions { mode: found.mode() & 0o777, uid: found.uid(), gid: found.gid() }
 }
 
 fn max_bytes(found: &Metadata) -> u64 {
-    let kind = if permissions(found).is_private { FileKind::Secret } else { FileKind::Config };
+    let kind = if permissions(found).is_private() { FileKind::Secret } else { FileKind::Config };
     kind.max_bytes() as u64
 }
 
@@ -199,7 +198,7 @@ fn why_data(path: &str, found: &Metadata, is_written: bool) -> Option<&'static s
         Some("too large to be sent each time")
     } else if is_written && found.len() == 0 {
         Some("empty, and may be written")
-    } else if is_written && !permissions(found).is_program && !is_text(path) {
+    } else if is_written && !permissions(found).is_program() && !is_text(path) {
         Some("no text, and may be written")
     } else {
         None
@@ -223,6 +222,8 @@ fn encoded_text(path: &str) -> Option<Local> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -290,11 +291,15 @@ mod tests {
         }
         fs::write(path("acme.json"), "").expect("written");
         fs::write(path("db.sqlite"), "SQLite format 3\0").expect("written");
+        for file in ["acme.json", "db.sqlite"] {
+            fs::set_permissions(path(file), fs::Permissions::from_mode(0o644)).expect("changed");
+        }
         fs::set_permissions(path("conf/b"), fs::Permissions::from_mode(0o755)).expect("changed");
         fs::set_permissions(path("conf/key"), fs::Permissions::from_mode(0o600)).expect("changed");
-        let none = Permissions::default();
-        let program = Permissions { is_program: true, ..none };
-        let private = Permissions { is_private: true, ..none };
+        let owner = fs::metadata(path("conf/b")).expect("it exists");
+        let none = Permissions { mode: 0o644, uid: owner.uid(), gid: owner.gid() };
+        let program = Permissions { mode: 0o755, ..none };
+        let private = Permissions { mode: 0o600, ..none };
         let files = vec![("b".to_owned(), program), ("key".to_owned(), private), ("more/a".to_owned(), none)];
         let data = |why: &str| Local::Data { why: why.to_owned() };
         assert_eq!(look(&path("conf"), false), Local::Files(files));

@@ -1,0 +1,96 @@
+//! A container's writable copies of given files. They are stored with its writable layer, so they count towards its disk limit,
+//! survive its restarts and are removed with it.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{PermissionsExt, fchown};
+use std::path::PathBuf;
+
+use rustix::fs::CWD;
+use rustix::mount::MountAttrFlags;
+
+use super::detached_mounts::DetachedMount;
+use super::user_namespace::{UserNamespace, owner_outside};
+use crate::atomic_files::{self, Durability};
+use crate::confidential::GivenFile;
+use crate::container_directory::{Directory, OWN};
+
+/// Next to the anonymous volumes, whose escaped names never start like this.
+const DIRECTORY: &str = "%files";
+
+/// The copy of one file.
+pub struct WritableCopy<'a> {
+    file: &'a GivenFile,
+    path: PathBuf,
+    /// Holds the content that the copy was made from. It is written last, so the copy is complete if it exists.
+    original: PathBuf,
+}
+
+impl<'a> WritableCopy<'a> {
+    /// `number` is the file's position among the container's given files.
+    pub fn new(directory: &Directory, number: usize, file: &'a GivenFile) -> Self {
+        let path = directory.join(OWN).join(DIRECTORY).join(number.to_string());
+        Self { file, original: path.with_extension("original"), path }
+    }
+
+    /// Returns a mount of the copy, which is created at the container's first start.
+    pub fn mount(
+        &self,
+        attributes: MountAttrFlags,
+        users: Option<&UserNamespace>,
+    ) -> io::Result<DetachedMount> {
+        if !self.original.try_exists()? {
+            self.path.parent().map(fs::create_dir_all).transpose()?;
+            let copy = File::create(&self.path)?;
+            let (user, group) = owner_outside(users, (self.file.uid, self.file.gid))?;
+            fchown(&copy, Some(user), Some(group))?;
+            copy.set_permissions(Permissions::from_mode(self.file.mode))?;
+        }
+        self.update()?;
+        DetachedMount::copy(CWD, &self.path, attributes)
+    }
+
+    /// Overwrites the copy if the given content is new, and returns whether it was. Otherwise the container's changes stay.
+    pub fn update(&self) -> io::Result<bool> {
+        match fs::read(&self.original) {
+            Ok(original) if original == self.file.content => return Ok(false),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+        // In place, because the mount refers to the inode.
+        File::create(&self.path)?.write_all(&self.file.content)?;
+        atomic_files::replace(&self.original, &self.file.content, Durability::Process)?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::confidential::FileAccess;
+
+    #[test]
+    fn only_new_content_overwrites_the_changes_of_a_container() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = Directory::new(root.path().to_owned());
+        fs::create_dir_all(directory.join(OWN).join(DIRECTORY)).unwrap();
+        let update = |content: &str| {
+            let access = FileAccess::WritableOnDisk;
+            let file = GivenFile {
+                target: "/a".to_owned(),
+                uid: 0,
+                gid: 0,
+                mode: 0o644,
+                content: content.into(),
+                access,
+            };
+            let copy = WritableCopy::new(&directory, 0, &file);
+            let result = (copy.update().unwrap(), fs::read_to_string(&copy.path).unwrap());
+            fs::write(&copy.path, "changed").unwrap();
+            result
+        };
+        assert_eq!(update("one"), (true, "one".to_owned()));
+        assert_eq!(update("one"), (false, "changed".to_owned()));
+        assert_eq!(update("two"), (true, "two".to_owned()));
+    }
+}
