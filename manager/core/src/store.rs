@@ -13,6 +13,7 @@ mod guests;
 mod indexes;
 mod networks;
 mod operators;
+mod placement_groups;
 mod service_record;
 mod stacks;
 mod stored_object;

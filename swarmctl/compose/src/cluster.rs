@@ -10,6 +10,7 @@ mod local_files;
 mod local_tree;
 mod mounts;
 mod network;
+mod placement_groups;
 mod ports;
 mod pre_start;
 mod reference_page;
@@ -183,6 +184,7 @@ impl Stack {
         let mut stack = Self { inactive, ..Self::default() };
         let shared = Rc::new(shared_objects::read(project, &mut stack)?);
         let tree = LocalTree::new(project, around);
+        let groups = placement_groups::find(project, &shared, &tree, &mut stack.notes);
         for (name, node) in project.entries("services") {
             let within = |error: Error| error.within(name).within("services");
             let mut draft = Draft::new(name, node, &shared);
@@ -195,6 +197,7 @@ impl Stack {
             if let Some(ours) = node.get("x-swarm") {
                 x_swarm::apply(ours, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
             }
+            draft.task().placement.group = groups.get(name).cloned();
             let uploaded = local_files::mount(&mut draft, &mut stack, project, &tree);
             let volumes_from = volumes_from::read(node, &shared).map_err(within)?;
             stack

@@ -189,3 +189,29 @@ fn a_project_file_keeps_its_metadata_and_is_writable_unless_mounted_read_only() 
     assert_eq!(fs::read_to_string(project.join("app.conf")).expect("the file is read"), "a=1\n");
     app.cluster.finish();
 }
+
+#[test]
+fn services_that_share_a_host_directory_run_on_one_node() {
+    let app = App::start(3);
+    app.up_ok(&[
+        ("writer", "volumes: ['HOST/data:/data']"),
+        ("same", "volumes: ['HOST/data:/data:ro'], deploy: {replicas: 2}"),
+        ("part", "volumes: ['HOST/data/uploads:/uploads:ro'], deploy: {placement: {constraints: [node.hostname==node-3]}}"),
+        ("lone", "volumes: ['HOST/conf:/conf:ro']"),
+    ]);
+    let tasks: Vec<_> =
+        ["app_writer", "app_same", "app_part"].into_iter().flat_map(|it| app.cluster.running(it)).collect();
+    assert!(tasks.len() == 4 && tasks.iter().all(|task| task.node == "node-3"), "{tasks:?}");
+    // Another node would create an empty directory for the reader.
+    let home = app.cluster.running("app_lone").remove(0).node;
+    fs::remove_dir(app.host.join("conf")).expect("the directory is removed");
+    app.cluster.ctl_ok(&["service", "update", "--force", "--detach", "app_lone"]);
+    eventually("two successors were refused", || {
+        let tasks = app.cluster.tasks("app_lone");
+        assert!(tasks.iter().all(|task| task.node.is_empty() || task.node == home), "{tasks:?}");
+        let refused = tasks.iter().filter(|task| task.error.contains("existed on this node before"));
+        if refused.count() >= 2 { Ok(()) } else { Err(format!("{tasks:?}")) }
+    });
+    assert!(!app.host.join("conf").exists());
+    app.cluster.finish();
+}

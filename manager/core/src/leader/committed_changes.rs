@@ -101,6 +101,7 @@ impl Leader {
             self.mark_dirty(task);
         }
         self.wake_global(store);
+        self.plan.retry_groups(store);
         watch.changed(id);
     }
 

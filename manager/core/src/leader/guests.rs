@@ -51,6 +51,7 @@ impl Leader {
     pub(super) fn wake_company(&mut self, spec: &ServiceSpec, store: &Store) {
         let others: Vec<ServiceId> = store.company(spec).map(|service| service.id).collect();
         self.look_at_all(others);
+        self.plan.retry_groups(store);
     }
 
     fn look_at_all(&mut self, services: Vec<ServiceId>) {

@@ -42,6 +42,8 @@ struct Draft<'s> {
     addresses: AddressBook,
     /// Volumes whose node it decides.
     settling: BTreeSet<String>,
+    /// Placement groups whose node it decides.
+    settling_groups: BTreeSet<String>,
     /// Services whose tasks it changes: which of them still wait shows when it is applied.
     decided: BTreeSet<ServiceId>,
     /// Services that one plan was too small for.
@@ -62,6 +64,7 @@ impl<'s> Draft<'s> {
             anticipated: Vec::new(),
             addresses: AddressBook::default(),
             settling: BTreeSet::new(),
+            settling_groups: BTreeSet::new(),
             decided: BTreeSet::new(),
             unfinished: Vec::new(),
             still_waiting: Vec::new(),

@@ -225,6 +225,13 @@ impl PlanState {
         }
     }
 
+    /// The node of a placement group may have changed.
+    pub fn retry_groups(&mut self, store: &Store) {
+        if !self.waiting.is_empty() {
+            store.grouped_services().for_each(|service| self.retry_service(service));
+        }
+    }
+
     pub fn retry_all(&mut self) {
         self.retry.extend(self.waiting.keys());
     }

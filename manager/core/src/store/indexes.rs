@@ -30,6 +30,8 @@ pub(super) struct Indexes {
     services_by_network: OrdMap<String, OrdSet<ServiceId>>,
     /// By the services whose network any of their revisions shares.
     guests: OrdMap<String, OrdSet<ServiceId>>,
+    /// Names of the services in each placement group, by their current specs.
+    groups: OrdMap<String, OrdSet<String>>,
     networks_by_name: OrdMap<String, NetworkId>,
     /// Who has which address there: services, and tasks that have not ended.
     network_addresses: OrdMap<NetworkId, OrdMap<Ipv4Addr, Holder>>,
@@ -114,6 +116,9 @@ impl Indexes {
         for carrier in carriers(service) {
             self.guests.entry(carrier.to_owned()).or_default().insert(service.id);
         }
+        if let Some(group) = group(service) {
+            self.groups.entry(group.clone()).or_default().insert(service.spec.name.clone());
+        }
         self.chosen_addresses.extend(chosen_addresses(service));
         self.hold(&service.addresses, Holder::Service);
     }
@@ -132,6 +137,9 @@ impl Indexes {
         }
         for carrier in carriers(service) {
             remove_from(&mut self.guests, carrier.to_owned(), &service.id);
+        }
+        if let Some(group) = group(service) {
+            remove_from(&mut self.groups, group.clone(), &service.spec.name);
         }
         for chosen in chosen_addresses(service) {
             self.chosen_addresses.remove(&chosen);
@@ -168,6 +176,14 @@ impl Indexes {
 
     pub fn guests_of(&self, carrier: &str) -> impl Iterator<Item = ServiceId> {
         self.guests.get(carrier).into_iter().flatten().copied()
+    }
+
+    pub fn group_members(&self, group: &str) -> impl Iterator<Item = &str> {
+        self.groups.get(group).into_iter().flatten().map(String::as_str)
+    }
+
+    pub fn grouped_services(&self) -> impl Iterator<Item = &str> {
+        self.groups.values().flatten().map(String::as_str)
     }
 
     /// In order.
@@ -341,6 +357,10 @@ fn chosen_addresses(service: &Service) -> impl Iterator<Item = (String, Ipv4Addr
 
 fn networks(service: &Service) -> impl Iterator<Item = &String> {
     service.revisions.values().flat_map(|spec| spec.task.container.networks.keys())
+}
+
+fn group(service: &Service) -> Option<&String> {
+    service.spec.task.placement.group.as_ref().filter(|_| !service.spec.mode.is_global())
 }
 
 fn carriers(service: &Service) -> impl Iterator<Item = &str> {

@@ -118,7 +118,7 @@ impl Store {
     }
 
     /// The node that tasks of the slot run on or nowhere: that of the task whose network they share, of a global service the one with
-    /// the slot's number, else the one that has what they mount.
+    /// the slot's number, else the one that has what they mount, else the node of their placement group.
     pub fn bound_node(&self, service: &Service, revision: u64, slot: u32) -> Option<NodeId> {
         let spec = service.revisions.get(&revision).unwrap_or(&service.spec);
         if spec.carrier().is_some() {
@@ -129,7 +129,9 @@ impl Store {
         }
         match service.spec.mode.is_global() {
             true => u16::try_from(slot).ok().and_then(|index| self.indexes.node_at(index)),
-            false => self.kept_node(service, revision, slot),
+            false => self
+                .kept_node(service, revision, slot)
+                .or_else(|| self.group_node(service.spec.task.placement.group.as_ref()?)),
         }
     }
 

@@ -16,6 +16,7 @@ mod lifecycle;
 mod members;
 mod networks;
 mod overview;
+mod placement_groups;
 mod recovery;
 mod restarts;
 mod scheduler;

@@ -108,7 +108,7 @@ impl LocalTree {
 }
 
 impl Entry {
-    fn is_volume(&self) -> bool {
+    pub fn is_volume(&self) -> bool {
         matches!(self.local, Local::Data { .. } | Local::DataFile { .. } | Local::Nothing)
     }
 }

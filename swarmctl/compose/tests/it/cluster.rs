@@ -397,3 +397,44 @@ fn a_hostname_that_is_no_dns_name_is_accepted_without_an_alias() {
         ],
     );
 }
+
+/// Checks which of the services `web` and `other` have a placement group: `same`, `different`, `web` or `none`.
+#[track_caller]
+fn check_groups(web: &str, other: &str, expected: &str) {
+    let stack = stack(&format!("{web}}}\n  other: {{image: other, {other}")).expect("the file is valid");
+    let group = |name: &str| stack.services[name].spec.task.placement.group.clone();
+    let found = match (group("web"), group("other")) {
+        (Some(web), Some(other)) if web == other => "same",
+        (Some(_), Some(_)) => "different",
+        (Some(_), None) => "web",
+        (None, Some(_)) => "other",
+        (None, None) => "none",
+    };
+    assert_eq!(found, expected, "{web}; {other}");
+}
+
+#[test]
+fn services_that_share_a_writable_host_directory_form_a_placement_group() {
+    let writer = "volumes: ['/srv/a:/a']";
+    check_groups(writer, "volumes: ['/srv/a/b:/b:ro']", "same");
+    check_groups(writer, "volumes_from: ['web:ro']", "same");
+    check_groups(writer, "volumes: ['/srv/ab:/b']", "none");
+    check_groups("volumes: ['/srv/a:/a', 'data:/d']", "volumes: ['data:/d']", "same");
+    check_groups("volumes: ['/run/php:/a']", "volumes: ['/run/php:/a']", "same");
+    let no_data = "volumes: ['/var/run/docker.sock:/s', '/etc/localtime:/etc/localtime:ro']";
+    check_groups(no_data, no_data, "none");
+    let reader = "volumes: ['/srv/a:/a:ro']";
+    check_groups(reader, reader, "different");
+    check_groups(reader, &format!("{reader}, deploy: {{replicas: 2}}"), "web");
+    for explicit in [
+        "deploy: {mode: global}",
+        "deploy: {placement: {max_replicas_per_node: 1}}",
+        "deploy: {replicas: 2}, ports: [{target: 80, published: 80, mode: host}]",
+    ] {
+        check_groups(writer, &format!("{writer}, {explicit}"), "none");
+    }
+    let on =
+        |node: &str| format!("{writer}, deploy: {{placement: {{constraints: [node.hostname=={node}]}}}}");
+    check_groups(&on("a"), writer, "same");
+    check_groups(&on("a"), &on("b"), "none");
+}

@@ -1,15 +1,16 @@
 //! Nodes for tasks, new ones and those that wait, from the scheduler.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{NodeId, Service, ServiceId, ServiceSpec, TaskId, Volume};
+use swarm_model::{NodeId, Placement, Service, ServiceId, ServiceSpec, TaskId, Volume};
 
 use super::Draft;
 use super::allocate::{Full, Places};
 use crate::leader::Leader;
 use crate::placement::{host_ports, request};
 use crate::scheduler::reason::{Reason, Refused};
+use crate::scheduler::{PlacementPlan, PlacementRequest};
 use crate::store::{Action, Home, Store};
 use crate::views::wording::node_name;
 use crate::watch::Watch;
@@ -62,7 +63,11 @@ impl Leader {
         let mut places = Places::new();
         for ((revision, only), mut tasks) in wanted {
             let Some(spec) = service.revisions.get(&revision) else { continue };
-            if self.is_carrier_unsettled(spec, &draft.decided, draft.store) {
+            // The first task of a placement group decides its node. The others follow when that is applied.
+            let new_group = service.spec.task.placement.group.as_ref().filter(|_| only.is_none());
+            if self.is_carrier_unsettled(spec, &draft.decided, draft.store)
+                || new_group.is_some_and(|group| draft.settling_groups.contains(group))
+            {
                 draft.still_waiting.push(service.id);
                 continue;
             }
@@ -94,7 +99,10 @@ impl Leader {
             }
             let ports = host_ports(service, revision);
             let Some(request) = request(service, revision, &ports, only, &tasks) else { continue };
-            let plan = self.plan.scheduler.plan(draft.now, &request);
+            let plan = match new_group {
+                Some(group) => self.place_first_of_group(group, request, draft),
+                None => self.plan.scheduler.plan(draft.now, &request),
+            };
             if plan.refusal.as_ref().is_some_and(|refusal| !refusal.passes()) {
                 self.plan.stuck.insert(service.id);
             } else {
@@ -117,6 +125,28 @@ impl Leader {
             };
         }
         places
+    }
+
+    /// Places one of the tasks, on a node that satisfies the constraints of every member of the group.
+    fn place_first_of_group(
+        &mut self,
+        group: &str,
+        request: PlacementRequest<'_>,
+        draft: &mut Draft<'_>,
+    ) -> PlacementPlan {
+        let all = request.placement.constraints.iter().chain(draft.store.group_constraints(group));
+        let constraints = all.cloned().collect::<BTreeSet<_>>().into_iter().collect();
+        let placement = Placement { constraints, ..request.placement.clone() };
+        let tasks = request.tasks.get(..1).unwrap_or_default();
+        let plan = self
+            .plan
+            .scheduler
+            .plan(draft.now, &PlacementRequest { placement: &placement, tasks, ..request });
+        if !plan.placed.is_empty() {
+            draft.settling_groups.insert(group.to_owned());
+            draft.still_waiting.push(request.service);
+        }
+        plan
     }
 }
 

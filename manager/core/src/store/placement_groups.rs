@@ -1,0 +1,50 @@
+//! Placement groups: services whose tasks are placed on one node. The node is derived from the members' data and tasks, and
+//! is not stored. A task's own data and a sidecar's primary task take precedence.
+
+use std::sync::Arc;
+
+use swarm_model::{AbsenceCause, Availability, Constraint, Departure, NodeId, Service, ServiceId};
+
+use super::Store;
+
+impl Store {
+    /// The services of a group, by name. Global services are never members.
+    pub fn group_members<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
+        self.indexes.group_members(group).filter_map(|name| self.service_called(name))
+    }
+
+    /// The members of all groups.
+    pub fn grouped_services(&self) -> impl Iterator<Item = ServiceId> {
+        self.indexes.grouped_services().filter_map(|name| self.indexes.service_called(name))
+    }
+
+    /// The constraints of all members. The group's node must satisfy each.
+    pub fn group_constraints<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a Constraint> {
+        self.group_members(group).flat_map(|member| &member.spec.task.placement.constraints)
+    }
+
+    /// The node for new tasks of a group: the node with a member's data, else the usable node with the newest task.
+    /// `None`: the next task decides.
+    pub fn group_node(&self, group: &str) -> Option<NodeId> {
+        let with_data = self.group_members(group).find_map(|member| {
+            let mut slots = [1].into_iter().chain(member.data.keys().copied());
+            slots.find_map(|slot| self.kept_node(member, member.revision, slot))
+        });
+        with_data.or_else(|| {
+            let tasks = self.group_members(group).flat_map(|member| self.tasks_of_service(member.id));
+            let usable = tasks.filter(|task| task.node.is_some_and(|node| self.can_host(node, group)));
+            usable.max_by_key(|task| (task.is_live(), task.created_at, task.id))?.node
+        })
+    }
+
+    fn can_host(&self, node: NodeId, group: &str) -> bool {
+        self.node(node).is_some_and(|node| {
+            node.spec.availability == Availability::Active
+                && node
+                    .absence
+                    .as_ref()
+                    .is_none_or(|it| it.cause == AbsenceCause::Departure(Departure::Restart))
+                && self.group_constraints(group).all(|constraint| constraint.matches(node))
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! Finds the services that must run on one node because of their bind mounts of host paths.
+//!
+//! Services of inactive profiles count too, so that deploying a part of the stack gives the same groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_model::{Mount, MountKind};
+
+use super::Note;
+use super::draft::texts;
+use super::local_files::{fnv1a, is_within};
+use super::local_tree::LocalTree;
+use super::mounts::is_created;
+use super::shared_objects::Shared;
+use crate::project::Project;
+use crate::yaml_node::Node;
+
+/// What ties a service to other services.
+struct Service<'a> {
+    name: &'a str,
+    node: &'a Node,
+    binds: Vec<HostPath>,
+    /// Names of volumes, and project paths that become volumes.
+    volumes: Vec<String>,
+    /// The services in `volumes_from` and `network_mode`.
+    named: Vec<&'a str>,
+}
+
+/// The source of a bind mount that may hold data.
+struct HostPath {
+    path: String,
+    is_written: bool,
+    is_created: bool,
+}
+
+/// Returns the group of each service that needs one.
+pub fn find(
+    project: &Project,
+    shared: &Shared,
+    tree: &LocalTree,
+    notes: &mut Vec<Note>,
+) -> BTreeMap<String, String> {
+    let all = project.entries("services").chain(&project.disabled).filter(|(_, node)| !is_spread(node));
+    let mut left: Vec<Service<'_>> = all.map(|(name, node)| Service::new(name, node, shared, tree)).collect();
+    let mut groups = BTreeMap::new();
+    while let Some(first) = left.iter().position(|service| !service.binds.is_empty()) {
+        let mut members = vec![left.remove(first)];
+        while let Some(next) = left.iter().position(|it| members.iter().any(|member| member.is_tied_to(it))) {
+            members.push(left.remove(next));
+        }
+        if members.len() == 1 && !members[0].reads_created_path() {
+            continue;
+        }
+        let constraints = members.iter().map(Service::constraints).filter(|set| !set.is_empty());
+        if constraints.collect::<BTreeSet<_>>().len() > 1 {
+            let names: BTreeSet<&str> = members.iter().map(|member| member.name).collect();
+            let text = format!(
+                "{} have different placement constraints, so they may run on different nodes, each with its own host paths",
+                names.into_iter().collect::<Vec<_>>().join(", ")
+            );
+            notes.push(Note {
+                place: members[0].node.place.clone(),
+                key: format!("services.{}.volumes", members[0].name),
+                text,
+            });
+            continue;
+        }
+        // Several groups may read one path, but at most one writes to it.
+        let written = members.iter().flat_map(|member| &member.binds).filter(|bind| bind.is_written);
+        let key = written
+            .map(|bind| bind.path.as_str())
+            .min()
+            .or_else(|| members.iter().map(|member| member.name).min());
+        let group = format!("{}-{:08x}", project.name, fnv1a(key.unwrap_or_default()));
+        groups.extend(members.iter().map(|member| (member.name.to_owned(), group.clone())));
+    }
+    groups
+}
+
+/// Whether the file explicitly runs the service on several nodes.
+fn is_spread(service: &Node) -> bool {
+    let deploy = service.get("deploy");
+    let placement = deploy.and_then(|deploy| deploy.get("placement"));
+    let ports = service.get("ports").map_or(&[][..], Node::list);
+    deploy.is_some_and(|deploy| deploy.text_of("mode").starts_with("global"))
+        || placement.is_some_and(|it| it.get("preferences").or(it.get("max_replicas_per_node")).is_some())
+        || has_replicas(service) && ports.iter().any(|port| port.text_of("mode") == "host")
+}
+
+fn has_replicas(service: &Node) -> bool {
+    let replicas = service.get("deploy").and_then(|deploy| deploy.get("replicas")).or(service.get("scale"));
+    replicas.and_then(Node::int).is_some_and(|count| count > 1)
+}
+
+impl<'a> Service<'a> {
+    fn new(name: &'a str, node: &'a Node, shared: &'a Shared, tree: &LocalTree) -> Self {
+        let named = node
+            .texts_of("volumes_from")
+            .chain([node.text_of("network_mode")].into_iter().filter(|it| it.contains(':')));
+        let named = named.filter_map(|entry| match entry.split(':').collect::<Vec<_>>()[..] {
+            ["container", name, ..] => shared.containers.get(name).map(String::as_str),
+            ["service", name] | [name, ..] => Some(name),
+            [] => None,
+        });
+        let mut service = Self { name, node, binds: Vec::new(), volumes: Vec::new(), named: named.collect() };
+        for mount in node.get("volumes").map_or(&[][..], Node::list) {
+            let source = mount.text_of("source");
+            match (mount.text_of("type"), shared.volumes.get(source)) {
+                ("bind", _) if mount.is_true("#local") => {
+                    let entry = tree.get(source).filter(|entry| entry.is_volume() || entry.outer.is_some());
+                    service.volumes.extend(
+                        entry.map(|it| it.outer.as_ref().map_or(source, |outer| &outer.source).to_owned()),
+                    );
+                }
+                ("bind", _) => service.add_bind(source, mount),
+                ("volume", Some(MountKind::Bind { source, .. })) => service.add_bind(source, mount),
+                ("volume", Some(MountKind::Volume { name, .. })) if !name.contains("{{") => {
+                    service.volumes.push(name.clone())
+                }
+                _ => {}
+            }
+        }
+        service
+    }
+
+    fn add_bind(&mut self, path: &str, mount: &Node) {
+        let kind = MountKind::Bind { source: path.to_owned(), create: false };
+        let holds_data = Mount { kind, target: String::new(), read_only: false }.holds_data();
+        // Services exchange sockets through directories in `/run`.
+        let is_socket_directory =
+            is_created(mount) && ["/run/", "/var/run/", "/dev/shm/"].iter().any(|top| path.starts_with(top));
+        if (holds_data || is_socket_directory) && !path.contains("{{") {
+            let is_written = !mount.is_true("read_only");
+            self.binds.push(HostPath {
+                path: path.to_owned(),
+                is_written,
+                is_created: holds_data && is_created(mount),
+            });
+        }
+    }
+
+    fn is_tied_to(&self, other: &Self) -> bool {
+        let overlap = |a: &HostPath, b: &HostPath| {
+            (a.is_written || b.is_written) && (is_within(&a.path, &b.path) || is_within(&b.path, &a.path))
+        };
+        self.binds.iter().any(|own| other.binds.iter().any(|theirs| overlap(own, theirs)))
+            || self.volumes.iter().any(|volume| other.volumes.contains(volume))
+            || self.named.contains(&other.name)
+            || other.named.contains(&self.name)
+    }
+
+    /// Nothing else keeps such a service on its node, and another node would give it an empty directory.
+    fn reads_created_path(&self) -> bool {
+        !has_replicas(self.node) && self.binds.iter().any(|bind| bind.is_created && !bind.is_written)
+    }
+
+    fn constraints(&self) -> BTreeSet<String> {
+        let constraints = self.node.get("deploy").and_then(|it| it.get("placement")?.get("constraints"));
+        constraints.map(texts).unwrap_or_default().iter().map(|text| text.replace(' ', "")).collect()
+    }
+}
