@@ -100,7 +100,8 @@ pub(crate) fn container_spec(
         devices: spec.devices.iter().map(device).collect(),
         host_pid: spec.host_pid,
         private_users: spec.private_users,
-        new_privileges: spec.new_privileges,
+        new_privileges: spec.new_privileges
+            || assignment.privileges == PrivilegeProfile::Docker && !spec.no_new_privileges,
         seccomp_unconfined: spec.seccomp_unconfined,
         shm_bytes: spec.shm_bytes,
         oom_score_adj: spec.oom_score_adj,

@@ -126,7 +126,7 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
         write_bundle(directory)?;
     }
     let binds = Bind::all(&launch.spec.mounts);
-    let sources = mount_sources::open(&binds, &launch.shared)?;
+    let sources = mount_sources::open_or_create(&binds, &launch, directory)?;
     let failed = |error: io::Error| Failure::setup("start the container's first process", &error);
     let users = launch.spec.private_users.then(UserNamespace::private).transpose().map_err(failed)?;
     let (report, report_end) =

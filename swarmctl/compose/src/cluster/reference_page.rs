@@ -16,8 +16,8 @@ const HEAD: &str = "\
 What is different from one machine:
 
 - **Files beside the Compose file.** Nodes do not have them. What services only read is sent along with each deployment, and a change of it replaces the tasks that
-  have it: text files (`./nginx.conf:/etc/nginx/nginx.conf`), and directories of up to 200 files and 2 MiB that are mounted `:ro` everywhere or tracked by git. All of
-  it is read-only in the container. What only its owner may read (a private key) is a secret, all else a config, which operators who may only look see, too. The rest is data
+  have it: text files (`./nginx.conf:/etc/nginx/nginx.conf`), and directories of up to 200 files and 2 MiB that are mounted `:ro` everywhere or tracked by git. Of these,
+  a single file is writable unless it is mounted `:ro`, and a directory is read-only. What only its owner may read (a private key) is a secret, all else a config, which operators who may only look see, too. The rest is data
   (`./postgres_data`): a volume of the cluster, which begins with all that is in the directory when it is made, and keeps what
   services write. So is a tracked directory that looks as if it were written to (it has a `.gitkeep`, `.gitignore`, `.env`, an SQLite file, an empty directory or something
   that git ignores), a submodule, and one that has become a volume before. What a service has as content at the moment becomes data only with a `.gitkeep`. `up` copies later edits of such a

@@ -108,7 +108,7 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("cap_add", |it, node| { it.container().cap_add = texts(node); Ok(()) }),
     honoured("cap_drop", |it, node| { it.container().cap_drop = texts(node); Ok(()) }),
     honoured("privileged", |it, node| { it.container().privileged = node.value == Value::Bool(true); Ok(()) }),
-    but("no-new-privileges, which is so by itself, and seccomp=unconfined; profiles are refused", honoured("security_opt", |it, node| node.list().iter().try_for_each(|option| security(it, option)))),
+    but("no-new-privileges and seccomp=unconfined; profiles are refused", honoured("security_opt", |it, node| node.list().iter().try_for_each(|option| security(it, option)))),
     values("userns_mode", &["host"], |_, _| Ok(())),
     values("pid", &["host"], |it, node| { it.container().host_pid = node.text() == Some("host"); Ok(()) }),
     values("ipc", &["private", "shareable"], |_, _| Ok(())),
@@ -122,8 +122,8 @@ pub static LINES: &[Line<Draft>] = &[
     near("volumes.*.consistency", "files are always the same everywhere", |_, _| Ok(true)),
     near("volumes.*.bind.selinux", "nodes label no files", |_, _| Ok(true)),
     refused("volumes.*.bind.propagation", "mounts of a container stay there", LEAVE_OUT),
-    near("volumes.*.#local", "text files, and directories that are only mounted :ro, are sent along with each deployment, read-only; all else is a volume that begins with what is there", |_, _| Ok(false)),
-    but("an absolute path is the node's own, and has to be there", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
+    near("volumes.*.#local", "text files, and directories that are only mounted :ro, are uploaded with each deployment, and changes to such a file stay in its task; all else is a volume that begins with what is there", |_, _| Ok(false)),
+    but("an absolute path is on the node; a missing directory is created unless it existed there before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
     near("volumes.*", "Docker's socket is there only on nodes that run Docker, too, and who asks it finds nothing of what a cluster runs", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
     but("services that share a volume run on one node", honoured("volumes_from", |_, _| Ok(()))),
@@ -356,8 +356,12 @@ fn gpus(it: &mut Draft, node: &Node) -> Result<(), Error> {
 
 fn security(it: &mut Draft, node: &Node) -> Result<(), Error> {
     match text(node).replacen(':', "=", 1).as_str() {
-        "no-new-privileges" | "no-new-privileges=true" => it.container().new_privileges = false,
-        "no-new-privileges=false" => it.container().new_privileges = true,
+        "no-new-privileges" | "no-new-privileges=true" => {
+            (it.container().new_privileges, it.container().no_new_privileges) = (false, true)
+        }
+        "no-new-privileges=false" => {
+            (it.container().new_privileges, it.container().no_new_privileges) = (true, false)
+        }
         "seccomp=unconfined" => it.container().seccomp_unconfined = true,
         // Nothing of it confines a container here.
         "apparmor=unconfined" | "label=disable" | "systempaths=unconfined" => {}

@@ -148,6 +148,7 @@ fn rights(container: &v1::ContainerSpec) -> Vec<String> {
         (container.host_pid, "processes of the node"),
         (container.seccomp_unconfined, "every system call"),
         (container.new_privileges, "new privileges"),
+        (container.no_new_privileges, "no new privileges"),
     ];
     let switches = switches.into_iter().filter(|(on, _)| *on).map(|(_, name)| name.to_owned());
     let devices = container.devices.iter().map(|device| &device.path_on_host);
