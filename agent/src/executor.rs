@@ -46,6 +46,9 @@ pub trait Executor: Send + Sync + 'static {
     /// A task's running container, for who wants to talk with it; `None` where it has none, or none yet.
     fn container(&self, task: TaskId) -> Option<Arc<Container>>;
 
+    /// An operator is about to kill the task's container, and it must not restart in place.
+    fn forbid_restart(&self, _task: TaskId) {}
+
     /// The node's volumes; `None` where there are none.
     fn volumes(&self) -> Option<&KnownVolumes>;
 

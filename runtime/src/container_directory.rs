@@ -63,6 +63,18 @@ impl Directory {
     pub fn logs(&self) -> PathBuf {
         self.join("logs")
     }
+
+    /// Removes what belongs to one run of the container. The writable layer and the log stay.
+    pub fn clear_run(&self) -> io::Result<()> {
+        for name in [State::FILE, Launch::FILE, Exit::FILE, ASKED_TO_STOP, "control"] {
+            match std::fs::remove_file(self.join(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                other => other?,
+            }
+        }
+        // The kernel refuses a work directory that a volatile overlay has used.
+        ["work", "rootfs", "empty"].iter().try_for_each(|name| swarm_remove::remove_tree(self.join(name)))
+    }
 }
 
 /// Everything the shim must know, except open files.

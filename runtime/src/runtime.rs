@@ -114,18 +114,48 @@ impl Runtime {
     /// # Errors
     /// Where it did not start: what it was that failed, by name. Nothing is left behind.
     pub fn start(&self, spec: ContainerSpec) -> Result<Container, StartError> {
-        let id = spec.id.clone();
-        spec.validate().map_err(|invalid| StartError::Invalid { id: id.clone(), invalid })?;
-        if let Some(failure) = self.unanswered.refuse(&spec) {
-            return Err(StartError::Failed { id, failure });
+        self.check(&spec)?;
+        self.make_directory(&spec.id)?;
+        self.start_or_clean_up(spec, Self::remove)
+    }
+
+    /// Starts a container that has ended again, with its writable layer and its log. A container that does not exist is
+    /// created. The host must not have rebooted since the last run, because the layer is written without syncs.
+    ///
+    /// # Errors
+    /// As [`Self::start`], or the container still runs. The layer and the log of an earlier run are kept.
+    pub fn restart(&self, spec: ContainerSpec) -> Result<Container, StartError> {
+        self.check(&spec)?;
+        let (id, directory) = (spec.id.clone(), self.directory(&spec.id));
+        if !directory.path().exists() {
+            return self.start(spec);
         }
-        self.make_directory(&id)?;
+        if matches!(self.find(&id), Ok(FoundState::Running(_))) {
+            return Err(StartError::Exists { id });
+        }
+        let cleared = self.end(&id).map_err(io::Error::other).and_then(|()| directory.clear_run());
+        cleared.map_err(|source| StartError::Prepare { id, what: "its directory", source })?;
+        self.start_or_clean_up(spec, Self::end)
+    }
+
+    fn check(&self, spec: &ContainerSpec) -> Result<(), StartError> {
+        let id = || spec.id.clone();
+        spec.validate().map_err(|invalid| StartError::Invalid { id: id(), invalid })?;
+        self.unanswered.refuse(spec).map_or(Ok(()), |failure| Err(StartError::Failed { id: id(), failure }))
+    }
+
+    fn start_or_clean_up(
+        &self,
+        spec: ContainerSpec,
+        clean_up: fn(&Self, &str) -> Result<(), RemoveError>,
+    ) -> Result<Container, StartError> {
+        let id = spec.id.clone();
         let started = self.start_in_directory(spec);
         if let Err(StartError::Failed { failure, .. }) = &started {
             self.unanswered.learn(failure);
         }
         if started.is_err()
-            && let Err(error) = self.remove(&id)
+            && let Err(error) = clean_up(self, &id)
         {
             tracing::warn!(container.id = id, %error, "a container that failed to start is left");
         }
@@ -245,6 +275,16 @@ impl Runtime {
     /// # Errors
     /// Where something is left. Trying again is safe.
     pub fn remove(&self, id: &str) -> Result<(), RemoveError> {
+        self.end(id)?;
+        remove_tree(self.config.root.join(id))
+            .map_err(|source| RemoveError::Directory { id: id.to_owned(), source })
+    }
+
+    /// Kills a container's processes and removes its cgroup. Its directory stays.
+    ///
+    /// # Errors
+    /// A process or the cgroup is left. Trying again is safe.
+    pub fn end(&self, id: &str) -> Result<(), RemoveError> {
         if !ContainerSpec::is_id(id) {
             return Err(RemoveError::Id(id.to_owned()));
         }
@@ -263,9 +303,7 @@ impl Runtime {
         }
         self.cgroup(&directory, id)
             .destroy()
-            .map_err(|source| RemoveError::Cgroup { id: id.to_owned(), source })?;
-        remove_tree(self.config.root.join(id))
-            .map_err(|source| RemoveError::Directory { id: id.to_owned(), source })
+            .map_err(|source| RemoveError::Cgroup { id: id.to_owned(), source })
     }
 
     /// Gives back the space of what a container that has ended wrote to its own file system. Its output and how it ended

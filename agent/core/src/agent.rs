@@ -8,6 +8,7 @@ mod files;
 mod health;
 mod networks;
 mod recover;
+mod restart;
 mod session;
 mod tasks;
 mod unreachable_hosts;
@@ -236,6 +237,7 @@ impl AgentCore {
             Timer::Heartbeat => self.beat(now, effects),
             Timer::Report => self.outbox.hurry(),
             Timer::Prepare(task) => self.prepare_again(task),
+            Timer::Restart(task) => self.restart(now, task),
             Timer::Check(task) => self.go_on(now, task),
             Timer::GiveUp(task) => self.give_up(now, task),
             Timer::Probes => self.look_at_probes(now),

@@ -5,10 +5,14 @@ use swarm_model::{Limits, TaskState, TaskStatus, Timestamp};
 use crate::Exit;
 use crate::task::failed;
 
+/// 128 plus the number of SIGKILL.
+const KILLED: i32 = 137;
+
 /// The final status of a task whose container ended; `asked` if it was told to stop.
 pub(crate) fn status_of(exit: &Exit, asked: bool, limits: &Limits, at: Timestamp) -> TaskStatus {
     let (exit_code, oom_killed) = match exit {
         Exit::Code { code, oom, .. } => (Some(*code), *oom),
+        Exit::Killed => (Some(KILLED), false),
         Exit::WroteTooMuch { .. } | Exit::Lost { .. } => (None, false),
     };
     let (state, error) = match exit {
@@ -18,6 +22,7 @@ pub(crate) fn status_of(exit: &Exit, asked: bool, limits: &Limits, at: Timestamp
         Exit::Code { signal: Some(signal), .. } => (TaskState::Failed, format!("killed by {signal}")),
         // The code says it all.
         Exit::Code { .. } => (TaskState::Failed, String::new()),
+        Exit::Killed => (TaskState::Failed, "killed by SIGKILL".to_owned()),
         Exit::WroteTooMuch { limit_bytes } => (TaskState::Failed, wrote_too_much(*limit_bytes)),
         Exit::Lost { reason } => (TaskState::Failed, reason.clone()),
     };

@@ -11,7 +11,7 @@ use swarm_model::{TaskId, Timestamp};
 
 use crate::{
     Change, Event, Exit, Found, MoveFailure, Networks, NodeRecord, Operation, ProbeResult, Recovered,
-    TaskRecord,
+    TaskRecord, may_restart,
 };
 
 /// How long operations take.
@@ -33,7 +33,7 @@ pub struct FakeNode {
     records: BTreeMap<TaskId, TaskRecord>,
     networks: Networks,
     containers: BTreeMap<TaskId, Found>,
-    /// Every task ever started here. None is started twice.
+    /// Every task ever started here. Only a restart in place starts one again.
     started: BTreeSet<TaskId>,
     coming: BTreeMap<(Timestamp, u64), Event>,
     sequence: u64,
@@ -77,7 +77,9 @@ impl FakeNode {
             }
             Operation::Start(assignment, _) => {
                 let task = assignment.task;
-                assert!(self.started.insert(task), "task {task} is started a second time");
+                let has_exited = matches!(self.containers.get(&task), Some(Found::Exited(_)));
+                let is_restart = has_exited && may_restart(&assignment);
+                assert!(self.started.insert(task) || is_restart, "task {task} is started a second time");
                 let pid = u32::try_from(self.started.len()).expect("few tasks");
                 self.containers.insert(task, Found::Running { pid, since: now + start });
                 self.schedule(now + start, Event::Started { task, result: Ok(pid) });
@@ -113,6 +115,7 @@ impl FakeNode {
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
             | Operation::Adopt(_)
+            | Operation::DiscardFiles(_)
             | Operation::RenewFiles(..)
             | Operation::AnswerBalancers(_)
             | Operation::CollectGarbage { .. } => {}

@@ -2,7 +2,7 @@
 //!
 //! Each [`Operation`] but [`Operation::Stop`], [`Operation::Kill`], [`Operation::SetPorts`], [`Operation::Adopt`],
 //! [`Operation::CancelPrepare`], [`Operation::EndProbe`], [`Operation::RenewFiles`], [`Operation::FinishSending`],
-//! [`Operation::EndMove`], [`Operation::AnswerBalancers`] and [`Operation::CollectGarbage`] is answered by exactly one event of its own; whoever does
+//! [`Operation::EndMove`], [`Operation::DiscardFiles`], [`Operation::AnswerBalancers`] and [`Operation::CollectGarbage`] is answered by exactly one event of its own; whoever does
 //! operations never retries one, because when to try again is decided here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,7 @@ use swarm_model::{
 };
 
 use crate::readiness::{Check, Occasion, Probe, ProbeResult, Readiness};
+use crate::restarts::Restarts;
 use crate::task_files::TaskFile;
 use crate::{Mesh, Networks};
 
@@ -120,6 +121,15 @@ pub struct TaskRecord {
     /// What its container has to show beyond that it runs; `None`: nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness: Option<Box<Readiness>>,
+    #[serde(default, skip_serializing_if = "Restarts::is_empty")]
+    pub restarts: Restarts,
+}
+
+impl TaskRecord {
+    /// The record of a task that has not started.
+    pub fn new(assignment: Arc<Assignment>) -> Self {
+        Self { assignment, ended: None, stopping_since: None, readiness: None, restarts: Restarts::default() }
+    }
 }
 
 /// How a container of an earlier process of this agent does.
@@ -146,6 +156,8 @@ pub enum Exit {
     },
     /// The node killed it, because it had filled more of the disk than it may.
     WroteTooMuch { limit_bytes: u64 },
+    /// An operator sent SIGKILL with `swarmctl kill`. As in Docker, the container is not restarted.
+    Killed,
     /// Nobody saw how.
     Lost { reason: String },
 }
@@ -361,6 +373,7 @@ pub enum Operation {
     /// Nobody needs that preparation any more.
     CancelPrepare(TaskId),
     /// Make and start the prepared task's container, with these secrets and configs. Its exit is an event of its own.
+    /// A container of the task that has exited starts again with its files.
     Start(Arc<Assignment>, Vec<TaskFile>),
     /// Make the secrets and configs of a running container equal to these, if they are not, and tell it.
     RenewFiles(Arc<Assignment>, Vec<TaskFile>),
@@ -382,6 +395,8 @@ pub enum Operation {
     /// Send the stop signal: the spec's, else the image's, else SIGTERM.
     Stop(Arc<Assignment>),
     Kill(TaskId),
+    /// Delete what the container wrote to its own file system. Sent when a task ends for which [`crate::may_restart`] holds.
+    DiscardFiles(TaskId),
     /// Remove everything of the task from the node, its container first if it still runs.
     Remove(TaskId),
     /// Take a volume from that node when it calls, once these images are here or cannot be had.

@@ -5,8 +5,8 @@
 //! their order, and comes back at [`AgentCore::next_wakeup`] at the latest.
 //!
 //! What holds whatever happens:
-//! - a task's reported state only rises;
-//! - a task is started at most once, and never again after it ended: a replacement is another task;
+//! - a task's reported state only rises, except that a restart in place returns it to starting with a higher restart count;
+//! - a task has at most one container at a time, and never starts after it ended: a replacement is another task;
 //! - nothing is removed because a list does not name it before a manager of the node's own cluster sent that list;
 //! - an instruction of a leader older than one already heard is never obeyed;
 //! - without a manager everything keeps running.
@@ -23,6 +23,7 @@ mod networks_follower;
 mod operation_queue;
 mod probes;
 mod readiness;
+mod restarts;
 mod status_outbox;
 mod table_programming;
 mod table_version;
@@ -40,4 +41,5 @@ pub use interface::{
 pub use mesh_follower::Mesh;
 pub use networks_follower::Networks;
 pub use readiness::{Check, CheckResult, Occasion, Probe, ProbeResult, Readiness};
+pub use restarts::{Restarts, may_restart};
 pub use task_files::TaskFile;

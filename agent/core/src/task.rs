@@ -6,6 +6,7 @@ use swarm_model::{Assignment, DesiredState, TaskState, TaskStatus, Timestamp};
 
 use crate::interface::TaskRecord;
 use crate::readiness::Readiness;
+use crate::restarts::Restarts;
 
 /// How far the node is with a task. Finer than the reported state: it also says what is under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,13 +24,15 @@ pub(crate) enum Phase {
     Running,
     /// Told to stop.
     Stopping,
+    /// Its container exited; a timer leads to the restart in place.
+    RestartDelayed,
     /// Nothing of it runs, nothing is under way.
     Ended,
 }
 
 impl Phase {
     /// Whether a container of the task may be there, or is about to be.
-    pub fn may_run(self) -> bool {
+    fn may_run(self) -> bool {
         match self {
             Self::StartQueued | Self::Starting | Self::Running | Self::Stopping => true,
             Self::New
@@ -38,6 +41,7 @@ impl Phase {
             | Self::PreparePaused
             | Self::Cancelling
             | Self::Ready
+            | Self::RestartDelayed
             | Self::Ended => false,
         }
     }
@@ -75,6 +79,8 @@ pub(crate) fn next_step(phase: Phase, desired: DesiredState, confirmed: bool) ->
             Phase::New | Phase::PrepareQueued | Phase::PreparePaused | Phase::Ready | Phase::StartQueued,
             Shutdown | Remove,
         ) => Step::EndUnstarted,
+        (Phase::RestartDelayed, Ready | Running) => Step::Rest,
+        (Phase::RestartDelayed, Shutdown | Remove) => Step::EndUnstarted,
         (Phase::Preparing, Shutdown | Remove) => Step::CancelPrepare,
         (Phase::Running, Shutdown | Remove) => Step::Stop,
         (Phase::Ended, Remove) => Step::Remove,
@@ -99,26 +105,39 @@ pub(crate) struct Entry {
     pub complaint: String,
     /// Its container is being started with ports that it has no more.
     pub has_other_ports: bool,
+    pub restarts: Restarts,
+    /// When its container started; `None`: it does not run, or this process has not seen it run.
+    pub started_at: Option<Timestamp>,
+    /// A start operation has not been answered. The exit of a container that ends at once arrives before the answer.
+    pub is_start_pending: bool,
 }
 
 impl Entry {
     pub fn new(assignment: Arc<Assignment>, now: Timestamp) -> Self {
-        let record = TaskRecord { assignment, ended: None, stopping_since: None, readiness: None };
-        Self::found(&record, status(TaskState::Accepted, now), Phase::New)
+        Self::found(&TaskRecord::new(assignment), status(TaskState::Accepted, now), Phase::New)
     }
 
     /// As an earlier process of this agent left it.
     pub fn found(record: &TaskRecord, status: TaskStatus, phase: Phase) -> Self {
         Self {
             assignment: Arc::clone(&record.assignment),
-            status,
+            status: TaskStatus { restarts: record.restarts.status(), ..status },
             phase,
             failures: 0,
             stopping_since: record.stopping_since,
             readiness: record.readiness.clone(),
             complaint: String::new(),
             has_other_ports: false,
+            restarts: record.restarts,
+            started_at: None,
+            is_start_pending: false,
         }
+    }
+
+    /// Whether a container of the task may exist or is about to. A task that waits for its restart keeps its address, ports
+    /// and data.
+    pub fn may_run(&self) -> bool {
+        self.phase.may_run() || self.restarts.is_waiting()
     }
 
     pub fn desired(&self) -> DesiredState {
@@ -158,8 +177,9 @@ impl Entry {
     pub fn rise(&mut self, to: TaskStatus) -> bool {
         let rises = to.state > self.status.state;
         if rises {
-            let ran = self.said(to.at).ran;
-            self.status = TaskStatus { ran, ..to };
+            let ran = self.said(to.at).ran.filter(|_| to.state != TaskState::Running);
+            self.restarts.reported.is_waiting &= !to.state.is_final();
+            self.status = TaskStatus { ran, restarts: self.restarts.status(), ..to };
         }
         rises
     }
@@ -174,7 +194,13 @@ impl Entry {
     pub fn record(&self) -> TaskRecord {
         let ended = self.status.state.is_final().then(|| self.status.clone());
         let (assignment, readiness) = (Arc::clone(&self.assignment), self.readiness.clone());
-        TaskRecord { assignment, ended, stopping_since: self.stopping_since, readiness }
+        TaskRecord {
+            assignment,
+            ended,
+            stopping_since: self.stopping_since,
+            readiness,
+            restarts: self.restarts,
+        }
     }
 }
 

@@ -16,6 +16,8 @@ pub(crate) enum Timer {
     Report,
     /// Try again to prepare a task.
     Prepare(TaskId),
+    /// The restart delay of a task is over.
+    Restart(TaskId),
     /// Check a task's health.
     Check(TaskId),
     /// An unhealthy task is out of the mesh by now.

@@ -180,6 +180,10 @@ struct LocalTask {
     renewal: Arc<Mutex<()>>,
     /// The limit for which it is being killed.
     wrote_too_much: Option<u64>,
+    /// Its files stay after an exit, until the core discards them.
+    may_restart: bool,
+    /// An operator killed its container.
+    is_killed: bool,
     /// Each ends a probe that runs.
     probes: BTreeMap<Occasion, CancellationToken>,
 }
@@ -188,6 +192,7 @@ impl LocalTask {
     /// What this executor looks after while the container runs.
     fn observe(&mut self, assignment: &Assignment) {
         self.is_fenced = assignment.is_fenced;
+        self.may_restart = swarm_agent_core::may_restart(assignment);
         self.volumes = assignment.spec.container.volumes().map(str::to_owned).collect();
         self.disk_limit = assignment.spec.limits.disk_bytes;
     }
@@ -297,6 +302,7 @@ impl Executor for LocalExecutor {
             Operation::EndProbe { task, occasion } => probe::end(&node, task, occasion),
             Operation::Stop(assignment) => containers::stop(node, assignment),
             Operation::Kill(task) => containers::kill(&node, task),
+            Operation::DiscardFiles(task) => containers::discard_files(&node, task),
             Operation::Remove(task) => containers::remove(node, task),
             Operation::CollectGarbage { images, keep_unused } => collect_garbage(node, images, keep_unused),
             Operation::ReceiveVolume { key, from, images } => moves::receive(node, key, from, images),
@@ -330,6 +336,12 @@ impl Executor for LocalExecutor {
 
     fn container(&self, task: TaskId) -> Option<Arc<Container>> {
         self.node.container(task)
+    }
+
+    fn forbid_restart(&self, task: TaskId) {
+        if let Some(local) = self.node.tasks.lock().get_mut(&task).filter(|it| it.container.is_some()) {
+            local.is_killed = true;
+        }
     }
 
     fn volumes(&self) -> Option<&KnownVolumes> {

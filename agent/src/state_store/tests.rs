@@ -27,7 +27,7 @@ fn network() -> NetworkTable {
 
 fn record(task: u128) -> TaskRecord {
     let assignment = assignment(TaskId::from_u128(task), DesiredState::Running);
-    TaskRecord { assignment: assignment.into(), ended: None, stopping_since: None, readiness: None }
+    TaskRecord::new(assignment.into())
 }
 
 fn open(directory: &Path, boot: &str) -> StateStore {

@@ -18,6 +18,7 @@ use swarm_model::{CopyMoment, Departure, DesiredState, NodeId, Task, TaskState, 
 use crate::store::Store;
 use facts::NodeFacts;
 use fleet::Fleet;
+pub use observations::Crash;
 pub(crate) use observations::{Observations, Observed, Seen};
 use serving::Serving;
 use volumes::Volumes;
@@ -69,6 +70,7 @@ impl ObservedState {
     /// Whether the task is wanted, starts and is not healthy yet, and no time limit will stop it.
     pub fn is_kept_starting(&self, task: &Task, store: &Store) -> bool {
         self.tasks.state(task.id) == Some(TaskState::Starting)
+            && !self.tasks.awaits_restart(task.id)
             && task.outcome.is_none()
             && task.desired == DesiredState::Running
             && task.node.is_some_and(|node| self.fleet.may_serve(node))

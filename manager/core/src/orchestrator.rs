@@ -53,6 +53,7 @@ pub use remark::Remark;
 pub(crate) use target_spec::{
     adds_slots, completed_slots, did_its_work, ended_well, is_same, makes_same_tasks, placement,
 };
+pub(crate) use task_outcomes::crash_reason;
 pub(crate) use update::proven_revision;
 
 use plan_builder::PlanBuilder;

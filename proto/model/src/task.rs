@@ -1,4 +1,7 @@
-//! A task: one attempt to run one slot of a service on one node. Never moved, never restarted.
+//! A task: one attempt to run one slot of a service on one node. It never moves, and never starts after it has ended.
+//!
+//! With [`crate::RestartPolicy::in_place`], the agent restarts the task's container. The task then returns to
+//! [`TaskState::Starting`] with a higher [`ContainerRestarts::count`].
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -99,7 +102,7 @@ pub struct TaskStatus {
 pub struct ContainerRestarts {
     /// Exits that were or will be followed by a restart.
     pub count: u32,
-    /// The latest of those exits in a row that came before the backoff was reset.
+    /// Failed runs in a row. A run of ten minutes starts a new row, and exit code 0 after the backoff reset ends it.
     pub short_runs: u32,
     /// The container has exited and waits for its restart.
     pub is_waiting: bool,

@@ -1,4 +1,4 @@
-//! The task state machine as a table: numbers only rise, each state has one owner.
+//! The task state machine as a table: numbers only rise, except at a restart in place, and each state has one owner.
 
 use std::fmt;
 

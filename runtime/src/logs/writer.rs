@@ -36,11 +36,13 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(directory: PathBuf, limits: LogLimits) -> Self {
+        // A container that is restarted appends to its log.
+        let size_bytes = fs::metadata(file_path(&directory, 0)).map_or(0, |file| file.len());
         Self {
             directory,
             limits,
             file: None,
-            size_bytes: 0,
+            size_bytes,
             stdout: Vec::new(),
             stderr: Vec::new(),
             out: Vec::new(),

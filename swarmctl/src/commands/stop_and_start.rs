@@ -76,6 +76,7 @@ pub async fn kill(client: &Client, names: &[String], signal: &str, wait: &WaitAr
         let service = service::get(client, &spec.name).await?;
         tasks.extend(tasks_of(client, &service).await?.into_iter().filter(task::has_container));
     }
+    tasks.retain(|task| !task.status.as_ref().and_then(|it| it.restarts).is_some_and(|it| it.is_waiting));
     if is_kill(signal) {
         return kill_and_stop(client, &specs, &tasks, wait).await;
     }

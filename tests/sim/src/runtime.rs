@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use swarm_agent_core::{
     Change, Check, Event, Exit, Found, Mesh, Networks, NodeRecord, Operation, PrepareFailure, Probe,
-    ProbeResult, Recovered, StartFailure, TaskFile, TaskRecord,
+    ProbeResult, Recovered, StartFailure, TaskFile, TaskRecord, may_restart,
 };
 use swarm_model::{Assignment, CopyMoment, MoveKey, TaskId, Timestamp};
 
@@ -84,6 +84,8 @@ pub struct Container {
     /// Of one whose storage is shared. Without its lease it stands still.
     pub leased_until: Timestamp,
     pub stands_still: bool,
+    /// It is not the task's first run.
+    pub is_restart: bool,
 }
 
 impl Container {
@@ -116,8 +118,10 @@ pub struct Runtime {
     node: NodeRecord,
     records: BTreeMap<TaskId, TaskRecord>,
     pub containers: BTreeMap<TaskId, Container>,
-    /// Every task ever started here. None is started twice.
+    /// Every task ever started here. Only a restart in place starts one again.
     started: BTreeSet<TaskId>,
+    /// Tasks whose writable layer is intact: it was not discarded, and the host has not rebooted.
+    layers: BTreeSet<TaskId>,
     /// What is in volumes on its disk.
     pub volumes: BTreeMap<String, Content>,
     /// Warm copies on its disk.
@@ -148,6 +152,7 @@ impl Runtime {
             records: BTreeMap::new(),
             containers: BTreeMap::new(),
             started: BTreeSet::new(),
+            layers: BTreeSet::new(),
             volumes: BTreeMap::new(),
             held: BTreeMap::new(),
             escaped: BTreeSet::new(),
@@ -191,6 +196,14 @@ impl Runtime {
         self.containers.values().filter(|container| container.is_running())
     }
 
+    /// Whether the task is a sidecar whose primary task restarts in place and has exited at least once.
+    pub fn lost_its_network(&self, task: TaskId) -> bool {
+        let primary = self.containers.get(&task).and_then(|sidecar| sidecar.assignment.network_of);
+        primary.and_then(|primary| self.containers.get(&primary)).is_some_and(|primary| {
+            primary.assignment.spec.restart.in_place && (primary.is_restart || !primary.is_running())
+        })
+    }
+
     pub fn operate(&mut self, now: Timestamp, operation: Operation) -> Vec<(Duration, Later)> {
         let soon = self.dice.micros(50..400);
         match operation {
@@ -230,7 +243,12 @@ impl Runtime {
             }
             Operation::Stop(assignment) => self.stop(&assignment),
             Operation::Kill(task) => vec![(soon, Later::Ends(task, signalled(137, "SIGKILL")))],
+            Operation::DiscardFiles(task) => {
+                self.layers.remove(&task);
+                Vec::new()
+            }
             Operation::Remove(task) => {
+                self.layers.remove(&task);
                 self.containers.remove(&task);
                 vec![(soon, Later::Tell(Event::Removed { task, result: Ok(()) }))]
             }
@@ -322,7 +340,9 @@ impl Runtime {
             let result = Err(StartFailure::Refused("its carrier does not run here".to_owned()));
             return vec![(took, Later::Tell(Event::Started { task, result }))];
         }
-        if !self.started.insert(task) {
+        let is_restart = may_restart(assignment) && self.layers.contains(&task) && !runs(&task);
+        self.layers.insert(task);
+        if !self.started.insert(task) && !is_restart {
             self.wrongs.push(format!("task {task} is started a second time"));
         }
         self.pids += 1;
@@ -330,7 +350,8 @@ impl Runtime {
         let found = Found::Running { pid, since: now + took };
         let (leased_until, stands_still) = (Timestamp::ZERO, false);
         let assignment = Arc::clone(assignment);
-        self.containers.insert(task, Container { assignment, found, files, leased_until, stands_still });
+        self.containers
+            .insert(task, Container { assignment, found, files, leased_until, stands_still, is_restart });
         let mut later = vec![(took, Later::Tell(Event::Started { task, result: Ok(pid) }))];
         if let Behaviour::Exits { code, after } = behaviour {
             later.push((took + after, Later::Ends(task, Exit::Code { code, signal: None, oom: false })));
@@ -368,6 +389,7 @@ impl Runtime {
     pub fn wipe(&mut self) {
         self.node = NodeRecord::default();
         self.records.clear();
+        self.layers.clear();
         self.containers.clear();
         self.volumes.clear();
         self.held.clear();
@@ -390,6 +412,7 @@ impl Runtime {
 
     /// The machine goes down: no container survives, what is programmed is gone. Answers whose records are of before.
     pub fn reboot(&mut self) -> BTreeSet<TaskId> {
+        self.layers.clear();
         self.mesh = Arc::default();
         self.networks.clear();
         for container in self.containers.values_mut().filter(|container| container.is_running()) {

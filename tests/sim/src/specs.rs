@@ -129,6 +129,7 @@ pub fn service(dice: &mut Dice, number: u32) -> ServiceSpec {
     spec.task.container.networks = networks.iter().map(|name| ((*name).to_owned(), [].into())).collect();
     spec.update = update(dice);
     spec.task.restart.delay = Duration::from_millis([0, 50, 100][dice.below(3)]);
+    spec.task.restart.in_place = number % 4 == 1 || number % 8 == 2;
     if steady {
         spec.task.container.args = good(dice).arguments();
     } else {

@@ -1,1 +1,172 @@
-//! Tests follow.
+//! A Compose container that exits restarts in the same task, with its files, identity and log.
+
+use swarm_tests::e2e::{Cluster, busybox_image, eventually};
+
+use crate::docker_commands::Project;
+
+/// Counts its runs in a file outside any volume, and exits with the code in `/exit`.
+const COUNTER: &str = "echo x >> /runs; echo run $$(busybox wc -l < /runs); \
+                       until [ -s /exit ]; do sleep 0.05; done; code=$$(cat /exit); busybox rm /exit; exit $$code";
+const RESTARTS: &str = "inspect -f '{{.RestartCount}} {{.Status.State}}'";
+
+fn service(name: &str, script: &str, keys: &str) -> String {
+    format!("  {name}: {{image: 'busybox:1', init: true, command: [sh, -c, '{script}'], {keys}}}\n")
+}
+
+fn compose(services: &[String]) -> String {
+    format!("name: shop\nsecrets: {{key: {{file: key}}}}\nservices:\n{}", services.concat())
+}
+
+fn exit_with(shop: &Project, service: &str, code: u8) {
+    // The container may end before the command does.
+    shop.run(&format!("exec {service} sh -c 'echo {code} > /exit'"));
+}
+
+fn wait_for_text(shop: &Project, line: &str, code: i32, text: &str) {
+    eventually(line, || {
+        let output = shop.run(line);
+        let words = output.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        if output.code == code && words.contains(text) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+fn a_crashed_container_keeps_its_files_identity_and_log() {
+    let script = format!("busybox httpd -h /; {COUNTER}");
+    let keys = "restart: always, secrets: [key], healthcheck: {test: [CMD, cat, /runs], start_period: 1m}";
+    let shop = Project::start(&compose(&[service("app", &script, keys), service("peer", "sleep 1d", "")]));
+    shop.ok("up");
+    let identity = "exec app sh -c 'hostname; ip -o -4 address | cut -d: -f2; cat /run/secrets/key'";
+    let before = (shop.ok("ps -aq"), shop.ok(identity));
+    exit_with(&shop, "app", 3);
+    shop.wait_for(&format!("{RESTARTS} app.1"), "1 running\n");
+    exit_with(&shop, "app", 0);
+    shop.wait_for(&format!("{RESTARTS} app.1"), "2 running\n");
+    shop.ok("task kill shop_app.1");
+    shop.wait_for(&format!("{RESTARTS} app.1"), "3 running\n");
+    shop.wait_for("logs --raw app", "run 1\nrun 2\nrun 3\nrun 4\n");
+    shop.wait_for("exec peer busybox timeout 5 busybox wget -qO- http://app/runs", &"x\n".repeat(4));
+    assert_eq!((shop.ok("ps -aq"), shop.ok(identity)), before);
+    shop.0.finish();
+}
+
+#[test]
+fn the_task_ends_when_the_policy_allows_no_restart() {
+    let shop = Project::start(&compose(&[
+        service("limited", COUNTER, "restart: 'on-failure:1'"),
+        service("done", COUNTER, "restart: on-failure"),
+        service("replaced", COUNTER, "restart: always, x-swarm: {restart_in_place: false}"),
+    ]));
+    shop.ok("up --monitor");
+    exit_with(&shop, "limited", 3);
+    shop.wait_for(&format!("{RESTARTS} limited.1"), "1 running\n");
+    exit_with(&shop, "limited", 3);
+    exit_with(&shop, "done", 0);
+    exit_with(&shop, "replaced", 3);
+    wait_for_text(&shop, "status", 1, "exit code 3, and no further try is made");
+    shop.wait_for(&format!("{RESTARTS} done.1"), "0 complete\n");
+    shop.wait_for("logs --raw replaced", "run 1\nrun 1\n");
+    for name in ["shop_limited", "shop_done"] {
+        let tasks = shop.0.tasks(name);
+        assert_eq!(tasks.len(), 1, "{tasks:?}");
+        let layer = shop.0.data(1).join("agent/containers").join(&tasks[0].id);
+        eventually("the writable layer is deleted", || {
+            match (layer.exists(), layer.join("upper").exists()) {
+                (true, false) => Ok(()),
+                found => Err(format!("{}: {found:?}", layer.display())),
+            }
+        });
+    }
+    shop.0.finish();
+}
+
+#[test]
+fn a_crash_loop_is_reported_and_can_be_killed() {
+    let script = format!("[ -e /runs ] && exit 4; {COUNTER}");
+    let shop = Project::start(&compose(&[service("app", &script, "restart: always")]));
+    shop.ok("up --monitor");
+    exit_with(&shop, "app", 3);
+    wait_for_text(&shop, "status", 1, "app.1 fails again and again: exit code 4");
+    wait_for_text(&shop, "ps", 0, "Restarting");
+    shop.wait_for("service ls --format '{{.Replicas}}'", "0/1\n");
+    assert_eq!(shop.ok("kill app"), "shop_app\n");
+    assert_eq!(shop.ok("ps -q"), "");
+    assert_eq!(shop.0.tasks("shop_app").len(), 1);
+    shop.0.finish();
+}
+
+#[test]
+fn a_new_version_that_crashes_is_rolled_back() {
+    let shop = Project::start(&compose(&[service("app", "sleep 1d", "")]));
+    shop.ok("up --monitor");
+    for keys in ["", "healthcheck: {test: [CMD, 'false'], start_period: 1h}"] {
+        shop.write("compose.yaml", &compose(&[service("app", "echo my reason; sleep 0.3; exit 3", keys)]));
+        let up = shop.run("up --monitor");
+        assert!(up.code == 4 && up.stderr.contains("exit code 3"), "{keys}: {up:?}");
+        assert!(up.stderr.contains("| my reason"), "{keys}: {up:?}");
+    }
+    shop.0.finish();
+}
+
+#[test]
+fn a_daemon_restart_loses_neither_a_pending_restart_nor_an_exit() {
+    let keys = "secrets: [key], deploy: {restart_policy: {condition: any, delay: 4s}}";
+    let mut shop = Project::start(&compose(&[service("waits", COUNTER, keys), service("runs", COUNTER, "")]));
+    shop.ok("up --monitor");
+    let tasks = shop.ok("ps -aq");
+    let pid = shop.0.pid(&shop.0.tasks("shop_runs")[0].id);
+    exit_with(&shop, "waits", 3);
+    shop.wait_for(&format!("{RESTARTS} waits.1"), "1 starting\n");
+    shop.0.kill(1);
+    swarm_tests::e2e::kill(pid);
+    shop.0.restart(1);
+    for name in ["waits", "runs"] {
+        shop.wait_for(&format!("logs --raw {name}"), "run 1\nrun 2\n");
+        shop.wait_for(&format!("{RESTARTS} {name}.1"), "1 running\n");
+    }
+    assert_eq!(shop.ok("exec waits cat /run/secrets/key"), "secret\n");
+    assert_eq!(shop.ok("ps -aq"), tasks);
+    shop.0.finish();
+}
+
+#[test]
+fn a_sidecar_restarts_with_its_primary_task() {
+    let shop = Project::start(&compose(&[
+        service("app", &format!("busybox httpd -h /; {COUNTER}"), ""),
+        service("side", COUNTER, "network_mode: 'service:app'"),
+    ]));
+    shop.ok("up --monitor");
+    let tasks = shop.ok("ps -aq");
+    let page = "exec side busybox timeout 5 busybox wget -qO- http://127.0.0.1/runs";
+    exit_with(&shop, "app", 3);
+    shop.wait_for(page, "x\nx\n");
+    shop.wait_for("logs --raw side", "run 1\nrun 2\n");
+    exit_with(&shop, "side", 3);
+    shop.wait_for("logs --raw side", "run 1\nrun 2\nrun 3\n");
+    shop.wait_for(page, "x\nx\n");
+    assert_eq!(shop.ok("ps -aq"), tasks);
+    shop.0.finish();
+}
+
+#[test]
+fn a_container_restarts_without_a_manager() {
+    let mut cluster = Cluster::start(2);
+    let image = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    let create = "service create --name app --init --restart-in-place --restart-delay 100ms \
+                  --constraint node.role==worker busybox:1 sh -c";
+    let script = "echo x >> /runs; exec sleep 1d";
+    cluster.ctl_ok(&create.split_whitespace().chain([script]).collect::<Vec<_>>());
+    let task = cluster.wait_running("app", 1).remove(0).id;
+    let pid = cluster.pid(&task);
+    let runs = cluster.data(2).join("agent/containers").join(&task).join("upper/runs");
+    cluster.kill(1);
+    swarm_tests::e2e::kill(pid);
+    eventually("the container runs again", || match std::fs::read_to_string(&runs) {
+        Ok(text) if text == "x\nx\n" => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.restart(1);
+    assert_eq!(cluster.wait_running("app", 1).remove(0).id, task);
+    cluster.finish();
+}

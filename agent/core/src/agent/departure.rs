@@ -95,7 +95,7 @@ impl AgentCore {
         }
         going.stops = true;
         let grace = |entry: &Entry| entry.assignment.spec.container.stop_limit();
-        let longest = self.tasks.values().filter(|entry| entry.phase.may_run()).map(grace).max();
+        let longest = self.tasks.values().filter(|entry| entry.may_run()).map(grace).max();
         self.timers.set(Timer::Departure, now + longest.unwrap_or_default() + STUCK_LIMIT);
         self.marked.extend(self.tasks.keys());
     }
@@ -119,7 +119,7 @@ impl AgentCore {
     /// At the end of a batch: whether all has ended that was to.
     pub(super) fn conclude_departure(&mut self) {
         if let Some(going) = self.going.as_mut().filter(|going| going.stops && !going.is_over) {
-            going.is_over = !self.tasks.values().any(|entry| entry.phase.may_run());
+            going.is_over = !self.tasks.values().any(|entry| entry.may_run());
         }
     }
 }

@@ -25,6 +25,7 @@ impl AgentCore {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         entry.phase = Phase::Running;
         entry.status.pid = Some(pid);
+        entry.started_at = Some(now);
         if std::mem::take(&mut entry.has_other_ports) {
             self.operations.push(Operation::SetPorts(std::sync::Arc::clone(&entry.assignment)));
         }

@@ -1,6 +1,7 @@
 //! Going on from what an earlier process of this agent left.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_model::{
     Assignment, DesiredState, Limits, RestartCondition, TaskId, TaskState, TaskStatus, Timestamp,
@@ -10,23 +11,62 @@ use super::AgentCore;
 use crate::exit_status::status_of;
 use crate::interface::{Exit, Found, Operation, Recovered, TaskRecord};
 use crate::readiness::Readiness;
+use crate::restarts::may_restart;
 use crate::task::{Entry, Phase, failed, status};
+use crate::timers::Timer;
+
+/// The shortest restart delay after the agent starts. A manager may report in that time that the task was replaced.
+const FIRST_CONTACT: Duration = Duration::from_secs(1);
 
 impl AgentCore {
     pub(super) fn recover(&mut self, mut recovered: Recovered, now: Timestamp) {
-        for record in recovered.tasks {
+        // The exit of a primary task decides whether its sidecars restart.
+        recovered.tasks.sort_by_key(|record| record.assignment.network_of.is_some());
+        for mut record in recovered.tasks {
             let task = record.assignment.task;
             let found = recovered.containers.remove(&task);
             let rebooted = recovered.before_reboot.contains(&task);
+            // A reboot may have damaged the container's files, which are written without syncs.
+            let is_wanted = record.assignment.desired <= DesiredState::Running && !rebooted;
+            let keeps_files = record.ended.is_none() && may_restart(&record.assignment);
+            if keeps_files && is_wanted && self.recover_exit(now, &record, found.as_ref()) {
+                continue;
+            }
+            let was_waiting = std::mem::take(&mut record.restarts.reported.is_waiting);
             let entry = recovered_entry(&record, found, rebooted, now);
-            if entry.record() != record {
+            if entry.record() != record || was_waiting {
                 self.unsaved.insert(task);
+            }
+            if keeps_files && entry.phase == Phase::Ended {
+                self.operations.push(Operation::DiscardFiles(task));
             }
             self.marked.insert(task);
             self.tasks.insert(task, entry);
             self.resume(now, task);
         }
         self.strays = recovered.containers;
+    }
+
+    /// Recovers a task that may restart in place. Returns `false` unless its container has exited.
+    fn recover_exit(&mut self, now: Timestamp, record: &TaskRecord, found: Option<&Found>) -> bool {
+        let task = record.assignment.task;
+        let new_exit = match found {
+            Some(Found::Running { .. }) => return false,
+            Some(Found::Exited(_)) | None if record.restarts.is_waiting() => None,
+            Some(Found::Exited(exit)) => Some(exit.clone()),
+            None => return false,
+        };
+        let phase = if record.stopping_since.is_some() { Phase::Stopping } else { Phase::Running };
+        self.tasks.insert(task, Entry::found(record, status(TaskState::Starting, now), phase));
+        let delay = record.assignment.spec.restart.delay.max(FIRST_CONTACT);
+        match new_exit {
+            Some(exit) => {
+                self.exited(now, task, exit);
+                self.timers.set(Timer::Restart(task), now + delay);
+            }
+            None => self.await_restart(now, task, delay),
+        }
+        true
     }
 
     /// Goes on with what a running container has to show.
@@ -49,8 +89,7 @@ impl AgentCore {
         tracing::info!(task.id = %task, "took over a container whose record was lost");
         let is_running = matches!(found, Found::Running { .. });
         // What its image asks of it was lost with the record: that it runs is enough.
-        let assignment = Arc::new(assignment);
-        let record = TaskRecord { assignment, ended: None, stopping_since: None, readiness: None };
+        let record = TaskRecord::new(Arc::new(assignment));
         if is_running {
             self.operations.push(Operation::Adopt(Arc::clone(&record.assignment)));
         }
@@ -112,7 +151,7 @@ fn recovered_entry(record: &TaskRecord, found: Option<Found>, rebooted: bool, no
                 Some(readiness) => as_far_as(readiness, pid, since),
                 None => running(pid, since),
             };
-            Entry::found(record, status, Phase::Running)
+            Entry { started_at: Some(since), ..Entry::found(record, status, Phase::Running) }
         }
         // Whatever ended it before the host went down: had it been the task's own end, an agent would have noted it. But what
         // is to run once, and says that it is done, does not run again.

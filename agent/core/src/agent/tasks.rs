@@ -9,6 +9,7 @@ use super::AgentCore;
 use crate::exit_status::status_of;
 use crate::interface::{Exit, Operation, PrepareFailure, StartFailure, TaskRecord};
 use crate::readiness::{Check, Readiness};
+use crate::restarts::may_restart;
 use crate::task::{Entry, Phase, Step, failed, next_step, status};
 use crate::timers::Timer;
 
@@ -53,14 +54,18 @@ impl AgentCore {
     /// Raises a task's state and reports it. Only an end is worth a write to disk: everything before it is found again.
     pub(super) fn rise(&mut self, task: TaskId, to: TaskStatus) {
         let is_end = to.state.is_final();
-        if let Some(entry) = self.tasks.get_mut(&task)
-            && entry.rise(to)
-        {
-            if is_end {
-                self.unsaved.insert(task);
-            }
-            self.tell(task);
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        if !entry.rise(to) {
+            return;
         }
+        if is_end {
+            self.unsaved.insert(task);
+        }
+        if is_end && may_restart(&entry.assignment) {
+            self.operations.push(Operation::DiscardFiles(task));
+            self.marked.append(&mut self.blocked);
+        }
+        self.tell(task);
     }
 
     /// Orders for one task, new or known.
@@ -114,12 +119,18 @@ impl AgentCore {
     fn take_step(&mut self, now: Timestamp, task: TaskId) {
         let Some(entry) = self.tasks.get(&task) else { return };
         let (desired, stopped) = (self.desired(entry), self.stopped(entry, now));
+        let lost_its_network = self.lost_its_network(entry);
         let Some(entry) = self.tasks.get_mut(&task) else { return };
+        let is_restart = entry.restarts.is_waiting();
+        let stopped = TaskStatus {
+            exit_code: entry.restarts.reported.last_exit_code.filter(|_| is_restart),
+            ..stopped
+        };
         // A record that says "ended" over a container that runs is a stop that was cut short.
-        let step = if entry.phase == Phase::Running && entry.status.state.is_final() {
+        let step = if entry.phase == Phase::Running && (entry.status.state.is_final() || lost_its_network) {
             Step::Stop
         } else {
-            next_step(entry.phase, desired, self.confirmed)
+            next_step(entry.phase, desired, self.confirmed || is_restart)
         };
         match step {
             Step::Rest => {}
@@ -167,7 +178,7 @@ impl AgentCore {
         let wanted = &self.tasks.get(&task)?.assignment;
         let wrote_beside = |old: &Entry| {
             self.tasks.iter().any(|(other, entry)| {
-                let has_begun = *other != task && (entry.phase.may_run() || entry.status.ran.is_some());
+                let has_begun = *other != task && (entry.may_run() || entry.status.ran.is_some());
                 has_begun
                     && entry.assignment.service == wanted.service
                     && entry.assignment.shares_data(&old.assignment)
@@ -179,7 +190,7 @@ impl AgentCore {
                 && entry.assignment.service != wanted.service
                 && entry.assignment.shares_data(wanted)
                 && !wrote_beside(entry);
-            entry.phase.may_run() && (succeeds || entry.assignment.excludes(wanted))
+            entry.may_run() && (succeeds || entry.assignment.excludes(wanted))
         };
         self.tasks.iter().find(|(other, entry)| **other != task && holds(entry)).map(|(other, _)| *other)
     }
@@ -236,6 +247,10 @@ impl AgentCore {
         }
         while let Some(task) = self.start.next() {
             let Some(assignment) = self.begin(task, Phase::StartQueued, Phase::Starting) else { continue };
+            if self.awaits_primary(task) {
+                self.block(task, "waits for the restart of the task whose network it shares".to_owned());
+                continue;
+            }
             if !self.networks.are_there_for(&assignment) {
                 self.block(task, "waits for its networks on this node".to_owned());
                 continue;
@@ -243,6 +258,8 @@ impl AgentCore {
             match self.files.of(&assignment) {
                 Ok(files) => {
                     self.start.begin();
+                    self.join_primary(task);
+                    self.tasks.entry(task).and_modify(|entry| entry.is_start_pending = true);
                     self.operations.push(Operation::Start(assignment, files));
                     self.rise(task, status(TaskState::Starting, now));
                 }
@@ -314,12 +331,16 @@ impl AgentCore {
 
     pub(super) fn started(&mut self, now: Timestamp, task: TaskId, result: Result<u32, StartFailure>) {
         self.start.end();
+        self.tasks.entry(task).and_modify(|entry| entry.is_start_pending = false);
         self.marked.insert(task);
         let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.phase == Phase::Starting) else {
             return;
         };
         match result {
-            Ok(pid) => self.container_runs(now, task, pid),
+            Ok(pid) => {
+                self.restarted(task);
+                self.container_runs(now, task, pid);
+            }
             Err(failure) => {
                 entry.phase = Phase::Ended;
                 self.marked.append(&mut self.blocked);
@@ -344,6 +365,9 @@ impl AgentCore {
     }
 
     pub(super) fn exited(&mut self, now: Timestamp, task: TaskId, exit: Exit) {
+        if self.schedule_restart(now, task, &exit) {
+            return;
+        }
         let Some(entry) = self.tasks.get_mut(&task) else { return self.stray_exited(task, exit) };
         let asked = entry.phase == Phase::Stopping;
         entry.phase = Phase::Ended;

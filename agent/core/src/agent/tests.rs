@@ -4,6 +4,7 @@ mod departure;
 mod health;
 mod managers;
 mod random;
+mod restarts;
 mod scenarios;
 mod script;
 mod volumes;

@@ -299,7 +299,7 @@ impl AgentCore {
     fn writers<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = (TaskId, &'a Entry)> {
         let mounts =
             move |entry: &Entry| entry.assignment.spec.container.volumes().any(|name| name == volume);
-        let tasks = self.tasks.iter().filter(move |(_, entry)| entry.phase.may_run() && mounts(entry));
+        let tasks = self.tasks.iter().filter(move |(_, entry)| entry.may_run() && mounts(entry));
         tasks.map(|(task, entry)| (*task, entry))
     }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent_core::{Event, Exit, StartFailure, TaskFile};
+use swarm_agent_core::{Event, Exit, StartFailure, TaskFile, may_restart};
 use swarm_model::{Assignment, FileTarget, TaskFacts, TaskId};
 use swarm_network::{NodeNetwork, loopback_alone};
 use swarm_runtime::{
-    Container, ContainerError, ContainerSpec, Failure, Network, Outcome, Signal, StartError,
+    Container, ContainerError, ContainerSpec, Failure, Network, Outcome, Runtime, Signal, StartError,
 };
 
 use super::data_path::{publish, start_relays};
@@ -134,7 +134,8 @@ fn attach_and_start(
     }
     spec.etc_files.hosts =
         Some(hosts(node, network, assignment, &spec.hostname).map_err(StartFailure::Failed)?);
-    let container = node.runtime.start(spec).map_err(|error| match error {
+    let start = if may_restart(assignment) { Runtime::restart } else { Runtime::start };
+    let container = start(&node.runtime, spec).map_err(|error| match error {
         // The operator knows which task it is; what failed comes first.
         StartError::Failed {
             failure: failure @ (Failure::Source { .. } | Failure::Unanswered { .. }),
@@ -170,16 +171,18 @@ pub(super) async fn watch(node: Arc<Local>, task: TaskId, container: Arc<Contain
         }
         let killed_for = worker.tasks.lock().get_mut(&task).and_then(|local| {
             local.end();
-            local.wrote_too_much.take()
+            let by_operator = std::mem::take(&mut local.is_killed).then_some(Exit::Killed);
+            local.wrote_too_much.take().map(|limit_bytes| Exit::WroteTooMuch { limit_bytes }).or(by_operator)
         });
-        match (exit_of(&container), killed_for) {
-            (_, Some(limit_bytes)) => Exit::WroteTooMuch { limit_bytes },
-            (exit, None) => exit,
-        }
+        let exit = exit_of(&container);
+        killed_for.unwrap_or(exit)
     });
     let exit = exit.await.unwrap_or_else(|error| Exit::Lost { reason: error.to_string() });
+    let keeps_files = node.tasks.lock().get(&task).is_some_and(|local| local.may_restart);
     node.answers.send(Event::Exited { task, exit }).await;
-    discard_files(&node, task);
+    if !keeps_files {
+        discard_files(&node, task);
+    }
 }
 
 /// Gives back the space of what an ended container wrote. Its output stays until the task is removed.

@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_agent_core::{Found, Recovered};
+use swarm_agent_core::{Found, Recovered, may_restart};
 use swarm_model::{TaskId, Timestamp};
 use swarm_remove::remove_tree;
 use swarm_runtime::{FoundState, Outcome};
@@ -27,10 +27,24 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
             );
             continue;
         };
+        let record = stored.tasks.iter().find(|record| record.assignment.task == task);
+        let restartable = record.filter(|it| it.ended.is_none() && may_restart(&it.assignment));
         let state = match found.state {
             FoundState::Exited(record) => {
-                discard_files(node, task);
+                if restartable.is_none() {
+                    discard_files(node, task);
+                }
                 Found::Exited(exit(Outcome::Exited(record)))
+            }
+            // The daemon died in the middle of a restart, which is repeated.
+            FoundState::Lost
+                if restartable.is_some_and(|it| it.restarts.is_waiting())
+                    && !stored.before_reboot.contains(&task) =>
+            {
+                if let Err(error) = node.runtime.end(&found.id) {
+                    tracing::error!(task.id = %task, error = chain(&error), "cannot end an interrupted restart");
+                }
+                Found::Exited(exit(Outcome::Lost))
             }
             FoundState::Lost => {
                 end_lost(node, task, &stored);
@@ -40,7 +54,6 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
             FoundState::Running(container) => {
                 let pid = container.init_pid();
                 let container = Arc::new(container);
-                let record = stored.tasks.iter().find(|record| record.assignment.task == task);
                 node.with_task(task, |local| {
                     local.container = Some(Arc::clone(&container));
                     local.is_adopted = true;

@@ -59,7 +59,10 @@ impl Leader {
         }
         // What is not required is waited for as long as it is on its way.
         let is_there = |node| self.observed.fleet.state(node) == NodeState::Ready;
-        let begins = |task: &Task| task.is_live() && task.restarts == 0 && task.node.is_some_and(is_there);
+        let has_failed = |task: &Task| {
+            task.restarts > 0 || self.observed.tasks.get(task.id).is_some_and(|it| it.crash.is_some())
+        };
+        let begins = |task: &Task| task.is_live() && !has_failed(task) && task.node.is_some_and(is_there);
         let is_new = || tasks().next().is_none() && self.plan.slots_wanted(other, store, &self.observed) > 0;
         let comes = || is_new() || tasks().any(begins);
         unmet.filter(|_| dependency.required || comes())

@@ -17,7 +17,7 @@ use super::timers::Timer;
 use crate::admission::AnyCommand;
 use crate::admission::file::RemoveFile;
 use crate::admission::network::RemoveNetwork;
-use crate::orchestrator::{Remark, adds_slots};
+use crate::orchestrator::{Remark, adds_slots, crash_reason};
 use crate::store::{Action, Store, stack_of};
 
 /// Between two looks while a deployment is under way, or something waits to be removed.
@@ -122,9 +122,9 @@ impl Leader {
         let services = names.filter_map(|name| store.service_called(name));
         let mut tasks = services.flat_map(|service| store.tasks_of_service(service.id));
         tasks.any(|task| {
-            let has_health_check =
-                self.observed.tasks.get(task.id).is_some_and(|it| it.status.health.is_some());
-            has_health_check && self.observed.is_kept_starting(task, store)
+            let observed = self.observed.tasks.get(task.id);
+            let is_slow = observed.is_some_and(|it| it.status.health.is_some() && it.crash.is_none());
+            is_slow && self.observed.is_kept_starting(task, store)
         })
     }
 
@@ -268,6 +268,11 @@ impl Leader {
             let runs = observed.filter(|observed| observed.status.state == TaskState::Running);
             let max_restarts =
                 service.spec.task.restart.backoff_reset.map_or(MAX_RESTARTS, |_| MAX_FAST_RESTARTS);
+            let crash = observed.and_then(|observed| observed.crash).filter(|_| runs.is_none());
+            if let Some(crash) = crash.filter(|crash| crash.restarts.short_runs >= max_restarts) {
+                let times = crash.restarts.short_runs;
+                return Progress::Failed(format!("ended {times} times in a row: {}", crash_reason(&crash)));
+            }
             return match runs {
                 // A long one does not hold the deployment open: what fails hours later is no fault of it.
                 Some(runs) if service.spec.mode.is_job() && now.since(runs.since) < DEADLINE => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{HealthState, TaskId, TaskState, TaskStatus, Timestamp};
+use swarm_model::{ContainerRestarts, HealthState, TaskId, TaskState, TaskStatus, Timestamp};
 
 /// Of each text that an agent sends; the rest is cut off.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -18,6 +18,28 @@ pub(crate) struct Observed {
     pub running_since: Option<Timestamp>,
     /// When its health state last changed, by the leader's clock.
     pub health_since: Timestamp,
+    /// The last exit of its container, if that was a failure and the container is restarted in place.
+    pub crash: Option<Crash>,
+}
+
+/// A failed run that is followed by a restart in place. Times are by the leader's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Crash {
+    pub restarts: ContainerRestarts,
+    pub at: Timestamp,
+    /// When the first of the failures in a row was seen.
+    pub first_at: Timestamp,
+    /// How long the task was running before; `None`: never, or this leader missed the report.
+    pub ran: Option<Duration>,
+}
+
+impl Crash {
+    fn of(status: &TaskStatus, ran: Option<Duration>, at: Timestamp, before: Option<Self>) -> Option<Self> {
+        let restarts = status.restarts.filter(|restarts| restarts.short_runs > 0)?;
+        let first_at = before.filter(|_| restarts.short_runs > 1).map_or(at, |before| before.first_at);
+        // A running task reports the length of its current run.
+        Some(Self { restarts, at, first_at, ran: ran.filter(|_| status.state == TaskState::Starting) })
+    }
 }
 
 /// What a report changed.
@@ -27,7 +49,7 @@ pub(crate) enum Seen {
     Stale,
     /// The state is the same, its description is newer.
     Detail,
-    /// The state rose.
+    /// The state rose, or the container was restarted in place.
     Rose,
 }
 
@@ -49,7 +71,12 @@ impl Observations {
         self.tasks.get(&task).is_some_and(|observed| observed.status.health == Some(HealthState::Unhealthy))
     }
 
-    /// States only rise: what is lower than what is known came late.
+    /// Whether the task's container has exited and waits for its restart in place.
+    pub fn awaits_restart(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).and_then(|it| it.status.restarts).is_some_and(|restarts| restarts.is_waiting)
+    }
+
+    /// States only rise within one run of a container: a lower state without a higher restart count came late.
     pub fn note(&mut self, task: TaskId, mut status: TaskStatus, now: Timestamp) -> Seen {
         cut(&mut status.message);
         cut(&mut status.error);
@@ -59,13 +86,22 @@ impl Observations {
         let running_since = ran.or(runs.then_some(Duration::ZERO)).map(|ran| now - ran);
         let since = running_since.filter(|_| runs).unwrap_or(now);
         let Some(known) = self.tasks.get_mut(&task) else {
-            self.tasks.insert(task, Observed { status, since, running_since, health_since: now });
+            let crash = Crash::of(&status, ran, since, None);
+            self.tasks.insert(task, Observed { status, since, running_since, health_since: now, crash });
             return Seen::Rose;
         };
-        if status.state < known.status.state || status == known.status || known.status.state.is_final() {
+        let count = |status: &TaskStatus| status.restarts.map_or(0, |restarts| restarts.count);
+        let restarted = count(&status) > count(&known.status);
+        if (status.state < known.status.state && !restarted)
+            || status == known.status
+            || known.status.state.is_final()
+        {
             return Seen::Stale;
         }
-        let rose = status.state > known.status.state;
+        let rose = restarted || status.state > known.status.state;
+        if restarted {
+            known.crash = Crash::of(&status, ran, since, known.crash);
+        }
         if status.health != known.status.health {
             known.health_since = now;
         }
@@ -137,6 +173,26 @@ mod tests {
         assert_eq!(seen.get(task).and_then(|it| it.running_since), Some(at(3)));
         seen.forget(task);
         assert_eq!(seen.len(), 0);
+    }
+
+    #[test]
+    fn a_restart_in_place_returns_a_task_to_starting() {
+        let task = TaskId::from_u128(1);
+        let run = |state, count| TaskStatus {
+            restarts: Some(ContainerRestarts { count, short_runs: count, ..ContainerRestarts::default() }),
+            ran: Some(Duration::from_millis(2)).filter(|_| state == TaskState::Starting),
+            ..status(state, "")
+        };
+        let mut seen = Observations::default();
+        seen.note(task, status(TaskState::Running, ""), at(1));
+        assert_eq!(seen.note(task, run(TaskState::Starting, 1), at(3)), Seen::Rose);
+        assert_eq!(seen.get(task).unwrap().crash.unwrap().ran, Some(Duration::from_millis(2)));
+        assert_eq!(seen.note(task, run(TaskState::Running, 1), at(4)), Seen::Rose);
+        assert_eq!(seen.note(task, run(TaskState::Starting, 1), at(5)), Seen::Stale);
+        assert_eq!(seen.note(task, run(TaskState::Running, 2), at(6)), Seen::Rose);
+        let observed = seen.get(task).unwrap();
+        assert_eq!((observed.since, observed.running_since), (at(6), Some(at(1))));
+        assert_eq!(observed.crash.map(|it| (it.first_at, it.at, it.ran)), Some((at(3), at(6), None)));
     }
 
     #[test]

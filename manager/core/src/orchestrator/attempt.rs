@@ -100,7 +100,10 @@ impl<'a> Attempt<'a> {
     pub fn has_run(&self) -> bool {
         match &self.outcome {
             Some(outcome) => outcome.ran_since.is_some(),
-            None => self.is_running() || self.lost_since().is_some(),
+            None => {
+                let restarted = self.observed.is_some_and(|it| it.status.restarts.is_some());
+                self.is_running() || restarted || self.lost_since().is_some()
+            }
         }
     }
 

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{Service, Task, TaskStatus, Timestamp};
 
+use crate::observed::Crash;
+
 /// A service and everything that exists of it, but for what is left out as clean.
 #[derive(Debug, Clone)]
 pub struct ServiceInput<'a> {
@@ -114,6 +116,8 @@ pub struct Observed<'a> {
     pub since: Timestamp,
     /// When it began to run; `None`: it did not, as far as this leader knows.
     pub ran_since: Option<Timestamp>,
+    /// The last exit of its container, if that was a failure and the container is restarted in place.
+    pub crash: Option<Crash>,
 }
 
 /// What a task's node means for it.

@@ -117,6 +117,10 @@ fn after_own_end(
     if !wanted {
         return Verdict::Ended;
     }
+    if policy.in_place && policy.max_attempts > 0 && outcome.exit_code.is_some() {
+        // The agent reports such an exit only after it has used up the attempts.
+        return Verdict::Exhausted { restarts: policy.max_attempts };
+    }
     let healthy = outcome.ran_since.is_some_and(|since| outcome.at.since(since) >= HEALTHY)
         || (outcome.state == TaskState::Complete && policy.resets_backoff(outcome));
     let made = restarts_made(policy, attempts, restarts);

@@ -263,7 +263,9 @@ pub(crate) fn did_its_work<'t>(service: &Service, tasks: impl Iterator<Item = &'
 /// Whether tasks of the two specs are the same on their node. Where they may run and what follows on their end is the
 /// managers' matter: a node that no longer fits shows in a task's [`super::NodeCondition`].
 pub(crate) fn makes_same_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let TaskSpec { container, limits, reservations, restart: _, placement: _, force_update } = &one.task;
+    let TaskSpec { container, limits, reservations, restart, placement: _, force_update } = &one.task;
+    // An agent restarts a container by the policy that the task was created with.
+    let is_agents_policy = restart.in_place || other.task.restart.in_place;
     let host_ports = |spec: &ServiceSpec| {
         let mut ports: Vec<_> =
             spec.ports.iter().filter(|port| port.mode == PortMode::Host).cloned().collect();
@@ -271,6 +273,7 @@ pub(crate) fn makes_same_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
         ports
     };
     *container == other.task.container
+        && (!is_agents_policy || *restart == other.task.restart)
         && *limits == other.task.limits
         && *reservations == other.task.reservations
         && *force_update == other.task.force_update

@@ -7,6 +7,7 @@ use super::plan::TaskAction;
 use super::plan_builder::PlanBuilder;
 use super::slot::Slot;
 use super::{Carrier, NodeCondition};
+use crate::observed::Crash;
 
 /// Bytes of a reason that are kept; agents are not trusted to be brief.
 const MAX_REASON_BYTES: usize = 1024;
@@ -101,6 +102,12 @@ fn reason(status: &TaskStatus) -> String {
         legacy_text::note_denied_registry(&mut text, registry);
     }
     text
+}
+
+/// The reason that the task's outcome would give if the crash had ended it.
+pub(crate) fn crash_reason(crash: &Crash) -> String {
+    let (exit_code, oom_killed) = (crash.restarts.last_exit_code, crash.restarts.last_oom_killed);
+    failure(&TaskStatus { exit_code, oom_killed, ..TaskStatus::new(TaskState::Failed, crash.at) })
 }
 
 fn failure(status: &TaskStatus) -> String {

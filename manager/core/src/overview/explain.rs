@@ -151,6 +151,7 @@ impl Overview {
             "restarts",
             if task.restarts > 0 { format!("{} in a row", task.restarts) } else { String::new() },
         );
+        fact("restarts in place", shown.status.restarts.map(|it| it.count.to_string()).unwrap_or_default());
         let waits = task.is_live() && task.node.is_none();
         Explanation {
             subject: Subject {
@@ -339,9 +340,10 @@ fn shown(view: &LeaderView<'_>, tasks: &[&Arc<Task>]) -> Vec<TaskView> {
 /// Its node still has what it wrote, if that is there.
 fn last_failed(view: &LeaderView<'_>, tasks: &[&Arc<Task>]) -> Option<TaskId> {
     let failed = tasks.iter().filter_map(|task| {
-        let end = task.outcome.as_ref().filter(|end| end.state == TaskState::Failed)?;
+        let end = task.outcome.as_ref().filter(|end| end.state == TaskState::Failed);
+        let at = end.map(|end| end.at).or_else(|| Some(view.observed.tasks.get(task.id)?.crash?.at))?;
         view.observed.fleet.session(task.node?)?;
-        Some((end.at, task.id))
+        Some((at, task.id))
     });
     failed.max().map(|(_, task)| task)
 }

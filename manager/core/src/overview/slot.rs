@@ -10,7 +10,7 @@ use swarm_model::{
 };
 
 use super::view::SlotState;
-use crate::orchestrator::{Remark, is_same};
+use crate::orchestrator::{Remark, crash_reason, is_same};
 use crate::scheduler::reason::Reason;
 use crate::views::{LeaderView, wording};
 
@@ -133,6 +133,9 @@ impl<'a> Judge<'a> {
         if let Some(found) = self.unhealthy(task) {
             return (SlotState::Bad, Some(found));
         }
+        if let Some(found) = self.crash_loop(task) {
+            return (SlotState::Bad, Some(found));
+        }
         if task.restarts < 2 && self.updated.is_none() {
             return (SlotState::Runs, None);
         }
@@ -157,6 +160,26 @@ impl<'a> Judge<'a> {
             Some(true) => SlotState::Watched,
         };
         (state, None)
+    }
+
+    /// The last failure of a container that is restarted in place.
+    fn crashed(&self, task: &Task) -> Option<Found> {
+        let crash = self.view.observed.tasks.get(task.id)?.crash?;
+        let why = if crash.restarts.last_oom_killed {
+            Why::OutOfMemory { limit: self.service.task_spec(task.revision)?.limits.memory_bytes }
+        } else {
+            Why::Failed(wording::brief(legacy_text::exit_cause(&crash_reason(&crash))))
+        };
+        Some(Found { again: crash.restarts.short_runs > 1, ..Found::new(why, crash.first_at) })
+    }
+
+    /// A running container that failed repeatedly is reported until it has run twice as long as the last time.
+    fn crash_loop(&mut self, task: &Task) -> Option<Found> {
+        let found = self.crashed(task).filter(|found| found.again)?;
+        let observed = self.view.observed.tasks.get(task.id)?;
+        let proof = observed.crash?.ran.unwrap_or_default().saturating_mul(2).clamp(LEAST_PROOF, HEALTHY);
+        let proven_at = observed.since + proof;
+        (!self.is_due(proven_at)).then_some(Found { on_probation: true, ..found })
     }
 
     /// Only a task that nothing replaces is reported. Any other one is reported when it has been stopped.
@@ -267,7 +290,8 @@ impl<'a> Judge<'a> {
             NodeState::Ready if !fleet.has_reported(node) => return (SlotState::Waits, None),
             NodeState::Ready => {}
         }
-        if let Some(found) = self.unhealthy(task).or_else(|| self.failure(tasks, task.revision)) {
+        let found = self.unhealthy(task).or_else(|| self.crashed(task));
+        if let Some(found) = found.or_else(|| self.failure(tasks, task.revision)) {
             return (SlotState::Bad, Some(found));
         }
         if let Some(Remark::WaitsForOther { other, .. }) = self.remarks.get(&task.slot) {

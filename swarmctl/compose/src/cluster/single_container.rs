@@ -36,7 +36,11 @@ fn apply(node: &Node, spec: &mut ServiceSpec) {
     }
     // Both Swarm policies rely on unhealthy tasks being stopped.
     let is_swarm_service = restart_policy.is_some() || deploy("update_config").is_some();
-    if node.get("x-swarm").and_then(|ours| ours.get("keep_unhealthy")).is_none() {
+    let is_set = |key| node.get("x-swarm").and_then(|ours| ours.get(key)).is_some();
+    if !is_set("restart_in_place") {
+        spec.task.restart.in_place = true;
+    }
+    if !is_set("keep_unhealthy") {
         spec.task.container.keep_unhealthy = !is_swarm_service;
     }
     // A scheduler or queue worker must not run twice. A published port needs the overlap to keep answering.

@@ -19,9 +19,10 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
                 one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
             }
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
+            "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node
                 .error("is not known")
-                .advice("there are schedule, ports, session_affinity and keep_unhealthy")),
+                .advice("there are schedule, ports, session_affinity, keep_unhealthy and restart_in_place")),
         };
         set.map_err(|error| error.within(key))?;
     }

@@ -35,8 +35,11 @@ async fn collect(
     // What earlier versions said would mislead.
     let made = |task: &v1::Task| task.meta.unwrap_or_default().created_at;
     let state = |task: &v1::Task| task.status.as_ref().map(v1::TaskStatus::state);
-    let rank =
-        |task: &&v1::Task| (made(task) >= begun, state(task) == Some(v1::TaskState::Failed), made(task));
+    // A task that crashed and restarted in place has not failed. The rollback stopped it.
+    let rank = |task: &&v1::Task| {
+        let was_stopped = task.desired() >= v1::DesiredState::Shutdown;
+        (made(task) >= begun, state(task) == Some(v1::TaskState::Failed), was_stopped, made(task))
+    };
     let Some(task_id) = tasks.iter().max_by_key(rank).map(|task| task.id.clone()) else { return Ok(()) };
     let request = v1::SubscribeLogsRequest { task_id, tail: Some(LINES as u64), ..Default::default() };
     let mut entries = client.logs().subscribe(request).await?.into_inner();

@@ -9,6 +9,7 @@ use crate::world::World;
 impl World {
     pub fn check_operation(&mut self, host: usize, operation: &Operation) {
         if let Operation::Start(assignment, _) = operation
+            && !self.restarts_unaware(host, assignment.task)
             && let Some(text) =
                 self.check_data(host, assignment).or_else(|| self.check_writers(host, assignment))
         {
@@ -19,7 +20,9 @@ impl World {
                 self.unjustified_start(host, assignment).or_else(|| self.conflict(host, assignment))
             }
             Operation::Stop(assignment) => self.unjustified_stop(host, assignment.task),
-            Operation::Kill(task) | Operation::Remove(task) => self.unjustified_stop(host, *task),
+            Operation::Kill(task) | Operation::Remove(task) | Operation::DiscardFiles(task) => {
+                self.unjustified_stop(host, *task)
+            }
             Operation::OpenNetwork(_)
             | Operation::ProgramMesh(_)
             | Operation::ProgramNetworks(_)
@@ -46,6 +49,17 @@ impl World {
         if let Some(text) = wrong {
             self.violate("acts", text);
         }
+    }
+
+    /// Whether a container restarts in place on a host that has not heard that the task lost its data. That is no worse than a
+    /// container that keeps running there.
+    fn restarts_unaware(&self, host: usize, task: TaskId) -> bool {
+        let has_data =
+            self.truth.tasks.get(&task).filter(|it| it.is_live() && !it.unleased).is_some_and(|task| {
+                let service = self.truth.services.get(&task.service);
+                service.is_some_and(|service| !self.truth.lacks_data(service, task, task.node))
+            });
+        self.hosts[host].runtime.containers.contains_key(&task) && !has_data
     }
 
     fn unjustified_start(&self, host: usize, assignment: &Assignment) -> Option<String> {
@@ -79,7 +93,8 @@ impl World {
         let going = self.hosts[host].agent.as_ref().and_then(|agent| agent.core.going());
         let goes_down = going.is_some_and(|it| it.stops && it.departure == Departure::Shutdown);
         let is_sick = self.hosts[host].runtime.sick.contains(&task);
-        (runs && wanted && !goes_down && !is_sick)
+        let follows_primary = self.hosts[host].runtime.lost_its_network(task);
+        (runs && wanted && !goes_down && !is_sick && !follows_primary)
             .then(|| format!("host {host} stops task {task}, which is to run"))
     }
 

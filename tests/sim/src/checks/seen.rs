@@ -9,6 +9,8 @@ use swarm_model::{DesiredState, NodeId, NodeState, TaskId, TaskState, Timestamp}
 pub struct Seen {
     term: u64,
     tasks: BTreeMap<TaskId, TaskState>,
+    /// Restarts in place, of tasks that have any.
+    restarts: BTreeMap<TaskId, u32>,
     nodes: BTreeMap<NodeId, NodeState>,
     /// Nodes of which it is committed why they are silent.
     away: BTreeSet<NodeId>,
@@ -35,6 +37,10 @@ impl Seen {
         self.tasks.get(&task).copied()
     }
 
+    pub fn has_restarted(&self, task: TaskId) -> bool {
+        self.restarts.contains_key(&task)
+    }
+
     pub fn told_running(&self, task: TaskId) -> Option<Timestamp> {
         self.told_running.get(&task).copied()
     }
@@ -47,7 +53,10 @@ impl Seen {
     pub fn apply(&mut self, changes: Vec<Change>) {
         for change in changes {
             match change {
-                Change::Task(view) => drop(self.tasks.insert(view.task.id, view.status.state)),
+                Change::Task(view) => {
+                    self.tasks.insert(view.task.id, view.status.state);
+                    self.restarts.extend(view.status.restarts.map(|it| (view.task.id, it.count)));
+                }
                 Change::Node(view) => self.note_node(&view),
                 Change::TaskRemoved { task, .. } => drop(self.tasks.remove(&task)),
                 Change::NodeRemoved(node) => drop(self.nodes.remove(&node)),
@@ -70,7 +79,7 @@ impl Seen {
     /// Follows what is published.
     ///
     /// # Errors
-    /// A task's state fell.
+    /// A task's state fell, other than from running to starting with a restart in place.
     pub fn follow(&mut self, changes: Vec<Change>, now: Timestamp) -> Result<(), String> {
         for change in &changes {
             if let Change::Node(view) = change {
@@ -80,7 +89,10 @@ impl Seen {
         for change in &changes {
             let Change::Task(view) = change else { continue };
             let (id, state) = (view.task.id, view.status.state);
-            if let Some(before) = self.state(id).filter(|before| *before > state) {
+            let restarted = view.status.restarts.map(|it| it.count) > self.restarts.get(&id).copied();
+            let is_restart =
+                |before: TaskState| restarted && !before.is_final() && state == TaskState::Starting;
+            if let Some(before) = self.state(id).filter(|before| *before > state && !is_restart(*before)) {
                 return Err(format!("task {id} fell from {before} to {state}"));
             }
             if state == TaskState::Running {

@@ -82,6 +82,8 @@ fn served(step: &Step<'_>, seen: &Seen, memory: &Memory, task: &Task, service: &
     let mut others = step.after.slot(service.id, task.slot).filter(|other| other.id != task.id);
     seen.state(task.id) == Some(TaskState::Running)
         && long(task.id)
+        // The leader may have decided while it waited for a restart in place.
+        && !seen.has_restarted(task.id)
         && stays
         && task.slot <= service.replicas()
         // The next run of a job takes the place of the one before, in all slots.
@@ -138,7 +140,8 @@ impl Memory {
             let mut tasks = step.after.slot(service.id, *slot);
             let over = tasks.any(|task| {
                 let runs = task.is_live() && seen.state(task.id) == Some(TaskState::Running);
-                runs || (task.revision == *revision && task.outcome.is_some())
+                runs || (task.revision == *revision
+                    && (task.outcome.is_some() || seen.has_restarted(task.id)))
             });
             let given_up = step.now.since(*since) >= DEADLINE;
             // Fewer replicas are wanted, and this is one too many.

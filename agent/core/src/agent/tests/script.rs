@@ -380,6 +380,8 @@ fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> ManagerMessage {
                 let container = &mut Arc::make_mut(&mut assignment.spec).container;
                 (container.post_start, container.pre_stop) = (Some(hook.clone()), Some(hook));
             }
+            Some(kind @ ("in-place" | "fenced")) => restart_in_place(&mut assignment, kind == "fenced"),
+            Some("beside-a") => (assignment.network_of, assignment.slot) = (Some(task("a")), 2),
             Some(port) => assignment.ports = vec![host_port(port)],
         }
         assignment
@@ -390,6 +392,12 @@ fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> ManagerMessage {
         upsert: upsert.collect(),
         remove: remove.iter().map(|word| task(&word[1..])).collect(),
     })
+}
+
+fn restart_in_place(assignment: &mut swarm_model::Assignment, is_fenced: bool) {
+    let policy = &mut Arc::make_mut(&mut assignment.spec).restart;
+    (policy.in_place, policy.delay, policy.max_attempts) = (true, Duration::from_millis(100), 2);
+    (assignment.keeps_data, assignment.is_fenced) = (true, is_fenced);
 }
 
 fn host_port(number: &str) -> PortSpec {
@@ -597,6 +605,7 @@ fn show_operation(operation: &Operation) -> String {
             format!("end {} of {}", show_occasion(*occasion), name(*task))
         }
         Operation::Kill(task) => format!("kill {}", name(*task)),
+        Operation::DiscardFiles(task) => format!("discard files of {}", name(*task)),
         Operation::Remove(task) => format!("remove {}", name(*task)),
         Operation::ReceiveVolume { key, .. } => format!("receive {}", key.volume),
         Operation::SendVolume { key, max_rate_bytes, .. } => {

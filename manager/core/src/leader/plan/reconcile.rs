@@ -134,6 +134,7 @@ impl Leader {
             status: &observed.status,
             since: observed.since,
             ran_since: observed.running_since,
+            crash: observed.crash,
         });
         let node = self.node_condition(task, &record.service, store);
         let unleased = self.unleased.get(&task.id).copied();

@@ -219,6 +219,7 @@ impl World {
         let tasks = self.tasks.values().map(|task| TaskInput {
             task,
             observed: self.seen.get(&task.id).map(|seen| Observed {
+                crash: None,
                 status: &seen.status,
                 since: seen.since,
                 ran_since: seen.ran_since,

@@ -9,7 +9,7 @@ use super::super::plan_builder::PlanBuilder;
 use super::super::restart::{self, Verdict};
 use super::super::slot::Slot;
 use super::super::target_spec::{Phase, Target, adds_slots};
-use super::super::{NodeCondition, Room};
+use super::super::{NodeCondition, Room, crash_reason};
 
 /// A slot whose new task does not run this long after it was begun counts as failed: no node fits, the image is missing,
 /// or the old task does not end. (The model has no field for it yet; Kubernetes and Swarm users know 10 minutes.)
@@ -172,7 +172,8 @@ fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) ->
     };
     let mut ours = slot.attempts.iter().filter(|attempt| attempt.revision == target.revision());
     let begun = ours.any(|attempt| stand_in.is_none() || !is_over(attempt));
-    if let Some(reason) = slot.attempts.iter().find_map(|attempt| early_failure(attempt, slot, target)) {
+    let failure = |attempt| early_failure(attempt, slot, target).or_else(|| early_crash(attempt, target));
+    if let Some(reason) = slot.attempts.iter().find_map(failure) {
         return Stage::Failed(reason);
     }
     // What was there before, and no longer fits its node by the new rules, is replaced by eviction, unless another one
@@ -222,6 +223,13 @@ fn early_failure(attempt: &Attempt<'_>, slot: &Slot<'_>, target: &Target<'_>) ->
     // What ended before the update was resumed was known to the operator who resumed it.
     (failed && early && outcome.at >= update.started_at)
         .then(|| if outcome.reason.is_empty() { "exited at once".to_owned() } else { outcome.reason.clone() })
+}
+
+/// A new task whose container failed before it had run for `monitor`, and was restarted in place.
+fn early_crash(attempt: &Attempt<'_>, target: &Target<'_>) -> Option<String> {
+    let crash = attempt.observed?.crash.filter(|_| attempt.revision == target.revision())?;
+    let is_early = crash.ran.is_none_or(|ran| ran < target.policy().monitor);
+    (is_early && crash.at >= target.update()?.started_at).then(|| crash_reason(&crash))
 }
 
 /// Whether the version before ran until it was replaced, or still does.

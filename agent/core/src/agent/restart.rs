@@ -1,0 +1,127 @@
+//! Restarts in place. The task returns to the starting state, waits for its delay, and is prepared and started again.
+//!
+//! Each run gets a new network namespace with the same addresses, so the sidecars of a task restart with it.
+
+use std::time::Duration;
+
+use swarm_model::{DesiredState, TaskId, TaskState, TaskStatus, Timestamp};
+
+use super::AgentCore;
+use crate::interface::Exit;
+use crate::readiness::Occasion;
+use crate::restarts::Run;
+use crate::task::{Entry, Phase, status};
+use crate::timers::Timer;
+
+/// Between two checks whether a restart that is due can begin.
+const RETRY: Duration = Duration::from_millis(100);
+
+impl AgentCore {
+    /// Schedules the restart of a container that has exited. Returns `false` if the task ends instead.
+    pub(super) fn schedule_restart(&mut self, now: Timestamp, task: TaskId, exit: &Exit) -> bool {
+        let Exit::Code { code, oom, .. } = *exit else { return false };
+        let follows_primary = self.tasks.get(&task).is_some_and(|entry| self.lost_its_network(entry));
+        let Some(entry) = self.tasks.get_mut(&task) else { return false };
+        if entry.desired() > DesiredState::Running || entry.status.state.is_final() {
+            return false;
+        }
+        let delay = if follows_primary {
+            entry.restarts.follow_primary();
+            Duration::ZERO
+        } else if entry.phase == Phase::Stopping {
+            return false;
+        } else {
+            let length = match entry.phase {
+                Phase::Starting => Some(Duration::ZERO),
+                _ => entry.started_at.map(|at| now.since(at)),
+            };
+            match entry.restarts.after_exit(&entry.assignment.spec.restart, Run { code, oom, length }) {
+                Some(delay) => delay,
+                None => return false,
+            }
+        };
+        tracing::info!(task.id = %task, code, ?delay, "a container exited and is restarted");
+        self.await_restart(now, task, delay);
+        let sidecars = self.tasks.iter().filter(|(_, entry)| entry.assignment.network_of == Some(task));
+        self.marked.extend(sidecars.map(|(sidecar, _)| *sidecar));
+        true
+    }
+
+    pub(super) fn await_restart(&mut self, now: Timestamp, task: TaskId, delay: Duration) {
+        self.end_checks(task);
+        self.timers.clear(Timer::Kill(task));
+        self.timers.set(Timer::Restart(task), now + delay);
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        // The managers compare the length of the last run with the monitor period of an update.
+        let ran = match entry.status.state {
+            TaskState::Running => entry.said(now).ran,
+            _ => entry.status.ran.map(|_| Duration::ZERO),
+        };
+        let last = entry.restarts.reported;
+        let message = match last.last_exit_code {
+            Some(code) if last.last_oom_killed => format!("restarting after exit code {code}: out of memory"),
+            Some(code) => format!("restarting after exit code {code}"),
+            None => "restarting with the task whose network it shares".to_owned(),
+        };
+        entry.status = TaskStatus { message, ran, restarts: Some(last), ..status(TaskState::Starting, now) };
+        entry.phase = Phase::RestartDelayed;
+        (entry.readiness, entry.stopping_since, entry.started_at) = (None, None, None);
+        entry.failures = 0;
+        entry.complaint.clear();
+        self.outbox.put(task, entry.status.clone(), true);
+        self.unsaved.insert(task);
+        self.marked.insert(task);
+    }
+
+    /// The restart delay is over.
+    pub(super) fn restart(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|it| it.phase == Phase::RestartDelayed) else {
+            return;
+        };
+        // An answer about the last run must not be taken for an answer about the next run.
+        let occasions = [Occasion::PostStart, Occasion::Check, Occasion::PreStop];
+        let is_busy = entry.is_start_pending || occasions.iter().any(|it| self.probes.is_running(task, *it));
+        // Without a manager the start would get no lease, and its failure would end the task.
+        let lacks_lease = entry.assignment.is_fenced && self.dialer.up().is_none();
+        if is_busy || lacks_lease {
+            return self.timers.set(Timer::Restart(task), now + RETRY);
+        }
+        entry.phase = Phase::New;
+        self.marked.insert(task);
+    }
+
+    /// The container of a task that waited for its restart runs again.
+    pub(super) fn restarted(&mut self, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.restarts.is_waiting()) else {
+            return;
+        };
+        entry.restarts.reported.is_waiting = false;
+        entry.status.restarts = entry.restarts.status();
+        self.unsaved.insert(task);
+        self.marked.append(&mut self.blocked);
+    }
+
+    /// Whether the task is a sidecar whose primary task has exited since the sidecar started.
+    pub(super) fn lost_its_network(&self, entry: &Entry) -> bool {
+        self.primary(entry).is_some_and(|it| it.restarts.reported.count != entry.restarts.primary_count)
+    }
+
+    /// Whether the task is a sidecar whose primary task waits for a restart.
+    pub(super) fn awaits_primary(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).and_then(|entry| self.primary(entry)).is_some_and(|it| it.restarts.is_waiting())
+    }
+
+    /// Records which run of its primary task a sidecar joins.
+    pub(super) fn join_primary(&mut self, task: TaskId) {
+        let primary = self.tasks.get(&task).and_then(|entry| self.primary(entry));
+        let Some(count) = primary.map(|it| it.restarts.reported.count) else { return };
+        if let Some(entry) = self.tasks.get_mut(&task).filter(|it| it.restarts.primary_count != count) {
+            entry.restarts.primary_count = count;
+            self.unsaved.insert(task);
+        }
+    }
+
+    fn primary(&self, entry: &Entry) -> Option<&Entry> {
+        self.tasks.get(&entry.assignment.network_of?)
+    }
+}

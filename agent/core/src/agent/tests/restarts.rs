@@ -1,0 +1,164 @@
+//! Restarts in place. The tasks of these scenarios have a delay of 100 ms and two attempts.
+
+use super::script::connected;
+
+/// Task `a` of this kind has exited once.
+fn crashed(kind: &str, scenario: &str) {
+    connected(&format!(
+        "
+        > delta 1.1 1.2 a=running:{kind}
+        write a=running
+        prepare a
+        > prepared a
+        start a
+        > started a
+        send a=running
+        > exited a 3
+        write a=running
+        send a=starting(restarting after exit code 3)
+        {scenario}"
+    ));
+}
+
+#[test]
+fn a_container_restarts_with_backoff_until_its_attempts_are_used_up() {
+    crashed(
+        "in-place",
+        "
+        > pass 99
+        > pass 1
+        prepare a
+        > prepared a
+        start a
+        > started a
+        write a=running
+        send a=running
+        > exited a 3
+        write a=running
+        send a=starting(restarting after exit code 3)
+        > pass 199
+        > pass 1
+        prepare a
+        > prepared a
+        start a
+        > started a
+        write a=running
+        send a=running
+        > exited a 3
+        write a=running ended=failed
+        discard files of a
+        send a=failed
+        ",
+    );
+}
+
+#[test]
+fn a_waiting_task_holds_its_data_and_stops_at_once() {
+    crashed(
+        "in-place",
+        "
+        > delta 1.2 1.3 b=running:data
+        write b=running
+        prepare b
+        > prepared b
+        > delta 1.3 1.4 a=shutdown:in-place
+        write a=shutdown ended=shutdown
+        discard files of a
+        start b
+        send a=shutdown b=starting
+        > pass 500
+        ",
+    );
+}
+
+#[test]
+fn a_pending_restart_survives_the_agent_and_needs_no_manager() {
+    crashed(
+        "in-place",
+        "
+        > restart
+        connect m2:1
+        write a=running
+        open network 1
+        > pass 1000
+        prepare a
+        ",
+    );
+}
+
+#[test]
+fn a_reboot_ends_a_waiting_task() {
+    crashed(
+        "in-place",
+        "
+        > reboot
+        connect m2:1
+        write a=running ended=shutdown
+        discard files of a
+        open network 1
+        ",
+    );
+}
+
+#[test]
+fn a_fenced_task_restarts_only_with_a_manager() {
+    crashed(
+        "fenced",
+        "
+        > restart
+        connect m2:1
+        write a=running
+        open network 1
+        > pass 1500
+        > open
+        register a=starting(restarting after exit code 3)
+        > welcome
+        > pass 100
+        prepare a
+        ",
+    );
+}
+
+#[test]
+fn a_sidecar_restarts_after_its_primary_task() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running:in-place b=running:beside-a
+        write a=running
+        write b=running
+        prepare a
+        prepare b
+        > prepared a
+        start a
+        > started a
+        send a=running b=preparing
+        > prepared b
+        start b
+        > started b
+        send b=running
+        > exited a 3
+        write a=running
+        write b=running
+        stop b
+        send a=starting(restarting after exit code 3)
+        > exited b 143
+        write b=running
+        prepare b
+        send b=starting(restarting with the task whose network it shares)
+        > prepared b
+        > pass 100
+        prepare a
+        send b=starting(waits for the restart of the task whose network it shares)
+        > prepared a
+        start a
+        > started a
+        write a=running
+        write b=running
+        start b
+        send a=running
+        > started b
+        write b=running
+        send b=running
+        ",
+    );
+}

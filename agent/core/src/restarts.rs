@@ -1,0 +1,164 @@
+//! The restart policy for restarts in place: whether a container that exited starts again, and after which delay.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use swarm_model::{Assignment, ContainerRestarts, RestartCondition, RestartPolicy};
+
+/// Docker's longest restart delay. A longer delay in the policy is kept.
+const MAX_DELAY: Duration = Duration::from_secs(60);
+/// A delay of zero doubles from this value.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Earlier failures no longer count after a run of this length. The managers use the same value.
+const STABLE_RUN: Duration = Duration::from_secs(10 * 60);
+
+/// Whether the task's container may start again after an exit. The executor then keeps the container's files until
+/// [`crate::Operation::DiscardFiles`]. A sidecar restarts with its primary task, whatever its own policy is.
+pub fn may_restart(assignment: &Assignment) -> bool {
+    assignment.spec.restart.in_place || assignment.network_of.is_some()
+}
+
+/// The restart history of one task. It is stored in the task's record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restarts {
+    pub(crate) reported: ContainerRestarts,
+    /// For a sidecar, the restart count of its primary task when the sidecar's container started.
+    pub(crate) primary_count: u32,
+    /// How often the next delay is doubled.
+    doublings: u32,
+    /// Restarts that count against `max_attempts`.
+    attempts: u64,
+    /// The run time in the current window of the policy.
+    window_used: Duration,
+}
+
+/// One run of a container that has exited.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Run {
+    pub code: i32,
+    pub oom: bool,
+    /// `None`: the container exited while the agent was down.
+    pub length: Option<Duration>,
+}
+
+impl Restarts {
+    /// Whether the container has exited and has not started again yet.
+    pub fn is_waiting(&self) -> bool {
+        self.reported.is_waiting
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(crate) fn status(&self) -> Option<ContainerRestarts> {
+        (self.reported.count > 0).then_some(self.reported)
+    }
+
+    /// Counts an exit and returns the delay before the restart. `None`: the policy allows no restart.
+    pub(crate) fn after_exit(&mut self, policy: &RestartPolicy, run: Run) -> Option<Duration> {
+        let is_wanted = match policy.condition {
+            RestartCondition::Any => true,
+            RestartCondition::OnFailure => run.code != 0,
+            RestartCondition::None => false,
+        };
+        if !policy.in_place || !is_wanted || !self.take_attempt(policy, run) {
+            return None;
+        }
+        let resets = run.length.is_none_or(|length| length >= policy.backoff_reset.unwrap_or(STABLE_RUN));
+        let doublings = if resets { 0 } else { self.doublings };
+        self.doublings = doublings.saturating_add(1);
+        let short_runs = match run.length {
+            _ if resets && run.code == 0 => 0,
+            Some(length) if length >= STABLE_RUN => 1,
+            Some(_) | None => self.reported.short_runs.saturating_add(1),
+        };
+        self.reported = ContainerRestarts {
+            short_runs,
+            last_exit_code: Some(run.code),
+            last_oom_killed: run.oom,
+            ..self.next()
+        };
+        Some(delay(policy.delay, doublings))
+    }
+
+    /// Counts the restart of a sidecar that follows its primary task. It is neither a failure nor an attempt.
+    pub(crate) fn follow_primary(&mut self) {
+        self.reported = self.next();
+    }
+
+    fn next(&self) -> ContainerRestarts {
+        let count = self.reported.count.saturating_add(1);
+        ContainerRestarts { count, is_waiting: true, ..ContainerRestarts::default() }
+    }
+
+    /// The window is measured in run time. Otherwise a window shorter than the delay would never hold two restarts.
+    fn take_attempt(&mut self, policy: &RestartPolicy, run: Run) -> bool {
+        self.window_used = self.window_used.saturating_add(run.length.unwrap_or_default());
+        if !policy.window.is_zero() && self.window_used > policy.window {
+            (self.attempts, self.window_used) = (0, Duration::ZERO);
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        policy.max_attempts == 0 || self.attempts <= policy.max_attempts
+    }
+}
+
+fn delay(base: Duration, doublings: u32) -> Duration {
+    if doublings == 0 {
+        return base;
+    }
+    let factor = 1u32.checked_shl(doublings).unwrap_or(u32::MAX);
+    base.max(MIN_BACKOFF).saturating_mul(factor).min(MAX_DELAY.max(base))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy() -> RestartPolicy {
+        RestartPolicy {
+            delay: Duration::from_millis(100),
+            backoff_reset: Some(Duration::from_secs(10)),
+            in_place: true,
+            ..RestartPolicy::default()
+        }
+    }
+
+    /// `runs` are exit codes with seconds of run time. Each result is `DELAY_MS/SHORT_RUNS` or `end`.
+    fn check(policy: &RestartPolicy, runs: &[(i32, u64)], expected: &str) {
+        let mut restarts = Restarts::default();
+        let results = runs.iter().map(|&(code, seconds)| {
+            let run = Run { code, oom: false, length: Some(Duration::from_secs(seconds)) };
+            match restarts.after_exit(policy, run) {
+                Some(delay) => format!("{}/{}", delay.as_millis(), restarts.reported.short_runs),
+                None => "end".to_owned(),
+            }
+        });
+        assert_eq!(results.collect::<Vec<_>>().join(" "), expected);
+    }
+
+    #[test]
+    fn the_delay_doubles_and_resets_after_a_long_run() {
+        check(&policy(), &[(1, 0), (0, 9), (1, 0), (1, 10), (1, 0)], "100/1 200/2 400/3 100/4 200/5");
+        check(&policy(), &[(1, 0), (1, 0), (1, 600)], "100/1 200/2 100/1");
+        assert_eq!(delay(Duration::ZERO, 500), MAX_DELAY);
+        assert_eq!(delay(MAX_DELAY * 2, 3), MAX_DELAY * 2);
+    }
+
+    #[test]
+    fn exit_code_0_after_a_long_run_is_no_failure() {
+        check(&policy(), &[(1, 0), (0, 11), (0, 11)], "100/1 100/0 100/0");
+    }
+
+    #[test]
+    fn the_condition_and_the_attempts_end_the_task() {
+        let on_failure = RestartPolicy { condition: RestartCondition::OnFailure, ..policy() };
+        check(&on_failure, &[(1, 0), (0, 0)], "100/1 end");
+        check(&RestartPolicy { condition: RestartCondition::None, ..policy() }, &[(1, 0)], "end");
+        check(&RestartPolicy { in_place: false, ..policy() }, &[(1, 0)], "end");
+        let twice = RestartPolicy { max_attempts: 2, ..policy() };
+        check(&twice, &[(1, 20), (1, 20), (1, 20)], "100/1 100/2 end");
+        let windowed = RestartPolicy { window: Duration::from_secs(15), ..twice };
+        check(&windowed, &[(1, 20), (1, 20), (1, 20), (1, 1), (1, 1)], "100/1 100/2 100/3 200/4 end");
+    }
+}
