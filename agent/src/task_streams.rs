@@ -145,7 +145,12 @@ impl Node {
             Some(What::Top(_)) => stats::top(self, task, ends).await,
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
             Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
-                Ok(signal) => self.signal(task, signal, ends).await,
+                Ok(signal) => {
+                    if signal == Signal::KILL {
+                        self.executor.forbid_restart(task);
+                    }
+                    self.signal(task, signal, ends).await
+                }
                 Err(error) => refuse(ends, not_tried(error.to_string())).await,
             },
             Some(

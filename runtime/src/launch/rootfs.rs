@@ -111,7 +111,7 @@ const TRUST_NO_LAYER: [(&str, &str); 3] =
     [("redirect_dir", "nofollow"), ("metacopy", "off"), ("index", "off")];
 
 impl Overlay {
-    /// What is written to it will be in `upper` of `directory`, which has nothing yet.
+    /// What is written to it will be in `upper` of `directory`, which has nothing else yet. `upper` may be that of an earlier run.
     pub(super) fn prepare(
         layers: &[PathBuf],
         directory: &Path,
@@ -119,7 +119,8 @@ impl Overlay {
     ) -> std::io::Result<Self> {
         let [upper, work] = ["upper", "work"].map(|name| directory.join(name));
         let root = directory.join("rootfs");
-        for path in [&upper, &work, &root] {
+        fs::create_dir_all(&upper)?;
+        for path in [&work, &root] {
             fs::create_dir(path)?;
         }
         // The kernel refuses a directory that comes twice, as the empty layers of many images do. Below itself it shows nothing.

@@ -117,6 +117,8 @@ fn row(task: &v1::Task, history: bool, full: bool) -> Row {
     let status = task.status.clone().unwrap_or_default();
     let name = format!("{}.{}", task.service_name, task.slot);
     let state = capital(&task_state(status.state()));
+    let shown = if status.restarts.is_some_and(|it| it.is_waiting) { "Restarting" } else { &state };
+    let current = format!("{shown} {}", ago(status.at));
     // One that waits, for a node or for its own to come back, has its reason in the message; an ended one in the error.
     let reason = if status.error.is_empty() { status.message } else { status.error };
     Row::default()
@@ -125,7 +127,7 @@ fn row(task: &v1::Task, history: bool, full: bool) -> Row {
         .column("IMAGE", "Image", short_image(&task.image))
         .column("NODE", "Node", task.node_hostname.clone())
         .column("DESIRED STATE", "DesiredState", capital(desired(task)))
-        .column("CURRENT STATE", "CurrentState", format!("{state} {}", ago(status.at)).trim_end().to_owned())
+        .column("CURRENT STATE", "CurrentState", current.trim_end().to_owned())
         .column("ERROR", "Error", reason)
         .column("PORTS", "Ports", host_ports(task))
         .field("FullID", task.id.clone())
@@ -195,6 +197,7 @@ pub fn object(task: &v1::Task, profile: v1::PrivilegeProfile) -> Value {
         "Address": task.address,
         "NetworksAttachments": super::service::attachments(&task.networks),
         "Restarts": task.restarts,
+        "RestartCount": status.restarts.map_or(0, |it| it.count),
         "NotBefore": rfc3339(task.not_before),
         "DesiredState": desired(task),
         "GenericResources": super::service::generic_resources(&task.generic_resources),

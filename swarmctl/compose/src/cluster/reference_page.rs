@@ -55,6 +55,7 @@ x-swarm:
   session_affinity: client-ip
   # Report a failing health check instead of replacing the task.
   keep_unhealthy: true
+  restart_in_place: true
 ```
 
 This page is written from the code (`swarmctl/compose/src/cluster`), by `RENEW=1 cargo test -p swarm-compose reference`.

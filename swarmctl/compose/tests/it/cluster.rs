@@ -339,7 +339,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports, session_affinity and keep_unhealthy",
+        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports, session_affinity, keep_unhealthy and restart_in_place",
     );
     check_refused(
         "x-swarm: {ports: {80/tcp: {}}}",
@@ -377,6 +377,21 @@ fn one_replica_gets_the_defaults_of_a_container_unless_the_file_says_otherwise()
         let reset = restart.backoff_reset.map(|time| time.as_secs());
         let found = (spec.task.container.keep_unhealthy, restart.delay.as_millis(), reset, spec.update.order);
         assert_eq!(found, expected, "{service}");
+    }
+}
+
+#[test]
+fn one_replica_restarts_in_place_unless_the_file_says_otherwise() {
+    for (service, expected) in [
+        ("init: true", true),
+        ("deploy: {restart_policy: {delay: 2s}}", true),
+        ("x-swarm: {restart_in_place: false}", false),
+        ("deploy: {replicas: 2}", false),
+        ("deploy: {replicas: 2, restart_policy: {delay: 2s}}, x-swarm: {restart_in_place: true}", true),
+    ] {
+        let mut stack = stack(service).unwrap();
+        stack.apply_container_defaults();
+        assert_eq!(stack.services["web"].spec.task.restart.in_place, expected, "{service}");
     }
 }
 
