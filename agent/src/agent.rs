@@ -260,9 +260,14 @@ impl Driver {
     }
 
     /// Whoever asked may have gone.
-    fn answer(&self, question: Question) {
+    fn answer(&mut self, question: Question) {
         match question {
             Question::Task(task, answer) => drop(answer.send(self.task(task))),
+            Question::Restart(task, answer) => {
+                let in_place = self.core.task(task).is_some_and(|(it, _)| it.spec.restart.in_place);
+                self.batch(vec![Event::RestartRequested { task }]);
+                let _ = answer.send(in_place);
+            }
             Question::Neighbours(answer) => drop(answer.send(self.neighbours().unwrap_or_default())),
         }
     }

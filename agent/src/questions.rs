@@ -1,4 +1,4 @@
-//! Read-only queries to the agent's core. The driver in `agent.rs` answers them between batches of events.
+//! Queries and requests to the agent's core. The driver in `agent.rs` answers them between batches of events.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -15,6 +15,8 @@ pub(crate) struct Questions(mpsc::Sender<Question>);
 pub(crate) enum Question {
     Task(TaskId, oneshot::Sender<Option<TaskAnswer>>),
     Neighbours(oneshot::Sender<Vec<Neighbour>>),
+    /// Answered with whether the task restarts in place.
+    Restart(TaskId, oneshot::Sender<bool>),
 }
 
 #[derive(Debug, Clone)]
@@ -44,6 +46,13 @@ impl Questions {
         let (answer, answered) = oneshot::channel();
         self.0.send(Question::Task(task, answer)).await.ok()?;
         answered.await.ok()?
+    }
+
+    /// Requests a restart in place. Returns `false` if the task is unknown or does not restart in place.
+    pub async fn restart(&self, task: TaskId) -> bool {
+        let (answer, answered) = oneshot::channel();
+        let _ = self.0.send(Question::Restart(task, answer)).await;
+        answered.await.unwrap_or_default()
     }
 
     /// All other nodes; none before a manager named them.

@@ -144,6 +144,10 @@ impl Node {
             Some(What::Stats(wanted)) => stats::stats(self, task, &wanted.task_ids, ends).await,
             Some(What::Top(_)) => stats::top(self, task, ends).await,
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
+            Some(What::Restart(_)) => match self.questions.restart(task).await {
+                true => confirm(ends).await,
+                false => refuse(ends, not_tried("the task does not restart in place".to_owned())).await,
+            },
             Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
                 Ok(signal) => {
                     if signal == Signal::KILL {
@@ -216,19 +220,16 @@ impl Node {
     }
 
     /// Sends `signal` to the task's PID 1. If the task ends, its restart policy applies.
-    async fn signal(&self, task: TaskId, signal: Signal, (inbound, outbound): Ends) -> Result<(), Status> {
+    async fn signal(&self, task: TaskId, signal: Signal, ends: Ends) -> Result<(), Status> {
         let send = |it: &Container| if signal == Signal::KILL { it.kill() } else { it.signal(signal) };
         let sent = self.find(task).await.and_then(|(_, container)| match send(&container) {
             Ok(()) | Err(ContainerError::NotRunning { .. }) => Ok(()),
             Err(error) => Err(not_tried(chain(&error))),
         });
-        if let Err(refusal) = sent {
-            return refuse((inbound, outbound), refusal).await;
+        match sent {
+            Ok(()) => confirm(ends).await,
+            Err(refusal) => refuse(ends, refusal).await,
         }
-        say(&outbound, Said::Ended(wire::TaskCommandEnded { exit_code: 0 })).await;
-        drop(outbound);
-        see_out(inbound).await;
-        Ok(())
     }
 
     async fn find(&self, task: TaskId) -> Result<(TaskAnswer, Arc<Container>), Refusal> {
@@ -246,6 +247,14 @@ impl Node {
             }
         }
     }
+}
+
+/// Ends the stream of a request that succeeded.
+async fn confirm((inbound, outbound): Ends) -> Result<(), Status> {
+    say(&outbound, Said::Ended(wire::TaskCommandEnded { exit_code: 0 })).await;
+    drop(outbound);
+    see_out(inbound).await;
+    Ok(())
 }
 
 /// What the operator says, and where they listen.

@@ -106,6 +106,7 @@ impl TaskStreams {
                 | What::Connect(_)
                 | What::Kill(_)
                 | What::Signal(_)
+                | What::Restart(_)
                 | What::CopyOut(_)
                 | What::CopyIn(_)
                 | What::ExportVolume(_)

@@ -21,6 +21,7 @@ mod port_forward;
 mod recovery;
 mod registry;
 mod relocate;
+mod restart;
 mod run;
 mod service;
 mod short_names;
@@ -128,7 +129,7 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
             task::ps(client, task::all(client).await?, &args).await?
         }
         Command::Inspect(args) => inspect::run(client, args).await?,
-        Command::Restart(args) => service::restart(client, &args.services, &args.wait).await?,
+        Command::Restart(args) => restart::restart(client, &args.services, &args.wait).await?,
         Command::Stop(args) => stop_and_start::stop(client, &args.services, &args.wait).await?,
         Command::Start(args) => stop_and_start::start(client, &args.services, &args.wait).await?,
         Command::Kill(KillArgs { signal, target }) => {

@@ -169,6 +169,7 @@ impl AgentCore {
             Event::Prepared { task, result } => self.prepared(now, task, result),
             Event::Started { task, result } => self.started(now, task, result),
             Event::Probed { task, occasion, result } => self.probed(now, task, occasion, result),
+            Event::RestartRequested { task } => self.request_restart(now, task),
             Event::Exited { task, exit } => self.exited(now, task, exit),
             Event::Removed { task, result } => self.removed(now, task, result),
             Event::DiskChecked { shortage } => self.disk_checked(now, shortage),

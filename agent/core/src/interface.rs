@@ -234,6 +234,10 @@ pub enum Event {
         occasion: Occasion,
         result: ProbeResult,
     },
+    /// An operator asks for a restart in place.
+    RestartRequested {
+        task: TaskId,
+    },
     /// A started or recovered container ended.
     Exited {
         task: TaskId,

@@ -82,8 +82,8 @@ impl Restarts {
         Some(delay(policy.delay, doublings))
     }
 
-    /// Counts the restart of a sidecar that follows its primary task. It is neither a failure nor an attempt.
-    pub(crate) fn follow_primary(&mut self) {
+    /// Counts a restart that an operator or a sidecar's primary task caused. It is neither a failure nor an attempt.
+    pub(crate) fn count_planned(&mut self) {
         self.reported = self.next();
     }
 

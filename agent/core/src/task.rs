@@ -110,6 +110,8 @@ pub(crate) struct Entry {
     pub started_at: Option<Timestamp>,
     /// A start operation has not been answered. The exit of a container that ends at once arrives before the answer.
     pub is_start_pending: bool,
+    /// Its container is being stopped for a restart that an operator requested.
+    pub is_restart_requested: bool,
 }
 
 impl Entry {
@@ -131,6 +133,7 @@ impl Entry {
             restarts: record.restarts,
             started_at: None,
             is_start_pending: false,
+            is_restart_requested: false,
         }
     }
 

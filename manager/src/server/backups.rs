@@ -58,6 +58,7 @@ pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<Vo
         | What::FetchLayers(_)
         | What::Kill(_)
         | What::Signal(_)
+        | What::Restart(_)
         | What::Build(_) => return Ok(None),
     };
     Ok(Some(VolumeCall {

@@ -47,7 +47,10 @@ impl TaskStreams for TaskStreamCalls {
 
     async fn exec(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::ExecStream> {
         self.visit(request, |what| {
-            matches!(what, What::Exec(_) | What::Kill(_) | What::Signal(_) | What::Connect(_))
+            matches!(
+                what,
+                What::Exec(_) | What::Kill(_) | What::Signal(_) | What::Restart(_) | What::Connect(_)
+            )
         })
         .await
     }
@@ -269,6 +272,7 @@ fn noted(what: What) -> Option<(&'static str, String)> {
         What::Exec(exec) => Some(("exec", exec.args.first().cloned().unwrap_or_default())),
         What::Attach(_) => Some(("attach", String::new())),
         What::Kill(_) => Some(("kill", String::new())),
+        What::Restart(_) => Some(("restart", String::new())),
         What::Signal(wanted) => Some(("signal", wanted.signal)),
         What::Connect(v1::ConnectToPort { port: 0 }) => Some(("port-forward", String::new())),
         What::Connect(connect) => Some(("port-forward", connect.port.to_string())),

@@ -11,7 +11,7 @@ use swarm_proto::v1;
 pub use json::{attachments, counted_resources, generic_resources, service_object, task_object};
 
 use super::task::{print_tasks, short_image};
-use super::{each, logs, print_objects, relocate, stop_and_start};
+use super::{each, logs, print_objects, relocate};
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -229,27 +229,6 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
     relocate::tell_of_constraints(client, &service).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
     follow(client, &service, goal, wait).await
-}
-
-/// Replaces all tasks of each service, one service after the other, by the service's update policy. Stopped services start.
-pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
-    // Not `each`: Ctrl-C or a failed restart must not lead to the restart of the next service.
-    let (mut stopped, mut running) = (Vec::new(), Vec::new());
-    for name in names {
-        let is_stopped = get(client, name).await?.spec.is_some_and(|spec| spec.stopped);
-        if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
-    }
-    if !stopped.is_empty() {
-        stop_and_start::start(client, &stopped, wait).await?;
-    }
-    for name in &running {
-        let service =
-            change(client, name, |spec| spec.task.get_or_insert_default().force_update += 1).await?;
-        println!("{name}");
-        let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
-        follow(client, &service, goal, wait).await?;
-    }
-    Ok(())
 }
 
 /// Has a service run an image: in all slots at once, as fast as they are healthy, and back by itself if they are not.

@@ -191,7 +191,7 @@ fn needs(spec: &v1::ServiceSpec, other: &v1::ServiceSpec) -> bool {
     is_sidecar_of(spec, other) || spec.depends_on.iter().any(|it| it.service == other.name)
 }
 
-async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+pub(super) async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
     let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
     Ok(client.tasks().list(request).await?.into_inner().tasks)
 }

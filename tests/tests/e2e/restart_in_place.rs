@@ -51,6 +51,23 @@ fn a_crashed_container_keeps_its_files_identity_and_log() {
 }
 
 #[test]
+fn restart_stops_the_container_gracefully_and_keeps_its_files() {
+    let script =
+        "trap \"echo stop >> /log; exit\" TERM; echo start >> /log; echo x >> /copy; sleep 1d & wait";
+    let shop =
+        Project::start(&compose(&[service("app", script, "restart: 'no', volumes: ['./copy:/copy']")]));
+    shop.write("copy", "local\n");
+    shop.ok("up");
+    let before = shop.ok("ps -aq");
+    assert_eq!(shop.ok("restart app"), "shop_app\n");
+    assert_eq!(shop.ok(&format!("{RESTARTS} app.1")), "1 running\n");
+    shop.wait_for("exec app cat /log /copy", "start\nstop\nstart\nlocal\nx\nx\n");
+    assert_eq!(shop.ok("ps -aq"), before);
+    wait_for_text(&shop, "status", 0, "");
+    shop.0.finish();
+}
+
+#[test]
 fn the_task_ends_when_the_policy_allows_no_restart() {
     let shop = Project::start(&compose(&[
         service("limited", COUNTER, "restart: 'on-failure:1'"),

@@ -17,6 +17,19 @@ use crate::timers::Timer;
 const RETRY: Duration = Duration::from_millis(100);
 
 impl AgentCore {
+    /// Stops a running container so that it restarts, whatever the restart condition is, or ends a restart delay.
+    pub(super) fn request_restart(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task).filter(|it| it.assignment.spec.restart.in_place) else {
+            return;
+        };
+        if entry.phase == Phase::Running {
+            entry.is_restart_requested = true;
+            self.stop(now, task);
+        } else if entry.phase == Phase::RestartDelayed {
+            self.restart(now, task);
+        }
+    }
+
     /// Schedules the restart of a container that has exited. Returns `false` if the task ends instead.
     pub(super) fn schedule_restart(&mut self, now: Timestamp, task: TaskId, exit: &Exit) -> bool {
         let Exit::Code { code, oom, .. } = *exit else { return false };
@@ -25,8 +38,8 @@ impl AgentCore {
         if entry.desired() > DesiredState::Running || entry.status.state.is_final() {
             return false;
         }
-        let delay = if follows_primary {
-            entry.restarts.follow_primary();
+        let delay = if std::mem::take(&mut entry.is_restart_requested) || follows_primary {
+            entry.restarts.count_planned();
             Duration::ZERO
         } else if entry.phase == Phase::Stopping {
             return false;
@@ -61,7 +74,7 @@ impl AgentCore {
         let message = match last.last_exit_code {
             Some(code) if last.last_oom_killed => format!("restarting after exit code {code}: out of memory"),
             Some(code) => format!("restarting after exit code {code}"),
-            None => "restarting with the task whose network it shares".to_owned(),
+            None => "restarting".to_owned(),
         };
         entry.status = TaskStatus { message, ran, restarts: Some(last), ..status(TaskState::Starting, now) };
         entry.phase = Phase::RestartDelayed;

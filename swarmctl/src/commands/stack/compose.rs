@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use swarm_proto::v1;
 
-use super::super::{exec, logs, service, stop_and_start, task};
+use super::super::{exec, logs, restart, stop_and_start, task};
 use super::images::{self, Purpose};
 use super::{local_files, name_or_here, one_off, project};
 use crate::cli::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ExecArgs, KillArgs, ProjectArgs, PsArgs};
@@ -29,7 +29,7 @@ pub async fn run(client: &Client, ComposeArgs { project, command }: ComposeArgs)
             let deployed = Deployed::find(client, &project, &services).await?;
             let specs = deployed.services.into_iter().filter_map(|service| service.spec);
             let specs = specs.filter(|spec| spec.schedule.is_none() || spec.stopped || !services.is_empty());
-            service::restart(client, &specs.map(|spec| spec.name).collect::<Vec<_>>(), &wait).await?;
+            restart::restart(client, &specs.map(|spec| spec.name).collect::<Vec<_>>(), &wait).await?;
         }
         ComposeCommand::Stop(args) => {
             stop_and_start::stop(client, &full_names(client, &project, &args.services).await?, &args.wait)

@@ -1,0 +1,86 @@
+//! `restart`: in place if the service restarts in place, otherwise by replacing its tasks.
+
+use std::time::Duration;
+
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+
+use super::{service, stop_and_start, task};
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Code, Failure, Result};
+use crate::flags::Mode;
+use crate::progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Restarts one service after the other, and stops at the first failure. Stopped services start.
+pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {
+    let (mut stopped, mut running) = (Vec::new(), Vec::new());
+    for name in names {
+        let is_stopped = service::get(client, name).await?.spec.is_some_and(|spec| spec.stopped);
+        if is_stopped { &mut stopped } else { &mut running }.push(name.clone());
+    }
+    if !stopped.is_empty() {
+        stop_and_start::start(client, &stopped, wait).await?;
+    }
+    for name in &running {
+        let service = service::get(client, name).await?;
+        let tasks = restartable_tasks(client, &service).await?;
+        for task in &tasks {
+            restart_in_place(client, &service, task, wait).await?;
+        }
+        if tasks.is_empty() {
+            service::change(client, name, |spec| spec.task.get_or_insert_default().force_update += 1).await?;
+        }
+        println!("{name}");
+        if tasks.is_empty() {
+            service::follow_update(client, name, wait).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The service's current tasks, if they all have a container that can restart in place. Otherwise none.
+async fn restartable_tasks(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let in_place = |spec: &v1::ServiceSpec| {
+        !Mode::of(spec).is_job()
+            && spec.task.as_ref().and_then(|task| task.restart).is_some_and(|it| it.in_place)
+    };
+    if !service.spec.as_ref().is_some_and(in_place) {
+        return Ok(Vec::new());
+    }
+    let mut tasks = stop_and_start::tasks_of(client, service).await?;
+    tasks.retain(|task| task.desired() == v1::DesiredState::Running);
+    Ok(if tasks.iter().all(task::has_container) { tasks } else { Vec::new() })
+}
+
+async fn restart_in_place(
+    client: &Client,
+    service: &v1::Service,
+    before: &v1::Task,
+    wait: &WaitArgs,
+) -> Result<()> {
+    task::request(client, before.id.clone(), What::Restart(v1::RestartTask {})).await?;
+    if wait.detach {
+        return Ok(());
+    }
+    let restarts =
+        |task: &v1::Task| task.status.as_ref().and_then(|status| status.restarts).unwrap_or_default();
+    let is_first_run = |task: &v1::Task| {
+        task.id == before.id && task::has_container(task) && restarts(task) == restarts(before)
+    };
+    let exited = async {
+        while stop_and_start::tasks_of(client, service).await?.iter().any(is_first_run) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok::<(), Failure>(())
+    };
+    let timed_out = |_| {
+        let name = format!("{}.{}", before.service_name, before.slot);
+        Failure::new(Code::Timeout, format!("timed out waiting for {name} to stop"))
+            .next(format!("swarmctl explain {name}"))
+    };
+    tokio::time::timeout(wait.timeout, exited).await.map_err(timed_out)??;
+    progress::wait_settled(client, vec![service.clone()], wait).await
+}
