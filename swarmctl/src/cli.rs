@@ -159,7 +159,7 @@ pub enum Command {
     Logs(LogsArgs),
     /// Show services, tasks, images, networks, volumes or nodes as JSON
     Inspect(InspectArgs),
-    /// Replace all tasks of services, like service update --force
+    /// Restart the containers of services; tasks that do not restart in place are replaced
     Restart(RestartArgs),
     /// Stop all tasks of services, and keep their settings and data
     Stop(ServicesArgs),

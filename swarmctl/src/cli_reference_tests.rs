@@ -29,6 +29,7 @@ fn row(argument: &Arg) -> String {
     let mut form =
         names.chain(argument.get_long().map(|long| format!("--{long}"))).collect::<Vec<_>>().join(", ");
     let mut help = argument.get_help().map(ToString::to_string).unwrap_or_default();
+    assert!(argument.is_positional() || !help.is_empty(), "{form} has no help text");
     if argument.get_action().takes_values() {
         let values: Vec<_> =
             argument.get_possible_values().iter().map(|it| it.get_name().to_owned()).collect();

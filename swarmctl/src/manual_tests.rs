@@ -132,7 +132,9 @@ fn documented_commands_parse() {
         let blocks = page.code_blocks.replace("\\\n", " ");
         let examples = blocks.lines().map(|line| (line.trim().trim_start_matches("$ "), false));
         let lines = examples.chain(page.inline_code.iter().map(|code| (code.as_str(), true)));
-        let lines = lines.filter(|(line, _)| line.starts_with("swarmctl ") || line.contains("| swarmctl "));
+        let is_diagram = |line: &str| line.contains('─');
+        let is_command = |line: &str| line.starts_with("swarmctl ") || line.contains("| swarmctl ");
+        let lines = lines.filter(|(line, _)| is_command(line) && !is_diagram(line));
         lines.flat_map(|(line, is_fragment)| command_faults(line, is_fragment)).collect()
     });
 }

@@ -52,6 +52,7 @@ pub struct BuildArgs {
     /// Do not use cached build steps
     #[arg(long)]
     pub no_cache: bool,
+    /// Set a label
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label: Vec<(String, String)>,
     /// Target platform, e.g. linux/arm64; a node must have this platform

@@ -40,6 +40,7 @@ pub enum ContextCommand {
         /// Manager addresses, tried in order
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
+        /// Token from swarmctl cluster operator-token
         #[arg(long, env = "SWARMCTL_TOKEN", hide_env_values = true)]
         token: String,
         /// Overwrite an existing context with this name
@@ -55,6 +56,7 @@ pub enum ContextCommand {
     #[command(visible_alias = "inspect")]
     Show {
         name: Option<String>,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },
@@ -80,6 +82,7 @@ pub struct InitArgs {
     /// Address range of the gateway network, which connects tasks to their nodes
     #[arg(long, value_name = "CIDR")]
     pub gateway_pool: Option<String>,
+    /// Whether the node accepts new tasks (active), keeps its tasks only (pause) or moves them away (drain)
     #[arg(long, value_enum, default_value = "active")]
     pub availability: Availability,
     /// Validity period of node certificates, from 1h to 90 days [default: 90 days]
@@ -129,6 +132,7 @@ pub enum ClusterCommand {
         /// Allow deployers to mount this host path or NFS export (SERVER:/PATH) and its subdirectories
         #[arg(long, value_name = "PATH")]
         bind_path_add: Vec<String>,
+        /// Remove a path that --bind-path-add allowed
         #[arg(long, value_name = "PATH")]
         bind_path_rm: Vec<String>,
         /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 or 503; 0 disables it
@@ -166,6 +170,7 @@ pub enum ClusterCommand {
         /// Print only the key
         #[arg(short, long)]
         quiet: bool,
+        /// Generate a new value; the old value stops working
         #[arg(long)]
         rotate: bool,
     },
@@ -203,21 +208,26 @@ pub enum ClusterCommand {
     },
     /// Join this node to a cluster
     Join {
+        /// Token from swarmctl cluster join-token
         #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
         token: String,
         /// Manager addresses, tried in order
         #[arg(required = true, value_name = "HOST[:PORT]")]
         managers: Vec<String>,
+        /// Address at which other nodes reach this node [default: the source address of the default route]
         #[arg(long, value_name = "HOST[:PORT]")]
         advertise_addr: Option<String>,
+        /// Address for container traffic between nodes [default: the advertised address]
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
     },
     /// Show or rotate a join token
     JoinToken {
         role: Role,
+        /// Print only the token
         #[arg(short, long)]
         quiet: bool,
+        /// Generate a new value; the old value stops working
         #[arg(long)]
         rotate: bool,
     },
@@ -229,6 +239,7 @@ pub enum ClusterCommand {
     },
     /// Create a token with which an operator can manage the cluster from another machine
     OperatorToken {
+        /// Role of the operator
         #[arg(long, value_enum, default_value = "admin")]
         role: OperatorRole,
         /// Name of the operator [default: a generated name]

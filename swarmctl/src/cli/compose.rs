@@ -62,7 +62,7 @@ pub enum ComposeCommand {
     },
     /// Build the images of the project's services
     Build(ComposeBuildArgs),
-    /// Replace the tasks of the project's services, without applying changes to the files
+    /// Restart the project's services, without applying changes to the files
     Restart {
         /// Services to restart [default: all services except scheduled jobs]
         services: Vec<String>,

@@ -29,8 +29,10 @@ pub enum FileCommand {
     Inspect {
         #[arg(required = true)]
         names: Vec<String>,
+        /// Print a readable summary instead of JSON
         #[arg(long)]
         pretty: bool,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },
@@ -57,8 +59,10 @@ pub struct FileUpdateArgs {
     /// Replace the file in the running tasks and send them this signal, e.g. HUP, instead of replacing the tasks
     #[arg(long, value_name = "SIGNAL")]
     pub signal: Option<String>,
+    /// Add or change a label
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label_add: Vec<(String, String)>,
+    /// Remove a label
     #[arg(long, value_name = "KEY")]
     pub label_rm: Vec<String>,
 }

@@ -29,6 +29,7 @@ pub enum ImageCommand {
     Inspect {
         #[arg(required = true)]
         images: Vec<String>,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },
@@ -37,6 +38,7 @@ pub enum ImageCommand {
         /// Archive to read [default: stdin]
         #[arg(short, long, value_name = "FILE")]
         input: Option<PathBuf>,
+        /// Do not show progress
         #[arg(short, long)]
         quiet: bool,
     },
@@ -64,6 +66,7 @@ pub enum ImageCommand {
     /// Pull an image from a registry for all nodes
     Pull {
         image: String,
+        /// Do not show progress
         #[arg(short, long)]
         quiet: bool,
     },
@@ -73,6 +76,7 @@ pub enum ImageCommand {
     )]
     Push {
         image: String,
+        /// Do not show progress
         #[arg(short, long)]
         quiet: bool,
     },

@@ -18,6 +18,7 @@ pub enum NetworkCommand {
     Inspect {
         #[arg(required = true)]
         networks: Vec<String>,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
         /// Accepted for Docker compatibility; all details are always shown
@@ -81,6 +82,7 @@ pub struct CreateNetworkArgs {
     /// Accepted for Docker compatibility; swarmctl run can join any network without it
     #[arg(long)]
     pub attachable: bool,
+    /// Set a label
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label: Vec<(String, String)>,
 }

@@ -21,6 +21,7 @@ pub enum Availability {
 
 #[derive(Debug, Args)]
 pub struct NodeChange {
+    /// Whether the node accepts new tasks (active), keeps its tasks only (pause) or moves them away (drain)
     #[arg(long, value_enum)]
     pub availability: Option<Availability>,
     /// With --availability drain: move the node's volumes and their services to other nodes; services that cannot move keep running
@@ -29,10 +30,13 @@ pub struct NodeChange {
     /// Do not wait for the volumes to move
     #[arg(short, long, requires = "move_data")]
     pub detach: bool,
+    /// Role of the node
     #[arg(long, value_enum)]
     pub role: Option<Role>,
+    /// Add or change a label
     #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
     pub label_add: Vec<(String, String)>,
+    /// Remove a label
     #[arg(long, value_name = "KEY")]
     pub label_rm: Vec<String>,
 }
@@ -46,8 +50,10 @@ pub enum NodeCommand {
     Inspect {
         #[arg(required = true)]
         nodes: Vec<String>,
+        /// Print a readable summary instead of JSON
         #[arg(long)]
         pretty: bool,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },

@@ -33,6 +33,7 @@ pub enum RegistryCommand {
         /// Mirror to try first, as HOST[:PORT][/PATH]
         #[arg(long, value_name = "MIRROR")]
         mirror_add: Vec<String>,
+        /// Remove a mirror
         #[arg(long, value_name = "MIRROR")]
         mirror_rm: Vec<String>,
     },

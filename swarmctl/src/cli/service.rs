@@ -45,8 +45,10 @@ pub enum ServiceCommand {
     Inspect {
         #[arg(required = true)]
         services: Vec<String>,
+        /// Print a readable summary instead of JSON
         #[arg(long)]
         pretty: bool,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },
@@ -115,6 +117,7 @@ pub struct LogsArgs {
 /// Which lines, and how they are shown.
 #[derive(Debug, Args)]
 pub struct LogLines {
+    /// Keep printing new lines
     #[arg(short, long)]
     pub follow: bool,
     /// Number of lines to show from the end of each task's log, or "all"
@@ -126,11 +129,13 @@ pub struct LogLines {
     /// Only lines before this time, in the forms of --since; applied after --tail
     #[arg(long)]
     pub until: Option<String>,
+    /// Show timestamps
     #[arg(short, long)]
     pub timestamps: bool,
     /// Do not prefix lines with the task name
     #[arg(long, alias = "no-log-prefix")]
     pub raw: bool,
+    /// Do not truncate the output
     #[arg(long)]
     pub no_trunc: bool,
 }
@@ -144,6 +149,7 @@ pub enum TaskCommand {
     Inspect {
         #[arg(required = true)]
         tasks: Vec<String>,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },

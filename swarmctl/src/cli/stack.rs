@@ -225,6 +225,7 @@ pub struct ProjectArgs {
 pub struct ConfigArgs {
     #[command(flatten)]
     pub project: ProjectArgs,
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub format: ModelFormat,
     #[command(flatten)]

@@ -14,6 +14,7 @@ pub enum VolumeCommand {
     /// Create a volume; mounting a volume in a service also creates it
     Create {
         name: String,
+        /// Set a label
         #[arg(long, value_parser = parse::label, value_name = "KEY=VALUE")]
         label: Vec<(String, String)>,
         /// Give each node its own volume [default: one volume, and all tasks that mount it run on its node]
@@ -40,6 +41,7 @@ pub enum VolumeCommand {
     Inspect {
         #[arg(required = true)]
         volumes: Vec<String>,
+        /// json, or a template such as '{{.ID}}'
         #[arg(short, long)]
         format: Option<Format>,
     },

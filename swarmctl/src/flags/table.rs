@@ -188,7 +188,7 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { move_name(container(spec), text, |it| (&mut it.cap_add, &mut it.cap_drop)); Ok(()) }),
     switch("privileged", "Give the container all privileges of the node's root; requires the admin role",
         |spec, text| { container(spec).privileged = parse::switch(text)?; Ok(()) }),
-    value("security-opt", "OPTION", "no-new-privileges[=false] stops or allows setuid programs [default: the cluster's profile]; seccomp=unconfined filters no system call [admins]",
+    value("security-opt", "OPTION", "no-new-privileges[=false] stops or allows setuid programs [default: the cluster's profile]; seccomp=unconfined disables the system call filter and requires the admin role",
         |spec, text| parse::security_opt(container(spec), text)),
     value("pid", "host|private", "PID namespace; host shares the node's and requires the admin role",
         |spec, text| { container(spec).host_pid = parse::host_or("pid", "private", text)?; Ok(()) }),

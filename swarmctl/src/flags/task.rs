@@ -109,15 +109,19 @@ pub struct TaskFlags {
     /// Number of tasks to roll back at once (0: all) [default: 1]
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u64>,
+    /// Delay between batches of a rollback
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     rollback_delay: Option<Duration>,
     /// Action when a rollback fails [default: pause]
     #[arg(long, value_enum)]
     rollback_failure_action: Option<Action>,
+    /// Time for which each task is monitored for failure during a rollback
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     rollback_monitor: Option<Duration>,
+    /// Fraction of tasks that may fail during a rollback, from 0 to 1
     #[arg(long, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
+    /// Whether the old version starts before the new version stops
     #[arg(long, value_enum)]
     rollback_order: Option<Order>,
     /// Do not resolve the image tag to a digest at the registry
