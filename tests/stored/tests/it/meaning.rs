@@ -31,6 +31,9 @@ pub async fn check(engine: &Engine, format: u32) {
         assert_eq!(service.spec.task.container.keep_unhealthy, format >= 13);
         check_container(&service.spec.task.container);
         check_mounts(&service.spec.task.container, prefix);
+        if format >= 13 {
+            check_format_13(engine, prefix, number).await;
+        }
     }
 }
 
@@ -53,6 +56,21 @@ async fn check_cluster(engine: &Engine) {
     let db = engine.query(GetService("db".to_owned())).await.unwrap().service;
     assert_eq!((db.spec.endpoint_mode, db.spec.session_affinity), (EndpointMode::Vip, SessionAffinity::None));
     assert_eq!(db.ports[0].traffic, Traffic::Cluster);
+}
+
+async fn check_format_13(engine: &Engine, prefix: &str, number: u16) {
+    assert_eq!(engine.query(GetSecrets).await.unwrap().privileges, swarm_model::PrivilegeProfile::Docker);
+    let service = engine.query(GetService(format!("{prefix}-single"))).await.unwrap().service;
+    let (task, port) = (&service.spec.task, &service.ports[0]);
+    assert!(service.spec.stopped && task.restart.in_place && task.container.no_new_privileges);
+    assert_eq!(task.placement.group.as_deref(), Some("together"));
+    assert_eq!(task.container.primary_network, Some(format!("{prefix}-network")));
+    assert_eq!(task.container.hosts, [("node".to_owned(), "host-gateway".to_owned())]);
+    assert_eq!(task.container.mounts[0].kind, MountKind::Bind { source: "/srv/new".into(), create: true });
+    assert!(matches!(task.container.files[0].target, FileTarget::Path { writable: true, .. }));
+    assert_eq!(port.host_ips, [std::net::Ipv4Addr::LOCALHOST]);
+    let first = number * 1000 + 81;
+    assert_eq!((port.published, port.published_range), (Some(first), Some((first, first + 8))));
 }
 
 async fn check_files(engine: &Engine, prefix: &str) {
