@@ -320,14 +320,8 @@ impl Build {
                 MountKind::Secret { id, required, mode, uid, gid } => {
                     if let Some(content) = secret(id, *required)? {
                         let (mode, uid, gid, content) = (*mode, *uid, *gid, content.clone());
-                        around.confidential.files.push(GivenFile {
-                            target,
-                            uid,
-                            gid,
-                            mode,
-                            content,
-                            access: FileAccess::ReadOnly,
-                        });
+                        let access = FileAccess::ReadOnly;
+                        around.confidential.files.push(GivenFile { target, uid, gid, mode, content, access });
                     }
                 }
                 MountKind::Ssh { id, required, mode, uid, gid } => {

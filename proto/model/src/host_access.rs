@@ -42,6 +42,14 @@ pub enum HostAccess {
 impl ContainerSpec {
     /// The first thing of it that is for admins. `bind_paths`: what everybody who may deploy may mount, with all below it.
     pub fn host_access(&self, bind_paths: &[String]) -> Option<HostAccess> {
+        self.admin_option().map(HostAccess::Option).or_else(|| {
+            let mut sources = self.mounts.iter().filter_map(host_source);
+            sources.find(|source| !is_allowed(source, bind_paths)).cloned().map(HostAccess::Bind)
+        })
+    }
+
+    /// The first option that requires the admin role, other than a bind mount.
+    fn admin_option(&self) -> Option<String> {
         let Self {
             // These can give access to the host, and are checked below.
             privileged,
@@ -111,7 +119,7 @@ impl ContainerSpec {
         chosen_addresses.values().for_each(|ChosenAddress { ipv4: _, ipv6: _ }| {});
 
         let flag = |is_set: &bool, option: &str| is_set.then(|| option.to_owned());
-        let option = flag(privileged, "--privileged")
+        flag(privileged, "--privileged")
             .or_else(|| devices.first().map(device_option))
             // A CDI device can bring mounts and hooks with it.
             .or_else(|| named_devices.first().map(|name| format!("--device {name}")))
@@ -123,11 +131,7 @@ impl ContainerSpec {
             .or_else(|| mounts.iter().find_map(nfs_server_option))
             .or_else(|| hosts.iter().find_map(host_gateway_option))
             // Below 0, the OOM killer prefers the node's own processes to the container.
-            .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")));
-        option.map(HostAccess::Option).or_else(|| {
-            let mut sources = mounts.iter().filter_map(host_source);
-            sources.find(|source| !is_allowed(source, bind_paths)).cloned().map(HostAccess::Bind)
-        })
+            .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")))
     }
 }
 

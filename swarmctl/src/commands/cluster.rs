@@ -45,9 +45,7 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         ClusterCommand::UnlockKey { quiet, rotate } => autolock::key(client, quiet, rotate).await?,
         ClusterCommand::Unlock => autolock::unlock(client).await?,
         ClusterCommand::Backup { file, verify: true, .. } => recovery::verify(&file)?,
-        ClusterCommand::Backup { file, verify: false, key_file } => {
-            recovery::backup(client, &file, key_file.as_deref()).await?;
-        }
+        ClusterCommand::Backup { file, key_file, .. } => recovery::backup(client, &file, key_file).await?,
         ClusterCommand::Restore { file, yes, advertise_addr, data_path_addr } => {
             let begin = v1::RestoreBegin {
                 advertise_address: advertise_addr.unwrap_or_default(),

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -23,12 +23,12 @@ const CHUNK_BYTES: usize = 256 << 10;
 const MAX_SHOWN: usize = 15;
 
 /// Checks each byte on its way to the file, which has its name only once it is whole.
-pub async fn backup(client: &Client, path: &Path, key_file: Option<&Path>) -> Result<()> {
+pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>) -> Result<()> {
     let to_stdout = path == Path::new("-");
     if to_stdout && std::io::stdout().is_terminal() {
         return Err(Failure::usage("a backup is not for a terminal").next("swarmctl cluster backup FILE"));
     }
-    let key = key_file.map(backup_key).transpose()?.unwrap_or_default();
+    let key = key_file.as_deref().map(backup_key).transpose()?.unwrap_or_default();
     let mut pieces = client.clusters().backup(v1::BackupRequest { key }).await?.into_inner();
     let mut file = if to_stdout { None } else { Some(WholeFile::create(path)?) };
     let mut reader = Reader::default();

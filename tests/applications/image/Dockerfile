@@ -14,7 +14,7 @@ COPY wp-config.php /etc/wordpress/config-default.php
 RUN sed -i 's|/var/www/html|/usr/share/wordpress|' /etc/apache2/sites-available/000-default.conf \
  && ln -sf /dev/stderr /var/log/apache2/error.log \
  && ln -sf /dev/stdout /var/log/apache2/access.log \
- && install -d -o www-data -g www-data /var/lib/wordpress/wp-content/uploads
+ && install -d -o www-data -g www-data /run/apache2 /run/lock/apache2 /var/lib/wordpress/wp-content/uploads
 VOLUME /var/lib/wordpress/wp-content/uploads
 STOPSIGNAL SIGWINCH
 CMD ["sh", "-c", "rm -f /run/apache2/apache2.pid && . /etc/apache2/envvars && exec apache2 -DFOREGROUND"]
