@@ -30,6 +30,14 @@ fn stacks_of(service: &NetworkService) -> impl Iterator<Item = &str> {
     service.aliases.iter().filter_map(|alias| service.name.strip_suffix(alias.as_str())?.strip_suffix('_'))
 }
 
+/// The name that Compose gives the container of a stack's task: `shop-db-1` for `shop_db.1`.
+fn compose_names<'a>(service: &'a NetworkService, task: &'a str) -> impl Iterator<Item = String> {
+    stacks_of(service).filter_map(move |stack| {
+        let (name, slot) = task.strip_prefix(stack)?.strip_prefix('_')?.rsplit_once('.')?;
+        Some(format!("{stack}-{name}-{slot}"))
+    })
+}
+
 impl Zone {
     pub fn new(table: &Arc<NetworkTable>) -> Self {
         let mut members: HashMap<&str, BTreeSet<ServiceId>> = HashMap::new();
@@ -61,6 +69,14 @@ impl Zone {
         };
         for (&address, endpoint) in table.endpoints.iter().filter(|(_, it)| includes(&it.service)) {
             zone.add(&endpoint.name, [address]);
+            for name in table
+                .services
+                .get(&endpoint.service)
+                .into_iter()
+                .flat_map(|it| compose_names(it, &endpoint.name))
+            {
+                zone.add(&name, [address]);
+            }
             zone.owners.insert(address, endpoint.name.to_lowercase());
             if !["", "localhost"].contains(&&*endpoint.hostname) {
                 zone.hosts.entry(endpoint.hostname.to_lowercase()).or_default().push(address);

@@ -205,6 +205,13 @@ fn names_resolve_in_the_callers_stack_first() {
 }
 
 #[test]
+fn a_task_has_the_container_name_of_compose() {
+    let zones = [shared(&[("shop", 1), ("shop_test", 2)], |_| {})];
+    assert_eq!(resolve(&zones, Some("shop"), "shop-db-1.", RecordType::A), ["10.128.0.1"]);
+    assert_eq!(resolve(&zones, None, "shop_test-db-1.app.", RecordType::A), ["10.128.0.2"]);
+}
+
+#[test]
 fn the_own_stack_wins_over_an_earlier_network() {
     let zones = [shared(&[("test", 2)], |_| {}), shared(&[("live", 1)], |_| {})];
     assert_eq!(resolve(&zones, Some("live"), "db.", RecordType::A), ["10.128.0.1"]);
