@@ -305,6 +305,8 @@ pub enum PrepareFailure {
 pub enum StartFailure {
     /// This node lacks what the task was told to find on it: the source of a bind mount.
     Refused(String),
+    /// The task is a sidecar, and the container of its primary task is not running.
+    NoPrimary(String),
     /// Anything else: the image, the command, the host.
     Failed(String),
 }

@@ -337,7 +337,7 @@ impl Runtime {
         }
         let runs = |carrier: &TaskId| self.containers.get(carrier).is_some_and(Container::is_running);
         if !assignment.network_of.as_ref().is_none_or(runs) {
-            let result = Err(StartFailure::Refused("its carrier does not run here".to_owned()));
+            let result = Err(StartFailure::NoPrimary("its carrier does not run here".to_owned()));
             return vec![(took, Later::Tell(Event::Started { task, result }))];
         }
         let is_restart = may_restart(assignment) && self.layers.contains(&task) && !runs(&task);

@@ -124,6 +124,19 @@ impl AgentCore {
         self.tasks.get(&task).and_then(|entry| self.primary(entry)).is_some_and(|it| it.restarts.is_waiting())
     }
 
+    /// Repeats the start of a sidecar whose primary task exited in the meantime. Returns `false` if that task will not restart.
+    pub(super) fn retry_with_primary(&mut self, now: Timestamp, task: TaskId) -> bool {
+        let primary = self.tasks.get(&task).and_then(|entry| self.primary(entry));
+        let restarts = primary.is_some_and(|it| it.assignment.spec.restart.in_place && it.may_run());
+        let Some(entry) = self.tasks.get_mut(&task).filter(|it| restarts && it.phase == Phase::Starting)
+        else {
+            return false;
+        };
+        entry.phase = Phase::RestartDelayed;
+        self.timers.set(Timer::Restart(task), now + RETRY);
+        true
+    }
+
     /// Records which run of its primary task a sidecar joins.
     pub(super) fn join_primary(&mut self, task: TaskId) {
         let primary = self.tasks.get(&task).and_then(|entry| self.primary(entry));

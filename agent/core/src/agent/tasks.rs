@@ -333,6 +333,9 @@ impl AgentCore {
         self.start.end();
         self.tasks.entry(task).and_modify(|entry| entry.is_start_pending = false);
         self.marked.insert(task);
+        if matches!(result, Err(StartFailure::NoPrimary(_))) && self.retry_with_primary(now, task) {
+            return;
+        }
         let Some(entry) = self.tasks.get_mut(&task).filter(|entry| entry.phase == Phase::Starting) else {
             return;
         };
@@ -345,7 +348,9 @@ impl AgentCore {
                 entry.phase = Phase::Ended;
                 self.marked.append(&mut self.blocked);
                 let (state, error) = match failure {
-                    StartFailure::Refused(error) => (TaskState::Rejected, error),
+                    StartFailure::Refused(error) | StartFailure::NoPrimary(error) => {
+                        (TaskState::Rejected, error)
+                    }
                     StartFailure::Failed(error) => (TaskState::Failed, error),
                 };
                 self.rise(task, failed(state, now, error));

@@ -119,8 +119,9 @@ fn attach_and_start(
     mut spec: ContainerSpec,
 ) -> Result<Container, StartFailure> {
     if let Some(carrier) = &assignment.network_of {
-        let gone =
-            |_| StartFailure::Refused(format!("task {carrier}, whose network it shares, does not run here"));
+        let gone = |_| {
+            StartFailure::NoPrimary(format!("task {carrier}, whose network it shares, does not run here"))
+        };
         spec.network = Network::Netns(network.namespace(&carrier.to_string()).map_err(gone)?);
     } else if assignment.spec.container.no_network {
         let netns = loopback_alone().map_err(|error| StartFailure::Failed(chain(&error)))?;
