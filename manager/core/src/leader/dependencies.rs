@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use swarm_model::{Condition, Dependency, NodeState, Service, ServiceId, Task, TaskState, UpdateState};
 
 use super::Leader;
+use super::stacks::MAX_FAST_RESTARTS;
+use crate::observed::Crash;
 use crate::orchestrator::{Unmet, Waits, ended_well};
 use crate::store::Store;
 
@@ -30,6 +32,18 @@ impl Leader {
             waits.order = waits.order.or_else(|| first.or(unmet.filter(|_| came_together)).map(reason));
         }
         waits
+    }
+
+    /// Whether a crash does not fail the update yet, because the same deployment changed a dependency that may still be starting.
+    /// A rollback would start an older database on data that the new version may already have upgraded.
+    pub(super) fn is_excused(crash: &Crash, service: &Service, store: &Store) -> bool {
+        let mut dependencies = service.spec.depends_on.iter();
+        crash.restarts.short_runs < MAX_FAST_RESTARTS
+            && service.spec.task.restart.backoff_reset.is_some()
+            && dependencies.any(|(name, dependency)| {
+                dependency.condition == Condition::Started
+                    && store.service_called(name).is_some_and(|other| other.version == service.version)
+            })
     }
 
     /// Why the other service is not so far; `None`: it is, or is not waited for.

@@ -28,7 +28,7 @@ const DEADLINE: Duration = Duration::from_secs(10 * 60);
 const MAX_RESTARTS: u32 = 4;
 /// The same for a policy with a back-off reset, whose delays start at 100 ms: that shows after 51 s. Applications often
 /// crash until their database is up.
-const MAX_FAST_RESTARTS: u32 = 10;
+pub(super) const MAX_FAST_RESTARTS: u32 = 10;
 
 /// What is to be done about a stack.
 pub(crate) enum StackStep {

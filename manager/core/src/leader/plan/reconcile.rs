@@ -134,7 +134,7 @@ impl Leader {
             status: &observed.status,
             since: observed.since,
             ran_since: observed.running_since,
-            crash: observed.crash,
+            crash: observed.crash.filter(|crash| !Self::is_excused(crash, &record.service, store)),
         });
         let node = self.node_condition(task, &record.service, store);
         let unleased = self.unleased.get(&task.id).copied();
