@@ -16,6 +16,7 @@ use crate::project::Project;
 const MAX_NAME: usize = 63;
 const SENT: &str = "sent along with each deployment: changes come with the next one";
 const WRITABLE: &str = "uploaded with each deployment; a task's changes to it are lost when the task is replaced: to keep them, mount its directory";
+const WRITABLE_SECRET: &str = "uploaded as a secret, because only its owner can read it; a task's changes to it are lost when the container restarts: to keep them, mount its directory";
 const TRACKED: &str = "tracked by git, so sent along with each deployment, and read-only: for a service that writes there, put a file \
                        .gitkeep into it";
 const SEPARATE: &str =
@@ -38,7 +39,8 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &Loc
                     stack,
                     Given { name, source, target, permissions: *permissions, writable: !local.read_only },
                 );
-                if local.read_only { SENT.to_owned() } else { WRITABLE.to_owned() }
+                let writable = if permissions.is_private() { WRITABLE_SECRET } else { WRITABLE };
+                if local.read_only { SENT.to_owned() } else { writable.to_owned() }
             }
             (Local::Files(files), None) => {
                 uploaded.push(local.target.clone());

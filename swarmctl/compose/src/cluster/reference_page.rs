@@ -56,6 +56,8 @@ x-swarm:
   # Report a failing health check instead of replacing the task.
   keep_unhealthy: true
   restart_in_place: true
+  # replace, wait, fence or warm; see volumes.md.
+  on_node_loss: wait
 ```
 
 This page is written from the code (`swarmctl/compose/src/cluster`), by `RENEW=1 cargo test -p swarm-compose reference`.

@@ -1,8 +1,9 @@
 //! Defaults that make a service with one replica behave like a Compose container. Explicit settings win.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_model::{ServiceMode, ServiceSpec, UpdateOrder};
+use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
 
 use super::Stack;
 use crate::yaml_node::Node;
@@ -18,6 +19,31 @@ impl Stack {
         for (name, member) in &mut self.services {
             if let Some(source) = self.mount_sources.get(name) {
                 apply(&source.node, &mut member.spec);
+            }
+        }
+        self.keep_readers_on_their_nodes();
+    }
+
+    /// Another node would create an empty directory for a read-only bind mount. A group with data never moves anyway.
+    fn keep_readers_on_their_nodes(&mut self) {
+        let specs = self.services.values().map(|member| &member.spec);
+        let with_data: BTreeSet<_> = specs
+            .filter(|spec| spec.keeps_data())
+            .filter_map(|spec| spec.task.placement.group.clone())
+            .collect();
+        for spec in self.services.values_mut().map(|member| &mut member.spec) {
+            let is_created = |mount: &Mount| {
+                matches!(mount.kind, MountKind::Bind { create: true, .. })
+                    && Mount { read_only: false, ..mount.clone() }.holds_data()
+            };
+            if spec.task.placement.group.as_ref().is_some_and(|group| !with_data.contains(group))
+                && spec.task.container.mounts.iter().any(is_created)
+                && spec.mode == (ServiceMode::Replicated { replicas: 1 })
+                && spec.carrier().is_none()
+                && spec.update.order != Some(UpdateOrder::StartFirst)
+                && spec.on_node_loss() == OnNodeLoss::Replace
+            {
+                spec.on_node_loss.get_or_insert(OnNodeLoss::Wait);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! `x-swarm` of a service: what Compose has no key for.
 
-use swarm_model::{Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
+use swarm_model::{OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
 
 use super::draft::Draft;
 use crate::error::Error;
@@ -18,11 +18,20 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
                 one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
             }
+            "on_node_loss" => {
+                let actions = [
+                    ("replace", OnNodeLoss::Replace),
+                    ("wait", OnNodeLoss::Wait),
+                    ("fence", OnNodeLoss::Fence),
+                    ("warm", OnNodeLoss::Warm),
+                ];
+                one_of(node, &actions).map(|action| draft.member.spec.on_node_loss = Some(action))
+            }
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node
                 .error("is not known")
-                .advice("there are schedule, ports, session_affinity, keep_unhealthy and restart_in_place")),
+                .advice("there are schedule, ports, session_affinity, on_node_loss, keep_unhealthy and restart_in_place")),
         };
         set.map_err(|error| error.within(key))?;
     }

@@ -429,6 +429,20 @@ fn check_groups(web: &str, other: &str, expected: &str) {
 }
 
 #[test]
+fn a_single_reader_of_a_host_directory_waits_for_its_node() {
+    for (keys, waits) in [
+        ("volumes: ['/srv/a:/a:ro']", true),
+        ("volumes: ['/srv/a:/a:ro'], x-swarm: {on_node_loss: replace}", false),
+        ("volumes: ['/srv/a:/a:ro'], deploy: {replicas: 2}", false),
+        ("volumes: ['/etc/localtime:/etc/localtime:ro']", false),
+    ] {
+        let mut stack = stack(keys).unwrap();
+        stack.apply_container_defaults();
+        assert_eq!(stack.services["web"].spec.keeps_data(), waits, "{keys}");
+    }
+}
+
+#[test]
 fn services_that_share_a_writable_host_directory_form_a_placement_group() {
     let writer = "volumes: ['/srv/a:/a']";
     check_groups(writer, "volumes: ['/srv/a/b:/b:ro']", "same");
