@@ -3,6 +3,7 @@
 
 mod convergence;
 mod draw;
+mod outages;
 
 use std::pin::Pin;
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ pub use convergence::{
 };
 use draw::Drawing;
 pub use draw::{is_live, max_lines, redrawn};
+pub use outages::{check_running, warn_of_held_ports};
 
 /// How often elapsed time and reasons are redrawn, and how often a standstill is looked at.
 const REDRAW: Duration = Duration::from_millis(250);

@@ -26,7 +26,12 @@ pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
             std::mem::swap(&mut now, &mut later);
         }
         let stopped = mark_stopped(client, &now).await?;
-        until_stopped(client, &stopped, wait).await?;
+        let waited = until_stopped(client, &stopped, wait).await;
+        if waited.is_err() && !later.is_empty() {
+            let names: Vec<&str> = later.iter().map(|spec| spec.name.as_str()).collect();
+            eprintln!("warning: not stopped: {0}; to stop them: swarmctl stop {0}", names.join(" "));
+        }
+        waited?;
         left = later;
     }
     Ok(())
@@ -49,7 +54,11 @@ pub async fn start(client: &Client, names: &[String], wait: &WaitArgs) -> Result
             started.push(service);
         }
     }
-    if wait.detach { Ok(()) } else { progress::wait_settled(client, started, wait).await }
+    if wait.detach {
+        return Ok(());
+    }
+    progress::wait_settled(client, started.clone(), wait).await?;
+    progress::check_running(client, &started, wait).await
 }
 
 async fn start_one(client: &Client, spec: &v1::ServiceSpec) -> Result<v1::Service> {

@@ -79,6 +79,16 @@ fn a_loopback_port_is_reachable_only_on_each_node_itself() {
 }
 
 #[test]
+fn up_warns_of_a_loopback_port_that_a_host_program_holds() {
+    let web = "{image: 'busybox:1', init: true, command: sleep 1d, ports: ['127.0.0.1:8081:80']}";
+    let shop = Project::start(&format!("name: shop\nservices: {{web: {web}}}"));
+    let _program = shop.0.network().within(1, || TcpListener::bind((LOOPBACK, 8081))).unwrap().unwrap();
+    let up = shop.run("up --monitor");
+    assert!(up.code == 0 && up.stderr.contains("warning: port 8081/tcp"), "{up:?}");
+    shop.0.finish();
+}
+
+#[test]
 fn a_neighbour_cannot_route_to_a_loopback_port() {
     let cluster = Cluster::with(Options { nodes: 2, spares: 1, ..Options::default() });
     load_demo(&cluster);

@@ -106,9 +106,46 @@ fn a_crash_loop_is_reported_and_can_be_killed() {
     wait_for_text(&shop, "status", 1, "app.1 fails again and again: exit code 4");
     wait_for_text(&shop, "ps", 0, "Restarting");
     shop.wait_for("service ls --format '{{.Replicas}}'", "0/1\n");
+    eventually("an unchanged up fails", || match shop.run("up") {
+        up if up.code == 1 && up.stderr.contains("shop_app is not running") => Ok(()),
+        up => Err(format!("{up:?}")),
+    });
     assert_eq!(shop.ok("kill app"), "shop_app\n");
     assert_eq!(shop.ok("ps -q"), "");
     assert_eq!(shop.0.tasks("shop_app").len(), 1);
+    shop.0.finish();
+}
+
+#[test]
+fn a_sidecar_outlasts_a_crash_loop_of_its_primary() {
+    let script = "echo x >> /runs; case $$(busybox wc -l < /runs) in 1) until [ -s /exit ]; do sleep 0.05; done;; \
+                  6) sleep 1d;; esac; exit 3";
+    let sidecar = service("side", "sleep 1d", "restart: 'no', network_mode: 'service:app'");
+    let shop = Project::start(&compose(&[service("app", script, "restart: always"), sidecar]));
+    shop.ok("up --monitor");
+    let before = shop.ok("ps -aq");
+    exit_with(&shop, "app", 3);
+    shop.wait_for(&format!("{RESTARTS} app.1"), "5 running\n");
+    shop.wait_for("exec side echo runs", "runs\n");
+    assert_eq!(shop.ok("ps -aq"), before);
+    shop.0.finish();
+}
+
+#[test]
+fn crashes_until_an_updated_dependency_is_ready_cause_no_rollback() {
+    let file = |version: u8| {
+        let keys = format!("restart: always, environment: [V={version}]");
+        let db = service("db", "sleep 8; echo ok > /ready; exec busybox httpd -f -h /", &keys);
+        let script = "busybox timeout 1 busybox wget -qO- http://db/ready || exit 1; exec sleep 1d";
+        compose(&[db, service("app", script, &format!("{keys}, depends_on: [db]"))])
+    };
+    let shop = Project::start(&file(1));
+    shop.ok("up --monitor");
+    shop.write("compose.yaml", &file(2));
+    shop.ok("up --monitor");
+    for name in ["db", "app"] {
+        assert_eq!(shop.ok(&format!("exec {name} sh -c 'echo $V'")), "2\n");
+    }
     shop.0.finish();
 }
 

@@ -241,6 +241,28 @@ fn up_fails_if_an_unreadable_image_would_leave_a_volume_unmounted() {
 }
 
 #[test]
+fn later_local_files_arrive_or_fail_without_hiding_data() {
+    let app = Project::start(Options { nodes: 1, ..Options::default() });
+    app.write("state", "");
+    app.write("settings", "");
+    app.compose(&[(
+        "db",
+        "image: busybox:1, volumes: ['./new:/new', './state:/state', './settings:/settings']",
+    )]);
+    app.run(0, &["up"]);
+    app.run(0, &["stack", "plan"]);
+    app.write("new/plugin", "plugin\n");
+    app.write("settings", "local\n");
+    app.run(0, &["up"]);
+    assert_eq!(app.shell("db", "cat /new/plugin /settings; echo written > /state"), "plugin\nlocal\n");
+    app.write("state", "\n");
+    let error = app.run(1, &["up"]).stderr;
+    assert!(error.contains("./state would hide the data in volume"), "{error}");
+    assert_eq!(app.shell("db", "cat /state"), "written\n");
+    app.0.finish();
+}
+
+#[test]
 fn nothing_is_copied_to_a_volume_without_an_upload_record() {
     let app = Project::start(Options { nodes: 1, ..Options::default() });
     // The upload of a directory with this many entries is not recorded.

@@ -284,7 +284,7 @@ fn a_crash_after_up_has_returned_is_rolled_back_and_reported() {
     let good = shop.ok(SCRIPT);
     shop.write("compose.yaml", &running("until [ -e /crash ]; do sleep 0.05; done; exit 3", ""));
     let up = shop.run("up");
-    assert!(up.code == 0 && up.stderr.contains("still monitor"), "{up:?}");
+    assert!(up.code == 0 && up.stderr.contains("still monitored"), "{up:?}");
     // The container may end before the command does.
     shop.run("exec a touch /crash");
     shop.wait_for(STATE, "rolled back\n");

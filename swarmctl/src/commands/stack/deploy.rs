@@ -99,7 +99,15 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], unt
             answer.stack.unwrap_or_default()
         }
     };
-    progress::follow(client, stack, &Rollout { changes: &changes, overtakes, until }, began, wait).await
+    progress::follow(
+        client,
+        stack,
+        &spec.services,
+        &Rollout { changes: &changes, overtakes, until },
+        began,
+        wait,
+    )
+    .await
 }
 
 /// A deployment can fail after its `up` has returned.
@@ -190,7 +198,8 @@ async fn prepare(
     let mut stack = local_files::stack(&project, &volumes).map_err(project::failure)?;
     mark(&mut stack, &name_clash::of(client, &project, &volumes).await?);
     seed_volumes::check_external(&stack, &volumes)?;
-    seed_volumes::check_written(&stack, &volumes)?;
+    seed_volumes::check_written(client, &stack, &volumes).await?;
+    seed_volumes::record_missing(&mut stack, &volumes);
     seed_volumes::check_content_stays(client, &stack, &volumes).await?;
     deploy_request::scale(&mut stack, &wish.scale)?;
     stack.apply_container_defaults();

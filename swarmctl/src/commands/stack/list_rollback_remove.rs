@@ -73,7 +73,7 @@ pub async fn roll_back(
         print_changes::brief(&stack.name, &answer.changes).iter().for_each(|line| eprintln!("{line}"));
     }
     let rollout = Rollout { changes: &answer.changes, overtakes: false, until: Until::Monitored };
-    progress::follow(client, stack, &rollout, began, wait).await.map(|()| ExitCode::SUCCESS)
+    progress::follow(client, stack, &[], &rollout, began, wait).await.map(|()| ExitCode::SUCCESS)
 }
 
 pub async fn remove(client: &Client, name: &str, volumes: bool, wait: &WaitArgs) -> Result<()> {

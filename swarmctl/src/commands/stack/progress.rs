@@ -11,7 +11,7 @@ use super::failure_logs;
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
-use crate::progress::{Goal, Subject, Watching, unhealthy_reason};
+use crate::progress::{Goal, Subject, Watching, check_running, unhealthy_reason, warn_of_held_ports};
 
 /// How often it is asked how the stack is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -38,6 +38,7 @@ pub struct Rollout<'a> {
 pub async fn follow(
     client: &Client,
     stack: v1::Stack,
+    requested: &[v1::ServiceSpec],
     rollout: &Rollout<'_>,
     began: Instant,
     wait: &WaitArgs,
@@ -48,11 +49,18 @@ pub async fn follow(
         return Ok(());
     }
     let stack = rolled_out(client, stack, rollout, wait).await?;
-    check_health(client, &stack).await?;
+    let services = services_of(client, &stack).await?;
+    check_health(client, &stack, &services).await?;
+    let is_unchanged = |service: &&v1::Service| {
+        let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+        requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
+    };
+    check_running(client, &services.iter().filter(is_unchanged).cloned().collect::<Vec<_>>(), wait).await?;
+    warn_of_held_ports(client, &services).await?;
     if wait.quiet {
         return Ok(());
     }
-    show_addresses(client, &stack).await?;
+    show_addresses(client, &stack, &services).await?;
     let (count, seconds) = (stack.services.len(), began.elapsed().as_secs_f64());
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
     if rollout.changes.is_empty() {
@@ -66,7 +74,7 @@ pub async fn follow(
     };
     eprintln!("{name} runs: {services}   {seconds:.1} s   undo: {undo}");
     if stack.state() == State::Deploying {
-        eprintln!("the managers still monitor the new tasks; swarmctl status reports a failure");
+        eprintln!("the new tasks are still monitored; if they fail, swarmctl stack ls shows it");
     }
     Ok(())
 }
@@ -86,19 +94,20 @@ pub async fn rolled_out(
     }
 }
 
+async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Service>> {
+    let answer = client.persist(|| async { client.services().list(v1::ListServicesRequest {}).await });
+    let mut services = answer.await?.into_inner().services;
+    services.retain(|it| it.spec.as_ref().is_some_and(|spec| stack.services.contains(&spec.name)));
+    Ok(services)
+}
+
 /// Fails if a task is unhealthy and will not be replaced. The managers count such a task as running.
-async fn check_health(client: &Client, stack: &v1::Stack) -> Result<()> {
+async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
     let is_kept = |spec: &v1::ServiceSpec| {
         let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-        stack.services.contains(&spec.name) && container.is_some_and(|container| container.keep_unhealthy)
+        container.is_some_and(|container| container.keep_unhealthy)
     };
-    let services = client.persist(|| {
-        let mut services = client.services();
-        async move { services.list(v1::ListServicesRequest {}).await }
-    });
-    for service in
-        services.await?.into_inner().services.iter().filter(|it| it.spec.as_ref().is_some_and(is_kept))
-    {
+    for service in services.iter().filter(|it| it.spec.as_ref().is_some_and(is_kept)) {
         let tasks = client.persist(|| {
             let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
             let mut tasks = client.tasks();
@@ -258,14 +267,10 @@ pub async fn until_removed(
 }
 
 /// Of each service that publishes ports: what to open.
-async fn show_addresses(client: &Client, stack: &v1::Stack) -> Result<()> {
-    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+async fn show_addresses(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
     let name =
         |service: &v1::Service| service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-    let published: Vec<_> = services
-        .iter()
-        .filter(|service| !service.ports.is_empty() && stack.services.contains(&name(service)))
-        .collect();
+    let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();
     if published.is_empty() {
         return Ok(());
     }

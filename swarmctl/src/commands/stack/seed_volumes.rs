@@ -18,7 +18,7 @@ use super::directory_survey::{Survey, digest};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::size;
-use snapshot::Snapshot;
+use snapshot::{Snapshot, Uploaded};
 
 /// Of a volume: what its directory held when it began, see [`digest`].
 const DIGEST_LABEL: &str = "swarm.path.digest";
@@ -75,15 +75,42 @@ pub fn check_external(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
 }
 
 /// A file that became data, because a service wrote it, stays that: what lies here now would take its place.
-pub fn check_written(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
-    let path = |name: &String| there.get(name).filter(|it| is_filled(it))?.labels.get(Stack::PATH_LABEL);
-    match stack.files.keys().find_map(|(_, name)| Some((name, path(name)?))) {
-        Some((name, path)) => Err(Failure::failed(format!("{path} is data by now, in volume {name}"))
-            .why("services wrote to it, and the file here would take its place")
-            .next(format!(
-                "empty the file here, to keep what they wrote; to begin with it: swarmctl down, swarmctl volume rm {name}, swarmctl up"
-            ))),
-        None => Ok(()),
+pub async fn check_written(client: &Client, stack: &cluster::Stack, there: &Volumes) -> Result<()> {
+    for volume in stack.files.keys().filter_map(|(_, name)| there.get(name)) {
+        let (name, Some(path)) = (&volume.name, volume.labels.get(Stack::PATH_LABEL)) else { continue };
+        if is_filled(volume) || has_content(client, volume).await? {
+            return Err(Failure::failed(format!("the local file {path} would hide the data in volume {name}"))
+                .why("a service has written to its copy of the file")
+                .next(format!(
+                    "to keep that data, empty the local file; to discard it: swarmctl down && swarmctl volume rm {name} && swarmctl up"
+                )));
+        }
+    }
+    Ok(())
+}
+
+/// Reads the volume, because nodes report sizes with a delay.
+async fn has_content(client: &Client, volume: &v1::Volume) -> Result<bool> {
+    if volume.owner_id.is_empty() {
+        return Ok(false);
+    }
+    let (sender, bytes) = std::sync::mpsc::channel();
+    let read = copy::read_volume(client, volume.name.clone(), move |archive| {
+        for entry in tar::Archive::new(&mut *archive).entries()? {
+            let _ = sender.send(entry?.size());
+        }
+        io::copy(archive, &mut io::sink()).map(drop)
+    });
+    read.await.map_err(|failure| failure.about(&format!("volume {}", volume.name)))?;
+    Ok(bytes.try_iter().any(|size| size > 0))
+}
+
+/// Records that the new volumes of missing directories begin empty, so that files which appear later are copied.
+pub fn record_missing(stack: &mut cluster::Stack, there: &Volumes) {
+    for (_, volume) in stack.volumes.iter_mut().filter(|(name, _)| !there.contains_key(*name)) {
+        if volume.begins_with.is_none() && volume.labels.contains_key(Stack::PATH_LABEL) {
+            volume.labels.insert(FILES_LABEL.to_owned(), Uploaded::default().encode());
+        }
     }
 }
 

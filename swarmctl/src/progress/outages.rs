@@ -1,0 +1,70 @@
+//! Checks that services which a command did not change are running, so that the command does not succeed during an outage.
+
+use std::time::{Duration, Instant};
+
+use swarm_proto::v1;
+use swarm_proto::v1::service_summary::State;
+
+use crate::cli::WaitArgs;
+use crate::client::Client;
+use crate::failure::{Code, Failure, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits for those of `services` that have no running task. Jobs are ignored.
+///
+/// # Errors
+/// `status` reports a problem with such a service, or the wait timed out.
+pub async fn check_running(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
+    let is_down =
+        |it: &&v1::Service| it.running_tasks == 0 && it.desired_tasks > 0 && it.completed_tasks.is_none();
+    let ids: Vec<&String> = services.iter().filter(is_down).map(|service| &service.id).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + wait.timeout;
+    loop {
+        let overview = overview(client).await?;
+        let mut down = overview.services.iter().filter(|it| it.running == 0 && ids.contains(&&it.id));
+        for service in down.clone() {
+            if let Some(problem) = problems(&overview, &service.id).find(|problem| !problem.is_warning) {
+                let failure = Failure::failed(format!("{} is not running", service.name));
+                return Err(failure.why(&problem.cause).next("swarmctl status"));
+            }
+        }
+        match down.find(|it| it.slots.iter().any(|slot| slot.state() == State::Waits)) {
+            None => return Ok(()),
+            Some(service) if Instant::now() >= deadline => {
+                let failure =
+                    Failure::new(Code::Timeout, format!("timed out waiting for {} to start", service.name));
+                return Err(failure.next(format!("swarmctl explain service {}", service.name)));
+            }
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Prints the warnings of `status` about services with a port at a host address. The managers learn only after the deployment
+/// whether a program on a node holds such a port.
+pub async fn warn_of_held_ports(client: &Client, services: &[v1::Service]) -> Result<()> {
+    let has_address = |it: &&v1::Service| it.ports.iter().any(|port| !port.host_ips.is_empty());
+    let services: Vec<_> = services.iter().filter(has_address).collect();
+    if !services.is_empty() {
+        let overview = overview(client).await?;
+        let warnings = services.iter().flat_map(|it| problems(&overview, &it.id)).filter(|it| it.is_warning);
+        warnings.for_each(|warning| eprintln!("warning: {}", warning.cause));
+    }
+    Ok(())
+}
+
+async fn overview(client: &Client) -> Result<v1::ClusterOverview> {
+    let answer = client.persist(|| async { client.overview().get(v1::GetOverviewRequest::default()).await });
+    Ok(answer.await?.into_inner())
+}
+
+fn problems<'a>(overview: &'a v1::ClusterOverview, id: &'a str) -> impl Iterator<Item = &'a v1::Problem> {
+    overview
+        .problems
+        .iter()
+        .filter(move |it| it.subject.iter().chain(&it.others).any(|subject| subject.id == id))
+}
