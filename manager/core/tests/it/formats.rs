@@ -320,7 +320,7 @@ fn compose_defaults_are_dropped_until_all_nodes_are_upgraded() {
     spec.task.restart.in_place = true;
     spec.task.restart.delay = Duration::from_millis(100);
     spec.task.restart.backoff_reset = Some(Duration::from_secs(10));
-    spec.ports.push(specs::port(Some(9090), PortMode::Ingress));
+    spec.ports.push(specs::port(Some(9191), PortMode::Ingress));
     spec.ports[0].host_ips = vec![[127, 0, 0, 1].into()];
     let deploy = |world: &mut World| {
         let spec = StackSpec {

@@ -144,7 +144,7 @@ fn a_sidecar_restarts_after_its_primary_task() {
         > exited b 143
         write b=running
         prepare b
-        send b=starting(restarting with the task whose network it shares)
+        send b=starting(restarting)
         > prepared b
         > pass 100
         prepare a
