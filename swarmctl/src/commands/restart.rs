@@ -1,6 +1,6 @@
 //! `restart`: in place if the service restarts in place, otherwise by replacing its tasks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -36,6 +36,8 @@ pub async fn restart(client: &Client, names: &[String], wait: &WaitArgs) -> Resu
         println!("{name}");
         if tasks.is_empty() {
             service::follow_update(client, name, wait).await?;
+            let is_old = |task: &v1::Task| task.desired() > v1::DesiredState::Running;
+            until_exited(client, &service, is_old, wait).await?;
         }
     }
     Ok(())
@@ -67,20 +69,32 @@ async fn restart_in_place(
     }
     let restarts =
         |task: &v1::Task| task.status.as_ref().and_then(|status| status.restarts).unwrap_or_default();
-    let is_first_run = |task: &v1::Task| {
-        task.id == before.id && task::has_container(task) && restarts(task) == restarts(before)
-    };
-    let exited = async {
-        while stop_and_start::tasks_of(client, service).await?.iter().any(is_first_run) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok::<(), Failure>(())
-    };
-    let timed_out = |_| {
-        let name = format!("{}.{}", before.service_name, before.slot);
-        Failure::new(Code::Timeout, format!("timed out waiting for {name} to stop"))
-            .next(format!("swarmctl explain {name}"))
-    };
-    tokio::time::timeout(wait.timeout, exited).await.map_err(timed_out)??;
+    let is_old = |task: &v1::Task| task.id == before.id && restarts(task) == restarts(before);
+    until_exited(client, service, is_old, wait).await?;
     progress::wait_settled(client, vec![service.clone()], wait).await
+}
+
+/// Waits until no task for which `is_old` holds has a container.
+async fn until_exited(
+    client: &Client,
+    service: &v1::Service,
+    is_old: impl Fn(&v1::Task) -> bool,
+    wait: &WaitArgs,
+) -> Result<()> {
+    if wait.detach {
+        return Ok(());
+    }
+    let deadline = Instant::now() + wait.timeout;
+    loop {
+        let tasks = stop_and_start::tasks_of(client, service).await?;
+        let Some(old) = tasks.iter().find(|task| task::has_container(task) && is_old(task)) else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            let name = format!("{}.{}", old.service_name, old.slot);
+            let failure = Failure::new(Code::Timeout, format!("timed out waiting for {name} to stop"));
+            return Err(failure.next(format!("swarmctl explain {name}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
