@@ -6,6 +6,7 @@ mod manager;
 mod server;
 
 mod operations;
+mod peer_probe;
 
 mod authority;
 mod images;
@@ -28,6 +29,7 @@ mod error_text;
 
 pub use engine::is_lost;
 pub use manager::{Bootstrap, Manager, ManagerConfig, ManagerError, put_leftovers_aside};
+pub use peer_probe::Survey;
 pub use swarm_manager_core::api::OwnState;
 
 pub use force_new_cluster::{RefoundError, recover};

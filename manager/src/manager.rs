@@ -41,6 +41,7 @@ use crate::engine::Engine;
 use crate::images::{Images, clean_up_once};
 use crate::keys::Keyring;
 use crate::operations::Operations;
+use crate::peer_probe::Survey;
 use crate::raft_transport::Peers;
 use crate::server::Listener;
 use crate::task_logs::Logs;
@@ -287,6 +288,11 @@ impl Manager {
     /// It has stopped.
     pub async fn own_state(&self) -> Result<OwnState, ApiError> {
         self.operations.engine.own_state().await
+    }
+
+    /// Asks the other managers in `state` whether they have a leader. Returns within `limit`.
+    pub async fn survey(&self, state: &OwnState, limit: Duration) -> Survey {
+        Survey::take(state, &self.operations.peers, limit).await
     }
 
     /// What its disk is encrypted with.

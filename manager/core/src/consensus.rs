@@ -221,7 +221,7 @@ impl Consensus {
     /// before raft-rs sees them: it panics on numbers that it does not know.
     pub fn step(&mut self, bytes: &[u8], state: Bytes, now: Timestamp) -> Result<(), MessageError> {
         let (message, received) = message::decode(bytes, state, self.raw.raft.id)?;
-        self.hear(message.from, now);
+        self.hear(&message, now);
         if message.msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
             return Ok(());
         }

@@ -133,9 +133,6 @@ impl Overview {
         }
         self.begun = problems.found.iter().map(|problem| (problem.id.clone(), problem.since)).collect();
         problems.found.sort_by(|a, b| (a.since, &a.id).cmp(&(b.since, &b.id)));
-        let of_services = self.services.values().filter_map(|glance| glance.under_way.clone());
-        let of_nodes = nodes.iter().filter_map(|node| nodes::under_way(node, &changes, now));
-        let under_way = of_services.chain(of_nodes).chain(cluster::moves(view, now)).collect();
         let glance = |glance: &Glance| ServiceGlance {
             has_problem: problems.has_service(&glance.summary.name),
             summary: Arc::clone(&glance.summary),
@@ -151,6 +148,9 @@ impl Overview {
         for node in &mut nodes {
             node.has_problem = with_problem.contains(node.view.node.id.to_string().as_str());
         }
+        let of_services = self.services.values().filter_map(|glance| glance.under_way.clone());
+        let of_nodes = nodes.iter().filter_map(|node| nodes::under_way(node, &changes, now));
+        let under_way = of_services.chain(of_nodes).chain(cluster::moves(view, now)).collect();
         nodes.sort_by(|a, b| {
             let key = |node: &NodeGlance| (node.view.node.engine.hostname.clone(), node.view.node.id);
             key(a).cmp(&key(b))

@@ -1,100 +1,79 @@
-//! What an operator is told where no manager leads: who is reached, who is not and why, how many are needed, what to do.
+//! The error for a call that finds no leader: which managers are reachable, how many are needed, and what to do.
 
-use swarm_manager_core::api::{ApiError, OwnState};
+use std::time::Duration;
+
+use swarm_manager_core::api::ApiError;
 use tonic::Status;
 
 use crate::engine::Engine;
+use crate::peer_probe::{Reply, Survey};
 use crate::raft_transport::Peers;
 
-/// One manager, as this one sees it.
-#[derive(Debug)]
-struct Seen {
-    name: String,
-    address: String,
-    /// `Err`: why it is not reached.
-    reached: Result<String, String>,
-    votes: bool,
-}
+/// Short, because the caller has already waited for a leader. `cluster recover` probes again with a longer limit.
+const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// For a call that waited long enough.
 pub async fn no_leader(engine: &Engine, peers: &Peers) -> Status {
     let text = match engine.own_state().await {
-        Ok(state) => describe(&look(&state, peers)),
+        Ok(state) => describe(&Survey::take(&state, peers, PROBE_LIMIT).await),
         Err(ApiError::Unavailable(text)) => text,
         Err(_) => "the cluster has no leader; repeat the command in a moment".to_owned(),
     };
     Status::unavailable(text)
 }
 
-fn look(state: &OwnState, peers: &Peers) -> Vec<Seen> {
-    let seated = state.capture.nodes().filter_map(|node| node.raft_id.map(|id| (id, node)));
-    let seen = seated.map(|(id, node)| Seen {
-        name: node.engine.hostname.clone(),
-        address: node.manager_address.clone().unwrap_or_default(),
-        reached: if id == peers.own() {
-            Ok(format!("this one, term {}", state.term))
-        } else if state.reachable.contains(&id) {
-            Ok(String::new())
-        } else {
-            Err(peers.trouble(id).unwrap_or_else(|| "no answer".to_owned()))
-        },
-        votes: state.voters.contains(&id),
-    });
-    seen.collect()
-}
-
-fn describe(managers: &[Seen]) -> String {
-    let with = |manager: &Seen, remark: &str| match remark {
-        "" => manager.name.clone(),
-        remark => format!("{} ({remark})", manager.name),
-    };
-    let reached = managers.iter().filter_map(|it| Some(with(it, it.reached.as_ref().ok()?)));
-    let lost = managers.iter().filter_map(|it| {
-        let reason = it.reached.as_ref().err()?;
-        Some(format!("{} {} ({reason})", it.name, it.address))
-    });
-    let (reached, lost) = (reached.collect::<Vec<_>>(), lost.collect::<Vec<_>>());
-    let voters = managers.iter().filter(|it| it.votes).count();
-    let present = managers.iter().filter(|it| it.votes && it.reached.is_ok()).count();
-    let needed = voters / 2 + 1;
-    if present >= needed {
-        return format!(
-            "the cluster has no leader at the moment: {} of {voters} managers are reached ({}), which is enough to elect one; \
-             repeat the command",
-            present,
-            reached.join(", ")
-        );
+fn describe(survey: &Survey) -> String {
+    if let Some(objection) = survey.objection_to_recovery() {
+        return objection;
     }
+    let (mut reached, mut lost) = (Vec::new(), Vec::new());
+    for manager in &survey.0 {
+        let name = &manager.name;
+        match &manager.reply {
+            Reply::Own { term } => reached.push(format!("{name} (this one, term {term})")),
+            Reply::HasLeader | Reply::NoLeader | Reply::Rejected => reached.push(name.clone()),
+            Reply::Unreachable(reason) => lost.push(format!("{name} {} ({reason})", manager.address)),
+        }
+    }
+    let voters = survey.voters();
     format!(
-        "the cluster has no leader: managers reached: {}; not reached: {}; needs {needed} of {voters}. Start them again, or \
+        "the cluster has no leader: managers reached: {}; not reached: {}; needs {} of {voters}. Start them again, or \
          `swarmctl cluster recover` here if they are lost for good",
         reached.join(", "),
-        lost.join(", ")
+        lost.join(", "),
+        voters / 2 + 1
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer_probe::Probed;
 
-    fn seen(name: &str, reached: Result<&str, &str>) -> Seen {
-        Seen {
+    fn describe_peers(second: Reply) -> String {
+        let replies = [Reply::Own { term: 7 }, second, Reply::Unreachable("timed out".to_owned())];
+        let managers = ["n1", "n2", "n3"].into_iter().zip(replies).map(|(name, reply)| Probed {
             name: name.to_owned(),
             address: format!("{name}:2377"),
-            reached: reached.map(str::to_owned).map_err(str::to_owned),
             votes: true,
-        }
+            reply,
+        });
+        describe(&Survey(managers.collect()))
     }
 
     #[test]
-    fn who_is_missing_and_what_to_do_is_said() {
-        let own = || seen("n1", Ok("this one, term 7"));
-        let lost = describe(&[own(), seen("n2", Err("connection refused")), seen("n3", Err("no answer"))]);
+    fn recovery_is_proposed_only_if_the_quorum_is_lost() {
         let expect = "the cluster has no leader: managers reached: n1 (this one, term 7); not reached: n2 n2:2377 \
-                      (connection refused), n3 n3:2377 (no answer); needs 2 of 3. Start them again, or `swarmctl cluster \
+                      (connection refused), n3 n3:2377 (timed out); needs 2 of 3. Start them again, or `swarmctl cluster \
                       recover` here if they are lost for good";
-        assert_eq!(lost, expect);
-        let soon = describe(&[own(), seen("n2", Ok("")), seen("n3", Err("no answer"))]);
-        assert!(soon.contains("2 of 3 managers are reached (n1 (this one, term 7), n2)"), "{soon}");
+        assert_eq!(describe_peers(Reply::Unreachable("connection refused".to_owned())), expect);
+        for (reply, expect) in [
+            (Reply::NoLeader, "2 of 3 managers are reachable"),
+            (Reply::HasLeader, "has a leader according to n2"),
+            (Reply::Rejected, "removed from the cluster according to n2"),
+        ] {
+            let text = describe_peers(reply);
+            assert!(text.contains(expect) && !text.contains("recover"), "{text}");
+        }
     }
 }

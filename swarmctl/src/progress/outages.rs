@@ -25,7 +25,7 @@ pub async fn check_running(client: &Client, services: &[v1::Service], wait: &Wai
     let deadline = Instant::now() + wait.timeout;
     loop {
         let overview = overview(client).await?;
-        let mut down = overview.services.iter().filter(|it| it.running == 0 && ids.contains(&&it.id));
+        let mut down = overview.services.iter().filter(|it| is_out(it) && ids.contains(&&it.id));
         for service in down.clone() {
             if let Some(problem) = problems(&overview, &service.id).find(|problem| !problem.is_warning) {
                 let failure = Failure::failed(format!("{} is not running", service.name));
@@ -42,6 +42,12 @@ pub async fn check_running(client: &Client, services: &[v1::Service], wait: &Wai
             Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// A task in a crash loop counts as running between its crashes, but its slot stays bad.
+fn is_out(service: &v1::ServiceSummary) -> bool {
+    let slots = &service.slots;
+    service.running == 0 || !slots.is_empty() && slots.iter().all(|slot| slot.state() == State::Bad)
 }
 
 /// Prints the warnings of `status` about services with a port at a host address. The managers learn only after the deployment

@@ -17,6 +17,8 @@ use super::{Node, address};
 
 /// Between two pieces of a backup.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long `recover` waits for the other managers to respond.
+const PROBE_LIMIT: Duration = Duration::from_secs(5);
 
 /// What was uploaded, read and found whole.
 pub struct Upload {
@@ -72,7 +74,7 @@ impl Node {
     /// What this manager would go on with alone; if `confirmed`, it does.
     ///
     /// # Errors
-    /// There is a leader, it is no manager, or its disk cannot be used; it is what it was then.
+    /// This manager or a peer has a leader, a quorum is reachable, it is no manager, or its disk cannot be used; it is what it was then.
     pub async fn recover(&self, confirmed: bool) -> Result<v1::RecoverResponse, Status> {
         let mut membership = self.membership.lock().await;
         let no_manager =
@@ -82,6 +84,11 @@ impl Node {
         let node = member.credentials().identity().node;
         let state = manager.own_state().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let plan = plan(&state, node)?;
+        if let Some(objection) = manager.survey(&state, PROBE_LIMIT).await.objection_to_recovery() {
+            return Err(Status::failed_precondition(format!(
+                "refusing to recover, which could split the cluster in two: {objection}"
+            )));
+        }
         if !confirmed {
             return Ok(plan);
         }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use swarm_test_support::BoundedChild;
+use swarm_test_support::{BoundedChild, require_program};
 use swarm_tests::e2e::{Cluster, Options, Output, demo_image, eventually};
 
 /// For a command to say that nobody decides: the wait for a leader, and a loaded machine.
@@ -232,5 +232,43 @@ fn a_locked_manager_whose_key_is_lost_can_be_given_up() {
     assert!(!Path::new(&format!("/proc/{pid}")).exists(), "its container is gone");
     assert!(!cluster.data(1).join("manager").exists(), "so is its state");
     cluster.ctl_ok(&["cluster", "init", "--advertise-addr", &cluster.address(1).to_string()]);
+    cluster.finish();
+}
+
+#[test]
+fn a_follower_that_is_cut_off_from_the_leader_neither_proposes_nor_allows_recovery() {
+    if !require_program("nft") {
+        return;
+    }
+    let cluster = Cluster::with(Options { nodes: 3, managers: 3, ..Options::default() });
+    let nft = |rules: &str| {
+        let mut nft = cluster.network().spawn(3, Command::new("nft").arg(rules)).expect("nft starts");
+        assert!(nft.wait_bounded().expect("it ends").success());
+    };
+    let status = |number: u16, code: i32, text: &str| {
+        eventually(&format!("status on node {number} prints {text:?}"), || {
+            let output = cluster.ctl_at(number, &["status"]);
+            let words = format!("{} {}", output.stdout, output.stderr);
+            let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
+            if output.code == code && words.contains(text) { Ok(words) } else { Err(format!("{output:?}")) }
+        })
+    };
+    // Node 3 keeps sending to both peers and can connect to them, but receives no Raft message.
+    nft("add table ip cut; add chain ip cut in { type filter hook prerouting priority -400; }; \
+         add rule ip cut in tcp dport 2378 drop");
+    status(1, 1, "2 of 3 managers agree");
+    // Now it reaches only the other follower.
+    let leader = eventually("node 1 or 2 leads", || {
+        let listed = cluster.ctl(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).stdout;
+        [1, 2].into_iter().find(|number| listed.contains(&format!("node-{number} Leader"))).ok_or(listed)
+    });
+    nft(&format!("flush chain ip cut in; add rule ip cut in ip saddr {} drop", cluster.address(leader)));
+    let evidence = format!("has a leader according to node-{}", 3 - leader);
+    let advice = status(3, 6, &evidence);
+    assert!(!advice.contains("recover"), "{advice}");
+    let refused = cluster.ctl_at(3, &["cluster", "recover", "--yes"]);
+    assert!(refused.code == 1 && refused.stderr.contains("refusing to recover"), "{refused:?}");
+    nft("delete table ip cut");
+    status(3, 0, "all 3 managers agree");
     cluster.finish();
 }

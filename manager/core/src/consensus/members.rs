@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft::StateRole;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Message, MessageType};
 use swarm_model::Timestamp;
 
 use super::Consensus;
@@ -24,9 +24,16 @@ impl Consensus {
         }
     }
 
-    pub(super) fn hear(&mut self, peer: u64, now: Timestamp) {
-        if self.raw.raft.prs().get(peer).is_some() {
-            self.heard.insert(peer, now);
+    /// A leader counts only responses. A follower that receives nothing still sends vote requests, but cannot be part of a quorum.
+    pub(super) fn hear(&mut self, message: &Message, now: Timestamp) {
+        let is_response = matches!(
+            message.msg_type(),
+            MessageType::MsgHeartbeatResponse
+                | MessageType::MsgAppendResponse
+                | MessageType::MsgRequestVoteResponse
+        );
+        if (is_response || !self.is_leader()) && self.raw.raft.prs().get(message.from).is_some() {
+            self.heard.insert(message.from, now);
         }
     }
 

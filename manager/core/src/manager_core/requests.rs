@@ -82,7 +82,6 @@ impl ManagerCore {
                 term: self.consensus.term(),
                 leader: self.consensus.leader(),
                 voters: self.raft_status.membership.voters.clone(),
-                reachable: self.raft_status.reachable.clone(),
             };
             effects.push(Effect::Reply { id, result: Ok(state.into()) });
         }

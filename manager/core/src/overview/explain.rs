@@ -10,6 +10,7 @@ use swarm_model::{
 };
 
 use super::service::Glance;
+use super::slot::Why;
 use super::slot_causes::size;
 use super::view::{ClusterOverview, Excluded, Explanation, Fact, Problem, Subject};
 use super::{Overview, cluster, nodes};
@@ -105,6 +106,11 @@ impl Overview {
         let problems = of_subject(overview, &subject);
         let verdict = match (problems.first(), glance) {
             (Some(problem), _) if problem.subject == subject => problem.state.clone(),
+            (_, Some(Glance { summary, troubles, .. }))
+                if troubles.iter().any(|it| it.found.why == Why::Unknown) =>
+            {
+                format!("state unknown, {} of {} last reported running", summary.running, summary.desired)
+            }
             (_, Some(Glance { summary, under_way: Some(way), .. })) => {
                 format!("{}, {} of {} run", way.what, summary.running, summary.desired)
             }
@@ -220,7 +226,7 @@ fn stack_story(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<St
     let problems = problems.filter(|it| concerns(&it.subject) || it.others.iter().any(concerns));
     let state = match stack.status.state {
         StackState::Deploying => "is being deployed",
-        StackState::Done => "runs as deployed",
+        StackState::Done => state_of_deployed(&services),
         StackState::Failed => "deployment failed",
         StackState::RollingBack => "is on its way back",
         StackState::RolledBack => "went back to what it was",
@@ -246,6 +252,20 @@ fn stack_story(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<St
         }),
         failed: last_failed(view, &tasks),
         subject,
+    }
+}
+
+/// The stored status describes only how the deployment ended, so the current state comes from the services.
+fn state_of_deployed(services: &[&super::ServiceGlance]) -> &'static str {
+    let summaries = || services.iter().map(|service| &service.summary);
+    if summaries().any(|it| it.job.is_empty() && it.running < it.desired) {
+        "deployed, but not all tasks are running"
+    } else if services.iter().any(|service| service.has_problem) {
+        "deployed, but has a problem"
+    } else if summaries().any(|it| it.is_stopped) {
+        if summaries().all(|it| it.is_stopped) { "stopped" } else { "partly stopped" }
+    } else {
+        "runs as deployed"
     }
 }
 

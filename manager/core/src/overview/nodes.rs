@@ -6,6 +6,7 @@ use super::recent_changes::Changes;
 use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
 use crate::observed::fleet::Silence;
 use crate::observed::raft_membership::ManagerStatus;
+use crate::placement::{Destinations, Prospect};
 use crate::views::{LeaderView, wording};
 
 pub(super) fn subject(node: &Node) -> Subject {
@@ -34,9 +35,17 @@ pub(super) fn problem(
         change: String::new(),
         remedies,
     };
+    if let Some(away) = glance.view.away {
+        // An announced absence is a problem only if a restart takes too long.
+        fleet.stale_at(node.id).filter(|at| *at <= now)?;
+        return Some(new(
+            "silent",
+            away,
+            "swarmd stopped and has not started again".to_owned(),
+            vec![start()],
+        ));
+    }
     match glance.view.state {
-        // It said that it goes, and is expected back.
-        _ if glance.view.away.is_some() => None,
         // They are told of together.
         NodeState::Unknown => None,
         NodeState::Down => {
@@ -56,7 +65,11 @@ pub(super) fn problem(
             Some(new("silent", now, message, vec![start()]))
         }
         NodeState::Ready if glance.view.manager == Some(ManagerStatus::Unreachable) => {
-            let cause = "the other managers do not reach it, and count on its vote".to_owned();
+            let cause = format!(
+                "it does not respond to the leader, so it does not count towards the quorum; check that the other managers \
+                 can connect to {}",
+                node.manager_address.as_deref().unwrap_or("it")
+            );
             Some(new("manager lost", now, cause, vec![start()]))
         }
         NodeState::Ready
@@ -76,6 +89,30 @@ pub(super) fn problem(
     }
 }
 
+/// The problem of a drained or paused node whose data tasks wait for. The caller adds the services to it.
+pub(super) fn closed(view: &LeaderView<'_>, node: &Node, changes: &Changes<'_>, since: Timestamp) -> Problem {
+    let name = wording::node_name(node);
+    let is_drained = node.spec.availability == Availability::Drain;
+    let node_state = &|node| view.observed.fleet.state(node);
+    let destinations = Destinations { store: view.store, node_state, volumes: &view.observed.volumes };
+    let mut remedies = vec![Remedy::anywhere(format!("swarmctl node update --availability active {name}"))];
+    if is_drained && destinations.leaving(node).any(|data| matches!(data.prospect, Prospect::Goes(_))) {
+        remedies
+            .push(Remedy::anywhere(format!("swarmctl node update --availability drain --move-data {name}")));
+    }
+    Problem {
+        id: format!("availability {}", node.id),
+        subject: subject(node),
+        others: Vec::new(),
+        is_warning: false,
+        state: if is_drained { "drained" } else { "paused" }.to_owned(),
+        since,
+        cause: String::new(),
+        change: changes.of_node(node, since),
+        remedies,
+    }
+}
+
 pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timestamp) -> Option<UnderWay> {
     let node = &glance.view.node;
     let new = |what: String, since, progress: String, undo| UnderWay {
@@ -87,7 +124,8 @@ pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timesta
         undo,
     };
     if let Some(away) = glance.view.away {
-        return Some(new("is away".to_owned(), away, glance.view.message.clone(), None));
+        return (!glance.has_problem)
+            .then(|| new("is away".to_owned(), away, glance.view.message.clone(), None));
     }
     match node.spec.availability {
         Availability::Drain | Availability::DrainWithData if glance.view.tasks > 0 => {

@@ -1,6 +1,6 @@
 //! From what was found to problems: what has one cause is one.
 //!
-//! A service that lacks tasks since a node is down belongs to that node's problem; one that waits for another to that one's; those
+//! A service that lacks tasks since a node is down, silent or drained belongs to that node's problem; one that waits for another to that one's; those
 //! whose nodes refuse the same image are one, and a stack that failed belongs to its services.
 
 use std::cell::LazyCell;
@@ -26,6 +26,8 @@ const MAX_OTHERS: usize = 100;
 pub(super) struct Problems {
     pub found: Vec<Problem>,
     of_nodes: BTreeMap<NodeId, usize>,
+    /// Drained or paused nodes that hold data.
+    of_closed_nodes: BTreeMap<NodeId, usize>,
     /// By name.
     of_services: BTreeMap<String, usize>,
     /// By what nodes said: the same image is missing.
@@ -88,11 +90,13 @@ impl Problems {
     fn take_service(&mut self, glance: &Glance, view: &LeaderView<'_>, changes: &Changes<'_>) {
         let mut own: Vec<&Trouble> = Vec::new();
         for trouble in &glance.troubles {
-            match trouble.found.lost.and_then(|node| self.of_nodes.get(&node).copied()) {
+            let lost = trouble.found.lost.and_then(|node| self.of_nodes.get(&node).copied());
+            match lost {
                 Some(at) => self.take_lost(at, glance, trouble),
                 // It said that it goes, and is expected back.
                 None if trouble.found.lost.is_some_and(|it| view.observed.fleet.away_since(it).is_some()) => {
                 }
+                None if self.take_closed(glance, trouble, view, changes) => {}
                 None if self.is_trouble(trouble, view) => own.push(trouble),
                 None => {}
             }
@@ -109,10 +113,6 @@ impl Problems {
         let mut remedies = Vec::new();
         own.iter().for_each(|it| add(&mut remedies, it.remedies(service, summary.running)));
         let sentences = own.iter().take(MAX_SENTENCES).map(|trouble| trouble.sentence(service));
-        let closed = own.iter().find_map(|trouble| {
-            let Why::NoPlace(reason) = &trouble.found.why else { return None };
-            Some(changes.of_node(view.store.node(reason.closed_node?)?, trouble.found.since))
-        });
         self.of_services.insert(summary.name.clone(), self.found.len());
         self.found.push(Problem {
             id: format!("service {}", summary.id),
@@ -122,7 +122,7 @@ impl Problems {
             state: state(glance, &own),
             since,
             cause: sentences.collect::<Vec<_>>().join("; "),
-            change: closed.unwrap_or_else(|| changes.of_service(service, since)),
+            change: changes.of_service(service, since),
             remedies,
         });
     }
@@ -137,22 +137,49 @@ impl Problems {
             | Why::Refused { .. }
             | Why::NoPlace(_)
             | Why::NodeDown
+            | Why::Unknown
             | Why::Late(_)
             | Why::Paused(_) => true,
         }
     }
 
-    /// It suffers from a node that is down.
-    fn take_lost(&mut self, at: usize, glance: &Glance, trouble: &Trouble) {
+    /// Adds slots that wait for data on a drained or paused node to that node's problem. False if they have another cause.
+    fn take_closed(
+        &mut self,
+        glance: &Glance,
+        trouble: &Trouble,
+        view: &LeaderView<'_>,
+        changes: &Changes<'_>,
+    ) -> bool {
+        let Why::NoPlace(reason) = &trouble.found.why else { return false };
+        let Some(node) = reason.closed_node.and_then(|node| view.store.node(node)) else { return false };
+        let at = *self.of_closed_nodes.entry(node.id).or_insert(self.found.len());
+        if at == self.found.len() {
+            self.found.push(nodes::closed(view, node, changes, trouble.found.since));
+        }
+        self.add_symptom(at, glance, trouble);
+        add(&mut self.found[at].remedies, trouble.remedies(&glance.service, glance.summary.running));
+        true
+    }
+
+    fn add_symptom(&mut self, at: usize, glance: &Glance, trouble: &Trouble) {
         self.join(at, glance.subject());
         self.of_services.entry(glance.summary.name.clone()).or_insert(at);
         let told = self.sentences.entry(at).or_default();
         *told += 1;
         let problem = &mut self.found[at];
         if *told <= MAX_SENTENCES {
-            problem.cause.push_str("; ");
+            if !problem.cause.is_empty() {
+                problem.cause.push_str("; ");
+            }
             problem.cause.push_str(&trouble.sentence(&glance.service));
         }
+    }
+
+    /// It suffers from a node that is down or silent.
+    fn take_lost(&mut self, at: usize, glance: &Glance, trouble: &Trouble) {
+        self.add_symptom(at, glance, trouble);
+        let problem = &mut self.found[at];
         // To give the node up comes last.
         let last = problem.remedies.pop();
         let room = trouble.remedies(&glance.service, glance.summary.running);
@@ -189,13 +216,15 @@ impl Problems {
     }
 }
 
-/// Each once, and not too many.
+/// Each once, and not too many. Remedies that lose nothing come first.
 fn add(remedies: &mut Vec<Remedy>, more: Vec<Remedy>) {
     for remedy in more {
-        if remedies.len() < MAX_REMEDIES && !remedies.contains(&remedy) {
+        if !remedies.contains(&remedy) {
             remedies.push(remedy);
         }
     }
+    remedies.sort_by_key(|remedy| !remedy.caution.is_empty());
+    remedies.truncate(MAX_REMEDIES);
 }
 
 /// In three words.

@@ -50,15 +50,22 @@ impl<'a> Changes<'a> {
     /// As `ops-2 changed the image 5.2.0 → 5.3.0 six minutes before`; empty: nobody did.
     pub fn of_service(&self, service: &Service, since: Timestamp) -> String {
         let own = self.before(ObjectKind::Service, &service.id.to_string(), since);
-        let stack = stack_of(&service.spec.labels);
-        let own = own.or_else(|| self.before(ObjectKind::Stack, stack?, since));
-        own.unwrap_or_default()
+        let of_stack =
+            stack_of(&service.spec.labels).and_then(|stack| self.before(ObjectKind::Stack, stack, since));
+        let change = match (own, of_stack) {
+            // A deployment after the service's last change did not touch the service.
+            (Some((own_at, _)), Some((at, _))) if own_at < at && at <= service.updated_at => of_stack,
+            _ => own.or(of_stack),
+        };
+        change.map_or_else(String::new, |change| describe(change, since))
     }
 
     /// As `db-1: ops-2 changed availability active → drain one second before`; empty: nobody did.
     pub fn of_node(&self, node: &Node, since: Timestamp) -> String {
         let change = self.before(ObjectKind::Node, &node.id.to_string(), since);
-        change.map_or_else(String::new, |change| format!("{}: {change}", wording::node_name(node)))
+        change.map_or_else(String::new, |change| {
+            format!("{}: {}", wording::node_name(node), describe(change, since))
+        })
     }
 
     /// Who changed it last.
@@ -67,17 +74,21 @@ impl<'a> Changes<'a> {
         change.by.as_ref().filter(|_| now.since(*at) < SOON).map(|by| by.name.as_str())
     }
 
-    pub fn before(&self, kind: ObjectKind, id: &str, since: Timestamp) -> Option<String> {
+    /// The object's last change shortly before `since`.
+    fn before(&self, kind: ObjectKind, id: &str, since: Timestamp) -> Option<(Timestamp, &'a ChangeRecord)> {
         let is_soon = |at: Timestamp| at <= since && since.since(at) < SOON;
-        let (at, change) = self.of_object(kind, id).iter().find(|(at, _)| is_soon(*at))?;
-        let who = change.by.as_ref().map_or("the cluster itself", |by| &by.name);
-        let what = match change.verb.as_str() {
-            "rollback" => "rolled it back".to_owned(),
-            "relocate" => "left its data behind".to_owned(),
-            _ => format!("changed {}", difference(&change.difference)),
-        };
-        Some(format!("{who} {what} {} before", wording::span(since.since(*at))))
+        self.of_object(kind, id).iter().find(|(at, _)| is_soon(*at)).copied()
     }
+}
+
+fn describe((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -> String {
+    let who = change.by.as_ref().map_or("the cluster itself", |by| &by.name);
+    let what = match change.verb.as_str() {
+        "rollback" => "rolled it back".to_owned(),
+        "relocate" => "left its data behind".to_owned(),
+        _ => format!("changed {}", difference(&change.difference)),
+    };
+    format!("{who} {what} {} before", wording::span(since.since(at)))
 }
 
 /// Of an image that moved from one tag to another, the tags are enough.

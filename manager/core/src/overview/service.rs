@@ -80,7 +80,7 @@ impl Glance {
             let verdict = if is_surplus || is_stopped { None } else { judge.slot(&of_slot) };
             note_places(&mut places, &of_slot, verdict.as_ref());
             if let Some((state, found)) = verdict {
-                counts.note(first.slot, state);
+                counts.note(first.slot, state, found.as_ref());
                 found.into_iter().for_each(|found| note(&mut troubles, found, first.slot));
             }
         }
@@ -92,9 +92,17 @@ impl Glance {
         troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.count));
         // Causes and remedies change with what nodes say, too, as which volumes they have.
         let again = (!troubles.is_empty()).then(|| now + super::LOOK);
+        let recovering = judge.recovering.filter(|_| troubles.is_empty()).map(|found| UnderWay {
+            subject: Subject::service(service.id, &service.spec.name),
+            what: "runs again after repeated failures".to_owned(),
+            since: found.since,
+            progress: vec![format!("{} of {} run", counts.served, counts.wanted)],
+            expected_end: None,
+            undo: None,
+        });
         Self {
             summary: Arc::new(summary(view, service, &mut counts)),
-            under_way: under_way(view, service, &counts, &troubles),
+            under_way: under_way(view, service, &counts, &troubles).or(recovering),
             service: Arc::clone(service),
             troubles,
             places,
@@ -118,8 +126,9 @@ impl Glance {
 }
 
 impl Counts {
-    fn note(&mut self, slot: u32, state: SlotState) {
+    fn note(&mut self, slot: u32, state: SlotState, found: Option<&Found>) {
         match state {
+            SlotState::Waits | SlotState::Bad if found.is_some_and(Found::is_running) => self.served += 1,
             SlotState::Runs => self.served += 1,
             SlotState::Watched => (self.served, self.watched) = (self.served + 1, self.watched + 1),
             SlotState::Updated => (self.served, self.updated) = (self.served + 1, self.updated + 1),

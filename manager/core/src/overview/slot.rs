@@ -41,6 +41,8 @@ pub(super) enum Why {
     NoPlace(Reason),
     /// It belongs to a node that is down.
     NodeDown,
+    /// Its task was running when its agent last reported, and that report is stale.
+    Unknown,
     /// For another service. No trouble of its own, if there is such a one.
     Awaits {
         other: String,
@@ -61,7 +63,7 @@ pub(super) struct Found {
     pub again: bool,
     /// Its restart policy wants no other try.
     pub given_up: bool,
-    /// It was on a node that is down now.
+    /// It was on a node that is down or silent now.
     pub lost: Option<NodeId>,
     /// A task runs again, but not for so long yet that it is believed.
     pub on_probation: bool,
@@ -70,6 +72,11 @@ pub(super) struct Found {
 impl Found {
     pub fn new(why: Why, since: Timestamp) -> Self {
         Self { why, since, again: false, given_up: false, lost: None, on_probation: false }
+    }
+
+    /// Whether the slot counts as running despite the problem, as it does in `service ls`.
+    pub fn is_running(&self) -> bool {
+        self.on_probation || self.why == Why::Unknown
     }
 }
 
@@ -82,6 +89,8 @@ pub(super) struct Judge<'a> {
     now: Timestamp,
     /// When a look gives something else, even if nothing changes.
     pub due: Option<Timestamp>,
+    /// The failure of a slot that runs again, but not yet twice as long as before.
+    pub recovering: Option<Found>,
     remarks: BTreeMap<u32, &'a Remark>,
     /// While an update or rollback goes on: by revision, whether its tasks are as they are to be.
     updated: Option<BTreeMap<u64, bool>>,
@@ -100,6 +109,7 @@ impl<'a> Judge<'a> {
             service,
             now,
             due: None,
+            recovering: None,
             remarks: remarks.filter_map(|remark| Some((remark.slot()?, remark))).collect(),
             updated: (goes_on && !service.spec.mode.is_job()).then(BTreeMap::new),
             refusal: None,
@@ -108,8 +118,16 @@ impl<'a> Judge<'a> {
 
     /// `tasks` are all of the slot. `None`: none of them is wanted.
     pub fn slot(&mut self, tasks: &[&Arc<Task>]) -> Option<Verdict> {
-        if let Some(serving) = tasks.iter().find(|task| self.view.observed.serving.contains(task.id)) {
-            return Some(self.serving(serving, tasks));
+        let observed = self.view.observed;
+        let mut unknown = None;
+        for task in tasks.iter().filter(|task| observed.serving.contains(task.id)) {
+            match task.node.and_then(|node| observed.fleet.stale_at(node)).filter(|at| self.is_due(*at)) {
+                Some(since) => unknown = Some(Found { lost: task.node, ..Found::new(Why::Unknown, since) }),
+                None => return Some(self.serving(task, tasks)),
+            }
+        }
+        if unknown.is_some() {
+            return Some((SlotState::Waits, unknown));
         }
         let is_of_run =
             |task: &Task| !self.service.spec.mode.is_job() || task.revision == self.service.revision;
@@ -147,8 +165,8 @@ impl<'a> Judge<'a> {
             // How long the first one ran, before anything was wrong, says nothing of how soon the next will fail.
             let restarted = ends(tasks, task.revision).filter(|(task, _)| task.restarts > 0);
             let longest = restarted.map(|(_, end)| ran(end)).max().unwrap_or_default();
-            if !self.is_due(since + (longest * 2).clamp(LEAST_PROOF, HEALTHY)) {
-                return (SlotState::Bad, Some(Found { on_probation: true, ..found }));
+            if let Some(found) = self.probation(found, since, longest) {
+                return (SlotState::Bad, Some(found));
             }
         }
         let state = match self.is_updated(task.revision) {
@@ -173,13 +191,23 @@ impl<'a> Judge<'a> {
         Some(Found { again: crash.restarts.short_runs > 1, ..Found::new(why, crash.first_at) })
     }
 
-    /// A running container that failed repeatedly is reported until it has run twice as long as the last time.
+    /// A running container that failed repeatedly.
     fn crash_loop(&mut self, task: &Task) -> Option<Found> {
         let found = self.crashed(task).filter(|found| found.again)?;
         let observed = self.view.observed.tasks.get(task.id)?;
-        let proof = observed.crash?.ran.unwrap_or_default().saturating_mul(2).clamp(LEAST_PROOF, HEALTHY);
-        let proven_at = observed.since + proof;
-        (!self.is_due(proven_at)).then_some(Found { on_probation: true, ..found })
+        self.probation(found, observed.since, observed.crash?.ran.unwrap_or_default())
+    }
+
+    /// Repeated failures stay a problem for [`LEAST_PROOF`] after the restart at `since`. Then the slot is only noted as recovering,
+    /// until it has run twice as long as it `ran` before.
+    fn probation(&mut self, found: Found, since: Timestamp, ran: Duration) -> Option<Found> {
+        if !self.is_due(since + LEAST_PROOF) {
+            return Some(Found { on_probation: true, ..found });
+        }
+        if !self.is_due(since + ran.saturating_mul(2).min(HEALTHY)) {
+            self.recovering = Some(found);
+        }
+        None
     }
 
     /// Only a task that nothing replaces is reported. Any other one is reported when it has been stopped.

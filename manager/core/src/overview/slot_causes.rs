@@ -47,6 +47,7 @@ impl Trouble {
             Why::Refused { reason, .. } => format!("{who} cannot start: {reason}{end}"),
             Why::NoPlace(reason) => format!("{who} {} not run: {}", form("does", "do"), reason.why),
             Why::NodeDown => format!("{who} {} with it", form("is missing", "are missing")),
+            Why::Unknown => format!("the state of {who} is unknown"),
             Why::Awaits { other, reason } => format!("{who} {} for {other}: {reason}", form("waits", "wait")),
             Why::Late(doing) => format!("{who} {} not come up: {doing}", form("does", "do")),
             Why::Paused(message) if service.spec.mode.is_job() => format!("its last run failed: {message}"),
@@ -66,7 +67,7 @@ impl Trouble {
             | Why::Refused { .. }
             | Why::Late(_)
             | Why::Paused(_) => true,
-            Why::NoPlace(_) | Why::NodeDown | Why::Awaits { .. } => false,
+            Why::NoPlace(_) | Why::NodeDown | Why::Unknown | Why::Awaits { .. } => false,
         };
         if comes_of_update && may_return(service, self.found.since) {
             commands.push(format!("swarmctl service rollback {name}"));
@@ -86,9 +87,9 @@ impl Trouble {
                 return commands.into_iter().map(Remedy::anywhere).chain([again]).collect();
             }
             Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
-            Why::Failed(_) | Why::Unhealthy(_) | Why::NodeDown | Why::Late(_) => {}
+            Why::Failed(_) | Why::Unhealthy(_) | Why::NodeDown | Why::Unknown | Why::Late(_) => {}
         }
-        let leads_nowhere = commands.is_empty() && self.found.why != Why::NodeDown;
+        let leads_nowhere = commands.is_empty() && !matches!(self.found.why, Why::NodeDown | Why::Unknown);
         commands.extend(leads_nowhere.then(|| format!("swarmctl explain service {name}")));
         commands.into_iter().map(Remedy::anywhere).collect()
     }

@@ -258,8 +258,6 @@ pub struct OwnState {
     pub leader: Option<u64>,
     /// Members that vote, by Raft id.
     pub voters: BTreeSet<u64>,
-    /// Members that it heard of within the last moments, itself included.
-    pub reachable: BTreeSet<u64>,
 }
 
 /// Where a watcher begins.

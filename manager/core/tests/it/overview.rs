@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{ClusterOverview, EventView, Explain, GetOverview, Problem, UpdateNode};
 use swarm_model::{
-    Actor, AgentMessage, Availability, Certificate, Condition, Constraint, Dependency, FailureAction,
-    Happening, HostPort, Limits, Mount, MountKind, ObjectKind, OperatorRole, PortMode, Principal, Protocol,
-    Resources, RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
+    Actor, AgentMessage, Availability, Certificate, Condition, Constraint, Departure, Dependency,
+    FailureAction, Happening, HostPort, Limits, Mount, MountKind, ObjectKind, OperatorRole, PortMode,
+    Principal, Protocol, Resources, RestartCondition, RestartPolicy, ServiceSpec, UpdateOrder,
 };
 
 use crate::lifecycle::{create, get, update};
@@ -171,10 +171,11 @@ fn data_on_a_drained_node_is_reached_by_making_the_node_active() {
     world.run_for(Duration::from_secs(10));
     check(
         &mut world,
-        "One service needs you. All 3 nodes are ready (1 drained).",
-        &["db: 0 of 1 run\ndb.1 does not run: its data is on host-0, which is drained: it waits\n\
+        "One node needs you. All 3 nodes are ready (1 drained).",
+        &["host-0 + db: drained\ndb.1 does not run: its data is on host-0, which is drained: it waits\n\
            host-0: the cluster itself changed availability active → drain one second before\n\
            $ swarmctl node update --availability active host-0\n\
+           $ swarmctl node update --availability drain --move-data host-0\n\
            $ swarmctl service relocate db --slot 1 # starts WITHOUT its data"],
     );
     let story = world.query(Explain { object: "db".to_owned(), kind: None }).expect("it is there");
@@ -348,6 +349,8 @@ fn a_task_that_runs_again_is_believed_once_it_outlasts_those_that_were_restarted
     }
     let problems = overview(&mut world).problems.clone();
     assert!(problems[0].cause.ends_with("; another try runs, and counts once it has lasted"), "{problems:?}");
+    assert_eq!(problems[0].state, "not stable");
+    assert_eq!(overview(&mut world).services[0].summary.running, 1);
     world.run_for(Duration::from_secs(11));
     check(&mut world, "All is well. One service runs as asked. The node is ready.", &[]);
 }
@@ -398,4 +401,133 @@ fn an_answer_that_is_known_is_not_given_again_and_one_object_is_told_whole() {
     assert_eq!(world.query(explain("host-1")).unwrap().tasks.len(), 1);
     let unknown = world.query(explain("wbe")).unwrap_err();
     assert_eq!(unknown.to_string(), "nothing is called \"wbe\"; did you mean web?");
+}
+
+#[test]
+fn a_drain_is_one_problem_and_moving_the_data_fixes_it() {
+    let mut world = World::with_agents(4, 1, 1);
+    let names = ["a", "b", "c"];
+    for name in names {
+        let mut spec = specs::service(name, 1);
+        let kind = MountKind::volume(name.to_owned());
+        spec.task.container.mounts.push(Mount { kind, target: "/data".to_owned(), read_only: false });
+        create(&mut world, &spec);
+        world.wait_running(name, 1);
+    }
+    let home = world.agents[0].node;
+    set_availability(&mut world, home, Availability::Drain);
+    let cautions = |world: &mut World| {
+        world.run_for(Duration::from_secs(10));
+        let problems = overview(world).problems.clone();
+        let [problem] = &problems[..] else { panic!("{problems:?}") };
+        assert_eq!((problem.subject.name.as_str(), problem.others.len()), ("host-0", 3));
+        let moves = problem.remedies.iter().position(|it| it.command.contains("--move-data"));
+        (moves, problem.remedies.iter().map(|it| !it.caution.is_empty()).collect::<Vec<_>>())
+    };
+    assert_eq!(cautions(&mut world), (None, vec![false, true, true, true]), "there is no other node");
+    world.join(1);
+    assert_eq!(cautions(&mut world), (Some(1), vec![false, false, true, true]));
+    set_availability(&mut world, home, Availability::DrainWithData);
+    for name in names {
+        world.wait_running(name, 1);
+        assert_eq!(world.hosts(name), [world.agents[1].node].into());
+    }
+    world.run_for(Duration::from_secs(5));
+    check(&mut world, "All is well. All 3 services run as asked. All 2 nodes are ready (1 drained).", &[]);
+}
+
+#[test]
+fn a_follower_that_sends_but_receives_nothing_does_not_count_as_agreeing() {
+    let mut world = World::with_agents(9, 3, 3);
+    let follower = (world.leader().unwrap() + 1) % 3;
+    world.managers[follower].drops_inbound = true;
+    world.run_for(Duration::from_secs(2));
+    // The follower asks for votes about once a second.
+    for _ in 0..50 {
+        world.run_for(Duration::from_millis(100));
+        let overview = overview(&mut world);
+        assert!(overview.detail.ends_with("2 of 3 managers agree."), "{}", overview.detail);
+        assert_eq!(overview.problems[0].subject.name, format!("host-{follower}"));
+    }
+    world.managers[follower].drops_inbound = false;
+    world.run_for(Duration::from_secs(1));
+    check(
+        &mut world,
+        "All is well. There is no service yet. All 3 nodes are ready, all 3 managers agree.",
+        &[],
+    );
+}
+
+/// Three nodes, with a database on host-2.
+fn database_on_worker() -> World {
+    let mut world = World::with_agents(10, 1, 3);
+    let mut spec = crate::data::database();
+    spec.task.placement.constraints.push(Constraint::parse("node.hostname==host-2").expect("a constraint"));
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    world
+}
+
+#[test]
+fn tasks_of_a_silent_agent_are_unknown() {
+    let mut world = database_on_worker();
+    world.stop_agent(2);
+    // Before and after the node is marked down.
+    for (wait, state) in [(3, "silent"), (60, "down")] {
+        world.run_for(Duration::from_secs(wait));
+        let overview = overview(&mut world);
+        let [problem] = &overview.problems[..] else { panic!("{overview:?}") };
+        assert!(told(problem).starts_with(&format!("host-2 + db: {state}")), "{problem:?}");
+        assert!(problem.cause.ends_with("the state of db.1 is unknown"), "{problem:?}");
+        assert!(!overview.detail.contains("as asked"), "{}", overview.detail);
+        let story = world.query(Explain { object: "db".to_owned(), kind: None }).unwrap();
+        assert_eq!(story.verdict, "state unknown, 1 of 1 last reported running");
+    }
+    world.restart_agent(2);
+    world.run_for(Duration::from_secs(2));
+    check(&mut world, "All is well. One service runs as asked. All 3 nodes are ready.", &[]);
+}
+
+#[test]
+fn an_announced_restart_is_a_problem_only_after_ten_seconds() {
+    let mut world = database_on_worker();
+    let well = "All is well. One service runs as asked. All 3 nodes are ready.";
+    world.depart(2, Some(Departure::Restart));
+    world.run_until("it is noted", |world| crate::departures::may_go(world, 2));
+    world.stop_agent(2);
+    for _ in 0..9 {
+        world.run_for(Duration::from_secs(1));
+        check(&mut world, well, &[]);
+    }
+    world.run_for(Duration::from_secs(2));
+    check(
+        &mut world,
+        "One node needs you. All 3 nodes are ready.",
+        &["host-2 + db: silent\nswarmd stopped and has not started again; the state of db.1 is unknown\n\
+           $ host-2: systemctl restart swarmd"],
+    );
+    assert_eq!(overview(&mut world).under_way, []);
+    world.agents[2].departure = None;
+    world.restart_agent(2);
+    world.run_for(Duration::from_secs(2));
+    check(&mut world, well, &[]);
+}
+
+#[test]
+fn a_task_that_serves_again_after_long_runs_is_no_problem_but_is_listed() {
+    let mut world = World::with_agents(11, 1, 1);
+    create(&mut world, &specs::service("db", 1));
+    world.wait_running("db", 1);
+    for _ in 0..2 {
+        world.run_for(Duration::from_secs(60));
+        let (agent, task) = one_of(&mut world, "db");
+        world.agents[agent].end(task, 1);
+        world.run_until("another one runs", |world| world.running("db").iter().any(|it| it.task.id != task));
+    }
+    world.run_for(Duration::from_secs(11));
+    let shown = overview(&mut world);
+    assert_eq!((shown.problems.len(), shown.services[0].summary.running), (0, 1));
+    assert_eq!(shown.under_way[0].what, "runs again after repeated failures");
+    world.run_for(Duration::from_secs(120));
+    check(&mut world, "All is well. One service runs as asked. The node is ready.", &[]);
 }

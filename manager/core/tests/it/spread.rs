@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{CreateService, GetService, ServiceView, UpdateService};
-use swarm_model::{NodeId, OnNodeLoss, ServiceSpec, UpdateOrder, UpdateState};
+use swarm_model::{Departure, NodeId, OnNodeLoss, ServiceSpec, UpdateOrder, UpdateState};
 
 use crate::sim::{World, specs};
 
@@ -170,4 +170,24 @@ fn tasks_with_data_or_that_may_not_run_twice_stay_where_they_crowd() {
     world.revive(1);
     world.run_for(Duration::from_secs(120));
     assert_eq!(counts(&mut world), [4]);
+}
+
+#[test]
+fn nothing_is_rebalanced_while_an_agent_is_silent() {
+    let mut world = World::with_agents(1, 1, 3);
+    world.vanish(2);
+    world.run_for(Duration::from_secs(10));
+    create(&mut world, &specs::service("web", 6));
+    world.wait_running("web", 6);
+    let tasks = |world: &mut World| world.tasks("web").iter().map(|view| view.task.id).collect::<Vec<_>>();
+    let before = tasks(&mut world);
+    world.depart(1, Some(Departure::Restart));
+    world.run_until("it is noted", |world| crate::departures::may_go(world, 1));
+    world.stop_agent(1);
+    world.revive(2);
+    world.run_for(Duration::from_secs(120));
+    assert_eq!(tasks(&mut world), before);
+    world.agents[1].departure = None;
+    world.restart_agent(1);
+    world.run_until("they are spread", |world| counts(world) == [2, 2, 2]);
 }

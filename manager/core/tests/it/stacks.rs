@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    ChangeAct, CreateFile, CreateService, DeployStack, DeploymentView, GetFile, GetService, GetStack,
-    ListFiles, ListNetworks, ListServices, ListStacks, ListVolumes, RemoveStack, RollbackStack, StackSpec,
-    StackView, UpdateFile, UpdateVolume,
+    ChangeAct, CreateFile, CreateService, DeployStack, DeploymentView, Explain, GetFile, GetService,
+    GetStack, ListFiles, ListNetworks, ListServices, ListStacks, ListVolumes, RemoveStack, RollbackStack,
+    StackSpec, StackView, UpdateFile, UpdateVolume,
 };
 use swarm_model::{
-    Content, FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, NetworkSpec, PortMode,
-    RestartCondition, ServiceMode, ServiceSpec, Stack, StackState, TaskId, TaskState, UpdateState,
-    VolumeScope, VolumeSpec,
+    Actor, Content, FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, NetworkSpec, OperatorRole,
+    PortMode, Principal, RestartCondition, ServiceMode, ServiceSpec, Stack, StackState, TaskId, TaskState,
+    UpdateState, VolumeScope, VolumeSpec,
 };
 
 use crate::sim::{World, specs};
@@ -607,4 +607,46 @@ fn automatic_addresses_skip_the_fixed_addresses_of_the_same_deployment() {
     spec.services.push(service("shop_f", Some(2)));
     let error = world.command(asked(&spec)).unwrap_err();
     assert!(format!("{error:?}").contains("10.9.0.2 in network shop_net"), "{error:?}");
+}
+
+#[test]
+fn a_stack_with_a_missing_task_does_not_run_as_deployed() {
+    let mut world = World::with_agents(220, 1, 3);
+    let mut spec = shop();
+    spec.services[1] = (*specs::with_image(&spec.services[1], "bad")).clone();
+    spec.services[1].task.restart.delay = Duration::from_secs(20);
+    deployed(&mut world, &spec);
+    let verdict = |world: &mut World| {
+        world.run_for(Duration::from_secs(1));
+        world.query(Explain { object: "shop".to_owned(), kind: None }).unwrap().verdict
+    };
+    assert_eq!(verdict(&mut world), "runs as deployed");
+    world.run_for(Duration::from_secs(60));
+    break_tasks(&mut world, ":bad");
+    assert_eq!(verdict(&mut world), "deployed, but not all tasks are running");
+    world.wait_running("shop_db", 1);
+    assert_eq!(verdict(&mut world), "runs as deployed");
+}
+
+#[test]
+fn a_failure_is_attributed_to_the_newest_deployment_and_not_to_an_earlier_rollback() {
+    let mut world = World::with_agents(221, 1, 3);
+    deployed(&mut world, &shop());
+    let mut bad = shop();
+    bad.services[1] = (*specs::with_image(&bad.services[1], "bad")).clone();
+    bad.services[1].update.monitor = Duration::from_secs(5);
+    deploy(&mut world, &bad);
+    world.run_until("it is rolled back", |world| {
+        break_tasks(world, ":bad");
+        get(world).stack.status.state == StackState::RolledBack
+    });
+    world.run_for(Duration::from_secs(14));
+    world.by = Principal::Operator(Actor { name: "ops-2".to_owned(), role: OperatorRole::Admin });
+    world.command(DeployStack { keep_failed: true, ..asked(&bad) }).unwrap();
+    world.run_until("status reports a problem", |world| {
+        break_tasks(world, ":bad");
+        !crate::overview::overview(world).problems.is_empty()
+    });
+    let problems = crate::overview::overview(&mut world).problems.clone();
+    assert!(problems[0].change.starts_with("ops-2 changed "), "{problems:?}");
 }

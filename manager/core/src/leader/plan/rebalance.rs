@@ -1,8 +1,9 @@
 //! Spreads again: tasks that had to crowd, because nodes were down or full, move to where fewer of their service run.
 //!
 //! Nobody is to notice: a few move at a time, a replacement runs before a task stops, and only services at rest are
-//! touched, whose tasks leave no data behind and may run side by side. While a node is not heard of, nothing moves: it may
-//! be about to return with what it ran. The scheduler names only moves that none of its later ones takes back.
+//! touched, whose tasks leave no data behind and may run side by side. Nothing moves while an agent is silent: its
+//! tasks may be dead, and its load balancer would keep sending connections to the tasks that moved.
+//! The scheduler names only moves that none of its later ones takes back.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(10 * 60);
 impl Leader {
     pub(in crate::leader) fn spread_again(&mut self, store: &Store, now: Timestamp) {
         self.give_up_spreading(store, now);
-        if self.plan.under_way.is_some() || self.observed.fleet.unknown().next().is_some() {
+        if self.plan.under_way.is_some() || self.observed.fleet.has_silent_agent() {
             return;
         }
         let first = self.plan.spread_next.take().unwrap_or(ServiceId::from_u128(0));

@@ -7,6 +7,9 @@ use swarm_model::{Absence, AbsenceCause, Departure, NodeId, NodeLoss, NodeState,
 use super::silence::MANY_AGENTS;
 use super::{Fleet, Member, Silence};
 
+/// How long after announcing a restart a node's last report still counts as current.
+const RESTART_GRACE: Duration = Duration::from_secs(10);
+
 impl Member {
     fn departure(&self) -> Option<(Departure, Timestamp)> {
         match self.absence {
@@ -106,6 +109,26 @@ impl Fleet {
     pub fn away_since(&self, node: NodeId) -> Option<Timestamp> {
         let (departure, since) = self.members.get(&node)?.departure()?;
         (departure != Departure::Leave).then_some(since)
+    }
+
+    /// When the last report of a silent agent becomes too old to show as current. `None` if the agent is not silent, has not
+    /// reported yet, or announced a shutdown.
+    pub fn stale_at(&self, node: NodeId) -> Option<Timestamp> {
+        let member = self.members.get(&node)?;
+        if member.silence == Silence::Nothing || member.state == NodeState::Unknown {
+            return None;
+        }
+        match member.departure() {
+            Some((Departure::Restart, since)) => Some(since + RESTART_GRACE),
+            Some((Departure::Shutdown, _)) => None,
+            Some((Departure::Leave, _)) | None => Some(member.last_heard),
+        }
+    }
+
+    /// Whether a node that may still serve has an agent that is disconnected or silent.
+    pub fn has_silent_agent(&self) -> bool {
+        let is_silent = |member: &Member| member.session.is_none() || member.silence != Silence::Nothing;
+        self.members.values().any(|member| member.is_judged() && is_silent(member))
     }
 
     /// For operators: why the node is in its state.

@@ -17,6 +17,8 @@ pub struct Manager {
     pub leads: Option<u64>,
     /// No message of another manager comes through.
     pub is_cut: bool,
+    /// Messages from other managers are dropped, but its own are delivered.
+    pub drops_inbound: bool,
     pub wakeup_at: Option<Timestamp>,
     /// The process is stopped, and its mail waits.
     pub paused_until: Timestamp,
@@ -31,6 +33,7 @@ impl Manager {
             life: 0,
             leads: None,
             is_cut: false,
+            drops_inbound: false,
             wakeup_at: None,
             paused_until: Timestamp::ZERO,
         }

@@ -318,7 +318,9 @@ impl World {
 
     fn send_raft(&mut self, from: usize, to: u64, message: Bytes) {
         let to = to as usize - 1;
-        if self.managers[from].is_cut || self.managers[to].is_cut || self.managers[to].core.is_none() {
+        let receiver = &self.managers[to];
+        if self.managers[from].is_cut || receiver.is_cut || receiver.drops_inbound || receiver.core.is_none()
+        {
             return;
         }
         // In order per pair of members: constant latency.

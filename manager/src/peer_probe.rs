@@ -1,0 +1,120 @@
+//! Asks the other managers whether the cluster has a leader. A manager's own Raft state cannot tell a lost quorum from a broken
+//! connection to the leader.
+
+use std::error::Error;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use swarm_manager_core::api::OwnState;
+use swarm_model::Node;
+use swarm_proto::v1;
+use swarm_proto::v1::sessions_client::SessionsClient;
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+use crate::raft_transport::Peers;
+
+/// The state of every manager, including this one.
+#[derive(Debug)]
+pub struct Survey(pub(crate) Vec<Probed>);
+
+#[derive(Debug)]
+pub(crate) struct Probed {
+    pub name: String,
+    pub address: String,
+    pub votes: bool,
+    pub reply: Reply,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// This manager, which is not probed.
+    Own {
+        term: u64,
+    },
+    HasLeader,
+    NoLeader,
+    /// The peer's cluster has removed this node.
+    Rejected,
+    Unreachable(String),
+}
+
+impl Survey {
+    /// Probes all peers concurrently, each on a new connection and for at most `limit`.
+    pub(crate) async fn take(state: &OwnState, peers: &Peers, limit: Duration) -> Self {
+        let deadline = Instant::now() + limit;
+        let managers = state.capture.nodes().filter_map(|node| Some((node.raft_id?, Node::clone(node))));
+        let probes = managers.map(|(id, node)| async move {
+            let address = node.manager_address.clone().unwrap_or_default();
+            let reply = if id == peers.own() {
+                Reply::Own { term: state.term }
+            } else {
+                probe(peers, &node, &address, deadline).await
+            };
+            Probed { name: node.engine.hostname, address, votes: state.voters.contains(&id), reply }
+        });
+        let probes: Vec<_> = probes.collect();
+        Self(join_all(probes).await)
+    }
+
+    /// Why this manager must not become a cluster of its own. `None` if the quorum is lost.
+    pub fn objection_to_recovery(&self) -> Option<String> {
+        let (reachable, voters) = (self.reachable_voters(), self.voters());
+        if let Some(names) = self.names(&Reply::HasLeader) {
+            Some(format!(
+                "the cluster has a leader according to {names}, but this manager is cut off from it. Check that the managers \
+                 can connect to each other in both directions, or run commands on {names}"
+            ))
+        } else if let Some(names) = self.names(&Reply::Rejected) {
+            Some(format!(
+                "this node was removed from the cluster according to {names}. Run `swarmctl cluster leave --force` here, then \
+                 join again"
+            ))
+        } else {
+            (reachable > voters / 2).then(|| {
+                format!(
+                    "the cluster has no leader at the moment, but {reachable} of {voters} managers are reachable, which is \
+                     enough to elect one. Repeat the command; if that does not help, check the managers' logs"
+                )
+            })
+        }
+    }
+
+    pub(crate) fn voters(&self) -> usize {
+        self.0.iter().filter(|manager| manager.votes).count()
+    }
+
+    fn reachable_voters(&self) -> usize {
+        self.0.iter().filter(|it| it.votes && !matches!(it.reply, Reply::Unreachable(_))).count()
+    }
+
+    fn names(&self, reply: &Reply) -> Option<String> {
+        let names: Vec<&str> = self.0.iter().filter(|it| it.reply == *reply).map(|it| &*it.name).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+}
+
+/// Renews an empty list of leases. The call changes nothing, exists in all releases, and succeeds only after a majority has
+/// confirmed the leader.
+async fn probe(peers: &Peers, node: &Node, address: &str, deadline: Instant) -> Reply {
+    let mut client = match timeout_at(deadline, peers.dial(node.id, address)).await {
+        Ok(Ok(channel)) => SessionsClient::new(channel),
+        Ok(Err(error)) => return Reply::Unreachable(root_cause(&error)),
+        Err(_) => return Reply::Unreachable("timed out".to_owned()),
+    };
+    match timeout_at(deadline, client.renew_leases(v1::RenewLeasesRequest::default())).await {
+        Ok(Ok(_)) => Reply::HasLeader,
+        Ok(Err(status)) if status.code() == Code::PermissionDenied => Reply::Rejected,
+        // Only transport errors have a source.
+        Ok(Err(status)) if status.source().is_some() => Reply::Unreachable(root_cause(&status)),
+        Ok(Err(_)) | Err(_) => Reply::NoLeader,
+    }
+}
+
+fn root_cause(mut error: &dyn Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    let text = error.to_string();
+    text.split_once(" (os error").map_or(text.as_str(), |(text, _)| text).to_lowercase()
+}
