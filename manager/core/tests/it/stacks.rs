@@ -643,9 +643,9 @@ fn a_failure_is_attributed_to_the_newest_deployment_and_not_to_an_earlier_rollba
     world.run_for(Duration::from_secs(14));
     world.by = Principal::Operator(Actor { name: "ops-2".to_owned(), role: OperatorRole::Admin });
     world.command(DeployStack { keep_failed: true, ..asked(&bad) }).unwrap();
-    world.run_until("status reports a problem", |world| {
+    world.run_until("status reports the service", |world| {
         break_tasks(world, ":bad");
-        !crate::overview::overview(world).problems.is_empty()
+        crate::overview::overview(world).problems.iter().any(|problem| problem.subject.name == "shop_db")
     });
     let problems = crate::overview::overview(&mut world).problems.clone();
     assert!(problems[0].change.starts_with("ops-2 changed "), "{problems:?}");
