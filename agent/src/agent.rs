@@ -21,6 +21,7 @@ use crate::devices::DeviceWatch;
 use crate::executor::Executor;
 use crate::logs::LogStreams;
 use crate::manager_connections::Managers;
+use crate::node_health;
 use crate::questions::{Neighbour, Question, Questions, TaskAnswer};
 use crate::session::{Asked, Sessions};
 use crate::status::AgentStatus;
@@ -59,6 +60,7 @@ pub struct Agent {
     answers: Answers,
     questions: Questions,
     _device_watch: Option<AbortOnDropHandle<()>>,
+    health: AbortOnDropHandle<()>,
 }
 
 impl Agent {
@@ -82,6 +84,8 @@ impl Agent {
         let hostname: Arc<str> = Arc::from(config.engine.hostname.as_str());
         let questions = Questions::new(questions);
         let own_questions = questions.clone();
+        let health = node_health::monitor(Arc::clone(&executor), questions.clone(), managers.clone());
+        let health = AbortOnDropHandle::new(tokio::spawn(health));
         let tasks = TaskStreams::new(
             Arc::clone(&executor),
             questions.clone(),
@@ -112,6 +116,7 @@ impl Agent {
             answers,
             questions: own_questions,
             _device_watch: device_watch,
+            health,
         })
     }
 
@@ -151,6 +156,7 @@ impl Agent {
     }
 
     async fn end(self) -> Arc<dyn Executor> {
+        self.health.abort();
         self.stop.cancel();
         if let Err(error) = self.driver.await
             && error.is_panic()
@@ -268,6 +274,7 @@ impl Driver {
                 self.batch(vec![Event::RestartRequested { task }]);
                 let _ = answer.send(in_place);
             }
+            Question::Running(answer) => drop(answer.send(self.core.running().cloned().collect())),
             Question::Neighbours(answer) => drop(answer.send(self.neighbours().unwrap_or_default())),
         }
     }
@@ -286,6 +293,7 @@ impl Driver {
         let plan = AddressPlan::new(place.gateway_pool).ok()?;
         let others = nodes.iter().filter(|(index, _)| **index != place.index);
         let neighbour = |(index, address): (&u16, &Ipv4Addr)| Neighbour {
+            index: *index,
             tunnel_address: plan.tunnel_address(*index),
             data_address: *address,
             port: place.data_port,

@@ -75,6 +75,11 @@ pub trait Executor: Send + Sync + 'static {
     /// What the node has of published ports and networks, against what it should.
     fn examine_networks(&self, wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks>;
 
+    /// Checks the runtime, the data path and the disks. `None` for an executor without a real host, which runs no health checks.
+    fn check_host(&self) -> Option<BoxFuture<'static, Vec<swarm_model::NodeFault>>> {
+        None
+    }
+
     /// The agent ends: nothing new is begun, and what waits gives up. Resolves when nothing is under way any more.
     /// Containers go on.
     fn stop(&self) -> BoxFuture<'_, ()>;

@@ -30,6 +30,7 @@ mod logs;
 mod manager_connections;
 mod node_call;
 mod node_description;
+mod node_health;
 mod node_to_node;
 mod pidfd;
 mod questions;
@@ -53,6 +54,7 @@ pub use executor::{
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};
 pub use node_description::describe;
+pub use node_health::mount_probe;
 pub use node_to_node::{BlockingStream, ExpectedVolume, Moves, NODE_PORT};
 pub use state_store::{StateError, StateStore};
 pub use status::AgentStatus;

@@ -47,6 +47,8 @@ pub struct Managers {
     /// Of encrypted tunnels, the oldest first; `None`: not known yet.
     tunnel_keys: Arc<watch::Sender<Option<Vec<TunnelKey>>>>,
     encryption: Arc<watch::Sender<Option<EncryptionReport>>>,
+    /// The results of the last health checks; `None`: not known yet.
+    faults: Arc<watch::Sender<Option<Vec<swarm_model::NodeFault>>>>,
     /// Volumes of this machine; `None`: not known yet.
     volumes: Arc<watch::Sender<Option<NodeVolumes>>>,
     /// The last connection for image content.
@@ -75,6 +77,7 @@ impl Managers {
             listening: Arc::default(),
             tunnel_keys: Arc::default(),
             encryption: Arc::default(),
+            faults: Arc::default(),
             volumes: Arc::default(),
             content: Arc::default(),
         }
@@ -166,6 +169,15 @@ impl Managers {
 
     pub(crate) fn tunnel_keys(&self) -> watch::Receiver<Option<Vec<TunnelKey>>> {
         self.tunnel_keys.subscribe()
+    }
+
+    /// Sends a health report to the managers, even if the faults are unchanged.
+    pub(crate) fn report_faults(&self, faults: Vec<swarm_model::NodeFault>) {
+        self.faults.send_replace(Some(faults));
+    }
+
+    pub(crate) fn faults(&self) -> watch::Receiver<Option<Vec<swarm_model::NodeFault>>> {
+        self.faults.subscribe()
     }
 
     /// Tells the managers what keeps this node from encrypting.

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_agent_core::CheckResult;
-use swarm_model::{DataPort, TaskId, TaskState};
+use swarm_model::{Assignment, DataPort, TaskId, TaskState};
 use tokio::sync::{mpsc, oneshot};
 
 /// What the rest of the agent may ask the core.
@@ -14,6 +14,7 @@ pub(crate) struct Questions(mpsc::Sender<Question>);
 #[derive(Debug)]
 pub(crate) enum Question {
     Task(TaskId, oneshot::Sender<Option<TaskAnswer>>),
+    Running(oneshot::Sender<Vec<Arc<Assignment>>>),
     Neighbours(oneshot::Sender<Vec<Neighbour>>),
     /// Answered with whether the task restarts in place.
     Restart(TaskId, oneshot::Sender<bool>),
@@ -31,6 +32,7 @@ pub(crate) struct TaskAnswer {
 /// Another node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Neighbour {
+    pub index: u16,
     pub tunnel_address: Ipv4Addr,
     pub data_address: Ipv4Addr,
     pub port: DataPort,
@@ -52,6 +54,13 @@ impl Questions {
     pub async fn restart(&self, task: TaskId) -> bool {
         let (answer, answered) = oneshot::channel();
         let _ = self.0.send(Question::Restart(task, answer)).await;
+        answered.await.unwrap_or_default()
+    }
+
+    /// The tasks that are running and meant to keep running.
+    pub async fn running(&self) -> Vec<Arc<Assignment>> {
+        let (answer, answered) = oneshot::channel();
+        let _ = self.0.send(Question::Running(answer)).await;
         answered.await.unwrap_or_default()
     }
 

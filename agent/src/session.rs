@@ -19,6 +19,7 @@ use crate::ask_silent_hosts::Witness;
 use crate::executor::Executor;
 use crate::logs::LogStreams;
 use crate::manager_connections::Managers;
+use crate::node_health;
 use crate::task_streams::TaskStreams;
 
 /// Messages to the manager that wait for the network. A manager that is slower than this is given up: the next session
@@ -132,6 +133,7 @@ async fn run(
         ended = receive(session, inbound, manager, managers, answers, asked, &mut witness) => ended,
         () = certify(managers, &outbound) => Ok(()),
         () = report(managers.listening(), AgentMessage::Listening, &outbound) => Ok(()),
+        () = report(managers.faults(), node_health::message, &outbound) => Ok(()),
         () = report(managers.volumes(), AgentMessage::Volumes, &outbound) => Ok(()),
         () = report(managers.tunnel_keys(), AgentMessage::TunnelKeys, &outbound) => Ok(()),
         () = report(managers.encryption(), AgentMessage::Encryption, &outbound) => Ok(()),

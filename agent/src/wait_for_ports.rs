@@ -21,11 +21,16 @@ const MAX_RANGE: u16 = 16;
 /// `TCP_LISTEN` in the kernel's tables.
 const LISTEN: &str = "0A";
 
-/// Returns once every published TCP port has a listener in the network namespace of process `pid`, or after a while.
-pub(crate) async fn listening(pid: i32, ports: &[PortSpec]) {
+/// The container ports on which a listener is expected.
+pub(crate) fn expected_ports(ports: &[PortSpec]) -> BTreeSet<u16> {
     let tcp = PortRange::group(ports).into_iter().filter(|range| range.first.protocol == Protocol::Tcp);
     let short = tcp.map(|range| range.targets()).filter(|targets| targets.last - targets.first < MAX_RANGE);
-    let wanted: BTreeSet<u16> = short.flat_map(|targets| targets.first..=targets.last).collect();
+    short.flat_map(|targets| targets.first..=targets.last).collect()
+}
+
+/// Returns once every published TCP port has a listener in the network namespace of process `pid`, or after a while.
+pub(crate) async fn listening(pid: i32, ports: &[PortSpec]) {
+    let wanted = expected_ports(ports);
     let look = async {
         let mut pause = FIRST_PAUSE;
         while !wanted.is_subset(&listeners(pid)) {

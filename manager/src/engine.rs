@@ -29,6 +29,7 @@ use crate::keys::DataKey;
 use crate::raft_log::{LogError, LogStore, SegmentLog};
 pub use clock::{Clock, is_lost};
 use core_thread::Outlet;
+pub use disk_space::ENOUGH_BYTES;
 use disk_space::Space;
 use inbox::{Inbox, Item};
 use log_writer::Disk;

@@ -27,7 +27,7 @@ mod force_new_cluster;
 mod durable_directories;
 mod error_text;
 
-pub use engine::is_lost;
+pub use engine::{ENOUGH_BYTES, is_lost};
 pub use manager::{Bootstrap, Manager, ManagerConfig, ManagerError, put_leftovers_aside};
 pub use peer_probe::Survey;
 pub use swarm_manager_core::api::OwnState;

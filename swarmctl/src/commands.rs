@@ -15,6 +15,7 @@ mod inspect;
 mod logs;
 mod network;
 mod node;
+mod node_conditions;
 mod operator;
 mod overview;
 mod port_forward;

@@ -48,6 +48,9 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_wireguard::ARGUMENT) {
         return swarm_wireguard::main();
     }
+    if std::env::args_os().nth(1).is_some_and(|first| first == swarm_agent::mount_probe::ARGUMENT) {
+        return swarm_agent::mount_probe::main();
+    }
     if let Some(arguments) = oci_runtime_cli::arguments() {
         return oci_runtime_cli::run(arguments);
     }

@@ -6,6 +6,7 @@ mod browser;
 mod cluster;
 mod disk;
 pub mod frames;
+mod fuse;
 mod http;
 mod image;
 mod leaks;
@@ -15,6 +16,8 @@ mod wait;
 
 pub use browser::Browser;
 pub use cluster::{Cluster, Options, Output, TaskRow, unique_name};
+pub use disk::SmallDisk;
+pub use fuse::FuseServer;
 pub use http::{get, get_from, status, try_get};
 pub use image::{Archive, append, busybox_image, demo_image};
 pub use leaks::cgroups_of;

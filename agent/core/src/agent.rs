@@ -195,6 +195,13 @@ impl AgentCore {
         self.tasks.get(&task).map(|entry| (&*entry.assignment, &entry.status))
     }
 
+    /// The tasks that are running and meant to keep running.
+    pub fn running(&self) -> impl Iterator<Item = &Arc<Assignment>> {
+        let running =
+            self.tasks.values().filter(|entry| entry.status.state == swarm_model::TaskState::Running);
+        running.map(|entry| &entry.assignment).filter(|it| it.desired == swarm_model::DesiredState::Running)
+    }
+
     /// The last tries of a task's health check, oldest first.
     pub fn checks(&self, task: TaskId) -> &[Arc<CheckResult>] {
         let readiness = self.tasks.get(&task).and_then(|entry| entry.readiness.as_ref());

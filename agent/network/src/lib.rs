@@ -36,7 +36,7 @@ pub use config::NodeNetworkConfig;
 pub use dev::DevNetwork;
 pub use error::{DevError, MeshError, OpenError, PrepareError, TaskError};
 pub use host_checks::{Examined, addresses, examine, firewalls};
-pub use listeners::{HostIps, ListeningPrograms};
+pub use listeners::{HostIps, ListeningPrograms, tcp_listeners_within};
 pub use mesh::{Counted, HostPort, Mesh, PortFigures, Target};
 pub use netlink::NetlinkError;
 pub use netns::{datagrams_within, socket_within};

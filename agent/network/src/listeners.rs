@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
+use std::os::fd::BorrowedFd;
 
 use swarm_model::Protocol;
 
@@ -124,6 +126,21 @@ impl Listeners {
             outcome => outcome,
         }
     }
+}
+
+/// The TCP ports with a listener in a network namespace, each with whether a listener is on an address other than loopback.
+///
+/// # Errors
+/// The namespace cannot be entered, or the kernel cannot be asked.
+pub fn tcp_listeners_within(netns: BorrowedFd<'_>) -> io::Result<BTreeMap<u16, bool>> {
+    let mut listeners = crate::netns::within(netns, Listeners::open)?.map_err(io::Error::other)?;
+    let mut found = BTreeMap::new();
+    for family in FAMILIES {
+        let each =
+            |port, listener: Listener| *found.entry(port).or_default() |= listener.reach == Reach::Everywhere;
+        listeners.ask(family, Protocol::Tcp, TCP_LISTEN, each).map_err(io::Error::other)?;
+    }
+    Ok(found)
 }
 
 /// UDP sockets on ephemeral ports that are reported: each new one costs a look through all processes.

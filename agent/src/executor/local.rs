@@ -16,6 +16,7 @@ mod encryption;
 mod firewall_holder;
 mod hand_over;
 mod health_port;
+mod host_checks;
 mod installed_program;
 mod leases;
 mod moves;
@@ -65,6 +66,7 @@ use data_path::NetworkSlot;
 use encryption::Encryption;
 use firewall_holder::HolderWatch;
 use health_port::Balancers;
+use host_checks::HostState;
 use installed_program::InstalledProgram;
 use leases::Leases;
 use moves::Way;
@@ -79,6 +81,8 @@ pub struct LocalConfig {
     pub directory: PathBuf,
     /// Directory of the named volumes: the operator's data, which outlives the node's membership.
     pub volumes: PathBuf,
+    /// The manager's directory, which exists only on managers, and the free bytes that it needs to accept changes.
+    pub manager_disk: Option<(PathBuf, u64)>,
     pub node: NodeId,
     pub engine: EngineDescription,
     /// As in `AgentConfig`.
@@ -137,6 +141,7 @@ struct Local {
     /// Held while the networks are examined: once at a time, however many ask.
     examining: tokio::sync::Mutex<()>,
     holder_watch: HolderWatch,
+    host_state: Mutex<HostState>,
     encryption: Encryption,
     moves: Option<Moves>,
     leases: Leases,
@@ -248,6 +253,7 @@ impl LocalExecutor {
             balancers: Balancers::default(),
             examining: tokio::sync::Mutex::default(),
             holder_watch: HolderWatch::default(),
+            host_state: Mutex::default(),
             encryption: Encryption::default(),
             leases: Leases::new(managers.clone()),
             ways: Mutex::default(),
@@ -384,6 +390,12 @@ impl Executor for LocalExecutor {
 
     fn examine_networks(&self, wanted: ExamineNetworks) -> BoxFuture<'static, NodeNetworks> {
         network_report::examine(Arc::clone(&self.node), wanted).boxed()
+    }
+
+    fn check_host(&self) -> Option<BoxFuture<'static, Vec<swarm_model::NodeFault>>> {
+        let node = Arc::clone(&self.node);
+        let check = self.node.work.spawn_blocking(move || host_checks::check(&node));
+        Some(check.map(Result::unwrap_or_default).boxed())
     }
 
     fn stop(&self) -> BoxFuture<'_, ()> {

@@ -65,6 +65,7 @@ impl Host {
     ) -> Agent {
         let config = config(&[manager.address]);
         let mut local = LocalConfig {
+            manager_disk: None,
             directory: self.directory(),
             volumes: self.volumes(),
             node: NODE,

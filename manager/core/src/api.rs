@@ -8,6 +8,7 @@ pub use crate::admission::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
     rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
+pub use crate::observed::node_health::Evidence;
 pub use crate::observed::raft_membership::ManagerStatus;
 pub use crate::overview::{
     ClusterOverview, Excluded, Explanation, Fact, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,

@@ -5,6 +5,7 @@
 
 mod facts;
 pub(crate) mod fleet;
+pub(crate) mod node_health;
 mod observations;
 pub(crate) mod raft_membership;
 mod serving;

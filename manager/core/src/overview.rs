@@ -12,6 +12,7 @@
 
 mod cluster;
 mod explain;
+mod faults;
 mod headline;
 mod nodes;
 mod problems;

@@ -101,6 +101,10 @@ impl Store {
         self.tables.nodes.get(&id)
     }
 
+    pub fn node_at(&self, index: u16) -> Option<NodeId> {
+        self.indexes.node_at(index)
+    }
+
     /// Nodes that were members, and are refused.
     pub fn removed_nodes(&self) -> &RemovedNodes {
         &self.tables.removed_nodes

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 /// same disk.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Taken again from here on, so that the answer does not change with every write.
-const ENOUGH_BYTES: u64 = RESERVE_BYTES + (8 << 20);
+pub const ENOUGH_BYTES: u64 = RESERVE_BYTES + (8 << 20);
 /// At most so old is what is known. The log writes some megabytes in that time.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 

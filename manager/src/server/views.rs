@@ -6,7 +6,9 @@ use swarm_manager_core::api::{
     Change, ClusterView, LeavingData, ManagerStatus, NetworkAddress, NodeView, Prospect, ServiceView,
     TaskView, VolumeCopy, VolumeView, Waiting, WarmCopyView,
 };
+use swarm_manager_core::api::{Evidence, NodeHealth};
 use swarm_manager_core::orchestrator::Remark;
+use swarm_model::NodeCheck;
 use swarm_model::{DataOwner, Image, Timestamp, VolumeScope};
 use swarm_proto::v1;
 use swarm_proto::v1::watch_event::Event;
@@ -196,12 +198,31 @@ pub fn node(view: &NodeView) -> v1::Node {
         state: view.away.map_or(view.state.into(), |_| v1::NodeState::Away) as i32,
         state_since: view.away.unwrap_or(view.since).as_micros(),
         state_message: view.message.clone(),
+        conditions: NodeCheck::ALL.into_iter().map(|check| condition(&view.health, check)).collect(),
         leader: view.leader,
         manager_status: manager_status(view.manager) as i32,
         reserved: Some(view.reserved.into()),
         reserved_generic_resources: view.generic_reserved.clone(),
         tasks: view.tasks,
         ..view.node.as_ref().into()
+    }
+}
+
+fn condition(health: &NodeHealth, check: NodeCheck) -> v1::NodeCondition {
+    use v1::node_condition::State;
+    /// Keeps the list of a large cluster's nodes small.
+    const MAX_MESSAGES: usize = 3;
+    let failed = health.faults.iter().filter(|(fault, _)| fault.check == check);
+    let messages: Vec<&str> = failed.map(|(_, message)| message.as_str()).take(MAX_MESSAGES).collect();
+    let state = match health.evidence {
+        _ if !messages.is_empty() => State::Failing,
+        Evidence::Current => State::Ok,
+        Evidence::Missing | Evidence::Stale(_) => State::Unknown,
+    };
+    v1::NodeCondition {
+        check: v1::NodeCheck::from(check) as i32,
+        state: state as i32,
+        message: messages.join("; "),
     }
 }
 

@@ -24,6 +24,7 @@ mod mode;
 mod name;
 mod network;
 mod node;
+mod node_health;
 mod operator;
 mod placement;
 mod policy;
@@ -69,6 +70,7 @@ pub use node::{
     Availability, EngineDescription, MAX_CERTIFICATE_LIFE, Node, NodeRole, NodeSpec, NodeState, Platform,
     RemovedNode,
 };
+pub use node_health::{FaultScope, HealthReport, NodeCheck, NodeFault};
 pub use operator::{
     Actor, Enrolment, Invitation, OperatorAccount, OperatorRole, ParseRoleError, Principal, RemovedOperator,
 };

@@ -80,6 +80,8 @@ pub enum AgentMessage {
     TunnelKeys(Vec<TunnelKey>),
     /// After the welcome, and when it changes.
     Encryption(EncryptionReport),
+    /// After the welcome, when it changes, and periodically.
+    Health(crate::HealthReport),
     /// The last one, of a node that leaves the cluster or whose host goes down: nothing of it runs any more.
     Leaving,
 }

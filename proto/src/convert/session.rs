@@ -17,6 +17,7 @@ use crate::v1 as wire;
 mod departure;
 mod encryption;
 mod moves;
+mod node_health;
 
 use departure::{departure, wire_departure};
 use encryption::{
@@ -79,6 +80,9 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
                     departure: departure(beat.departure),
                 },
             }),
+            Message::Statuses(wire::agent_message::Statuses { health: Some(report), .. }) => {
+                Self::Message(model::AgentMessage::Health(node_health::health_report(report)?))
+            }
             Message::Statuses(list) => Self::Message(model::AgentMessage::Statuses(statuses(list.statuses)?)),
             Message::MeshApplied(version) => Self::Message(model::AgentMessage::MeshApplied(version.into())),
             Message::NetworksApplied(version) => {
@@ -206,8 +210,12 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
                 ..Default::default()
             }),
             model::AgentMessage::Statuses(list) => {
-                Message::Statuses(Statuses { statuses: wire_statuses(list) })
+                Message::Statuses(Statuses { statuses: wire_statuses(list), health: None })
             }
+            model::AgentMessage::Health(report) => Message::Statuses(Statuses {
+                statuses: Vec::new(),
+                health: Some(node_health::wire_health_report(report)),
+            }),
             model::AgentMessage::MeshApplied(version) => Message::MeshApplied((*version).into()),
             model::AgentMessage::NetworksApplied(version) => Message::NetworksApplied((*version).into()),
             model::AgentMessage::FilesReceived(version) => Message::FilesReceived((*version).into()),

@@ -271,6 +271,7 @@ fn a_difference_of_networks_round_trips() {
 #[test]
 fn an_agents_nonsense_is_an_error() {
     let statuses = wire::agent_message::Statuses {
+        health: None,
         statuses: vec![wire::ReportedStatus {
             task_id: "nope".to_owned(),
             status: Some(wire::TaskStatus::default()),

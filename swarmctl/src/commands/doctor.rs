@@ -5,7 +5,7 @@ use swarm_proto::v1::FindingSeverity::{self, Failure as Failed, Fine, Warning};
 
 use super::node::message;
 use super::volume::{backup, warm_copies};
-use super::{encryption, network};
+use super::{encryption, network, node_conditions};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::output::{Format, Row, print};
@@ -90,6 +90,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
         let found = format!("{}: {}", hostname(node), node.state_message);
         finding("nodes", Warning, &found, "on that node: swarmctl cluster doctor")
     }));
+    findings.extend(nodes.iter().flat_map(of_conditions));
     let mut versions: Vec<&str> =
         nodes.iter().filter_map(|node| node.engine.as_ref()).map(|it| it.version.as_str()).collect();
     versions.sort_unstable();
@@ -112,6 +113,17 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
         findings.extend(network::doctor::examine(client, None).await.unwrap_or_default());
     }
     findings
+}
+
+fn of_conditions(node: &v1::Node) -> impl Iterator<Item = v1::Finding> {
+    node_conditions::failing(node).map(|condition| {
+        let severity = match condition.check() {
+            v1::NodeCheck::Clock | v1::NodeCheck::Disk => Warning,
+            _ => Failed,
+        };
+        let found = format!("{}: {}", hostname(node), condition.message);
+        finding(node_conditions::name(condition.check()), severity, &found, "swarmctl status")
+    })
 }
 
 /// Where nothing is backed up by itself, there is nothing to say.

@@ -323,6 +323,7 @@ pub(super) fn object(node: &v1::Node) -> Value {
             "Since": rfc3339(node.state_since),
             "Addr": engine.data_address,
             "Tasks": node.tasks,
+            "Conditions": super::node_conditions::to_json(node),
         },
         "ManagerStatus": if node.manager_address.is_empty() { Value::Null } else {
             json!({ "Leader": node.leader, "Addr": node.manager_address })
@@ -340,6 +341,7 @@ fn show(node: &v1::Node) {
     println!("Role:            {}", role(spec.role()));
     println!("Joined:          {}", ago(node.meta.map_or(0, |meta| meta.created_at)));
     println!("Status:          {} {}", status(node), message(node));
+    super::node_conditions::print(node);
     println!("Availability:    {}", availability(spec.availability()));
     println!("Address:         {}", engine.data_address);
     println!("Labels:          {}", joined(&spec.labels));

@@ -384,6 +384,7 @@ fn start_agent(
     let local = LocalConfig {
         directory: DataDir::new(config).agent(),
         volumes: DataDir::new(config).volumes(),
+        manager_disk: Some((DataDir::new(config).manager(), swarm_manager::ENOUGH_BYTES)),
         node: identity.node,
         engine: engine.clone(),
         device_directories: config.device_directories.clone(),

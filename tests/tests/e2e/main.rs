@@ -25,6 +25,7 @@ mod managers;
 mod mesh;
 mod modes;
 mod networks;
+mod node_health;
 mod operations;
 mod operators;
 mod options;

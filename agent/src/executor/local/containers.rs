@@ -136,7 +136,9 @@ fn attach_and_start(
     spec.etc_files.hosts =
         Some(hosts(node, network, assignment, &spec.hostname).map_err(StartFailure::Failed)?);
     let start = if may_restart(assignment) { Runtime::restart } else { Runtime::start };
-    let container = start(&node.runtime, spec).map_err(|error| match error {
+    let started =
+        start(&node.runtime, spec).inspect_err(|error| node.host_state.lock().note_start_error(error));
+    let container = started.map_err(|error| match error {
         // The operator knows which task it is; what failed comes first.
         StartError::Failed {
             failure: failure @ (Failure::Source { .. } | Failure::Unanswered { .. }),

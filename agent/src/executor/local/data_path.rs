@@ -157,6 +157,7 @@ pub(super) fn open(node: Arc<Local>, place: Place) {
             Ok(network) => State::Open { place, network: Arc::clone(network) },
             Err(error) => State::Failed(format!("the node's network cannot be opened: {error}")),
         });
+        node.host_state.lock().open_error = opened.as_ref().err().cloned();
         opened.map(drop)
     };
     answer_blocking(node, work, |result| Event::NetworkOpened { result });
@@ -377,7 +378,9 @@ pub(super) fn program_mesh(node: Arc<Local>, mesh: Arc<Mesh>) {
             renew_before,
             encryption: of_all,
         };
-        network.apply_mesh(&mesh).map_err(|error| chain(&error))?;
+        let applied = network.apply_mesh(&mesh).map_err(|error| chain(&error));
+        node.host_state.lock().mesh_error = applied.as_ref().err().cloned();
+        applied?;
         encryption::follow(node, &network, is_used);
         Ok(())
     };

@@ -20,6 +20,11 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     let stored = node.state.load()?;
     let mut containers = BTreeMap::new();
     for found in node.runtime.adopt()? {
+        if found.id == super::host_checks::TEST_CONTAINER {
+            // The next runtime check tries again if this fails.
+            let _ = node.runtime.remove(&found.id);
+            continue;
+        }
         let Ok(task) = found.id.parse::<TaskId>() else {
             tracing::warn!(
                 container.id = found.id,

@@ -34,6 +34,10 @@ impl Leader {
             effects.push(Effect::CloseSession { session, reason: CloseReason::Superseded(node) });
         }
         self.observed.fleet.set_reports_unanswered(node, registration.reports_unanswered);
+        // The new agent may be a version that sends no health reports.
+        if self.observed.facts.get_mut(&node).and_then(|facts| facts.health.take()).is_some() {
+            self.health_changed(node, store, watch);
+        }
         effects.extend(
             self.welcome(node, interval, store)
                 .map(|message| Effect::Session { session, message: ManagerMessage::Welcome(message) }),
@@ -122,6 +126,11 @@ impl Leader {
             AgentMessage::Engine(engine) => self.hear_description(node, engine, store),
             AgentMessage::TunnelKeys(keys) => self.hear_tunnel_keys(node, keys, store),
             AgentMessage::Encryption(report) => self.hear_encryption(node, report, store),
+            AgentMessage::Health(report) => {
+                if self.observed.note_health(node, report, now) {
+                    self.health_changed(node, store, watch);
+                }
+            }
             AgentMessage::Volumes(volumes) => self.observed.volumes.note_volumes(node, volumes, store),
             AgentMessage::VolumesDeleted(volumes) => self.observed.volumes.note_deleted(node, volumes),
             AgentMessage::Moves(moves) => self.observed.volumes.note_moves(node, moves, now),
@@ -137,6 +146,16 @@ impl Leader {
                 self.mesh.send_all_again(node);
                 self.networks.send_all_again(node);
             }
+        }
+    }
+
+    fn health_changed(&mut self, node: NodeId, store: &Store, watch: &mut Watch) {
+        watch.changed(node);
+        if self.observed.fleet.set_cannot_start(node, self.observed.cannot_start(node)) {
+            if let Some(node) = store.node(node) {
+                self.plan.upsert_node(node, &self.observed.fleet);
+            }
+            self.wake_global(store);
         }
     }
 

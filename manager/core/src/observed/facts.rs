@@ -25,6 +25,8 @@ pub(crate) struct NodeFacts {
     /// Programs of its own that have ports there.
     pub programs: BTreeMap<HostPort, String>,
     pub encryption: Option<EncryptionReport>,
+    /// From the session that is open.
+    pub health: Option<super::node_health::Received>,
     /// As it describes itself: not all of it may have been noted yet.
     pub engine: Option<EngineDescription>,
 }

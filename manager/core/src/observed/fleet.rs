@@ -83,6 +83,8 @@ struct Member {
     outdated: bool,
     /// It cannot encrypt, while all others do.
     cannot_encrypt: bool,
+    /// Why no container can start there; for operators.
+    cannot_start: Option<String>,
     /// Why it is away, or about to be, and since when. As long as it is unknown: as the leader before had it.
     absence: Option<(AbsenceCause, Timestamp)>,
     /// Where it stands in `deadlines`; it may be due later by then.
@@ -103,6 +105,10 @@ impl Member {
             announced: self.announced(),
             rest,
         }
+    }
+
+    fn refuses_all(&self) -> bool {
+        self.outdated || self.cannot_encrypt || self.cannot_start.is_some()
     }
 
     fn limits(&self, loss: NodeLoss) -> Limits {
@@ -187,6 +193,7 @@ impl Fleet {
             disk_shortage: None,
             outdated: false,
             cannot_encrypt: false,
+            cannot_start: None,
             absence: None,
             deadline: None,
         };
@@ -543,12 +550,25 @@ impl Fleet {
         std::mem::replace(&mut member.cannot_encrypt, cannot_encrypt) != cannot_encrypt
     }
 
+    /// Returns whether the node became able or unable to start containers.
+    pub fn set_cannot_start(&mut self, node: NodeId, reason: Option<String>) -> bool {
+        let Some(member) = self.members.get_mut(&node) else { return false };
+        let is_set = reason.is_some();
+        std::mem::replace(&mut member.cannot_start, reason).is_some() != is_set
+    }
+
+    pub fn cannot_start(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.cannot_start.is_some())
+    }
+
+    pub fn disk_shortage(&self, node: NodeId) -> Option<&str> {
+        self.members.get(&node)?.disk_shortage.as_deref()
+    }
+
     /// Whether a node that is there takes nothing new for now: its swarmd is older than all others, or its disk is full, which keeps no
     /// task from its data.
     pub fn refuses_new(&self, node: NodeId, has_data: bool) -> bool {
-        self.members
-            .get(&node)
-            .is_some_and(|m| m.outdated || m.cannot_encrypt || !has_data && m.disk_shortage.is_some())
+        self.members.get(&node).is_some_and(|m| m.refuses_all() || !has_data && m.disk_shortage.is_some())
     }
 
     /// Whether new tasks may go there: a node that is just reconnecting, has a full disk or an older swarmd than all others
@@ -560,8 +580,6 @@ impl Fleet {
     /// Whether tasks may start there that have their data there, and so nowhere else to go.
     pub fn takes_tasks_with_data(&self, node: NodeId) -> bool {
         let talks = |m: &Member| m.session.is_some() && m.silence == Silence::Nothing;
-        self.members
-            .get(&node)
-            .is_some_and(|m| m.state == NodeState::Ready && talks(m) && !m.outdated && !m.cannot_encrypt)
+        self.members.get(&node).is_some_and(|m| m.state == NodeState::Ready && talks(m) && !m.refuses_all())
     }
 }

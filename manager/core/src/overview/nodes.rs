@@ -78,7 +78,8 @@ pub(super) fn problem(
             // Its agent may be back in a moment.
             fleet.session(node.id)?;
             let examine = vec![Remedy::on(&name, "swarmctl cluster doctor")];
-            Some(Problem { is_warning: true, ..new("gets no new tasks", now, message, examine) })
+            let is_warning = !fleet.cannot_start(node.id);
+            Some(Problem { is_warning, ..new("gets no new tasks", now, message, examine) })
         }
         NodeState::Ready => {
             let left = view.observed.certificate_ends(node.id, now)?;

@@ -6,14 +6,14 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::{NodeId, ServiceId, Timestamp};
+use swarm_model::{NodeId, ObjectKind, ServiceId, Timestamp};
 
 use super::recent_changes::Changes;
 use super::service::{Glance, Trouble};
 use super::slot::{Found, Why};
 use super::slot_causes::MAX_REMEDIES;
 use super::view::{NodeGlance, Problem, Remedy, Subject};
-use super::{cluster, nodes};
+use super::{cluster, faults, nodes};
 use crate::store::stack_of;
 use crate::views::LeaderView;
 
@@ -58,6 +58,13 @@ impl Problems {
         let in_trouble: Vec<&Glance> = in_trouble.collect();
         for glance in &in_trouble {
             problems.take_service(glance, view, changes);
+        }
+        for problem in faults::problems(view, glances, now) {
+            let subjects = problem.others.iter().chain([&problem.subject]);
+            for service in subjects.filter(|subject| subject.kind == ObjectKind::Service) {
+                problems.of_services.entry(service.name.clone()).or_insert(problems.found.len());
+            }
+            problems.found.push(problem);
         }
         problems.take_waiting(&in_trouble);
         for stack in view.store.stacks() {

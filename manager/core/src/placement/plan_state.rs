@@ -60,6 +60,7 @@ impl PlanState {
             Departure::Shutdown => "shutting down",
             Departure::Leave => "leaving the cluster",
         });
+        let pressure = pressure.or(fleet.cannot_start(node.id).then_some("unable to start containers"));
         let state = match fleet.state(node.id) {
             NodeState::Ready if pressure.is_none() && !fleet.takes_tasks_with_data(node.id) => {
                 NodeState::Unknown

@@ -1,5 +1,6 @@
 //! Objects as operators see them: what is replicated, with what the leader observes beside it.
 
+mod node_health;
 mod waiting_for_data;
 mod waiting_for_nodes;
 
@@ -76,6 +77,7 @@ impl LeaderView<'_> {
             node: node.clone(),
             state: self.observed.fleet.state(node.id),
             message: self.observed.fleet.explain(node.id),
+            health: self.node_health(node.id),
             away: self.observed.fleet.away_since(node.id),
             since: self.observed.fleet.since(node.id),
             reserved,

@@ -71,6 +71,15 @@ pub struct NodeView {
     pub leader: bool,
     /// `None`: it is no manager.
     pub manager: Option<ManagerStatus>,
+    pub health: NodeHealth,
+}
+
+/// The results of a node's health checks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    pub evidence: crate::observed::node_health::Evidence,
+    /// Each with a message for operators.
+    pub faults: Vec<(swarm_model::NodeFault, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,6 +15,7 @@ mod leadership;
 mod lifecycle;
 mod members;
 mod networks;
+mod node_health;
 mod overview;
 mod placement_groups;
 mod recovery;

@@ -41,7 +41,7 @@ fn told(problem: &Problem) -> String {
     text
 }
 
-fn check(world: &mut World, verdict: &str, problems: &[&str]) {
+pub fn check(world: &mut World, verdict: &str, problems: &[&str]) {
     let overview = overview(world);
     let found: Vec<String> = overview.problems.iter().map(told).collect();
     assert_eq!(found.join("\n\n"), problems.join("\n\n"), "{} {}", overview.verdict, overview.detail);
@@ -49,7 +49,7 @@ fn check(world: &mut World, verdict: &str, problems: &[&str]) {
 }
 
 /// A task of the service, and the agent that has it.
-fn one_of(world: &mut World, service: &str) -> (usize, swarm_model::TaskId) {
+pub fn one_of(world: &mut World, service: &str) -> (usize, swarm_model::TaskId) {
     let task = world.running(service)[0].task.clone();
     let agent = world.agents.iter().position(|agent| Some(agent.node) == task.node);
     (agent.expect("it has a node"), task.id)

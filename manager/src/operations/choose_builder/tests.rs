@@ -33,6 +33,7 @@ fn node(id: u128, role: NodeRole, arch: &str) -> NodeView {
         tunnel_keys: Vec::new(),
     };
     NodeView {
+        health: swarm_manager_core::api::NodeHealth::default(),
         node: Arc::new(node),
         state: NodeState::Ready,
         since: Timestamp::ZERO,

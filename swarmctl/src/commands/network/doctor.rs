@@ -10,7 +10,7 @@ use super::ask_nodes::{Answer, ask};
 use super::get;
 use crate::client::Client;
 use crate::commands::doctor::{conclude, finding, hostname};
-use crate::commands::encryption;
+use crate::commands::{encryption, node_conditions};
 use crate::failure::Result;
 use crate::output::Format;
 
@@ -92,6 +92,16 @@ impl Report {
 
     fn take(&mut self, node: &v1::Node, answer: &Answer) {
         let host = hostname(node);
+        // The other network conditions are examined afresh.
+        for closed in node_conditions::failing(node).filter(|it| it.check() == v1::NodeCheck::Ports) {
+            self.add(
+                host,
+                (PublishedPorts, "published ports"),
+                Failed,
+                closed.message.clone(),
+                "swarmctl status",
+            );
+        }
         let report = match answer {
             Ok(report) => report,
             Err(reason) => {

@@ -262,6 +262,7 @@ impl World {
                 AgentMessage::HostsUnanswered(nodes) => format!("send hosts-unanswered {nodes:?}"),
                 AgentMessage::Engine(engine) => format!("send devices {:?}", engine.devices),
                 AgentMessage::Leaving => "send leaving".to_owned(),
+                AgentMessage::Health(_) => "send health".to_owned(),
                 AgentMessage::Encryption(_) => "send encryption".to_owned(),
             }],
             Effect::Disconnect { .. } => vec!["disconnect".to_owned()],

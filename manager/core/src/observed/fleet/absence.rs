@@ -164,17 +164,20 @@ impl Fleet {
                 "held: {} of {} nodes do not answer; a switch, or this manager, may be cut off",
                 self.unanswered, self.expected
             ),
-            (Silence::Nothing, NodeState::Ready, Some(_)) => match &member.disk_shortage {
-                Some(shortage) => format!("it gets no new tasks: {shortage}"),
-                None if member.cannot_encrypt => {
-                    "it gets no new tasks: it cannot encrypt, and all others do: swarmctl cluster doctor"
-                        .to_owned()
+            (Silence::Nothing, NodeState::Ready, Some(_)) => {
+                match member.disk_shortage.as_ref().or(member.cannot_start.as_ref()) {
+                    Some(shortage) => format!("it gets no new tasks: {shortage}"),
+                    None if member.cannot_encrypt => {
+                        "it gets no new tasks: it cannot encrypt, and all others do: swarmctl cluster doctor"
+                            .to_owned()
+                    }
+                    None if member.outdated => {
+                        "it gets no new tasks: its swarmd is older than that of all others; upgrade it"
+                            .to_owned()
+                    }
+                    None => String::new(),
                 }
-                None if member.outdated => {
-                    "it gets no new tasks: its swarmd is older than that of all others; upgrade it".to_owned()
-                }
-                None => String::new(),
-            },
+            }
             (Silence::Nothing, NodeState::Ready, None) => {
                 "its agent is not connected at the moment".to_owned()
             }

@@ -1,0 +1,106 @@
+//! Health checks of the container runtime, the data path and the disks.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use swarm_image::Room;
+use swarm_model::{FaultScope, NodeCheck, NodeFault};
+use swarm_runtime::{ContainerSpec, Failure, StartError};
+
+use super::Local;
+use crate::error_text::chain;
+
+/// The ID of the container that tests the runtime.
+pub(super) const TEST_CONTAINER: &str = "runtime-check";
+
+/// What operations have shown about the host.
+#[derive(Debug, Default)]
+pub(super) struct HostState {
+    /// A start failed for a reason that may be the host's, and no test container has started since.
+    is_runtime_suspect: bool,
+    pub open_error: Option<String>,
+    pub mesh_error: Option<String>,
+}
+
+impl HostState {
+    pub fn note_start_error(&mut self, error: &StartError) {
+        self.is_runtime_suspect |= may_be_host_fault(error);
+    }
+}
+
+fn may_be_host_fault(error: &StartError) -> bool {
+    match error {
+        StartError::Invalid { .. } | StartError::Exists { .. } => false,
+        StartError::Failed { failure, .. } => {
+            matches!(failure, Failure::Setup { .. } | Failure::Image { .. })
+        }
+        StartError::Prepare { .. }
+        | StartError::Cgroup { .. }
+        | StartError::Shim { .. }
+        | StartError::ShimDied { .. } => true,
+    }
+}
+
+/// Blocks.
+pub(super) fn check(node: &Local) -> Vec<NodeFault> {
+    let (open_error, mesh_error) = {
+        let state = node.host_state.lock();
+        (state.open_error.clone(), state.mesh_error.clone())
+    };
+    let fault = |check, scope, text: &'static str| {
+        move |detail| NodeFault { check, scope, detail: format!("{text}{detail}") }
+    };
+    let mut faults = Vec::new();
+    faults.extend(runtime(node).map(fault(
+        NodeCheck::Runtime,
+        FaultScope::NewTasks,
+        "a test container cannot start: ",
+    )));
+    faults.extend(open_error.map(fault(
+        NodeCheck::Network,
+        FaultScope::NewTasks,
+        "cannot set up the network: ",
+    )));
+    faults.extend(mesh_error.map(fault(
+        NodeCheck::Network,
+        FaultScope::Node,
+        "cannot update the load balancer: ",
+    )));
+    let firewalls = swarm_network::firewalls().unwrap_or_default();
+    faults.extend(firewalls.iter().map(ToString::to_string).map(fault(
+        NodeCheck::Network,
+        FaultScope::Node,
+        "",
+    )));
+    faults.extend(disks(node).map(fault(NodeCheck::Disk, FaultScope::Node, "")));
+    faults
+}
+
+/// Tells a broken host from a bad spec by starting an empty container. A working runtime gets as far as looking for the command.
+fn runtime(node: &Local) -> Option<String> {
+    if node.stopping.is_cancelled() || !std::mem::take(&mut node.host_state.lock().is_runtime_suspect) {
+        return None;
+    }
+    let started = node.runtime.start(ContainerSpec::new(TEST_CONTAINER, ["/missing"]));
+    let _ = node.runtime.remove(TEST_CONTAINER);
+    let error = started.err().filter(may_be_host_fault)?;
+    node.host_state.lock().is_runtime_suspect = true;
+    Some(chain(&error))
+}
+
+/// The agent's own file system is checked by `disk_watch`, which also frees space there.
+fn disks(node: &Local) -> impl Iterator<Item = String> {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let manager = node.config.manager_disk.iter().map(|(path, needed)| (path.as_path(), *needed));
+    manager.chain([(node.config.volumes.as_path(), 0)]).filter_map(move |(path, needed)| {
+        let room = Room::of(path).ok()?;
+        let is_full = match room.shortage() {
+            Some(_) => device(path) != device(&node.config.directory),
+            None => room.free_bytes < needed,
+        };
+        let (path, free, inodes) = (path.display(), room.free_bytes >> 20, room.free_inodes);
+        is_full.then(|| {
+            format!("the file system of {path} is nearly full: {free} MiB and {inodes} inodes are free")
+        })
+    })
+}

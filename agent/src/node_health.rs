@@ -1,0 +1,97 @@
+//! Runs the node's health checks and reports their faults to the leader.
+//!
+//! A check that hangs stops the reports, and the leader then shows the node's health as unknown.
+
+pub mod mount_probe;
+mod mounts;
+mod ports;
+mod tunnel;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use swarm_model::{AgentMessage, Assignment, HealthReport, NodeFault, Timestamp};
+use tokio::time::MissedTickBehavior;
+
+use crate::executor::Executor;
+use crate::manager_connections::Managers;
+use crate::questions::Questions;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// An unchanged report is repeated this often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// A probe counts as a fault when it has failed this many times in a row.
+const FAILURES: u32 = 3;
+
+/// A running task and the PID of its container's init process.
+type Running = (Arc<Assignment>, i32);
+
+pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut tunnel, mut ports, mut mounts) =
+        (tunnel::Check::new(), ports::Check::default(), mounts::Check::default());
+    let mut reported: Option<(Instant, Vec<NodeFault>)> = None;
+    loop {
+        ticks.tick().await;
+        let Some(host) = executor.check_host() else { return };
+        let with_pid = |task: Arc<Assignment>| executor.container(task.task).map(|it| (task, it.init_pid()));
+        let tasks: Vec<Running> = questions.running().await.into_iter().filter_map(with_pid).collect();
+        let peers = questions.neighbours().await;
+        let found = tokio::join!(host, tunnel.run(&peers), mounts.run(&tasks), ports.run(&tasks));
+        let faults = <[Vec<NodeFault>; 4]>::from(found).concat();
+        if reported.as_ref().is_none_or(|(at, known)| *known != faults || at.elapsed() >= REPORT_INTERVAL) {
+            managers.report_faults(faults.clone());
+            reported = Some((Instant::now(), faults));
+        }
+    }
+}
+
+/// Adds the current time.
+pub(crate) fn message(faults: Vec<NodeFault>) -> AgentMessage {
+    let clock = Timestamp::ZERO + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    AgentMessage::Health(HealthReport { faults, clock })
+}
+
+/// Chooses what a check probes in one round: the items that failed last time, and the next few others in rotation.
+#[derive(Debug, Default)]
+struct Rotation {
+    next: usize,
+}
+
+impl Rotation {
+    const OTHERS: usize = 16;
+    const MAX_FAILED: usize = 64;
+
+    fn choose<'a, T>(&mut self, items: &'a [T], has_failed: impl Fn(&T) -> bool) -> Vec<&'a T> {
+        let (before, after) = items.split_at(self.next.checked_rem(items.len()).unwrap_or_default());
+        self.next = before.len() + Self::OTHERS;
+        let mut rotated = after.iter().chain(before);
+        let mut chosen: Vec<&T> = rotated.by_ref().take(Self::OTHERS).collect();
+        // Those that were just passed come first, so that old failures cannot crowd out new ones.
+        chosen.extend(rotated.rev().filter(|item| has_failed(item)).take(Self::MAX_FAILED));
+        chosen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_round_is_bounded_and_the_rotation_reaches_every_item() {
+        let items: Vec<u32> = (0..1_000).collect();
+        let (mut rotation, mut seen) = (Rotation::default(), BTreeSet::<u32>::new());
+        for _ in 0..63 {
+            let chosen = rotation.choose(&items, |item| *item == 500);
+            assert!(chosen.len() <= 17 && chosen.contains(&&500));
+            seen.extend(chosen);
+        }
+        assert_eq!(seen.len(), 1_000);
+        assert_eq!(rotation.choose(&items, |_| true).len(), 80);
+        assert_eq!(rotation.choose(&items[..3], |_| true).len(), 3);
+        assert!(rotation.choose(&items[..0], |_| true).is_empty());
+    }
+}

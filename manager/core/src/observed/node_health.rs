@@ -1,0 +1,96 @@
+//! The health reports of nodes, and which of their faults are current.
+
+use std::time::Duration;
+
+use swarm_model::{FaultScope, HealthReport, NodeFault, NodeId, NodeState, Timestamp};
+
+use super::ObservedState;
+use super::fleet::Silence;
+
+/// Agents report every 15 s. An agent that is connected but has not reported for this long is stuck in a check.
+const REPORT_LIMIT: Duration = Duration::from_secs(60);
+/// Larger than the delay of a report that waited for a paused leader.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
+/// A node that joined or returned needs this long to program its tunnel and be probed again.
+const PEER_GRACE: Duration = Duration::from_secs(10);
+
+/// A node's last report.
+pub(crate) struct Received {
+    report: HealthReport,
+    at: Timestamp,
+}
+
+impl Received {
+    /// How far the node's clock is ahead of the leader's monotonic time, in microseconds.
+    fn clock_offset(&self) -> i128 {
+        i128::from(self.report.clock.as_micros()) - i128::from(self.at.as_micros())
+    }
+}
+
+/// What the leader knows of a node's health checks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Evidence {
+    /// The agent is silent, has not reported yet, or is too old to report.
+    #[default]
+    Missing,
+    /// The agent is connected, but its reports stopped at this time.
+    Stale(Timestamp),
+    Current,
+}
+
+impl ObservedState {
+    /// Returns whether the faults or the freshness of the report changed.
+    pub fn note_health(&mut self, node: NodeId, report: HealthReport, now: Timestamp) -> bool {
+        let known = &mut self.facts.entry(node).or_default().health;
+        let is_news = known
+            .as_ref()
+            .is_none_or(|it| it.report.faults != report.faults || now.since(it.at) > REPORT_LIMIT);
+        *known = Some(Received { report, at: now });
+        is_news
+    }
+
+    pub fn health_evidence(&self, node: NodeId) -> Evidence {
+        match self.received(node) {
+            None => Evidence::Missing,
+            Some(it) if self.fleet.last_heard(node).since(it.at) > REPORT_LIMIT => Evidence::Stale(it.at),
+            Some(_) => Evidence::Current,
+        }
+    }
+
+    /// The faults in the node's report, if that is current.
+    pub fn reported_faults(&self, node: NodeId) -> &[NodeFault] {
+        let current = self.received(node).filter(|_| self.health_evidence(node) == Evidence::Current);
+        current.map_or(&[], |it| &it.report.faults)
+    }
+
+    /// The reason why no task can start on the node, from its last report.
+    pub fn cannot_start(&self, node: NodeId) -> Option<String> {
+        let faults = &self.facts.get(&node)?.health.as_ref()?.report.faults;
+        let fault = faults.iter().find(|fault| fault.scope == FaultScope::NewTasks);
+        fault.map(|fault| fault.detail.clone())
+    }
+
+    /// The difference between the clocks of the node and the leader's host, and whether the node is ahead, if it is too large.
+    pub fn clock_skew(&self, node: NodeId, leader: NodeId) -> Option<(Duration, bool)> {
+        let skew = self.received(node)?.clock_offset() - self.received(leader)?.clock_offset();
+        let size = Duration::from_micros(u64::try_from(skew.unsigned_abs()).unwrap_or(u64::MAX));
+        (size > MAX_CLOCK_SKEW).then_some((size, skew > 0))
+    }
+
+    /// Whether other nodes should get replies from this node through the tunnel.
+    pub fn expects_tunnel_to(&self, node: NodeId) -> bool {
+        self.is_responsive(node)
+            && self.fleet.departure(node).is_none()
+            && self.fleet.last_heard(node).since(self.fleet.since(node)) >= PEER_GRACE
+    }
+
+    fn received(&self, node: NodeId) -> Option<&Received> {
+        self.facts.get(&node)?.health.as_ref().filter(|_| self.is_responsive(node))
+    }
+
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.fleet.state(node) == NodeState::Ready
+            && self.fleet.silence(node) == Silence::Nothing
+            && self.fleet.session(node).is_some()
+    }
+}

@@ -1,0 +1,161 @@
+//! Problems from the health checks of nodes. Faults with a common cause become one problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_model::{ClusterEncryption, FaultScope, Node, NodeCheck, NodeFault, NodeId, Timestamp};
+
+use super::nodes;
+use super::view::{NodeGlance, Problem, Remedy, Subject};
+use crate::observed::node_health::Evidence;
+use crate::views::{LeaderView, wording};
+
+/// Further broken tunnels are reported when these are fixed.
+const MAX_TUNNEL_PROBLEMS: usize = 10;
+const MAX_OTHERS: usize = 100;
+
+/// A fault, the node that has it, and its message.
+type Located<'a> = (&'a Node, &'a NodeFault, &'a str);
+
+pub(super) fn problems(view: &LeaderView<'_>, glances: &[NodeGlance], now: Timestamp) -> Vec<Problem> {
+    let faults = glances.iter().flat_map(|glance| {
+        let faults = glance.view.health.faults.iter();
+        faults.map(|(fault, message)| (&*glance.view.node, fault, message.as_str()))
+    });
+    let faults: Vec<Located<'_>> = faults.collect();
+    let mut problems: Vec<Problem> = glances.iter().filter_map(stale).collect();
+    problems.extend(of_nodes(&faults, now));
+    problems.extend(tunnels(view, &faults, now));
+    problems.extend(of_tasks(view, &faults, now));
+    problems
+}
+
+fn problem(id: String, subject: Subject, state: &str, since: Timestamp, cause: String) -> Problem {
+    let (state, change) = (state.to_owned(), String::new());
+    Problem {
+        id,
+        subject,
+        others: Vec::new(),
+        is_warning: false,
+        state,
+        since,
+        cause,
+        change,
+        remedies: Vec::new(),
+    }
+}
+
+fn add_other(problem: &mut Problem, subject: Subject) {
+    if problem.subject != subject && problem.others.len() < MAX_OTHERS && !problem.others.contains(&subject) {
+        problem.others.push(subject);
+    }
+}
+
+fn stale(glance: &NodeGlance) -> Option<Problem> {
+    let Evidence::Stale(since) = glance.view.health.evidence else { return None };
+    let node = &glance.view.node;
+    let cause = "its agent is connected, but its health checks do not finish; a disk may hang".to_owned();
+    Some(Problem {
+        remedies: vec![Remedy::on(&wording::node_name(node), "journalctl -u swarmd")],
+        ..problem(format!("checks {}", node.id), nodes::subject(node), "health unknown", since, cause)
+    })
+}
+
+/// Faults that stop new tasks are not among these: `nodes::problem` reports them. All wrong clocks are one problem, because the
+/// leader's clock may be the wrong one.
+fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
+    let mut problems: BTreeMap<String, Problem> = BTreeMap::new();
+    for (node, fault, message) in faults.iter().filter(|(_, fault, _)| fault.scope == FaultScope::Node) {
+        let name = wording::node_name(node);
+        let (state, command) = match fault.check {
+            NodeCheck::Clock => ("clock is wrong", "timedatectl set-ntp true"),
+            NodeCheck::Disk => ("disk is nearly full", "df -h"),
+            NodeCheck::Network | NodeCheck::Tunnel => ("network is broken", "swarmctl cluster doctor"),
+            NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports => {
+                ("check fails", "swarmctl cluster doctor")
+            }
+        };
+        let is_clock = fault.check == NodeCheck::Clock;
+        let id = if is_clock { "clocks".to_owned() } else { format!("{state} {}", node.id) };
+        let problem = problems.entry(id.clone()).or_insert_with(|| Problem {
+            is_warning: is_clock,
+            remedies: vec![Remedy::on(&name, command)],
+            ..problem(id, nodes::subject(node), state, now, (*message).to_owned())
+        });
+        add_other(problem, nodes::subject(node));
+    }
+    problems.into_values().collect()
+}
+
+/// The node with the most broken tunnels is the likely cause of them.
+fn tunnels(view: &LeaderView<'_>, faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
+    let mut broken: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+    for (node, fault, _) in faults {
+        if let FaultScope::Peer(index) = fault.scope
+            && let Some(peer) = view.store.node_at(index)
+        {
+            broken.entry(node.id).or_default().insert(peer);
+            broken.entry(peer).or_default().insert(node.id);
+        }
+    }
+    let mut problems = Vec::new();
+    while problems.len() < MAX_TUNNEL_PROBLEMS
+        && let Some(worst) = broken.iter().max_by_key(|(_, peers)| peers.len()).map(|(node, _)| *node)
+        && let Some(peers) = broken.remove(&worst)
+    {
+        broken.retain(|_, others| !(others.remove(&worst) && others.is_empty()));
+        problems.extend(tunnel(view, worst, &peers, now));
+    }
+    problems
+}
+
+fn tunnel(view: &LeaderView<'_>, node: NodeId, peers: &BTreeSet<NodeId>, now: Timestamp) -> Option<Problem> {
+    let (node, cluster) = (view.store.node(node)?, view.store.cluster()?);
+    let peers = peers.iter().filter_map(|peer| view.store.node(*peer));
+    let mut names: Vec<String> = peers.clone().map(|peer| wording::node_name(peer)).collect();
+    names.sort();
+    let port = cluster.data_port.0;
+    let ports = match cluster.encryption {
+        ClusterEncryption::Off => format!("port {port}"),
+        ClusterEncryption::Starting | ClusterEncryption::On => format!("ports {port} to {}", port + 2),
+    };
+    let cause = format!(
+        "no traffic passes through the tunnel from {} to {}; allow UDP {ports} between them in both directions",
+        wording::node_name(node),
+        wording::list(&names, names.len())
+    );
+    let mut problem =
+        problem(format!("tunnel {}", node.id), nodes::subject(node), "tunnel is broken", now, cause);
+    problem.remedies.push(Remedy::anywhere("swarmctl network doctor"));
+    peers.for_each(|peer| add_other(&mut problem, nodes::subject(peer)));
+    Some(problem)
+}
+
+/// One problem per service with closed ports, and one per file system that hangs.
+fn of_tasks(view: &LeaderView<'_>, faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
+    let mut problems: BTreeMap<String, (Problem, usize)> = BTreeMap::new();
+    for (node, fault, message) in faults {
+        let FaultScope::Task(task) = fault.scope else { continue };
+        let Some(service) = view.store.task(task).and_then(|task| view.store.service(task.service)) else {
+            continue;
+        };
+        let (name, host) = (&service.spec.name, wording::node_name(node));
+        let (id, state, remedy) = if fault.check == NodeCheck::Ports {
+            let logs = Remedy::anywhere(format!("swarmctl service logs --tail 20 {name}"));
+            (format!("ports {}", service.id), "port is closed", logs)
+        } else {
+            (format!("mount {}", fault.detail), "mount is broken", Remedy::on(&host, "journalctl -k -n 20"))
+        };
+        let subject = Subject::service(service.id, name);
+        let (problem, tasks) = problems.entry(id.clone()).or_insert_with(|| {
+            let first = problem(id, subject.clone(), state, now, format!("on {host}, {message}"));
+            (Problem { remedies: vec![remedy], ..first }, 0)
+        });
+        *tasks += 1;
+        add_other(problem, subject);
+    }
+    let finish = |(problem, tasks): (Problem, usize)| match tasks {
+        1 => problem,
+        _ => Problem { cause: format!("{} ({tasks} tasks are affected)", problem.cause), ..problem },
+    };
+    problems.into_values().map(finish).collect()
+}

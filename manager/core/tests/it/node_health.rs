@@ -1,0 +1,82 @@
+//! What the leader makes of the health reports of nodes.
+
+use std::time::Duration;
+
+use swarm_model::{AgentMessage, FaultScope, HealthReport, NodeCheck, NodeFault};
+
+use crate::lifecycle::create;
+use crate::overview::{check, overview};
+use crate::sim::{World, specs};
+
+const WELL: &str = "All is well. There is no service yet. All 3 nodes are ready.";
+
+fn report(world: &mut World, agent: usize, faults: &[(NodeCheck, FaultScope)], ahead: Duration) {
+    let faults =
+        faults.iter().map(|&(check, scope)| NodeFault { check, scope, detail: "it broke".to_owned() });
+    let report = HealthReport { faults: faults.collect(), clock: world.now + ahead };
+    world.say(agent, AgentMessage::Health(report));
+    world.run_for(Duration::from_millis(200));
+}
+
+#[test]
+fn broken_tunnels_are_blamed_on_their_common_node_unless_it_is_down() {
+    let mut world = World::with_agents(1, 1, 3);
+    world.run_for(Duration::from_secs(11));
+    let peer = FaultScope::Peer(overview(&mut world).nodes[1].view.node.index);
+    for agent in [0, 2] {
+        report(&mut world, agent, &[(NodeCheck::Tunnel, peer)], Duration::ZERO);
+    }
+    let problems = overview(&mut world).problems.clone();
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    assert!(problems[0].cause.contains("from host-1 to host-0 and host-2"), "{problems:?}");
+    world.vanish(1);
+    world.run_for(Duration::from_secs(10));
+    let states: Vec<String> = overview(&mut world).problems.iter().map(|it| it.state.clone()).collect();
+    assert_eq!(states, ["down"]);
+}
+
+#[test]
+fn a_wrong_clock_is_a_warning() {
+    let mut world = World::with_agents(2, 1, 3);
+    report(&mut world, 0, &[], Duration::ZERO);
+    report(&mut world, 1, &[], Duration::from_secs(20));
+    check(&mut world, WELL, &[]);
+    report(&mut world, 2, &[], Duration::from_secs(7_300));
+    check(
+        &mut world,
+        "One node will soon need you. There is no service yet. All 3 nodes are ready.",
+        &[
+            "soon host-2: clock is wrong\nthe clock is two hours ahead of the leader's (host-0)\n$ host-2: timedatectl set-ntp true",
+        ],
+    );
+}
+
+#[test]
+fn health_is_unknown_when_reports_stop() {
+    let mut world = World::with_agents(3, 1, 3);
+    report(&mut world, 1, &[], Duration::ZERO);
+    world.run_for(Duration::from_secs(55));
+    check(&mut world, WELL, &[]);
+    world.run_for(Duration::from_secs(10));
+    let problems = overview(&mut world).problems.clone();
+    assert_eq!((problems[0].subject.name.as_str(), problems[0].state.as_str()), ("host-1", "health unknown"));
+    report(&mut world, 1, &[], Duration::ZERO);
+    check(&mut world, WELL, &[]);
+}
+
+#[test]
+fn tasks_wait_for_a_node_that_can_start_them() {
+    let mut world = World::with_agents(4, 1, 1);
+    report(&mut world, 0, &[(NodeCheck::Network, FaultScope::NewTasks)], Duration::ZERO);
+    create(&mut world, &specs::service("web", 1));
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(world.tasks("web")[0].task.node, None);
+    let problems = overview(&mut world).problems.clone();
+    assert!(
+        problems.iter().any(|it| !it.is_warning && it.cause == "it gets no new tasks: it broke"),
+        "{problems:?}"
+    );
+    assert!(problems.iter().any(|it| it.cause.contains("unable to start containers")), "{problems:?}");
+    report(&mut world, 0, &[], Duration::ZERO);
+    world.wait_running("web", 1);
+}

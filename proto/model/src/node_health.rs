@@ -1,0 +1,60 @@
+//! The results of the health checks that every node runs on itself.
+
+use crate::{TaskId, Timestamp};
+
+/// A part of a node that is checked continuously.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeCheck {
+    /// Containers can start.
+    Runtime,
+    /// The data path is programmed, and no firewall drops its packets.
+    Network,
+    /// Other nodes reply through the tunnel.
+    Tunnel,
+    /// The file systems of the agent, the volumes and the manager have space.
+    Disk,
+    /// The network and FUSE file systems of running tasks respond.
+    Mounts,
+    /// Running tasks listen on their published TCP ports.
+    Ports,
+    /// The clock agrees with the leader's.
+    Clock,
+}
+
+impl NodeCheck {
+    pub const ALL: [Self; 7] =
+        [Self::Runtime, Self::Network, Self::Tunnel, Self::Disk, Self::Mounts, Self::Ports, Self::Clock];
+}
+
+/// What a fault affects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FaultScope {
+    /// No task can start on the node, so the scheduler assigns none.
+    NewTasks,
+    Node,
+    /// Traffic to the node with this index.
+    Peer(u16),
+    Task(TaskId),
+}
+
+/// A failed check.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeFault {
+    pub check: NodeCheck,
+    pub scope: FaultScope,
+    /// For operators. Empty for [`FaultScope::Peer`].
+    pub detail: String,
+}
+
+/// All current faults of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthReport {
+    pub faults: Vec<NodeFault>,
+    /// The host's wall clock when the report was sent.
+    pub clock: Timestamp,
+}
+
+impl HealthReport {
+    pub const MAX_FAULTS: usize = 256;
+    pub const MAX_DETAIL_BYTES: usize = 1_024;
+}

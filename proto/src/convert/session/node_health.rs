@@ -1,0 +1,81 @@
+//! Health reports of nodes.
+
+use swarm_model::{FaultScope, HealthReport, NodeCheck, NodeFault, Timestamp};
+
+use crate::convert::{ConvertError, invalid, parse};
+use crate::v1 as wire;
+use crate::v1::health_report::Fault;
+use crate::v1::health_report::fault::Scope;
+
+impl From<NodeCheck> for wire::NodeCheck {
+    fn from(check: NodeCheck) -> Self {
+        match check {
+            NodeCheck::Runtime => Self::Runtime,
+            NodeCheck::Network => Self::Network,
+            NodeCheck::Tunnel => Self::Tunnel,
+            NodeCheck::Disk => Self::Disk,
+            NodeCheck::Mounts => Self::Mounts,
+            NodeCheck::Ports => Self::Ports,
+            NodeCheck::Clock => Self::Clock,
+        }
+    }
+}
+
+pub(super) fn health_report(report: wire::HealthReport) -> Result<HealthReport, ConvertError> {
+    let faults = report.faults.iter().take(HealthReport::MAX_FAULTS).map(fault);
+    Ok(HealthReport {
+        faults: faults.collect::<Result<_, _>>()?,
+        clock: Timestamp::from_micros(report.clock),
+    })
+}
+
+fn fault(fault: &Fault) -> Result<NodeFault, ConvertError> {
+    // A fault from a newer agent's check must not be hidden.
+    let known = NodeCheck::ALL.into_iter().find(|check| wire::NodeCheck::from(*check) == fault.check());
+    let scope = match &fault.scope {
+        Some(Scope::NewTasks(true)) => FaultScope::NewTasks,
+        Some(Scope::NewTasks(false)) | None => FaultScope::Node,
+        Some(Scope::PeerIndex(index)) => {
+            FaultScope::Peer(u16::try_from(*index).map_err(|_| invalid("peer index", index))?)
+        }
+        Some(Scope::TaskId(task)) => FaultScope::Task(parse("task id", task)?),
+    };
+    // Containers influence the text, and it is printed on terminals.
+    let detail = cut(&fault.detail).replace(char::is_control, " ");
+    Ok(NodeFault { check: known.unwrap_or(NodeCheck::Runtime), scope, detail })
+}
+
+pub(super) fn wire_health_report(report: &HealthReport) -> wire::HealthReport {
+    let fault = |fault: &NodeFault| Fault {
+        check: wire::NodeCheck::from(fault.check) as i32,
+        detail: cut(&fault.detail).to_owned(),
+        scope: match fault.scope {
+            FaultScope::NewTasks => Some(Scope::NewTasks(true)),
+            FaultScope::Node => None,
+            FaultScope::Peer(index) => Some(Scope::PeerIndex(index.into())),
+            FaultScope::Task(task) => Some(Scope::TaskId(task.to_string())),
+        },
+    };
+    let faults = report.faults.iter().take(HealthReport::MAX_FAULTS).map(fault).collect();
+    wire::HealthReport { faults, clock: report.clock.as_micros() }
+}
+
+fn cut(detail: &str) -> &str {
+    &detail[..detail.floor_char_boundary(HealthReport::MAX_DETAIL_BYTES)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_is_bounded_and_keeps_unknown_checks() {
+        let fault = Fault { check: 99, detail: "\u{1b}é".repeat(1_000), scope: Some(Scope::PeerIndex(7)) };
+        let report = health_report(wire::HealthReport { faults: vec![fault; 300], clock: 5 }).unwrap();
+        assert_eq!(report.faults.len(), HealthReport::MAX_FAULTS);
+        let first = &report.faults[0];
+        assert_eq!((first.check, first.scope), (NodeCheck::Runtime, FaultScope::Peer(7)));
+        assert!(first.detail.starts_with(" é é") && first.detail.len() <= HealthReport::MAX_DETAIL_BYTES);
+        assert_eq!(health_report(wire_health_report(&report)).unwrap(), report);
+    }
+}

@@ -1,0 +1,44 @@
+//! The results of the health checks that nodes run on themselves, for `node inspect` and the doctors.
+
+use serde_json::{Value, json};
+use swarm_proto::v1::node_condition::State;
+use swarm_proto::v1::{self, NodeCheck};
+
+pub fn name(check: NodeCheck) -> &'static str {
+    match check {
+        NodeCheck::Unspecified => "other",
+        NodeCheck::Runtime => "runtime",
+        NodeCheck::Network => "network",
+        NodeCheck::Tunnel => "tunnel",
+        NodeCheck::Disk => "disk",
+        NodeCheck::Mounts => "mounts",
+        NodeCheck::Ports => "ports",
+        NodeCheck::Clock => "clock",
+    }
+}
+
+fn state(condition: &v1::NodeCondition) -> &'static str {
+    match condition.state() {
+        State::Unknown => "unknown",
+        State::Ok => "ok",
+        State::Failing => "failing",
+    }
+}
+
+pub fn failing(node: &v1::Node) -> impl Iterator<Item = &v1::NodeCondition> {
+    node.conditions.iter().filter(|condition| condition.state() == State::Failing)
+}
+
+pub fn to_json(node: &v1::Node) -> Vec<Value> {
+    let object = |it: &v1::NodeCondition| json!({ "Type": name(it.check()), "State": state(it), "Message": it.message });
+    node.conditions.iter().map(object).collect()
+}
+
+pub fn print(node: &v1::Node) {
+    for (index, condition) in node.conditions.iter().enumerate() {
+        let heading = if index == 0 { "Conditions:" } else { "" };
+        let line =
+            format!("{heading:<17}{:<8} {} {}", name(condition.check()), state(condition), condition.message);
+        println!("{}", line.trim_end());
+    }
+}

@@ -1,0 +1,169 @@
+//! `status` names the faults that the health checks of nodes find, and exits with 0 once they are fixed.
+
+use std::process::Command;
+
+use swarm_test_support::{BoundedChild, require_program};
+use swarm_tests::e2e::{Cluster, FuseServer, Options, SmallDisk, busybox_image, eventually};
+
+fn with_busybox(options: Options) -> Cluster {
+    let cluster = Cluster::with(options);
+    let path = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    cluster
+}
+
+/// Waits for the exit code and the texts, which may be wrapped over lines.
+fn wait_for(cluster: &Cluster, command: &[&str], code: i32, texts: &[&str]) -> String {
+    eventually(&format!("{command:?} prints {texts:?}"), || {
+        let output = cluster.ctl(command);
+        let words = output.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        let matches = output.code == code && texts.iter().all(|text| words.contains(text));
+        if matches { Ok(words) } else { Err(format!("{output:?}")) }
+    })
+}
+
+fn wait_until_well(cluster: &Cluster) {
+    wait_for(cluster, &["status"], 0, &["All is well"]);
+}
+
+#[test]
+fn a_blocked_tunnel_is_reported() {
+    if !require_program("nft") {
+        return;
+    }
+    let cluster = Cluster::start(3);
+    let nft = |rules: &str| {
+        let mut nft = cluster.network().spawn(3, Command::new("nft").arg(rules)).expect("nft starts");
+        assert!(nft.wait_bounded().expect("it ends").success());
+    };
+    wait_for(&cluster, &["node", "inspect", "--pretty", "node-2"], 0, &["runtime ok", "tunnel ok"]);
+    nft(&format!(
+        "add table ip cut; add chain ip cut in {{ type filter hook prerouting priority -400; }}; \
+         add rule ip cut in ip saddr {} ip protocol udp drop",
+        cluster.address(2)
+    ));
+    let status =
+        wait_for(&cluster, &["status"], 1, &["tunnel is broken", "node-2", "node-3", "allow UDP port"]);
+    assert!(!status.contains("node-1"), "{status}");
+    wait_for(&cluster, &["cluster", "doctor"], 1, &["node-2: no reply from node-3 through the tunnel"]);
+    wait_for(
+        &cluster,
+        &["node", "inspect", "--pretty", "node-3"],
+        0,
+        &["tunnel failing no reply from node-2"],
+    );
+    nft("delete table ip cut");
+    wait_until_well(&cluster);
+    cluster.finish();
+}
+
+#[test]
+fn a_published_port_without_a_listener_is_reported() {
+    let cluster = with_busybox(Options { nodes: 1, ..Options::default() });
+    for (name, port, listen) in
+        [("right", "8081:80", "80"), ("wrong", "8082:81", "80"), ("local", "8083:80", "127.0.0.1:80")]
+    {
+        let create = ["service", "create", "-d", "--init", "--name", name, "-p", port, "busybox:1"];
+        cluster.ctl_ok(&[&create[..], &["httpd", "-f", "-p", listen]].concat());
+    }
+    let wrong =
+        "wrong.1: nothing listens on container port 81 (published as 8082); the container listens on 80";
+    let local = "local.1: the application listens on container port 80 (published as 8083) only on localhost";
+    wait_for(&cluster, &["status"], 1, &[wrong, local, "One other service runs as asked"]);
+    wait_for(&cluster, &["network", "doctor"], 1, &[wrong, local]);
+    cluster.ctl_ok(&["service", "rm", "local"]);
+    cluster.ctl_ok(&["service", "update", "--publish-rm", "8082:81", "--publish-add", "8082:80", "wrong"]);
+    wait_until_well(&cluster);
+    cluster.finish();
+}
+
+#[test]
+fn a_mount_that_hangs_is_one_problem_for_all_its_services() {
+    let cluster = with_busybox(Options { nodes: 1, ..Options::default() });
+    let source = cluster.directory().join("files");
+    let server = FuseServer::mount(&source).unwrap();
+    let mount = format!("type=bind,source={},target=/data", source.display());
+    for name in ["reader", "writer"] {
+        cluster.ctl_ok(&[
+            "service",
+            "create",
+            "-d",
+            "--init",
+            "--name",
+            name,
+            "--mount",
+            &mount,
+            "busybox:1",
+            "sleep",
+            "1000",
+        ]);
+        cluster.wait_running(name, 1);
+    }
+    wait_until_well(&cluster);
+    server.set_hanging(true);
+    let cause = "the fuse mount files is not responding (2 tasks are affected)";
+    wait_for(&cluster, &["status"], 1, &["mount is broken", "reader", "writer", cause]);
+    server.set_hanging(false);
+    wait_until_well(&cluster);
+    cluster.ctl_ok(&["service", "rm", "reader", "writer"]);
+    drop(server);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_cannot_start_containers_gets_no_tasks() {
+    let cluster = with_busybox(Options { nodes: 2, ..Options::default() });
+    // A bad spec does not count against the node.
+    cluster.ctl_ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "bad",
+        "--mode",
+        "global",
+        "--sysctl",
+        "net.core.missing=1",
+        "busybox:1",
+    ]);
+    wait_for(&cluster, &["status"], 1, &["net.core.missing"]);
+    cluster.ctl_ok(&["service", "rm", "bad"]);
+    wait_until_well(&cluster);
+
+    let (containers, moved) = (cluster.data(2).join("agent/containers"), cluster.data(2).join("moved"));
+    std::fs::rename(&containers, &moved).unwrap();
+    let sleeper = ["--init", "--replicas", "4", "busybox:1", "sleep", "1000"];
+    cluster.ctl_ok(&[&["service", "create", "-d", "--name", "first"][..], &sleeper].concat());
+    wait_for(&cluster, &["status"], 1, &["node-2", "gets no new tasks", "a test container cannot start"]);
+    cluster.ctl_ok(&[&["service", "create", "-d", "--name", "second"][..], &sleeper].concat());
+    cluster.wait_running("first", 4);
+    cluster.wait_running("second", 4);
+    let tasks = cluster.tasks("second");
+    assert!(tasks.iter().all(|task| task.node == "node-1"), "{tasks:?}");
+
+    std::fs::rename(&moved, &containers).unwrap();
+    wait_until_well(&cluster);
+    let pinned = ["service", "create", "-d", "--name", "third", "--constraint", "node.hostname==node-2"];
+    cluster.ctl_ok(&[&pinned[..], &sleeper].concat());
+    cluster.wait_running("third", 4);
+    cluster.finish();
+}
+
+#[test]
+fn a_full_disk_of_a_manager_is_reported() {
+    let mut cluster = Cluster::start(1);
+    let (manager, before) = (cluster.data(1).join("manager"), cluster.data(1).join("before"));
+    cluster.kill(1);
+    std::fs::rename(&manager, &before).unwrap();
+    std::fs::create_dir(&manager).unwrap();
+    let disk = SmallDisk::mount(&manager).unwrap();
+    assert!(Command::new("cp").arg("-aT").arg(&before).arg(&manager).status().unwrap().success());
+    cluster.restart(1);
+    wait_until_well(&cluster);
+    disk.fill().unwrap();
+    wait_for(&cluster, &["status"], 1, &["disk is nearly full", "manager is nearly full: 0 MiB"]);
+    disk.free().unwrap();
+    wait_until_well(&cluster);
+    cluster.kill(1);
+    drop(disk);
+}
