@@ -64,7 +64,7 @@ fn a_published_port_without_a_listener_is_reported() {
         [("right", "8081:80", "80"), ("wrong", "8082:81", "80"), ("local", "8083:80", "127.0.0.1:80")]
     {
         let create = ["service", "create", "-d", "--init", "--name", name, "-p", port, "busybox:1"];
-        cluster.ctl_ok(&[&create[..], &["httpd", "-f", "-p", listen]].concat());
+        cluster.ctl_ok(&[&create[..], &["busybox", "httpd", "-f", "-p", listen]].concat());
     }
     let wrong =
         "wrong.1: nothing listens on container port 81 (published as 8082); the container listens on 80";
