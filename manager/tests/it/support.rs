@@ -183,7 +183,7 @@ impl Agent {
     pub async fn report(&self, task_id: &str, state: v1::TaskState) {
         let status = v1::TaskStatus { state: state as i32, at: 1, ..v1::TaskStatus::default() };
         let reported = v1::ReportedStatus { task_id: task_id.to_owned(), status: Some(status) };
-        let statuses = v1::agent_message::Statuses { statuses: vec![reported] };
+        let statuses = v1::agent_message::Statuses { statuses: vec![reported], health: None };
         let message = Some(v1::agent_message::Message::Statuses(statuses));
         self.outgoing.send(v1::AgentMessage { message }).await.unwrap();
     }

@@ -1,5 +1,7 @@
 //! Nodes: which are not there, or soon will not be, and which are being emptied.
 
+use std::time::Duration;
+
 use swarm_model::{AbsenceCause, Availability, Node, NodeState, ObjectKind, Timestamp};
 
 use super::recent_changes::Changes;
@@ -7,7 +9,10 @@ use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
 use crate::observed::fleet::Silence;
 use crate::observed::raft_membership::ManagerStatus;
 use crate::placement::{Destinations, Prospect};
-use crate::views::{LeaderView, wording};
+use crate::views::{LeaderView, NodeView, wording};
+
+/// A reboot that is faster than this is not reported.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 pub(super) fn subject(node: &Node) -> Subject {
     Subject { kind: ObjectKind::Node, id: node.id.to_string(), name: wording::node_name(node) }
@@ -88,6 +93,24 @@ pub(super) fn problem(
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }
     }
+}
+
+/// A host that announced its shutdown is a problem if it is a manager or if tasks wait for it.
+pub(super) fn shut_down(glance: &NodeGlance, is_awaited: bool, now: Timestamp) -> Option<Problem> {
+    let NodeView { node, state, since, away, manager, .. } = &glance.view;
+    let is_off = away.is_some() && *state == NodeState::Down && now.since(*since) >= SHUTDOWN_GRACE;
+    let role = if manager.is_some() { ", and it is a manager" } else { "" };
+    (is_off && (is_awaited || manager.is_some())).then(|| Problem {
+        id: format!("node {}", node.id),
+        subject: subject(node),
+        others: Vec::new(),
+        is_warning: false,
+        state: "shut down".to_owned(),
+        since: *since,
+        cause: format!("its host was shut down and is not back yet{role}"),
+        change: String::new(),
+        remedies: vec![Remedy::on(&wording::node_name(node), "systemctl start swarmd")],
+    })
 }
 
 /// The problem of a drained or paused node whose data tasks wait for. The caller adds the services to it.

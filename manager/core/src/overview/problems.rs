@@ -46,9 +46,12 @@ impl Problems {
         let mut problems = Self::default();
         let with_data =
             LazyCell::new(|| view.store.data_by_node().map(|(node, _)| node).collect::<BTreeSet<_>>());
+        let troubles = services.values().flat_map(|glance| &glance.troubles);
+        let awaited: BTreeSet<NodeId> = troubles.filter_map(|trouble| trouble.found.lost).collect();
         for glance in glances {
-            if let Some(problem) =
-                nodes::problem(view, glance, || with_data.contains(&glance.view.node.id), now)
+            let node = glance.view.node.id;
+            let problem = nodes::problem(view, glance, || with_data.contains(&node), now);
+            if let Some(problem) = problem.or_else(|| nodes::shut_down(glance, awaited.contains(&node), now))
             {
                 problems.of_nodes.insert(glance.view.node.id, problems.found.len());
                 problems.found.push(problem);
@@ -145,6 +148,7 @@ impl Problems {
             | Why::NoPlace(_)
             | Why::NodeDown
             | Why::Unknown
+            | Why::Interrupted
             | Why::Late(_)
             | Why::Paused(_) => true,
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, Task, TaskState, Timestamp,
-    UpdateState, UpdateStatus, legacy_text,
+    DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, Task, TaskState,
+    Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::slot::{Found, Judge, Verdict, Why};
@@ -87,6 +87,9 @@ impl Glance {
         let missing = counts.wanted.saturating_sub(counts.known);
         if missing > 0 && !service.spec.mode.is_job() {
             troubles.extend(not_created(view, service, missing, &mut judge.due, now));
+        }
+        if troubles.is_empty() && counts.served == 0 && counts.wanted > 0 {
+            troubles.extend(interrupted(view, service, &mut judge.due, now));
         }
         troubles.extend(paused(service).filter(|_| !is_stopped));
         troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.count));
@@ -188,6 +191,28 @@ fn not_created(
     let remarks = view.plan.remarks(service.id).iter().filter(|remark| remark.slot().is_none());
     let why = remarks.map(Remark::text).next().unwrap_or_else(|| "the managers have not begun".to_owned());
     Some(whole(Why::Late(why), service.updated_at, missing as usize))
+}
+
+/// For a service without a running task: whether an update has kept it down for longer than a quick restart takes.
+fn interrupted(
+    view: &LeaderView<'_>,
+    service: &Service,
+    due: &mut Option<Timestamp>,
+    now: Timestamp,
+) -> Option<Trouble> {
+    const GRACE: Duration = Duration::from_secs(10);
+    let update = service.update.as_ref().filter(|update| {
+        matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted)
+            && !service.spec.mode.is_job()
+    })?;
+    let stopped = view.store.tasks_of_service(service.id).filter(|task| task.desired > DesiredState::Running);
+    let since = stopped.map(|task| task.desired_since).max().filter(|at| *at >= update.started_at)?;
+    let at = since.max(view.observed.since) + GRACE;
+    if at > now {
+        *due = Some(due.map_or(at, |due| due.min(at)));
+        return None;
+    }
+    Some(whole(Why::Interrupted, since, 0))
 }
 
 fn paused(service: &Service) -> Option<Trouble> {

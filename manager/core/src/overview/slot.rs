@@ -50,6 +50,8 @@ pub(super) enum Why {
     },
     /// Nothing speaks against it, and it does not run.
     Late(String),
+    /// Of the whole service: an update stopped its last task, and no new one runs yet.
+    Interrupted,
     /// Of the whole service: its update, or the run of a job, stopped.
     Paused(String),
 }

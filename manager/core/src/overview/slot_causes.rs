@@ -50,6 +50,7 @@ impl Trouble {
             Why::Unknown => format!("the state of {who} is unknown"),
             Why::Awaits { other, reason } => format!("{who} {} for {other}: {reason}", form("waits", "wait")),
             Why::Late(doing) => format!("{who} {} not come up: {doing}", form("does", "do")),
+            Why::Interrupted => format!("{who} is down during its update: no new task is running yet"),
             Why::Paused(message) if service.spec.mode.is_job() => format!("its last run failed: {message}"),
             Why::Paused(message) => format!("the update stopped half way: {message}"),
         }
@@ -67,7 +68,7 @@ impl Trouble {
             | Why::Refused { .. }
             | Why::Late(_)
             | Why::Paused(_) => true,
-            Why::NoPlace(_) | Why::NodeDown | Why::Unknown | Why::Awaits { .. } => false,
+            Why::NoPlace(_) | Why::NodeDown | Why::Unknown | Why::Interrupted | Why::Awaits { .. } => false,
         };
         if comes_of_update && may_return(service, self.found.since) {
             commands.push(format!("swarmctl service rollback {name}"));
@@ -87,7 +88,12 @@ impl Trouble {
                 return commands.into_iter().map(Remedy::anywhere).chain([again]).collect();
             }
             Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
-            Why::Failed(_) | Why::Unhealthy(_) | Why::NodeDown | Why::Unknown | Why::Late(_) => {}
+            Why::Failed(_)
+            | Why::Unhealthy(_)
+            | Why::NodeDown
+            | Why::Unknown
+            | Why::Interrupted
+            | Why::Late(_) => {}
         }
         let leads_nowhere = commands.is_empty() && !matches!(self.found.why, Why::NodeDown | Why::Unknown);
         commands.extend(leads_nowhere.then(|| format!("swarmctl explain service {name}")));

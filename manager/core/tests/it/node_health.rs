@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use swarm_model::{AgentMessage, FaultScope, HealthReport, NodeCheck, NodeFault};
+use swarm_manager_core::api::Problem;
+use swarm_model::{AgentMessage, Constraint, Departure, FaultScope, HealthReport, NodeCheck, NodeFault};
 
 use crate::lifecycle::create;
 use crate::overview::{check, overview};
@@ -79,4 +80,41 @@ fn tasks_wait_for_a_node_that_can_start_them() {
     assert!(problems.iter().any(|it| it.cause.contains("unable to start containers")), "{problems:?}");
     report(&mut world, 0, &[], Duration::ZERO);
     world.wait_running("web", 1);
+}
+
+#[test]
+fn a_host_that_was_shut_down_is_a_problem_only_if_something_waits_for_it() {
+    let mut world = World::with_agents(5, 1, 3);
+    let mut spec = crate::data::database();
+    spec.task.placement.constraints.push(Constraint::parse("node.hostname==host-2").unwrap());
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    for (host, expected) in [(1, &[][..]), (2, &["host-2 shut down, 1 service"])] {
+        world.depart(host, Some(Departure::Shutdown));
+        world.run_until("it may go", |world| crate::departures::may_go(world, host));
+        world.take_leave(host);
+        world.run_for(Duration::from_millis(100));
+        world.vanish(host);
+        world.run_for(Duration::from_secs(15));
+        let describe =
+            |it: &Problem| format!("{} {}, {} service", it.subject.name, it.state, it.others.len());
+        assert_eq!(overview(&mut world).problems.iter().map(describe).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn an_update_that_keeps_a_service_down_is_a_problem() {
+    let mut world = World::with_agents(6, 1, 1);
+    create(&mut world, &crate::data::database());
+    world.wait_running("db", 1);
+    world.agents[0].starts_at = world.now + Duration::from_secs(30);
+    crate::lifecycle::update(&mut world, "db", specs::with_image(&crate::data::database(), "2"));
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(overview(&mut world).problems, []);
+    world.run_for(Duration::from_secs(10));
+    let problems = overview(&mut world).problems.clone();
+    assert_eq!(problems[0].cause, "db is down during its update: no new task is running yet");
+    assert_eq!(problems[0].remedies[0].command, "swarmctl explain service db");
+    world.wait_running("db", 1);
+    assert_eq!(overview(&mut world).problems, []);
 }

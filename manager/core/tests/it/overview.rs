@@ -49,7 +49,7 @@ pub fn check(world: &mut World, verdict: &str, problems: &[&str]) {
 }
 
 /// A task of the service, and the agent that has it.
-pub fn one_of(world: &mut World, service: &str) -> (usize, swarm_model::TaskId) {
+fn one_of(world: &mut World, service: &str) -> (usize, swarm_model::TaskId) {
     let task = world.running(service)[0].task.clone();
     let agent = world.agents.iter().position(|agent| Some(agent.node) == task.node);
     (agent.expect("it has a node"), task.id)

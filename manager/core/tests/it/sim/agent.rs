@@ -67,6 +67,8 @@ pub struct Agent {
     pub is_deaf: bool,
     /// New tasks fail instead of starting, while this is set.
     pub fails: Option<&'static str>,
+    /// New tasks start no earlier than this.
+    pub starts_at: Timestamp,
     /// Its life, as managers are told with the next root.
     pub certificate: Certificate,
     /// They cannot even be prepared.
@@ -113,6 +115,7 @@ impl Agent {
             uplink: Timestamp::ZERO,
             is_deaf: false,
             fails: None,
+            starts_at: Timestamp::ZERO,
             refuses: None,
             certificate: Certificate::default(),
             stops: Vec::new(),
@@ -417,6 +420,10 @@ impl Agent {
         let mut forgotten = Vec::new();
         for (id, held) in &mut self.tasks {
             if held.next.is_some_and(|next| next <= now) {
+                if held.state == TaskState::Ready && now < self.starts_at {
+                    held.next = Some(self.starts_at);
+                    continue;
+                }
                 held.advance(now, fails);
                 self.unreported.insert(*id);
                 if held.state.is_final() && held.assignment.desired == DesiredState::Remove {
