@@ -3,9 +3,11 @@
 //! Events change facts and mark tasks; [`Event::Wakeup`] looks at what is marked and at the deadlines that have come,
 //! and emits, in this order: what to write down, what to do on the node, what to tell the manager.
 
+mod backends;
 mod departure;
 mod files;
 mod health;
+mod held_exits;
 mod networks;
 mod recover;
 mod restart;
@@ -36,7 +38,9 @@ use crate::table_version::Table;
 use crate::task::{Entry, Phase};
 use crate::task_files::Files;
 use crate::timers::{Timer, Timers};
+use backends::Backends;
 pub use departure::Going;
+use held_exits::HeldExit;
 use tasks::Removal;
 use unreachable_hosts::Hosts;
 use volumes::Volumes;
@@ -64,6 +68,8 @@ pub struct AgentCore {
     confirmed: bool,
     tasks: BTreeMap<TaskId, Entry>,
     removals: BTreeMap<TaskId, Removal>,
+    /// One for each task in [`Phase::Exited`].
+    held_exits: BTreeMap<TaskId, HeldExit>,
     /// Containers without a record, until a manager says whether they are wanted.
     strays: BTreeMap<TaskId, Found>,
     prepare: Lane,
@@ -87,6 +93,7 @@ pub struct AgentCore {
     mesh: MeshFollower,
     networks: NetworksFollower,
     hosts: Hosts,
+    backends: Backends,
     /// As the executor was told last.
     balancers: BalancerPort,
     /// Why nothing more should come to this node's disk; for the operator.
@@ -120,6 +127,7 @@ impl AgentCore {
             confirmed: false,
             tasks: BTreeMap::new(),
             removals: BTreeMap::new(),
+            held_exits: BTreeMap::new(),
             strays: BTreeMap::new(),
             prepare: Lane::new(config.parallelism.prepare),
             start: Lane::new(config.parallelism.start),
@@ -137,6 +145,7 @@ impl AgentCore {
             mesh: MeshFollower::default(),
             networks: NetworksFollower::recovered(recovered.networks.clone()),
             hosts: Hosts::default(),
+            backends: Backends::default(),
             balancers: BalancerPort::default(),
             disk_shortage: None,
             going: None,
@@ -166,6 +175,7 @@ impl AgentCore {
             Event::MeshProgrammed { result } => self.mesh_programmed(now, result, effects),
             Event::NetworksProgrammed { result } => self.networks_programmed(now, result, effects),
             Event::HostsAsked { asked, silent } => self.hosts_asked(now, asked, &silent),
+            Event::DownBackendsPolled { polled, reports } => self.backends_polled(now, polled, reports),
             Event::Prepared { task, result } => self.prepared(now, task, result),
             Event::Started { task, result } => self.started(now, task, result),
             Event::Probed { task, occasion, result } => self.probed(now, task, occasion, result),
@@ -222,10 +232,12 @@ impl AgentCore {
         while let Some(timer) = self.timers.pop_due(now) {
             self.fire(now, timer, effects);
         }
+        self.backends.is_stale |= !self.marked.is_empty();
         self.take_steps(now);
         self.look_at_volumes(now);
         self.renew_files();
         self.fill_lanes(now);
+        self.update_backends(now);
         self.program_mesh();
         self.program_networks();
         self.answer_balancers();
@@ -243,8 +255,12 @@ impl AgentCore {
                 self.hang_up(now, "the manager did not answer the registration".to_owned(), effects)
             }
             Timer::Heartbeat => self.beat(now, effects),
+            Timer::Ping => self.ping(effects),
             Timer::Report => self.outbox.hurry(),
             Timer::Prepare(task) => self.prepare_again(task),
+            Timer::Restart(task) if self.held_exits.contains_key(&task) => {
+                self.restart_without_manager(now, task)
+            }
             Timer::Restart(task) => self.restart(now, task),
             Timer::Check(task) => self.go_on(now, task),
             Timer::GiveUp(task) => self.give_up(now, task),
@@ -257,6 +273,7 @@ impl AgentCore {
             }
             Timer::Networks => self.networks.try_again(),
             Timer::AskHosts => self.ask_hosts(),
+            Timer::PollBackends => self.poll_backends(),
             // They are looked at in every batch.
             Timer::Volumes => {}
             Timer::Network => self.open_network(),

@@ -72,13 +72,20 @@ impl FakeNode {
             Operation::AskHosts { addresses, port: _ } => {
                 self.schedule(now, Event::HostsAsked { asked: addresses.len(), silent: BTreeSet::new() });
             }
+            Operation::PollDownBackends(nodes) => {
+                self.schedule(
+                    now,
+                    Event::DownBackendsPolled { polled: nodes.len(), reports: BTreeMap::new() },
+                );
+            }
             Operation::Prepare(assignment) => {
                 self.schedule(now + prepare, Event::Prepared { task: assignment.task, result: Ok(None) });
             }
             Operation::Start(assignment, _) => {
                 let task = assignment.task;
                 let has_exited = matches!(self.containers.get(&task), Some(Found::Exited(_)));
-                let is_restart = has_exited && may_restart(&assignment);
+                let is_decided = self.records.get(&task).is_some_and(|record| record.restarts.is_waiting());
+                let is_restart = has_exited && is_decided && may_restart(&assignment);
                 assert!(self.started.insert(task) || is_restart, "task {task} is started a second time");
                 let pid = u32::try_from(self.started.len()).expect("few tasks");
                 self.containers.insert(task, Found::Running { pid, since: now + start });
@@ -118,6 +125,7 @@ impl FakeNode {
             | Operation::DiscardFiles(_)
             | Operation::RenewFiles(..)
             | Operation::AnswerBalancers(_)
+            | Operation::PublishDownBackends(_)
             | Operation::CollectGarbage { .. } => {}
         }
     }
@@ -223,5 +231,6 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         given_names: [].into(),
         networks: [].into(),
         network_of: None,
+        earlier_restarts: 0,
     }
 }

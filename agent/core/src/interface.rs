@@ -2,7 +2,8 @@
 //!
 //! Each [`Operation`] but [`Operation::Stop`], [`Operation::Kill`], [`Operation::SetPorts`], [`Operation::Adopt`],
 //! [`Operation::CancelPrepare`], [`Operation::EndProbe`], [`Operation::RenewFiles`], [`Operation::FinishSending`],
-//! [`Operation::EndMove`], [`Operation::DiscardFiles`], [`Operation::AnswerBalancers`] and [`Operation::CollectGarbage`] is answered by exactly one event of its own; whoever does
+//! [`Operation::EndMove`], [`Operation::DiscardFiles`], [`Operation::PublishDownBackends`],
+//! [`Operation::AnswerBalancers`] and [`Operation::CollectGarbage`] is answered by exactly one event of its own; whoever does
 //! operations never retries one, because when to try again is decided here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use swarm_model::{
 use crate::readiness::{Check, Occasion, Probe, ProbeResult, Readiness};
 use crate::restarts::Restarts;
 use crate::task_files::TaskFile;
-use crate::{Mesh, Networks};
+use crate::{DownBackends, Mesh, Networks};
 
 /// What a core is told once, when it is made.
 #[derive(Debug, Clone)]
@@ -217,6 +218,11 @@ pub enum Event {
         asked: usize,
         silent: BTreeSet<u16>,
     },
+    /// Answers [`Operation::PollDownBackends`] with the number of nodes polled and the reports of those that responded.
+    DownBackendsPolled {
+        polled: usize,
+        reports: BTreeMap<u16, DownBackends>,
+    },
     /// Answers [`Operation::Prepare`], also after [`Operation::CancelPrepare`], with the health check that spec and image
     /// make.
     Prepared {
@@ -374,6 +380,10 @@ pub enum Operation {
         addresses: BTreeMap<u16, Ipv4Addr>,
         port: DataPort,
     },
+    /// Send this report to every node that polls from now on.
+    PublishDownBackends(Arc<DownBackends>),
+    /// Fetch the reports of the nodes with these numbers.
+    PollDownBackends(BTreeSet<u16>),
     /// Have the image here, verified and unpacked.
     Prepare(Arc<Assignment>),
     /// Nobody needs that preparation any more.

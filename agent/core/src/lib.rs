@@ -5,15 +5,16 @@
 //! their order, and comes back at [`AgentCore::next_wakeup`] at the latest.
 //!
 //! What holds whatever happens:
-//! - a task's reported state only rises, except that a restart in place returns it to starting with a higher restart count;
+//! - a task's reported state only rises, except that it returns to starting when its container exits and may restart;
 //! - a task has at most one container at a time, and never starts after it ended: a replacement is another task;
 //! - nothing is removed because a list does not name it before a manager of the node's own cluster sent that list;
 //! - an instruction of a leader older than one already heard is never obeyed;
-//! - without a manager everything keeps running.
+//! - without a manager everything keeps running, and exited containers of services restart in place.
 #![forbid(unsafe_code)]
 
 mod agent;
 mod dialer;
+mod down_backends;
 mod exit_status;
 pub mod fake;
 mod interface;
@@ -33,6 +34,7 @@ mod timers;
 
 pub use agent::{AgentCore, Going};
 pub use dialer::{Connection, Link};
+pub use down_backends::DownBackends;
 pub use interface::{
     BalancerPort, Change, Closed, Config, Effect, Event, Exit, Found, HOST_ANSWER_LIMIT, ImageRefKey,
     MoveFailure, NodeRecord, Operation, Parallelism, Place, PrepareFailure, Recovered, SessionId,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::{Cluster, Encryption, MeshDelta, PortPolicy, Protocol, TableVersion, Traffic, TunnelKey};
 
+use crate::down_backends::Skipped;
 use crate::table_programming::Programming;
 use crate::table_version::{Table, Verdict};
 
@@ -53,10 +54,12 @@ impl Mesh {
 impl Mesh {
     /// As the node programs it that has this block of addresses: without backends of blocks that are gone, where a port has others,
     /// and with its own alone where the port asks for that.
-    fn at_node(&self, own: u32, gone: &BTreeSet<u32>) -> Self {
+    fn at_node(&self, own: u32, gone: &BTreeSet<u32>, down: &Skipped<Ipv4Addr>) -> Self {
         let mut mesh = self.clone();
         for (port, backends) in &mut mesh.ports {
             let block = |backend: &SocketAddrV4| Cluster::block(*backend.ip());
+            backends.retain(|backend| !down.local.contains(backend.ip()));
+            prefer(backends, |backend| !down.remote.contains(backend.ip()));
             prefer(backends, |backend| !gone.contains(&block(backend)));
             match self.policies.get(port).map(|policy| policy.traffic).unwrap_or_default() {
                 Traffic::Cluster => {}
@@ -76,7 +79,7 @@ fn prefer(backends: &mut Vec<SocketAddrV4>, is_preferred: impl Fn(&SocketAddrV4)
 }
 
 /// What the kernel is made equal to: a version of the managers, and what is left out of it.
-type Edition = (TableVersion, BTreeSet<u32>);
+type Edition = (TableVersion, BTreeSet<u32>, Skipped<Ipv4Addr>);
 
 #[derive(Debug, Default)]
 pub(crate) struct MeshFollower {
@@ -84,6 +87,7 @@ pub(crate) struct MeshFollower {
     mesh: Arc<Mesh>,
     /// Blocks of addresses of hosts that do not answer this node.
     gone: BTreeSet<u32>,
+    down: Skipped<Ipv4Addr>,
     pub kernel: Programming<Edition>,
 }
 
@@ -116,27 +120,38 @@ impl MeshFollower {
         self.gone = gone;
     }
 
+    /// Addresses that are not in the table are ignored, so that they cause no reprogramming.
+    pub fn skip(&mut self, down: Skipped<Ipv4Addr>) {
+        let listed = |down: BTreeSet<Ipv4Addr>| {
+            if down.is_empty() {
+                return down;
+            }
+            self.mesh.ports.values().flatten().map(|it| *it.ip()).filter(|it| down.contains(it)).collect()
+        };
+        self.down = Skipped { local: listed(down.local), remote: listed(down.remote) };
+    }
+
     /// What is to be programmed now, if anything, by the node that has this block of addresses.
     pub fn next(&mut self, own: u32) -> Option<Arc<Mesh>> {
         let version = self.table.version()?;
-        if !self.kernel.begin((version, self.gone.clone())) {
+        if !self.kernel.begin((version, self.gone.clone(), self.down.clone())) {
             return None;
         }
-        Some(if self.gone.is_empty() && self.mesh.policies.is_empty() {
+        Some(if self.gone.is_empty() && self.down.is_empty() && self.mesh.policies.is_empty() {
             Arc::clone(&self.mesh)
         } else {
-            Arc::new(self.mesh.at_node(own, &self.gone))
+            Arc::new(self.mesh.at_node(own, &self.gone, &self.down))
         })
     }
 
     /// The version that is now in the kernel.
     pub fn programmed(&mut self) -> Option<TableVersion> {
-        self.kernel.succeeded().map(|(version, _)| *version)
+        self.kernel.succeeded().map(|(version, ..)| *version)
     }
 
     /// A manager that does not know us is to hear again what is programmed.
     pub fn acknowledged(&self) -> Option<TableVersion> {
-        let programmed = self.kernel.done().map(|(version, _)| *version);
+        let programmed = self.kernel.done().map(|(version, ..)| *version);
         programmed.filter(|version| Some(*version) == self.table.version())
     }
 }
@@ -157,7 +172,7 @@ mod tests {
             policies: [(PORT, policy)].into(),
             ..Mesh::default()
         };
-        let programmed = mesh.at_node(block(&1), &gone.iter().map(block).collect());
+        let programmed = mesh.at_node(block(&1), &gone.iter().map(block).collect(), &Skipped::default());
         assert_eq!(programmed.ports[&PORT], expect.iter().map(backend).collect::<Vec<_>>());
     }
 

@@ -2,16 +2,20 @@
 //! without a manager, tasks go on finding each other after a restart of the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{Assignment, NetworkChange, NetworkId, NetworkTable, NetworksDelta, TableVersion};
 
+use crate::down_backends::Skipped;
 use crate::table_programming::Programming;
 use crate::table_version::{Table, Verdict};
 
 /// All of them, as this node is to have them.
 pub type Networks = BTreeMap<NetworkId, Arc<NetworkTable>>;
+
+type Backend = (NetworkId, Ipv4Addr);
 
 /// What is programmed: a version of the managers (`None`: what was on disk), the hosts whose tasks are left out, and of which
 /// networks it speaks.
@@ -19,6 +23,7 @@ pub type Networks = BTreeMap<NetworkId, Arc<NetworkTable>>;
 pub(crate) struct Edition {
     version: Option<TableVersion>,
     gone: BTreeSet<u16>,
+    down: Skipped<Backend>,
     networks: BTreeSet<NetworkId>,
     /// Of what the kernel refuses.
     attempt: u32,
@@ -36,6 +41,7 @@ pub(crate) struct NetworksFollower {
     unsaved: BTreeSet<NetworkId>,
     /// Numbers of nodes whose hosts do not answer this one.
     gone: BTreeSet<u16>,
+    down: Skipped<Backend>,
     attempt: u32,
     /// In a row, in which the kernel refused a network.
     failures: u32,
@@ -94,6 +100,18 @@ impl NetworksFollower {
         self.gone = gone;
     }
 
+    /// Whether the table lists this backend, and on this node.
+    pub fn is_backend_on(&self, node: u16, (network, address): Backend) -> bool {
+        let Some(table) = self.networks.get(&network) else { return false };
+        let endpoint = table.endpoints.get(&address).filter(|endpoint| endpoint.node == node);
+        let service = endpoint.and_then(|endpoint| table.services.get(&endpoint.service));
+        service.is_some_and(|service| service.backends.contains(&address))
+    }
+
+    pub fn skip(&mut self, down: Skipped<Backend>) {
+        self.down = down;
+    }
+
     /// What is to be programmed now, if anything. Nothing is, where there never was a network.
     pub fn next(&mut self) -> Option<Networks> {
         let networks: BTreeSet<_> = self.networks.keys().copied().collect();
@@ -101,11 +119,12 @@ impl NetworksFollower {
         if version.is_none() && networks.is_empty() {
             return None;
         }
-        let edition = Edition { version, gone: self.gone.clone(), networks, attempt: self.attempt };
+        let (gone, down) = (self.gone.clone(), self.down.clone());
+        let edition = Edition { version, gone, down, networks, attempt: self.attempt };
         let begins = self.kernel.begin(edition);
         begins.then(|| {
             let tables = self.networks.iter();
-            tables.map(|(id, table)| (*id, without(table, &self.gone))).collect()
+            tables.map(|(id, table)| (*id, without(*id, table, &self.gone, &self.down))).collect()
         })
     }
 
@@ -143,13 +162,23 @@ impl NetworksFollower {
     }
 }
 
-/// Leaves out the backends on these nodes, where a service has others.
-fn without(table: &Arc<NetworkTable>, gone: &BTreeSet<u16>) -> Arc<NetworkTable> {
-    if gone.is_empty() {
+/// Leaves out local backends that are down. Where a service has others, also remote ones and those on the nodes in `gone`.
+fn without(
+    id: NetworkId,
+    table: &Arc<NetworkTable>,
+    gone: &BTreeSet<u16>,
+    down: &Skipped<Backend>,
+) -> Arc<NetworkTable> {
+    if gone.is_empty() && !down.local.iter().chain(&down.remote).any(|(network, _)| *network == id) {
         return Arc::clone(table);
     }
     let mut left = NetworkTable::clone(table);
     for service in left.services.values_mut() {
+        service.backends.retain(|address| !down.local.contains(&(id, *address)));
+        let is_down = |address: &Ipv4Addr| down.remote.contains(&(id, *address));
+        if !service.backends.iter().all(is_down) {
+            service.backends.retain(|address| !is_down(address));
+        }
         let is_gone = |address: &_| table.endpoints.get(address).is_some_and(|it| gone.contains(&it.node));
         if !service.backends.iter().all(is_gone) {
             service.backends.retain(|address| !is_gone(address));

@@ -15,7 +15,18 @@ const STABLE_RUN: Duration = Duration::from_secs(10 * 60);
 /// Whether the task's container may start again after an exit. The executor then keeps the container's files until
 /// [`crate::Operation::DiscardFiles`]. A sidecar restarts with its primary task, whatever its own policy is.
 pub fn may_restart(assignment: &Assignment) -> bool {
-    assignment.spec.restart.in_place || assignment.network_of.is_some()
+    assignment.spec.restart.in_place
+        || assignment.network_of.is_some()
+        || restarts_without_manager(assignment)
+}
+
+/// Whether the task restarts in place only while no manager can replace it.
+///
+/// A job never has the condition `any`, so only its failed tasks restart. A fenced task needs a lease from the managers to
+/// start.
+pub(crate) fn restarts_without_manager(assignment: &Assignment) -> bool {
+    let policy = &assignment.spec.restart;
+    !policy.in_place && policy.condition != RestartCondition::None && !assignment.is_fenced
 }
 
 /// The restart history of one task. It is stored in the task's record.
@@ -62,7 +73,7 @@ impl Restarts {
             RestartCondition::OnFailure => run.code != 0,
             RestartCondition::None => false,
         };
-        if !policy.in_place || !is_wanted || !self.take_attempt(policy, run) {
+        if !is_wanted || !self.take_attempt(policy, run) {
             return None;
         }
         let resets = run.length.is_none_or(|length| length >= policy.backoff_reset.unwrap_or(STABLE_RUN));
@@ -80,6 +91,13 @@ impl Restarts {
             ..self.next()
         };
         Some(delay(policy.delay, doublings))
+    }
+
+    /// Starts the count of attempts at the number that the managers used before they created the task.
+    pub(crate) fn inherit_attempts(&mut self, attempts: u32) {
+        if self.attempts == 0 {
+            self.attempts = attempts.into();
+        }
     }
 
     /// Counts a restart that an operator or a sidecar's primary task caused. It is neither a failure nor an attempt.
@@ -155,7 +173,6 @@ mod tests {
         let on_failure = RestartPolicy { condition: RestartCondition::OnFailure, ..policy() };
         check(&on_failure, &[(1, 0), (0, 0)], "100/1 end");
         check(&RestartPolicy { condition: RestartCondition::None, ..policy() }, &[(1, 0)], "end");
-        check(&RestartPolicy { in_place: false, ..policy() }, &[(1, 0)], "end");
         let twice = RestartPolicy { max_attempts: 2, ..policy() };
         check(&twice, &[(1, 20), (1, 20), (1, 20)], "100/1 100/2 end");
         let windowed = RestartPolicy { window: Duration::from_secs(15), ..twice };

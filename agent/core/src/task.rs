@@ -1,6 +1,7 @@
 //! One task on this node: how far it is, and the next step towards what is desired.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_model::{Assignment, DesiredState, TaskState, TaskStatus, Timestamp};
 
@@ -24,6 +25,8 @@ pub(crate) enum Phase {
     Running,
     /// Told to stop.
     Stopping,
+    /// Its container exited. The task ends if a manager responds, and restarts in place otherwise.
+    Exited,
     /// Its container exited; a timer leads to the restart in place.
     RestartDelayed,
     /// Nothing of it runs, nothing is under way.
@@ -34,7 +37,7 @@ impl Phase {
     /// Whether a container of the task may be there, or is about to be.
     fn may_run(self) -> bool {
         match self {
-            Self::StartQueued | Self::Starting | Self::Running | Self::Stopping => true,
+            Self::StartQueued | Self::Starting | Self::Running | Self::Stopping | Self::Exited => true,
             Self::New
             | Self::PrepareQueued
             | Self::Preparing
@@ -85,7 +88,7 @@ pub(crate) fn next_step(phase: Phase, desired: DesiredState, confirmed: bool) ->
         (Phase::Running, Shutdown | Remove) => Step::Stop,
         (Phase::Ended, Remove) => Step::Remove,
         (Phase::Running, Ready | Running) | (Phase::Ended, Ready | Running | Shutdown) => Step::Rest,
-        (Phase::Cancelling | Phase::Starting | Phase::Stopping, _) => Step::Rest,
+        (Phase::Cancelling | Phase::Starting | Phase::Stopping | Phase::Exited, _) => Step::Rest,
     }
 }
 
@@ -141,6 +144,15 @@ impl Entry {
     /// and data.
     pub fn may_run(&self) -> bool {
         self.phase.may_run() || self.restarts.is_waiting()
+    }
+
+    /// How long its container has run; `None`: it exited while the agent was down.
+    pub fn run_length(&self, now: Timestamp) -> Option<Duration> {
+        if self.phase == Phase::Starting {
+            Some(Duration::ZERO)
+        } else {
+            self.started_at.map(|at| now.since(at))
+        }
     }
 
     pub fn desired(&self) -> DesiredState {

@@ -12,6 +12,8 @@ pub(crate) enum Timer {
     /// The manager has not welcomed us.
     Welcome,
     Heartbeat,
+    /// Check that the manager responds, before exits are reported.
+    Ping,
     /// Statuses that could wait have waited long enough.
     Report,
     /// Try again to prepare a task.
@@ -34,6 +36,8 @@ pub(crate) enum Timer {
     Networks,
     /// See which other hosts answer.
     AskHosts,
+    /// Poll the other nodes for their dead backends.
+    PollBackends,
     /// Copy a volume anew.
     Volumes,
     /// Try again to open the data path.

@@ -12,6 +12,7 @@
 mod containers;
 mod data_path;
 mod disk_watch;
+mod down_backends;
 mod encryption;
 mod firewall_holder;
 mod hand_over;
@@ -138,6 +139,7 @@ struct Local {
     network: NetworkSlot,
     networks: SharedNetworks,
     balancers: Balancers,
+    down_backends: down_backends::Publisher,
     /// Held while the networks are examined: once at a time, however many ask.
     examining: tokio::sync::Mutex<()>,
     holder_watch: HolderWatch,
@@ -251,6 +253,7 @@ impl LocalExecutor {
             network: NetworkSlot::default(),
             networks: SharedNetworks::default(),
             balancers: Balancers::default(),
+            down_backends: down_backends::Publisher::default(),
             examining: tokio::sync::Mutex::default(),
             holder_watch: HolderWatch::default(),
             host_state: Mutex::default(),
@@ -296,6 +299,8 @@ impl Executor for LocalExecutor {
             Operation::ProgramNetworks(tables) => networks::program(node, tables),
             Operation::AnswerBalancers(wanted) => health_port::answer(&node, wanted),
             Operation::AskHosts { addresses, port } => data_path::ask_hosts(&node, addresses, port),
+            Operation::PublishDownBackends(report) => node.down_backends.publish(report),
+            Operation::PollDownBackends(nodes) => down_backends::poll(node, nodes),
             Operation::SetPorts(assignment) => data_path::set_ports(node, assignment),
             Operation::Adopt(assignment) => data_path::take_over(node, assignment),
             Operation::Prepare(assignment) => prepare::prepare(node, assignment),

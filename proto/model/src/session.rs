@@ -251,6 +251,14 @@ pub struct Assignment {
     /// The cluster's profile. It applies when the container is created.
     #[serde(default, skip_serializing_if = "is_strict")]
     pub privileges: PrivilegeProfile,
+    /// The consecutive restarts of the slot that led to this task. They count against `max_attempts` when the agent restarts
+    /// the container without a manager.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub earlier_restarts: u32,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn is_strict(profile: &PrivilegeProfile) -> bool {

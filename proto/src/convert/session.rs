@@ -475,6 +475,7 @@ fn assignment(
         ports: assignment.ports.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         keeps_data: assignment.keeps_data,
         is_fenced: assignment.is_fenced,
+        earlier_restarts: assignment.earlier_restarts,
         bind_paths: assignment.bind_paths,
         volume_epochs: assignment.volume_epochs,
         given_names: assignment
@@ -510,6 +511,7 @@ impl From<&model::AssignmentsDelta> for wire::AssignmentsDelta {
                 ports: assignment.ports.iter().map(Into::into).collect(),
                 keeps_data: assignment.keeps_data,
                 is_fenced: assignment.is_fenced,
+                earlier_restarts: assignment.earlier_restarts,
                 bind_paths: assignment.bind_paths.clone(),
                 volume_epochs: assignment.volume_epochs.clone(),
                 privileges: wire::PrivilegeProfile::from(assignment.privileges) as i32,

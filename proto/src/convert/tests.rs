@@ -170,6 +170,7 @@ fn assignments_share_specs_on_the_wire() {
         ports: Vec::new(),
         keeps_data: true,
         is_fenced: true,
+        earlier_restarts: 3,
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),
         privileges: model::PrivilegeProfile::Docker,

@@ -280,6 +280,9 @@ impl World {
                 if let agent::Operation::AskHosts { addresses: asked, .. } = &operation {
                     return self.see_hosts(host, asked);
                 }
+                if let agent::Operation::PollDownBackends(nodes) = &operation {
+                    return self.poll_down_backends(host, nodes);
+                }
                 let operation = self.tamper_operation(operation);
                 if let Some(operation) = self.unless_it_hangs(host, operation) {
                     self.operate_on(host, local, operation);
@@ -439,6 +442,20 @@ impl World {
             };
             self.tell_agent(host, life, event);
         }
+    }
+
+    /// Only a running agent responds.
+    fn poll_down_backends(&mut self, host: usize, nodes: &BTreeSet<u16>) {
+        let report = |index: &u16| {
+            let node = self.truth.nodes.values().find(|node| node.index == *index)?;
+            let there = self.hosts.iter().position(|it| it.node == node.id && it.agent.is_some())?;
+            let responds = self.connects(host, there) && self.hosts[there].paused_until <= self.now;
+            responds.then(|| (*index, (*self.hosts[there].runtime.down_backends).clone()))
+        };
+        let reports = nodes.iter().filter_map(report).collect();
+        let event = agent::Event::DownBackendsPolled { polled: nodes.len(), reports };
+        let after = self.network.latency();
+        self.schedule(after, Happening::HostEvent { host, life: self.hosts[host].life, event });
     }
 
     /// For a node that hears of no manager.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_agent_core::{
-    Change, Check, Event, Exit, Found, Mesh, Networks, NodeRecord, Operation, PrepareFailure, Probe,
-    ProbeResult, Recovered, StartFailure, TaskFile, TaskRecord, may_restart,
+    Change, Check, DownBackends, Event, Exit, Found, Mesh, Networks, NodeRecord, Operation, PrepareFailure,
+    Probe, ProbeResult, Recovered, Restarts, StartFailure, TaskFile, TaskRecord, may_restart,
 };
 use swarm_model::{Assignment, CopyMoment, MoveKey, TaskId, Timestamp};
 
@@ -130,6 +130,8 @@ pub struct Runtime {
     pub escaped: BTreeSet<String>,
     pub mesh: Arc<Mesh>,
     pub networks: Networks,
+    /// What the agent reports to nodes that poll it.
+    pub down_backends: Arc<DownBackends>,
     /// On its disk.
     kept_networks: Networks,
     /// Operations of the kernel's network that fail, of a thousand.
@@ -158,6 +160,7 @@ impl Runtime {
             escaped: BTreeSet::new(),
             mesh: Arc::default(),
             networks: Networks::new(),
+            down_backends: Arc::default(),
             kept_networks: Networks::new(),
             network_failures: 0,
             is_full: false,
@@ -200,8 +203,19 @@ impl Runtime {
     pub fn lost_its_network(&self, task: TaskId) -> bool {
         let primary = self.containers.get(&task).and_then(|sidecar| sidecar.assignment.network_of);
         primary.and_then(|primary| self.containers.get(&primary)).is_some_and(|primary| {
-            primary.assignment.spec.restart.in_place && (primary.is_restart || !primary.is_running())
+            let record = self.records.get(&primary.assignment.task);
+            let has_restarts = record.is_some_and(|record| record.restarts != Restarts::default());
+            (primary.assignment.spec.restart.in_place || has_restarts)
+                && (primary.is_restart || !primary.is_running())
         })
+    }
+
+    /// A task that the managers normally replace starts again only after its agent has stored that decision.
+    fn may_start_again(&self, assignment: &Assignment) -> bool {
+        let is_decided = self.records.get(&assignment.task).is_some_and(|it| it.restarts.is_waiting());
+        assignment.spec.restart.in_place
+            || assignment.network_of.is_some()
+            || is_decided && may_restart(assignment)
     }
 
     pub fn operate(&mut self, now: Timestamp, operation: Operation) -> Vec<(Duration, Later)> {
@@ -252,8 +266,13 @@ impl Runtime {
                 self.containers.remove(&task);
                 vec![(soon, Later::Tell(Event::Removed { task, result: Ok(()) }))]
             }
+            Operation::PublishDownBackends(report) => {
+                self.down_backends = report;
+                Vec::new()
+            }
             // The world does what takes two hosts.
             Operation::AskHosts { .. }
+            | Operation::PollDownBackends(_)
             | Operation::ReceiveVolume { .. }
             | Operation::SendVolume { .. }
             | Operation::HoldCopy { .. }
@@ -340,7 +359,7 @@ impl Runtime {
             let result = Err(StartFailure::NoPrimary("its carrier does not run here".to_owned()));
             return vec![(took, Later::Tell(Event::Started { task, result }))];
         }
-        let is_restart = may_restart(assignment) && self.layers.contains(&task) && !runs(&task);
+        let is_restart = self.may_start_again(assignment) && self.layers.contains(&task) && !runs(&task);
         self.layers.insert(task);
         if !self.started.insert(task) && !is_restart {
             self.wrongs.push(format!("task {task} is started a second time"));

@@ -48,3 +48,4 @@ mod text_files;
 mod ui;
 mod up;
 mod volumes;
+mod without_quorum;

@@ -44,6 +44,7 @@ impl AgentCore {
         if ends && departure.is_none_or(|departure| departure == Departure::Leave) {
             return;
         }
+        self.release_exits();
         self.timers.clear(Timer::Departure);
         let begin = |departure| Going { departure, answer: None, is_over: false, stops: false, since: now };
         self.going = departure.map(begin);

@@ -18,6 +18,7 @@ impl AgentCore {
         let verdict = self.networks.receive(self.node.epoch, delta);
         if self.obey(now, session, verdict, epoch, effects) {
             self.node.epoch = epoch;
+            self.backends.is_stale = true;
             if let Some(version) = self.networks.acknowledged() {
                 effects.push(Effect::Send { session, message: AgentMessage::NetworksApplied(version) });
             }

@@ -50,10 +50,12 @@ impl AgentCore {
     /// Recovers a task that may restart in place. Returns `false` unless its container has exited.
     fn recover_exit(&mut self, now: Timestamp, record: &TaskRecord, found: Option<&Found>) -> bool {
         let task = record.assignment.task;
+        let is_in_place = record.assignment.spec.restart.in_place || record.assignment.network_of.is_some();
         let new_exit = match found {
             Some(Found::Running { .. }) => return false,
             Some(Found::Exited(_)) | None if record.restarts.is_waiting() => None,
-            Some(Found::Exited(exit)) => Some(exit.clone()),
+            Some(Found::Exited(exit)) if is_in_place => Some(exit.clone()),
+            Some(Found::Exited(exit)) => return self.hold_found_exit(now, record, exit),
             None => return false,
         };
         let phase = if record.stopping_since.is_some() { Phase::Stopping } else { Phase::Running };
@@ -61,7 +63,9 @@ impl AgentCore {
         let delay = record.assignment.spec.restart.delay.max(FIRST_CONTACT);
         match new_exit {
             Some(exit) => {
-                self.exited(now, task, exit);
+                if !self.schedule_restart(now, task, &exit) {
+                    self.end_with_exit(now, task, exit);
+                }
                 self.timers.set(Timer::Restart(task), now + delay);
             }
             None => self.await_restart(now, task, delay),

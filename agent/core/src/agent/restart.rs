@@ -9,12 +9,12 @@ use swarm_model::{DesiredState, TaskId, TaskState, TaskStatus, Timestamp};
 use super::AgentCore;
 use crate::interface::Exit;
 use crate::readiness::Occasion;
-use crate::restarts::Run;
+use crate::restarts::{Run, restarts_without_manager};
 use crate::task::{Entry, Phase, status};
 use crate::timers::Timer;
 
 /// Between two checks whether a restart that is due can begin.
-const RETRY: Duration = Duration::from_millis(100);
+pub(super) const RETRY: Duration = Duration::from_millis(100);
 
 impl AgentCore {
     /// Stops a running container so that it restarts, whatever the restart condition is, or ends a restart delay.
@@ -41,13 +41,10 @@ impl AgentCore {
         let delay = if std::mem::take(&mut entry.is_restart_requested) || follows_primary {
             entry.restarts.count_planned();
             Duration::ZERO
-        } else if entry.phase == Phase::Stopping {
+        } else if entry.phase == Phase::Stopping || !entry.assignment.spec.restart.in_place {
             return false;
         } else {
-            let length = match entry.phase {
-                Phase::Starting => Some(Duration::ZERO),
-                _ => entry.started_at.map(|at| now.since(at)),
-            };
+            let length = entry.run_length(now);
             match entry.restarts.after_exit(&entry.assignment.spec.restart, Run { code, oom, length }) {
                 Some(delay) => delay,
                 None => return false,
@@ -55,9 +52,13 @@ impl AgentCore {
         };
         tracing::info!(task.id = %task, code, ?delay, "a container exited and is restarted");
         self.await_restart(now, task, delay);
+        self.mark_sidecars(task);
+        true
+    }
+
+    pub(super) fn mark_sidecars(&mut self, task: TaskId) {
         let sidecars = self.tasks.iter().filter(|(_, entry)| entry.assignment.network_of == Some(task));
         self.marked.extend(sidecars.map(|(sidecar, _)| *sidecar));
-        true
     }
 
     pub(super) fn await_restart(&mut self, now: Timestamp, task: TaskId, delay: Duration) {
@@ -127,7 +128,10 @@ impl AgentCore {
     /// Repeats the start of a sidecar whose primary task exited in the meantime. Returns `false` if that task will not restart.
     pub(super) fn retry_with_primary(&mut self, now: Timestamp, task: TaskId) -> bool {
         let primary = self.tasks.get(&task).and_then(|entry| self.primary(entry));
-        let restarts = primary.is_some_and(|it| it.assignment.spec.restart.in_place && it.may_run());
+        let restarts = primary.filter(|it| it.may_run()).is_some_and(|it| {
+            let is_unmanaged = self.dialer.up().is_none() || it.restarts.is_waiting();
+            it.assignment.spec.restart.in_place || is_unmanaged && restarts_without_manager(&it.assignment)
+        });
         let Some(entry) = self.tasks.get_mut(&task).filter(|it| restarts && it.phase == Phase::Starting)
         else {
             return false;

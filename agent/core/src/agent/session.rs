@@ -104,6 +104,9 @@ impl AgentCore {
         }
         let welcomed = self.dialer.up().is_some();
         self.patience.answered(now);
+        if welcomed {
+            self.release_exits();
+        }
         match message {
             ManagerMessage::Welcome(welcome) => self.welcomed(now, welcome, effects),
             ManagerMessage::Assignments(_)
@@ -167,6 +170,8 @@ impl AgentCore {
         self.limit_departure(now);
         self.timers.clear(Timer::Welcome);
         self.reconsider(now);
+        self.release_exits();
+        self.expire_backend_reports(now);
         self.set_heartbeat(welcome.heartbeat_ms);
         let first = if self.disk_shortage.is_some() { Duration::ZERO } else { self.heartbeat };
         self.timers.set(Timer::Heartbeat, now + first);
@@ -260,6 +265,7 @@ impl AgentCore {
         let verdict = self.mesh.receive(self.node.epoch, delta);
         if self.obey(now, session, verdict, epoch, effects) {
             self.node.epoch = epoch;
+            self.backends.is_stale = true;
             self.node.health_port = health_port.unwrap_or(self.node.health_port);
             if let Some(version) = self.mesh.acknowledged() {
                 effects.push(Effect::Send { session, message: AgentMessage::MeshApplied(version) });

@@ -58,6 +58,7 @@ impl AgentCore {
         if !entry.rise(to) {
             return;
         }
+        self.backends.is_stale = true;
         if is_end {
             self.unsaved.insert(task);
         }
@@ -370,17 +371,22 @@ impl AgentCore {
     }
 
     pub(super) fn exited(&mut self, now: Timestamp, task: TaskId, exit: Exit) {
-        if self.schedule_restart(now, task, &exit) {
-            return;
+        if !self.schedule_restart(now, task, &exit) && !self.hold_exit(now, task, &exit) {
+            self.end_with_exit(now, task, exit);
         }
-        let Some(entry) = self.tasks.get_mut(&task) else { return self.stray_exited(task, exit) };
+    }
+
+    pub(super) fn end_with_exit(&mut self, now: Timestamp, task: TaskId, exit: Exit) {
+        let Some(entry) = self.tasks.get(&task) else { return self.stray_exited(task, exit) };
         let asked = entry.phase == Phase::Stopping;
-        entry.phase = Phase::Ended;
         let end = status_of(&exit, asked, &entry.assignment.spec.limits, now);
-        let end = match self.tasks.get(&task) {
-            Some(entry) if asked => self.end_of_stopped(entry, end, now),
-            Some(_) | None => end,
-        };
+        let end = if asked { self.end_of_stopped(entry, end, now) } else { end };
+        self.end_task(task, end);
+    }
+
+    /// Ends a task whose container has exited.
+    pub(super) fn end_task(&mut self, task: TaskId, end: TaskStatus) {
+        self.tasks.entry(task).and_modify(|entry| entry.phase = Phase::Ended);
         self.end_checks(task);
         self.timers.clear(Timer::Kill(task));
         self.marked.insert(task);

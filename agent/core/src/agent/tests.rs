@@ -8,3 +8,4 @@ mod restarts;
 mod scenarios;
 mod script;
 mod volumes;
+mod without_manager;

@@ -17,6 +17,8 @@ const PATIENCE: u32 = 2;
 /// Between two questions, for each host that is asked: in a large fleet every node asks every other one.
 const PAUSE_PER_HOST: Duration = Duration::from_millis(10);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+/// Without a manager, all nodes probe the same hosts. This limits a host to 1,000 probes per second.
+const PAUSE_PER_NODE: Duration = Duration::from_millis(1);
 /// While all answer and a leader is heard.
 const REST: u32 = 100;
 const LONGEST_REST: Duration = Duration::from_secs(60);
@@ -35,7 +37,9 @@ impl AgentCore {
     pub(super) fn ask_hosts(&mut self) {
         let (Some(place), false) = (self.node.place, self.hosts.is_asking) else { return };
         let (serving, sharing) = (self.mesh.blocks(), self.networks.serving_nodes());
-        let nodes = self.mesh.nodes().keys().filter(|index| **index != place.index);
+        // The networks are stored on disk, but the mesh is unknown until a manager sends it.
+        let stored = sharing.iter().filter(|_| self.mesh.nodes().is_empty());
+        let nodes = self.mesh.nodes().keys().chain(stored).filter(|index| **index != place.index);
         let addresses = nodes.map(|index| (*index, own_address(place, *index)));
         let serves = |(index, own): &(u16, Ipv4Addr)| {
             serving.contains(&Cluster::block(*own)) || sharing.contains(index)
@@ -76,8 +80,13 @@ impl AgentCore {
         let pause = PAUSE_PER_HOST.saturating_mul(u32::try_from(asked).unwrap_or(u32::MAX));
         let pause = pause.max(SHORTEST_PAUSE);
         let is_calm = self.hosts.unanswered.is_empty() && self.dialer.up().is_some();
-        self.timers
-            .set(Timer::AskHosts, now + if is_calm { (pause * REST).min(LONGEST_REST) } else { pause });
+        let nodes = u32::try_from(self.mesh.nodes().len()).unwrap_or(u32::MAX);
+        let pause = if is_calm {
+            (pause * REST).min(LONGEST_REST)
+        } else {
+            pause.max(PAUSE_PER_NODE.saturating_mul(nodes))
+        };
+        self.timers.set(Timer::AskHosts, now + pause);
     }
 }
 

@@ -29,7 +29,7 @@ mod task_networks;
 mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
@@ -332,16 +332,17 @@ impl NodeNetwork {
         self.state.lock().attach(name, address, prepared)
     }
 
-    /// Makes a namespace in which this node serves other nodes, which reach `port` there through the tunnel, as they reach
+    /// Makes a namespace in which this node serves other nodes, which reach `ports` there through the tunnel, as they reach
     /// tasks: no firewall has to know of it. Tasks and the world outside do not reach it. It goes with the last one who
     /// holds it.
-    pub fn attach_service(&self, port: u16) -> Result<(OwnedFd, SocketAddrV4), TaskError> {
+    pub fn attach_service(&self, ports: &[u16]) -> Result<(OwnedFd, Ipv4Addr), TaskError> {
         let parameters = self.state.lock().tunnel.parameters;
         let address = parameters.plan.service_address(parameters.index);
         self.detach(SERVICE)?;
         let netns = self.attach(SERVICE, address)?;
-        self.set_targets(SERVICE, &[Target { protocol: Protocol::Tcp, target_port: port }])?;
-        Ok((netns, SocketAddrV4::new(address, port)))
+        let target = |port: &u16| Target { protocol: Protocol::Tcp, target_port: *port };
+        self.set_targets(SERVICE, &ports.iter().map(target).collect::<Vec<_>>())?;
+        Ok((netns, address))
     }
 
     /// Makes a network namespace that reaches what tasks reach, and that nobody reaches. There is room for nine at a time.

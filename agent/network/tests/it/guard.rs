@@ -56,7 +56,8 @@ fn a_nodes_users_reach_its_tasks_by_published_ports_alone() {
 #[test]
 fn nodes_serve_each_other_and_nobody_else() {
     with_nodes(2, |world| {
-        let (netns, service) = world.node(2).attach_service(7946).unwrap();
+        let (netns, address) = world.node(2).attach_service(&[7946]).unwrap();
+        let service = SocketAddrV4::new(address, 7946);
         let (_server, _other) = (Server::start(&netns, "two", 7946), Server::start(&netns, "closed", 7947));
         let (here, there) = (world.task(1, 0, "here"), world.task(2, 0, "there"));
         world.publish(8080, &[&there]);
@@ -68,8 +69,8 @@ fn nodes_serve_each_other_and_nobody_else() {
         }
         assert!(world.at_client(|| blocked(service)));
         // A daemon that starts again gets a new one at the same address.
-        let (_again, address) = world.node(2).attach_service(7946).unwrap();
-        assert_eq!(address, service);
+        let (_again, address) = world.node(2).attach_service(&[7946]).unwrap();
+        assert_eq!(address, *service.ip());
     });
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use swarm_network::{HostPort, ListeningPrograms, NodeNetwork, NodeNetworkConfig,
 use swarm_runtime::{Container, Held};
 use tokio::sync::watch;
 
-use super::{Local, answer_blocking, encryption, firewall_holder, name, networks};
+use super::{Local, answer_blocking, down_backends, encryption, firewall_holder, name, networks};
 use crate::error_text::chain;
 use crate::manager_connections::Managers;
 use crate::node_to_node::NODE_PORT;
@@ -188,7 +188,7 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
         }
     }
     if let Err(error) = serve_nodes(node, &network) {
-        tracing::error!(error, "other nodes cannot move volumes to this one");
+        tracing::error!(error, "cannot serve other nodes: volumes cannot be moved to this node");
     }
     let network = Arc::new(network);
     if let Some(peers) = &node.config.peers {
@@ -202,14 +202,19 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
 /// Listens to the other nodes, at an address that they alone reach.
 fn serve_nodes(node: &Local, network: &NodeNetwork) -> Result<(), String> {
     let Some(moves) = &node.moves else { return Ok(()) };
-    let (netns, address) = network.attach_service(NODE_PORT).map_err(|error| chain(&error))?;
-    let listen = || {
-        let socket = socket_within(netns.as_fd(), (*address.ip()).into())?;
-        bind(&socket, &address)?;
+    let (netns, address) =
+        network.attach_service(&[NODE_PORT, down_backends::PORT]).map_err(|error| chain(&error))?;
+    let listen = |port| -> std::io::Result<TcpListener> {
+        let socket = socket_within(netns.as_fd(), address.into())?;
+        bind(&socket, &SocketAddrV4::new(address, port))?;
         rustix::net::listen(&socket, BACKLOG)?;
-        moves.listen(socket.into())
+        Ok(socket.into())
     };
-    listen().map_err(|error| error.to_string())
+    let serve = || {
+        moves.listen(listen(NODE_PORT)?)?;
+        node.down_backends.listen(listen(down_backends::PORT)?)
+    };
+    serve().map_err(|error| error.to_string())
 }
 
 /// Removes everything that the node has in its kernel.

@@ -141,6 +141,7 @@ impl Assignments {
             given_names: task.given_names.clone(),
             networks: networks(store, reached),
             network_of: task.network_of,
+            earlier_restarts: task.restarts,
         })
     }
 }

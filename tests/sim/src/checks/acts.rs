@@ -27,6 +27,8 @@ impl World {
             | Operation::ProgramMesh(_)
             | Operation::ProgramNetworks(_)
             | Operation::AskHosts { .. }
+            | Operation::PublishDownBackends(_)
+            | Operation::PollDownBackends(_)
             | Operation::AnswerBalancers(_)
             | Operation::Prepare(_)
             | Operation::CancelPrepare(_)

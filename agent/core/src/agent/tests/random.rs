@@ -1,7 +1,7 @@
 //! Random managers, restarts and failures against the fake node, under a seed: what must always hold, and that
 //! everything comes to rest as ordered once the faults end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_model::{
@@ -24,6 +24,7 @@ struct World {
     number: u64,
     desired: BTreeMap<TaskId, DesiredState>,
     reported: BTreeMap<TaskId, TaskStatus>,
+    crashed: BTreeSet<TaskId>,
     next_task: u128,
 }
 
@@ -44,6 +45,7 @@ impl World {
             number: 0,
             desired: BTreeMap::new(),
             reported: BTreeMap::new(),
+            crashed: BTreeSet::new(),
             next_task: 1,
         }
     }
@@ -59,6 +61,8 @@ impl World {
         for event in events.into_iter().chain([Event::Wakeup]) {
             self.core.handle(self.now, event, &mut effects);
         }
+        // The response starts another batch, which must not overtake the effects of this batch.
+        effects.sort_by_key(|effect| matches!(effect, Effect::Send { message: AgentMessage::NeedFull, .. }));
         for effect in effects {
             self.perform(effect);
         }
@@ -77,12 +81,20 @@ impl World {
         }
     }
 
-    /// A manager hears statuses: a state never falls, except that a restarted agent may begin anew with what had not run.
+    /// A manager hears statuses: a state never falls, except that a restarted agent may begin anew with what had not run,
+    /// and that a running task returns to starting when its container exits.
     fn hear(&mut self, statuses: Vec<(TaskId, TaskStatus)>) {
         for (task, status) in statuses {
             let before = self.reported.insert(task, status.clone());
             if let Some(before) = before.filter(|before| before.state >= TaskState::Running) {
-                assert!(before.state <= status.state, "{task}: {} after {}", status.state, before.state);
+                let has_exited = (before.state, status.state) == (TaskState::Running, TaskState::Starting)
+                    && self.crashed.remove(&task);
+                assert!(
+                    before.state <= status.state || has_exited,
+                    "{task}: {} after {}",
+                    status.state,
+                    before.state
+                );
             }
         }
     }
@@ -171,6 +183,7 @@ impl World {
             2 => {
                 let victim = self.node.running().next();
                 if let Some(task) = victim {
+                    self.crashed.insert(task);
                     self.node.exit(self.now, task, Exit::Code { code: 1, signal: None, oom: false });
                 }
             }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use swarm_model::{
     AgentMessage, AssignmentsDelta, ClusterId, Command, Content, CopyMoment, CopyProgress, DataPort,
-    Departure, DepartureAnswer, DesiredState, EngineDescription, FileKey, FileKind, FileTarget, FileUse,
-    FileVersion, FilesDelta, Hook, ManagerMessage, MeshDelta, Mount, MountKind, MoveKey, MoveOrder,
-    MoveState, NetworkChange, NetworkId, NetworkTable, NetworksDelta, NodeId, Platform, PortMode, PortSpec,
-    Protocol, Refresh, Resources, SendStage, ServiceId, TableVersion, TaskId, TaskNetwork, TaskStatus,
-    Timestamp, VolumeOrders, Welcome,
+    Departure, DepartureAnswer, DesiredState, Endpoint, EngineDescription, FileKey, FileKind, FileTarget,
+    FileUse, FileVersion, FilesDelta, Hook, ManagerMessage, MeshDelta, Mount, MountKind, MoveKey, MoveOrder,
+    MoveState, NetworkChange, NetworkId, NetworkService, NetworkTable, NetworksDelta, NodeId, Platform,
+    PortMode, PortSpec, Protocol, Refresh, Resources, RestartCondition, SendStage, ServiceId,
+    SessionAffinity, TableVersion, TaskId, TaskNetwork, TaskStatus, Timestamp, VolumeOrders, Welcome,
 };
 
 use crate::fake::{FakeNode, assignment};
@@ -20,7 +20,7 @@ use crate::interface::{
     BalancerPort, Change, Closed, Config, Effect, Event, Exit, Found, MoveFailure, Operation, Parallelism,
     PrepareFailure, Recovered, SessionId, StartFailure,
 };
-use crate::{AgentCore, Check, Link, Occasion, Probe, ProbeResult};
+use crate::{AgentCore, Check, DownBackends, Link, Occasion, Probe, ProbeResult};
 
 pub const CLUSTER: ClusterId = ClusterId::from_u128(1);
 pub const NODE: NodeId = NodeId::from_u128(2);
@@ -185,7 +185,7 @@ impl World {
             ["mesh", from, to] => message(mesh(Some(from), to)),
             ["mesh-to", to, backends @ ..] => message(mesh_to(to, backends)),
             ["health-port", to, port] => message(health_port(to, port)),
-            ["networks", to] => message(networks(to)),
+            ["networks", to, nodes @ ..] => message(networks(to, nodes)),
             ["prepared", t] => Event::Prepared { task: task(t), result: Ok(None) },
             ["prepared", t, "with-check"] => {
                 Event::Prepared { task: task(t), result: Ok(Some(check_of_port())) }
@@ -220,6 +220,8 @@ impl World {
                 self.disk.persist(changes);
                 lines
             }
+            // It follows nearly every exit. The end-to-end tests check the report.
+            Effect::Operate(Operation::PublishDownBackends(_)) => Vec::new(),
             Effect::Operate(operation) => vec![show_operation(&operation)],
             Effect::Connect { session, manager } => {
                 self.session = session;
@@ -349,8 +351,11 @@ fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> ManagerMessage {
         let (name, state) = word.split_once('=').unwrap();
         let (state, port) = state.split_once(':').map_or((state, None), |(state, port)| (state, Some(port)));
         let mut assignment = assignment(task(name), desired(state));
+        // With any other condition an exit waits for a heartbeat. `service` sets those conditions.
+        Arc::make_mut(&mut assignment.spec).restart.condition = RestartCondition::None;
         match port {
             None => {}
+            Some(kind) if kind.ends_with("service") => service(&mut assignment, kind),
             Some("data") => assignment.keeps_data = true,
             Some(service @ ("volume-of-1" | "volume-of-2")) => {
                 assignment.service = ServiceId::from_u128(if service.ends_with('1') { 1 } else { 2 });
@@ -398,7 +403,26 @@ fn assignments(base: Option<&str>, to: &str, words: &[&str]) -> ManagerMessage {
 fn restart_in_place(assignment: &mut swarm_model::Assignment, is_fenced: bool) {
     let policy = &mut Arc::make_mut(&mut assignment.spec).restart;
     (policy.in_place, policy.delay, policy.max_attempts) = (true, Duration::from_millis(100), 2);
+    policy.condition = RestartCondition::Any;
     (assignment.keeps_data, assignment.is_fenced) = (true, is_fenced);
+}
+
+/// A task with data, two restart attempts and the default delay of 5 s. It is the local backend of `mesh_to` and `networks`.
+fn service(assignment: &mut swarm_model::Assignment, kind: &str) {
+    let policy = &mut Arc::make_mut(&mut assignment.spec).restart;
+    (policy.condition, policy.max_attempts) = (RestartCondition::Any, 2);
+    assignment.keeps_data = true;
+    match kind {
+        "service" => {}
+        "fenced-service" => assignment.is_fenced = true,
+        "stateless-service" => assignment.keeps_data = false,
+        "job-service" => (policy.condition, assignment.keeps_data) = (RestartCondition::OnFailure, false),
+        "exhausted-service" => assignment.earlier_restarts = 2,
+        other => panic!("unknown kind of task: {other}"),
+    }
+    assignment.address = Ipv4Addr::new(10, 192, 4, 11);
+    let place = TaskNetwork { address: Ipv4Addr::new(10, 128, 4, 1), aliases: [].into() };
+    assignment.networks = [(NetworkId::from_u128(1), place)].into();
 }
 
 fn host_port(number: &str) -> PortSpec {
@@ -415,8 +439,22 @@ fn host_port(number: &str) -> PortSpec {
     }
 }
 
-/// All of them: one.
-fn networks(to: &str) -> ManagerMessage {
+/// All of them: one. It has a backend 10.128.4.N on each of these nodes.
+fn networks(to: &str, nodes: &[&str]) -> ManagerMessage {
+    let service = ServiceId::from_u128(1);
+    let endpoint = |node: &&str| {
+        let node: u8 = node.parse().unwrap();
+        let endpoint = Endpoint { node: node.into(), service, name: String::new(), hostname: String::new() };
+        (Ipv4Addr::new(10, 128, 4, node), endpoint)
+    };
+    let endpoints: BTreeMap<_, _> = nodes.iter().map(endpoint).collect();
+    let web = NetworkService {
+        name: "web".to_owned(),
+        aliases: [].into(),
+        address: None,
+        backends: endpoints.keys().copied().collect(),
+        affinity: SessionAffinity::default(),
+    };
     let subnet = swarm_model::Network::default_subnet(1);
     let table = NetworkTable {
         name: "app".to_owned(),
@@ -427,8 +465,8 @@ fn networks(to: &str) -> ManagerMessage {
         mtu: None,
         internal: false,
         encrypted: false,
-        endpoints: [].into(),
-        services: [].into(),
+        endpoints,
+        services: [(service, web)].into(),
     };
     let networks = [(NetworkId::from_u128(1), NetworkChange::Whole(table.into()))].into();
     ManagerMessage::Networks(NetworksDelta { base: None, version: version(to), networks })
@@ -470,6 +508,13 @@ fn event_of_network(words: &[&str]) -> Event {
         ["silent", indexes @ ..] => {
             let silent = indexes.iter().map(|index| index.parse().unwrap()).collect();
             Event::HostsAsked { asked: 2, silent }
+        }
+        ["reports", node, addresses @ ..] => {
+            let mesh: std::collections::BTreeSet<_> =
+                addresses.iter().map(|it| it.parse().unwrap()).collect();
+            let networks = mesh.iter().map(|address| (NetworkId::from_u128(1), *address)).collect();
+            let reports = [(node.parse().unwrap(), DownBackends { mesh, networks })].into();
+            Event::DownBackendsPolled { polled: 1, reports }
         }
         ["mesh-failed"] => Event::MeshProgrammed { result: Err("no".to_owned()) },
         other => event_of_volume(other),
@@ -586,7 +631,9 @@ fn show_operation(operation: &Operation) -> String {
             let ports = mesh.ports.values().filter(|backends| !backends.is_empty()).map(show);
             format!("program mesh{}", ports.collect::<String>())
         }
-        Operation::ProgramNetworks(networks) => format!("program {} networks", networks.len()),
+        Operation::ProgramNetworks(networks) => show_networks(networks),
+        Operation::PublishDownBackends(report) => format!("publish {report:?}"),
+        Operation::PollDownBackends(nodes) => format!("poll {nodes:?}"),
         Operation::AnswerBalancers(BalancerPort { port, goes }) => {
             format!("answer balancers at {port}{}", if *goes { ", which goes" } else { "" })
         }
@@ -628,6 +675,11 @@ fn show_operation(operation: &Operation) -> String {
             )
         }
     }
+}
+
+fn show_networks(networks: &crate::Networks) -> String {
+    let backends = networks.values().flat_map(|table| table.services.values()).flat_map(|it| &it.backends);
+    backends.fold(format!("program {} networks", networks.len()), |text, address| format!("{text} {address}"))
 }
 
 fn prepare_failure(words: &[&str]) -> PrepareFailure {

@@ -1,0 +1,135 @@
+//! Removes dead backends from this node's load balancers without waiting for the managers.
+//!
+//! The agent knows the state of its own containers. While it has no manager, it polls the other nodes for theirs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_model::{Cluster, TaskState, Timestamp};
+
+use super::unreachable_hosts::own_address;
+use super::{AgentCore, Network};
+use crate::down_backends::{DownBackends, Skipped};
+use crate::interface::Operation;
+use crate::task::{Entry, Phase};
+use crate::timers::Timer;
+
+/// Before each poll. The interval grows with the cluster, so that a node opens and accepts at most 100 connections per second,
+/// and an ordinary leader election in a large cluster causes no poll.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Backends {
+    /// A task, a table or a report has changed since the last update.
+    pub is_stale: bool,
+    own: Arc<DownBackends>,
+    /// The last report of each other node, by node number.
+    reports: BTreeMap<u16, DownBackends>,
+    is_polling: bool,
+}
+
+impl AgentCore {
+    /// Tells the mesh and the networks which of their backends are down.
+    pub(super) fn update_backends(&mut self, now: Timestamp) {
+        if self.dialer.up().is_none() && self.network == Network::Open && !self.backends.is_polling {
+            self.timers.set_if_unset(Timer::PollBackends, now + self.poll_interval(0));
+        }
+        let Some(place) = self.node.place else { return };
+        if !std::mem::take(&mut self.backends.is_stale) {
+            return;
+        }
+        let own = self.own_down_backends();
+        if own != *self.backends.own {
+            self.backends.own = Arc::new(own);
+            self.operations.push(Operation::PublishDownBackends(Arc::clone(&self.backends.own)));
+        }
+        let (mut mesh, mut networks) = (Skipped::default(), Skipped::default());
+        let reports = self.backends.reports.iter().map(|(node, down)| (*node, down));
+        // A report counts only for its own node's addresses: a task on another node may have the address by now.
+        for (node, down) in reports.chain([(place.index, &*self.backends.own)]) {
+            let (block, is_local) = (Cluster::block(own_address(place, node)), node == place.index);
+            for address in down.mesh.iter().filter(|address| Cluster::block(**address) == block) {
+                mesh.insert(*address, is_local);
+            }
+            for backend in down.networks.iter().filter(|it| self.networks.is_backend_on(node, **it)) {
+                networks.insert(*backend, is_local);
+            }
+        }
+        self.mesh.skip(mesh);
+        self.networks.skip(networks);
+    }
+
+    /// An agent that has had no manager since it started knows only the nodes that it `polled`.
+    fn poll_interval(&self, polled: usize) -> Duration {
+        let nodes = u32::try_from(self.mesh.nodes().len().max(polled)).unwrap_or(u32::MAX);
+        POLL_INTERVAL_PER_NODE.saturating_mul(nodes).max(MIN_POLL_INTERVAL)
+    }
+
+    fn own_down_backends(&self) -> DownBackends {
+        let entries = || self.tasks.values().filter(|entry| entry.assignment.network_of.is_none());
+        let mut down = DownBackends::default();
+        for entry in entries().filter(|entry| is_down(entry)) {
+            down.mesh.insert(entry.assignment.address);
+            // The managers send connections on a network to such a task while it is starting.
+            if !(entry.phase == Phase::Running && entry.assignment.spec.container.keep_unhealthy) {
+                down.networks.extend(entry.assignment.networks.iter().map(|(id, it)| (*id, it.address)));
+            }
+        }
+        // A new task may have the address of a task that has ended.
+        for entry in entries().filter(|entry| !is_down(entry)) {
+            down.mesh.remove(&entry.assignment.address);
+            for (id, network) in &entry.assignment.networks {
+                down.networks.remove(&(*id, network.address));
+            }
+        }
+        down
+    }
+
+    /// Polls the nodes that have backends. With a manager, the tables are current and the reports are dropped.
+    pub(super) fn poll_backends(&mut self) {
+        let Some(place) = self.node.place.filter(|_| self.dialer.up().is_none()) else {
+            self.backends.is_stale |= !std::mem::take(&mut self.backends.reports).is_empty();
+            return;
+        };
+        let blocks = self.mesh.blocks();
+        let has_block = |node: &u16| blocks.contains(&Cluster::block(own_address(place, *node)));
+        let mut nodes: BTreeSet<u16> = self.mesh.nodes().keys().copied().filter(has_block).collect();
+        nodes.extend(self.networks.serving_nodes());
+        nodes.remove(&place.index);
+        if !nodes.is_empty() {
+            self.backends.is_polling = true;
+            self.operations.push(Operation::PollDownBackends(nodes));
+        }
+    }
+
+    /// A node that did not respond keeps its last report.
+    pub(super) fn backends_polled(
+        &mut self,
+        now: Timestamp,
+        polled: usize,
+        reports: BTreeMap<u16, DownBackends>,
+    ) {
+        self.backends.is_polling = false;
+        for (node, report) in reports {
+            self.backends.is_stale |= self.backends.reports.get(&node) != Some(&report);
+            self.backends.reports.insert(node, report);
+        }
+        let interval =
+            if self.dialer.up().is_some() { MIN_POLL_INTERVAL } else { self.poll_interval(polled) };
+        self.timers.set(Timer::PollBackends, now + interval);
+    }
+
+    /// A manager is back, so the reports are dropped as soon as its tables have had time to arrive.
+    pub(super) fn expire_backend_reports(&mut self, now: Timestamp) {
+        if !self.backends.is_polling && !self.backends.reports.is_empty() {
+            self.timers.set(Timer::PollBackends, now + MIN_POLL_INTERVAL);
+        }
+    }
+}
+
+fn is_down(entry: &Entry) -> bool {
+    let is_restarting = entry.restarts.reported.count > 0 && entry.status.state < TaskState::Running;
+    matches!(entry.phase, Phase::Exited | Phase::Ended) || is_restarting
+}

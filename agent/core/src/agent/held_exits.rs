@@ -1,0 +1,120 @@
+//! Restarts without a manager, for tasks that the managers normally replace.
+//!
+//! A task that was reported as ended must never start again, and an open session does not prove that a manager is running. So
+//! the agent holds the exit back and sends a heartbeat. Any message from the leader ends the task. If none arrives during the
+//! restart delay, the container restarts in place.
+
+use std::time::Duration;
+
+use swarm_model::{AgentMessage, DesiredState, RestartCondition, TaskId, TaskState, TaskStatus, Timestamp};
+
+use super::AgentCore;
+use super::restart::RETRY;
+use crate::exit_status::status_of;
+use crate::interface::{Effect, Exit, TaskRecord};
+use crate::restarts::{Restarts, Run, restarts_without_manager};
+use crate::task::{Entry, Phase, status};
+use crate::timers::Timer;
+
+/// The shortest restart delay. A leader election normally takes less time.
+const MIN_DELAY: Duration = Duration::from_secs(3);
+/// The shortest restart delay after the agent starts. The managers may be starting too.
+const MIN_DELAY_AFTER_START: Duration = Duration::from_secs(10);
+
+/// The two possible results of an exit. Neither is stored: the next agent process finds the exited container.
+#[derive(Debug)]
+pub(super) struct HeldExit {
+    /// The final status, if a manager responds.
+    end: TaskStatus,
+    /// The restart history, if the container restarts.
+    restarts: Restarts,
+}
+
+impl AgentCore {
+    /// Holds an exit back until a manager responds or the restart is due. Returns `false` if the task ends at once.
+    pub(super) fn hold_exit(&mut self, now: Timestamp, task: TaskId, exit: &Exit) -> bool {
+        self.hold(now, task, exit, MIN_DELAY)
+    }
+
+    /// Holds back an exit that the agent finds when it starts. Returns `false`, and adds no task, if the task ends at once.
+    ///
+    /// The managers may have replaced the task long ago, or an earlier process may have reported the exit without storing it.
+    /// A surplus replica is harmless until a manager stops it. A second writer or a repeated job is not.
+    pub(super) fn hold_found_exit(&mut self, now: Timestamp, record: &TaskRecord, exit: &Exit) -> bool {
+        let assignment = &record.assignment;
+        let is_service = assignment.spec.restart.condition == RestartCondition::Any;
+        if !is_service || assignment.keeps_data || record.stopping_since.is_some() {
+            return false;
+        }
+        let entry = Entry::found(record, status(TaskState::Starting, now), Phase::Running);
+        self.tasks.insert(assignment.task, entry);
+        let is_held = self.hold(now, assignment.task, exit, MIN_DELAY_AFTER_START);
+        if !is_held {
+            self.tasks.remove(&assignment.task);
+        }
+        is_held
+    }
+
+    fn hold(&mut self, now: Timestamp, task: TaskId, exit: &Exit, min_delay: Duration) -> bool {
+        let Exit::Code { code, oom, .. } = *exit else { return false };
+        let Some(entry) = self.tasks.get_mut(&task) else { return false };
+        let is_wanted = entry.desired() == DesiredState::Running
+            && matches!(entry.phase, Phase::Starting | Phase::Running)
+            && !entry.status.state.is_final()
+            && self.going.is_none();
+        if !is_wanted || !restarts_without_manager(&entry.assignment) {
+            return false;
+        }
+        let (spec, mut restarts) = (&entry.assignment.spec, entry.restarts);
+        restarts.inherit_attempts(entry.assignment.earlier_restarts);
+        let run = Run { code, oom, length: entry.run_length(now) };
+        let Some(delay) = restarts.after_exit(&spec.restart, run) else { return false };
+        let end = status_of(exit, false, &spec.limits, now);
+        let ran = entry.said(now).ran;
+        entry.phase = Phase::Exited;
+        // A new leader must not count the task as running. A leader that saw it running ignores this status.
+        entry.status =
+            TaskStatus { ran, restarts: entry.restarts.status(), ..status(TaskState::Starting, now) };
+        self.outbox.put(task, entry.status.clone(), false);
+        self.held_exits.insert(task, HeldExit { end, restarts });
+        self.end_checks(task);
+        self.marked.insert(task);
+        self.timers.set(Timer::Ping, now);
+        self.timers.set(Timer::Restart(task), now + delay.max(min_delay));
+        true
+    }
+
+    /// Sends an extra heartbeat. It does not count towards the session's timeout, which many exits would otherwise trigger.
+    pub(super) fn ping(&self, effects: &mut Vec<Effect>) {
+        if let Some(session) = self.dialer.up().filter(|_| !self.held_exits.is_empty()) {
+            let message =
+                AgentMessage::Heartbeat { disk_shortage: self.disk_shortage.clone(), departure: None };
+            effects.push(Effect::Send { session, message });
+        }
+    }
+
+    /// Ends every task whose exit is held back.
+    pub(super) fn release_exits(&mut self) {
+        for (task, HeldExit { end, .. }) in std::mem::take(&mut self.held_exits) {
+            self.timers.clear(Timer::Restart(task));
+            self.end_task(task, end);
+        }
+    }
+
+    /// No manager has responded during the restart delay.
+    pub(super) fn restart_without_manager(&mut self, now: Timestamp, task: TaskId) {
+        // The response may be unread because this process was paused. Otherwise the session times out soon.
+        if self.dialer.up().is_some() {
+            return self.timers.set(Timer::Restart(task), now + RETRY);
+        }
+        let (Some(held), Some(entry)) = (self.held_exits.remove(&task), self.tasks.get_mut(&task)) else {
+            return;
+        };
+        tracing::warn!(task.id = %task, code = held.end.exit_code, "no manager responds; restarting an exited container");
+        entry.restarts = held.restarts;
+        let ran = entry.status.ran;
+        self.await_restart(now, task, Duration::ZERO);
+        self.tasks.entry(task).and_modify(|entry| entry.status.ran = ran);
+        self.mark_sidecars(task);
+    }
+}

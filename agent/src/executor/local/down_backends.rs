@@ -1,0 +1,90 @@
+//! Nodes tell each other which of their backends are down, for when no manager can.
+//!
+//! A node accepts a TCP connection at its service address, writes its report as JSON and closes the connection. Only other nodes
+//! reach that address, through the tunnel. Nodes of earlier versions drop the connection attempt.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use parking_lot::Mutex;
+use swarm_agent_core::{DownBackends, Event};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Local;
+
+/// The port at the node's service address.
+pub(super) const PORT: u16 = 2379;
+/// For one node to send its report.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Enough for more than 10,000 addresses. A longer report is ignored.
+const MAX_REPORT_BYTES: u64 = 1 << 20;
+const MAX_CONCURRENT_POLLS: usize = 64;
+
+/// Serves this node's report.
+#[derive(Default)]
+pub(super) struct Publisher {
+    report: Arc<Mutex<Arc<DownBackends>>>,
+    server: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+impl Publisher {
+    pub fn publish(&self, report: Arc<DownBackends>) {
+        *self.report.lock() = report;
+    }
+
+    /// Replaces an earlier listener. The listener must be non-blocking.
+    pub fn listen(&self, listener: std::net::TcpListener) -> io::Result<()> {
+        let (listener, report) = (TcpListener::from_std(listener)?, Arc::clone(&self.report));
+        let serve = async move {
+            loop {
+                let Ok((mut stream, _)) = listener.accept().await else {
+                    // Usually the process has too many open files.
+                    tokio::time::sleep(TIMEOUT).await;
+                    continue;
+                };
+                let report = Arc::clone(&report.lock());
+                if let Ok(json) = serde_json::to_vec(&*report) {
+                    // After a failure, the other node polls again.
+                    let _ = timeout(TIMEOUT, stream.write_all(&json)).await;
+                }
+            }
+        };
+        *self.server.lock() = Some(AbortOnDropHandle::new(tokio::spawn(serve)));
+        Ok(())
+    }
+}
+
+pub(super) fn poll(node: Arc<Local>, nodes: BTreeSet<u16>) {
+    let work = node.work.clone();
+    work.spawn(async move {
+        let (worker, polled) = (Arc::clone(&node), nodes.len());
+        // The data path's lock is held while the kernel is programmed.
+        let addresses = tokio::task::spawn_blocking(move || -> Vec<_> {
+            let Some(network) = worker.network.open_now() else { return Vec::new() };
+            nodes.into_iter().map(|index| (index, network.service_address(index))).collect()
+        });
+        let fetch_from = |(index, address): (u16, Ipv4Addr)| async move {
+            Some((index, timeout(TIMEOUT, fetch(address)).await.ok()?.ok()?))
+        };
+        let reports = futures_util::stream::iter(addresses.await.unwrap_or_default()).map(fetch_from);
+        let reports = reports.buffer_unordered(MAX_CONCURRENT_POLLS).filter_map(std::future::ready);
+        let reports = tokio::select! {
+            () = node.stopping.cancelled() => return,
+            reports = reports.collect() => reports,
+        };
+        node.answers.send(Event::DownBackendsPolled { polled, reports }).await;
+    });
+}
+
+async fn fetch(address: Ipv4Addr) -> io::Result<DownBackends> {
+    let mut json = Vec::new();
+    TcpStream::connect((address, PORT)).await?.take(MAX_REPORT_BYTES).read_to_end(&mut json).await?;
+    Ok(serde_json::from_slice(&json)?)
+}

@@ -1,0 +1,152 @@
+//! Nodes restart containers and drop dead backends while the managers have no quorum.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use swarm_test_support::run_bounded;
+use swarm_tests::e2e::{Cluster, Options, TaskRow, demo_image, eventually, kill, try_get};
+
+const REQUESTS: usize = 100;
+
+/// The service `web`, with one task on each node, a published port and a network.
+struct Web {
+    cluster: Cluster,
+    /// By node number, from 1.
+    tasks: Vec<(TaskRow, i32)>,
+}
+
+impl Web {
+    fn start(nodes: u16, managers: u16, flags: &[&str]) -> Self {
+        let cluster = Cluster::with(Options { nodes, managers, ..Options::default() });
+        let image = demo_image("demo:1", "1").write(cluster.directory());
+        cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+        cluster.ctl_ok(&["network", "create", "app"]);
+        let create = ["service", "create", "--name", "web", "--mode", "global", "--update-monitor", "300ms"];
+        cluster.ctl_ok(&[&create[..], &["-p", "8080:80", "--network", "app"], flags, &["demo:1"]].concat());
+        let mut tasks = cluster.wait_running("web", nodes.into());
+        tasks.sort_by(|a, b| a.node.cmp(&b.node));
+        let tasks = tasks.into_iter().map(|task| (task.clone(), cluster.pid(&task.id))).collect();
+        let web = Self { cluster, tasks };
+        for node in 1..=nodes {
+            web.wait_for_port(node, nodes.into());
+        }
+        web
+    }
+
+    fn task(&self, node: u16) -> &(TaskRow, i32) {
+        &self.tasks[usize::from(node) - 1]
+    }
+
+    fn crash_container(&self, node: u16) {
+        let pid = self.task(node).1;
+        kill(pid);
+        eventually("the container has exited", || match std::fs::exists(format!("/proc/{pid}")) {
+            Ok(false) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+
+    /// The containers that respond to requests at the node's published port, or the first failure.
+    fn port_backends(&self, node: u16) -> Result<BTreeSet<String>, String> {
+        (0..REQUESTS).map(|_| try_get(self.cluster.endpoint(node, 8080))).collect()
+    }
+
+    fn wait_for_port(&self, node: u16, backends: usize) {
+        eventually(&format!("the port of node {node} has {backends} backends"), || {
+            let found = self.port_backends(node)?;
+            if found.len() == backends { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    }
+
+    /// Waits until no request from the node's container to the virtual IP fails.
+    fn wait_for_vip(&self, node: u16, backends: usize) {
+        eventually(&format!("the virtual IP on node {node} has {backends} backends"), || {
+            // `swarmctl exec` needs a manager.
+            let mut load = Command::new("nsenter");
+            load.args(["-t", &self.task(node).1.to_string(), "-m", "-n"]);
+            load.args(["/swarm-demo", "load", "web:80", "1", "32"]);
+            let output = run_bounded(&mut load).expect("nsenter runs");
+            let text = String::from_utf8_lossy(&output.stdout);
+            let is_served = text.matches("version=1").count() == backends && text.contains("failed=0");
+            if is_served { Ok(()) } else { Err(format!("{output:?}")) }
+        });
+    }
+
+    /// Waits for the node's balancers, then checks that no further request fails.
+    fn expect_backends(&self, node: u16, backends: usize) {
+        self.wait_for_port(node, backends);
+        self.wait_for_vip(node, backends);
+        let results = (0..REQUESTS).map(|_| try_get(self.cluster.endpoint(node, 8080)));
+        let failures: Vec<_> = results.filter_map(Result::err).collect();
+        assert!(failures.is_empty(), "{} of {REQUESTS} requests failed: {failures:?}", failures.len());
+    }
+
+    /// Waits until the managers list the node's first task as running after one restart.
+    fn wait_until_kept(&self, node: u16) {
+        let id = &self.task(node).0.id;
+        eventually("the managers show the restart", || {
+            let shown = self.cluster.ctl(&["task", "inspect", id]).stdout;
+            if shown.contains("\"RestartCount\": 1") { Ok(()) } else { Err(shown) }
+        });
+        let running = self.cluster.wait_running("web", self.tasks.len());
+        assert!(running.iter().any(|task| task.id == *id), "{:?}", self.cluster.tasks("web"));
+    }
+}
+
+#[test]
+fn no_request_fails_once_balancers_have_dropped_a_crashed_container_and_an_unreachable_host() {
+    let mut web = Web::start(4, 3, &["--restart-condition", "none"]);
+    // The containers of these nodes keep running and must stay backends.
+    web.cluster.kill(1);
+    web.cluster.kill(2);
+    web.crash_container(3);
+    web.wait_for_port(3, 3);
+    web.expect_backends(4, 3);
+
+    web.cluster.cut_off(2);
+    web.wait_for_port(3, 2);
+    web.expect_backends(4, 2);
+
+    web.cluster.reconnect(2);
+    web.expect_backends(4, 3);
+    web.cluster.start_daemon(1);
+    web.cluster.start_daemon(2);
+    web.cluster.wait_voting(3);
+    web.cluster.finish();
+}
+
+#[test]
+fn a_crashed_container_restarts_without_a_manager_and_is_kept_afterwards() {
+    let mut web = Web::start(3, 1, &["--restart-condition", "on-failure", "--restart-delay", "100ms"]);
+    // The session is still open when the container exits.
+    web.cluster.pause(1);
+    web.crash_container(2);
+    web.wait_for_port(2, 3);
+    web.expect_backends(3, 3);
+    web.cluster.resume(1);
+    web.wait_until_kept(2);
+
+    // With a manager, the next crash replaces the task.
+    let id = web.task(2).0.id.clone();
+    web.tasks[1].1 = web.cluster.pid(&id);
+    web.crash_container(2);
+    eventually("a replacement runs", || {
+        let now = web.cluster.running("web");
+        if now.len() == 3 && now.iter().all(|task| task.id != id) { Ok(()) } else { Err(format!("{now:?}")) }
+    });
+    web.cluster.finish();
+}
+
+#[test]
+fn an_agent_that_starts_without_a_manager_restarts_an_exited_container() {
+    let mut web = Web::start(3, 1, &[]);
+    web.cluster.kill(1);
+    web.cluster.kill(2);
+    web.crash_container(2);
+    web.cluster.start_daemon(2);
+    web.wait_for_port(2, 3);
+    web.expect_backends(3, 3);
+    web.cluster.start_daemon(1);
+    web.wait_until_kept(2);
+    web.cluster.finish();
+}
