@@ -36,6 +36,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         let percent = rounded(usage.cpu.as_secs_f64() * 100.0 / options.seconds as f64);
         report.row(&format!("{name}, resident"), format!("{mib} MiB"), format!("{percent} % of a core"));
         report.figure(format!("{name}_rss_mib"), mib);
+        report.figure(format!("{name}_cpu_percent"), percent);
     }
     cluster.finish();
     Ok(report)
