@@ -140,6 +140,12 @@ impl Agent {
         self.answers.post(Event::ManagersNamed { managers });
     }
 
+    /// [`Self::name_managers`] for a task that does not own the agent.
+    pub fn manager_namer(&self) -> impl Fn(Vec<String>) + Send + Sync + 'static {
+        let answers = self.answers.clone();
+        move |managers| answers.post(Event::ManagersNamed { managers })
+    }
+
     /// Ends the agent: nothing new is begun, the session is closed. Containers go on, and the next agent finds them.
     pub async fn stop(self) {
         self.end().await.hand_over().await;

@@ -21,6 +21,7 @@ use swarm_pki::{
 use tracing::info;
 
 use crate::engine::Engine;
+use crate::raft_transport::Peers;
 pub use operators::Grant;
 
 /// As in DNS.
@@ -30,6 +31,7 @@ const MAX_HOSTNAME_BYTES: usize = 253;
 #[derive(Clone)]
 pub struct ClusterAuthority {
     engine: Engine,
+    peers: Peers,
 }
 
 /// What a joining node says about itself.
@@ -95,8 +97,8 @@ pub enum AdmissionError {
 }
 
 impl ClusterAuthority {
-    pub fn new(engine: Engine) -> Self {
-        Self { engine }
+    pub fn new(engine: Engine, peers: Peers) -> Self {
+        Self { engine, peers }
     }
 
     /// Begins to replace the root: the new one issues from now on, and takes over once every node has a certificate of it.
@@ -148,7 +150,10 @@ impl ClusterAuthority {
     /// `host:port` of the managers, as this one knows them: to ask the core for all nodes would cost it more than the rest
     /// of a join.
     pub fn managers(&self) -> Vec<String> {
-        self.engine.members().borrow().iter().map(|member| member.address.clone()).collect()
+        let mut addresses: Vec<_> =
+            self.engine.members().borrow().iter().map(|it| it.address.clone()).collect();
+        self.peers.correct(&mut addresses);
+        addresses
     }
 
     /// Makes the candidate a member.

@@ -6,6 +6,7 @@
 //! DIR/images/   content of the cluster's image store
 //! ```
 
+mod addresses;
 mod autolock;
 mod error;
 mod expel;
@@ -219,7 +220,7 @@ impl Manager {
             images,
             logs: Logs::new(engine.clone()),
             task_streams: TaskStreams::default(),
-            authority: ClusterAuthority::new(engine.clone()),
+            authority: ClusterAuthority::new(engine.clone(), peers.clone()),
             keyring: keyring.clone(),
             peers: peers.clone(),
             expelled: Expelled::default(),
@@ -231,6 +232,7 @@ impl Manager {
             tokio::spawn(operations.images.clone().replicate()),
             tokio::spawn(expel(engine.clone(), operations.expelled.clone())),
             tokio::spawn(follow_autolock(engine.clone(), keyring.clone())),
+            tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),
             tokio::spawn(peers.follow(engine, losses)),
             tokio::spawn(operations.clone().keep_backups()),
             tokio::spawn(operations.clone().follow_tags()),

@@ -3,12 +3,17 @@
 //!
 //! Raft repairs whatever is lost, so nothing is retried: a message that finds no room or no connection is dropped, and
 //! the core is told that the peer was lost. Who answers must prove to be the very node that is meant.
+//!
+//! A manager sends its address at the start of each stream. While that stream is open, the address overrides the replicated
+//! one, which can only be corrected once the managers reach each other.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddrV4;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use swarm_manager_core::interface::{Capture, Member};
 use swarm_model::NodeId;
 use swarm_pki::{DialError, Dialler};
@@ -47,8 +52,44 @@ struct Shared {
     /// How this manager introduces itself.
     introduction: v1::RaftMessage,
     peers: Mutex<BTreeMap<u64, Peer>>,
+    /// Locked before `peers`.
+    sources: Mutex<Sources>,
     /// Calls that are forwarded go here.
     leader: tokio::sync::Mutex<Option<Leading>>,
+}
+
+/// What the peers' addresses are derived from.
+#[derive(Default)]
+struct Sources {
+    members: Vec<Member>,
+    /// From the open streams, oldest first.
+    claims: Vec<Arc<Member>>,
+}
+
+impl Sources {
+    /// The newest claim wins, but only for the node whose certificate it came with.
+    fn resolve(&self) -> BTreeMap<u64, Member> {
+        let mut peers: BTreeMap<u64, Member> =
+            self.members.iter().map(|it| (it.raft_id, it.clone())).collect();
+        for claim in &self.claims {
+            if peers.get(&claim.raft_id).is_none_or(|known| known.node == claim.node) {
+                peers.insert(claim.raft_id, Member::clone(claim));
+            }
+        }
+        peers
+    }
+}
+
+/// Keeps an introduced address in force until it is dropped.
+pub struct Claim {
+    peers: Peers,
+    member: Arc<Member>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.peers.update(|sources| sources.claims.retain(|claim| !Arc::ptr_eq(claim, &self.member)));
+    }
 }
 
 /// The connection to the manager that led last.
@@ -104,6 +145,7 @@ impl Peers {
             lost,
             introduction,
             peers: Mutex::default(),
+            sources: Mutex::default(),
             leader: tokio::sync::Mutex::default(),
         };
         (Self(Arc::new(shared)), losses)
@@ -179,33 +221,67 @@ impl Peers {
                     None => return,
                 },
                 changed = members.changed() => match changed {
-                    Ok(()) => self.know(&members.borrow_and_update()),
+                    Ok(()) => self.update(|sources| sources.members.clone_from(&members.borrow_and_update())),
                     Err(_) => return,
                 },
             }
         }
     }
 
-    /// Replaces all that is known. A manager without members has just joined: it keeps whoever introduced itself.
-    fn know(&self, members: &[Member]) {
-        if members.is_empty() {
-            return;
-        }
+    /// Changes the sources and derives the addresses again.
+    fn update(&self, change: impl FnOnce(&mut Sources)) {
+        let mut sources = self.0.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut sources);
+        let members = &sources.members;
         let mut table = self.table();
-        table.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
-        for member in members {
-            let address = Address { node: member.node, address: member.address.clone() };
-            enter(&mut table, member.raft_id, address);
+        // A manager without members has just joined, and keeps every peer that introduced itself.
+        table.retain(|id, _| members.is_empty() || members.iter().any(|member| member.raft_id == *id));
+        for (raft_id, Member { node, address, .. }) in sources.resolve() {
+            let address = if raft_id == self.own() { self.own_address().to_owned() } else { address };
+            enter(&mut table, raft_id, Address { node, address });
         }
     }
 
-    /// A manager of the cluster said who it is; what the cluster itself says of it counts more.
-    pub fn introduce(&self, node: NodeId, introduction: &v1::RaftMessage) {
-        let mut table = self.table();
-        let id = introduction.sender_raft_id;
-        if id != 0 && !introduction.sender_address.is_empty() && !table.contains_key(&id) {
-            let address = introduction.sender_address.clone();
-            enter(&mut table, id, Address { node, address });
+    /// Uses the address that `node` reported about itself. `None` if it is not an address that can be dialled.
+    pub fn introduce(&self, node: NodeId, introduction: v1::RaftMessage) -> Option<Claim> {
+        let (raft_id, address) = (introduction.sender_raft_id, introduction.sender_address);
+        if !is_dialable(&address) {
+            return None;
+        }
+        let member = Arc::new(Member { raft_id, node, address });
+        self.update(|sources| sources.claims.push(Arc::clone(&member)));
+        Some(Claim { peers: self.clone(), member })
+    }
+
+    /// Sends this manager's address to whichever manager is at `address`, and keeps the claim in force for `hold`.
+    pub async fn introduce_to(&self, address: &str, hold: Duration) {
+        let call = async {
+            let channel = self.0.dialler.connect(address).await?;
+            let messages = stream::iter([self.0.introduction.clone()]).chain(stream::pending());
+            RaftClient::new(channel).send(messages).await.map_err(LostError::Stream)
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(hold, call).await {
+            debug!(address, error = chain(&error), "cannot send this manager's address");
+        }
+    }
+
+    /// Members whose replicated address is out of date, each with its current address.
+    pub fn moved(&self) -> Vec<(Member, String)> {
+        let members = self.0.sources.lock().unwrap_or_else(PoisonError::into_inner).members.clone();
+        let moved = |member: Member| {
+            let current = self.address(member.raft_id)?;
+            (current != member.address && is_dialable(&current)).then_some((member, current))
+        };
+        members.into_iter().filter_map(moved).collect()
+    }
+
+    /// Replaces the replicated addresses that are out of date.
+    pub fn correct(&self, addresses: &mut [String]) {
+        let moved = self.moved();
+        for address in addresses {
+            if let Some((_, current)) = moved.iter().find(|(member, _)| member.address == *address) {
+                address.clone_from(current);
+            }
         }
     }
 
@@ -320,9 +396,34 @@ async fn send_snapshot(pieces: &Pieces, message: Bytes, state: &Capture) -> Resu
     pieces.send(v1::RaftMessage::default()).await
 }
 
+fn is_dialable(address: &str) -> bool {
+    address.parse::<SocketAddrV4>().is_ok_and(|parsed| !parsed.ip().is_unspecified() && parsed.port() != 0)
+}
+
 /// A peer that moved is connected to anew.
 fn enter(table: &mut BTreeMap<u64, Peer>, raft_id: u64, address: Address) {
     if table.get(&raft_id).is_none_or(|known| known.address != address) {
         table.insert(raft_id, Peer { address, queue: None });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manager_can_change_only_its_own_address() {
+        let member = |raft_id, node, address: &str| Member {
+            raft_id,
+            node: NodeId::from_u128(node),
+            address: address.to_owned(),
+        };
+        let members = vec![member(1, 10, "stored"), member(2, 20, "stored")];
+        let claims = [member(1, 10, "older"), member(1, 10, "newer"), member(2, 10, "foreign")];
+        let peers = Sources { members, claims: claims.map(Arc::new).to_vec() }.resolve();
+        assert_eq!(
+            peers.into_values().collect::<Vec<_>>(),
+            [member(1, 10, "newer"), member(2, 20, "stored")]
+        );
     }
 }

@@ -1,14 +1,13 @@
 //! The operator's certificate is renewed beside a command: once half of its life is over, and while the cluster replaces
 //! its root, so that the context believes the new one in time. Nobody is told: a renewal that fails is tried again by
-//! the next command.
+//! the next command. The same check reports the managers' current addresses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use swarm_pki::{OperatorCredentials, current_roots, renew_operator};
+use swarm_pki::{OperatorCredentials, renew_operator, roots_and_managers};
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
 
 use crate::client::Client;
 use crate::context::{Files, Remote};
@@ -28,7 +27,7 @@ impl Renewal {
         let due = Arc::new(AtomicBool::new(false));
         let task = remote.map(|remote| {
             let (name, text) = (remote.name.clone(), remote.credentials.to_text());
-            tokio::spawn(renew(name, text, client.channel(), Arc::clone(&due)))
+            tokio::spawn(renew(name, text, client.clone(), Arc::clone(&due)))
         });
         Self { task, due }
     }
@@ -44,20 +43,22 @@ impl Renewal {
     }
 }
 
-async fn renew(name: String, text: String, channel: Channel, due: Arc<AtomicBool>) {
+async fn renew(name: String, text: String, client: Client, due: Arc<AtomicBool>) {
     let Ok(old) = OperatorCredentials::parse(&text) else { return };
     let replaced = async {
-        let roots = current_roots(channel.clone()).await;
-        roots.is_some_and(|roots| roots.trim() != old.roots_pem().trim())
+        let Some(current) = roots_and_managers(client.channel()).await else { return false };
+        client.learn_managers(&current.managers);
+        let roots = current.root_certificates.trim();
+        !roots.is_empty() && roots != old.roots_pem().trim()
     };
     if !is_half_over(&old, SystemTime::now()) && !replaced.await {
         return;
     }
     due.store(true, Ordering::Relaxed);
-    if let Ok(renewed) = renew_operator(&old, channel.clone()).await
+    if let Ok(renewed) = renew_operator(&old, client.channel()).await
         && let Ok(files) = Files::open()
     {
-        let _ = files.save(&name, &renewed.managers, &renewed.credentials);
+        let _ = files.save(&name, &client.learn_managers(&renewed.managers), &renewed.credentials);
     }
 }
 

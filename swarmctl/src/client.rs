@@ -98,6 +98,13 @@ impl Client {
         self.channel.clone()
     }
 
+    /// Adds manager addresses to those of the context, and returns all of them.
+    pub fn learn_managers(&self, reported: &[String]) -> Vec<String> {
+        let Some((_, dialler)) = &self.remote else { return Vec::new() };
+        dialler.learn(reported);
+        dialler.managers()
+    }
+
     /// Tries the manager first next time that answered this time. That it cannot be noted fails no command.
     pub fn remember(&self, known: &[String]) {
         let Some((name, dialler)) = &self.remote else { return };

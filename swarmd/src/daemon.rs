@@ -48,9 +48,14 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
 
     let roles = {
         let node = Arc::clone(&node);
-        tokio::spawn(
-            async move { tokio::join!(node.follow_news(), node.follow_removal(), node.stay_certified()) },
-        )
+        tokio::spawn(async move {
+            tokio::join!(
+                node.follow_news(),
+                node.follow_removal(),
+                node.stay_certified(),
+                node.follow_addresses()
+            )
+        })
     };
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),

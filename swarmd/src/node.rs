@@ -1,8 +1,10 @@
 //! The node's membership: in no cluster, or in one as worker or manager. Remembered on disk; one change at a time.
 
 mod address;
+mod address_change;
 mod data_dir;
 mod departure;
+mod discovery;
 mod doctor;
 mod local_service;
 mod membership;
@@ -117,6 +119,7 @@ impl Node {
     }
 
     async fn resume(&self, record: Record, keyring: Option<Keyring>) -> anyhow::Result<()> {
+        let record = self.with_current_addresses(record);
         let credentials = DataDir::new(&self.config).load_credentials(keyring.as_ref())?;
         let engine = self.engine(record.data_address);
         let resumed = Membership::resume(&self.config, record, engine, credentials, keyring, &self.door);

@@ -84,6 +84,7 @@ pub const TABLE: &[(&str, Audience, Way)] = &[
     ("Local/Init", Root, Here),
     ("Local/Join", Root, Here),
     ("Local/Leave", Root, Here),
+    ("Local/Reconnect", Root, Here),
     ("Local/Recover", Root, Here),
     ("Local/Renew", Root, Here),
     ("Local/Restore", Root, Here),

@@ -14,9 +14,11 @@ use crate::authority::{Admission, Candidate, Grant};
 use crate::operations::Operations;
 
 impl CertificateAuthority for Operations {
-    async fn get_root(&self, _: Request<v1::GetRootRequest>) -> Reply<v1::GetRootResponse> {
+    async fn get_root(&self, request: Request<v1::GetRootRequest>) -> Reply<v1::GetRootResponse> {
+        let is_operator = matches!(request.extensions().get(), Some(Caller::Operator(_)));
+        let managers = if is_operator { self.authority.managers() } else { Vec::new() };
         let (root_certificate, root_certificates) = self.authority.roots().await?;
-        Ok(Response::new(v1::GetRootResponse { root_certificate, now: clock(), root_certificates }))
+        Ok(Response::new(v1::GetRootResponse { root_certificate, now: clock(), root_certificates, managers }))
     }
 
     async fn get_clock(&self, _: Request<v1::GetClockRequest>) -> Reply<v1::GetClockResponse> {

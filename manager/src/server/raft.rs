@@ -25,6 +25,7 @@ impl Raft for Operations {
         check_member(&self.engine, node)?;
         let mut messages = request.into_inner();
         let mut pieces = Pieces::default();
+        let mut claim = None;
         loop {
             let next = tokio::select! {
                 next = messages.message() => next?,
@@ -32,7 +33,7 @@ impl Raft for Operations {
             };
             let Some(next) = next else { return Ok(Response::new(v1::RaftSummary {})) };
             if next.sender_raft_id != 0 {
-                self.peers.introduce(node, &next);
+                claim = claim.or_else(|| self.peers.introduce(node, next));
                 continue;
             }
             let received = match pieces.add(next)? {

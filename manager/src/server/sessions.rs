@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{Stream, stream};
 use swarm_manager_core::api::RenewLeases;
 use swarm_manager_core::interface::CloseReason;
-use swarm_model::{ManagerMessage, NodeId, NodeRole, Registration};
+use swarm_model::{ManagerMessage, NodeId, NodeRole, Registration, Welcome};
 use swarm_pki::Caller;
 use swarm_proto::convert::FromAgent;
 use swarm_proto::v1;
@@ -126,7 +126,14 @@ impl Outbound {
     async fn next(this: Option<Self>) -> Option<(Result<v1::ManagerMessage, Status>, Option<Self>)> {
         let mut this = this?;
         match this.messages.recv().await {
-            Some(Ok(message)) => Some((Ok((&message).into()), Some(this))),
+            Some(Ok(mut message)) => {
+                if let ManagerMessage::Welcome(Welcome { managers, .. })
+                | ManagerMessage::Managers(managers) = &mut message
+                {
+                    this.peers.correct(managers);
+                }
+                Some((Ok((&message).into()), Some(this)))
+            }
             Some(Err(reason)) => Some((Err(this.closed(&reason)), None)),
             None => Some((Err(Status::unavailable("this manager ended the session")), None)),
         }

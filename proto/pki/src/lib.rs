@@ -35,7 +35,7 @@ pub use join::{AnswerError, JoinError, JoinRequest, Joined, join, join_again, re
 pub use manager_address::{ManagerAddressError, manager_addresses, port_of, with_port};
 pub use operator::{
     EnrolError, Enrolled, OperatorCredentials, OperatorDialler, OperatorIdentity, OperatorToken,
-    ParseOperatorTokenError, Unreachable, current_roots, enrol, operator_config, renew_operator,
+    ParseOperatorTokenError, Unreachable, enrol, operator_config, renew_operator, roots_and_managers,
 };
 pub use peers::{PeerStream, Peers};
 pub use tls::{TlsError, client_config, server_config};

@@ -18,7 +18,7 @@ use crate::identity::{IdentityError, single};
 
 pub use credentials::{OperatorCredentials, operator_config};
 pub use dial::{OperatorDialler, Unreachable};
-pub use enrol::{EnrolError, Enrolled, current_roots, enrol, renew_operator};
+pub use enrol::{EnrolError, Enrolled, enrol, renew_operator, roots_and_managers};
 pub use token::{OperatorToken, ParseOperatorTokenError};
 
 const UNIT_PREFIX: &str = "swarm-operator-";

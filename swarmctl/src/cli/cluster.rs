@@ -47,6 +47,13 @@ pub enum ContextCommand {
         #[arg(short, long)]
         force: bool,
     },
+    /// Replace the manager addresses of a context and keep its certificate
+    Update {
+        name: String,
+        /// Manager addresses, tried in order [default port: that of the context]
+        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
+        manager: Vec<String>,
+    },
     /// Set the current context; "default" is the swarmd on this machine
     Use { name: String },
     /// List contexts
@@ -218,6 +225,18 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "HOST[:PORT]")]
         advertise_addr: Option<String>,
         /// Address for container traffic between nodes [default: the advertised address]
+        #[arg(long, value_name = "ADDRESS")]
+        data_path_addr: Option<String>,
+    },
+    /// Tell this node the managers' new addresses, or change its own; needs no token and no quorum
+    Reconnect {
+        /// Manager addresses to try [default port: that of the known managers]
+        #[arg(value_name = "HOST[:PORT]", required_unless_present_any = ["advertise_addr", "data_path_addr"])]
+        managers: Vec<String>,
+        /// Address at which other nodes reach this node [default: unchanged]
+        #[arg(long, value_name = "HOST[:PORT]")]
+        advertise_addr: Option<String>,
+        /// Address for container traffic between nodes [default: --advertise-addr if given, else unchanged]
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
     },

@@ -62,9 +62,10 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
                 advertise_address: advertise_addr.unwrap_or_default(),
                 data_address: data_path_addr.unwrap_or_default(),
             };
-            let status = client.local("cluster join")?.join(request).await?.into_inner();
-            let role = if status.role() == v1::NodeRole::Manager { "manager" } else { "worker" };
-            println!("This node ({}) joined the cluster as a {role}.", status.node_id);
+            join(client, request).await?;
+        }
+        ClusterCommand::Reconnect { managers, advertise_addr: advertise, data_path_addr: data } => {
+            reconnect(client, managers, advertise, data).await?;
         }
         ClusterCommand::JoinToken { role, quiet, rotate } => join_token(client, role, quiet, rotate).await?,
         ClusterCommand::Leave { force } => leave(client, force).await?,
@@ -80,6 +81,33 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         }
         ClusterCommand::Doctor(args) => super::doctor::run(client, &args.format).await?,
     }
+    Ok(())
+}
+
+async fn join(client: &Client, request: v1::JoinRequest) -> Result<()> {
+    let status = client.local("cluster join")?.join(request).await?.into_inner();
+    let role = if status.role() == v1::NodeRole::Manager { "manager" } else { "worker" };
+    println!("This node ({}) joined the cluster as a {role}.", status.node_id);
+    Ok(())
+}
+
+async fn reconnect(
+    client: &Client,
+    managers: Vec<String>,
+    advertise: Option<String>,
+    data: Option<String>,
+) -> Result<()> {
+    let (advertise_address, data_address) = (advertise.unwrap_or_default(), data.unwrap_or_default());
+    let request = v1::ReconnectRequest { managers, advertise_address, data_address };
+    let status = client.local("cluster reconnect")?.reconnect(request).await?.into_inner();
+    if !status.connected {
+        let tried = status.managers.join(", ");
+        return Err(Failure::failed(format!(
+            "this node has not found a leader yet, and keeps trying {tried}"
+        ))
+        .next("check the addresses, and that a majority of the managers is running"));
+    }
+    println!("This node ({}) is connected to the cluster.", status.data_address);
     Ok(())
 }
 

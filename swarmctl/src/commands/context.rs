@@ -1,11 +1,12 @@
-//! `context create|use|ls|show|rm`.
+//! `context create|update|use|ls|show|rm`.
 
 use std::time::SystemTime;
 
 use serde_json::Value;
 use swarm_model::MANAGER_PORT;
 use swarm_pki::{
-    EnrolError, JoinError, OperatorCredentials, OperatorToken, Unreachable, enrol, port_of, with_port,
+    EnrolError, JoinError, OperatorCredentials, OperatorToken, Unreachable, enrol, manager_addresses,
+    port_of, with_port,
 };
 
 use crate::cli::ContextCommand;
@@ -19,6 +20,7 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
         ContextCommand::Create { name, manager, token, force } => {
             create(&files, &name, &manager, &token, force).await
         }
+        ContextCommand::Update { name, manager } => update(&files, &name, &manager),
         ContextCommand::Use { name } => {
             if name == LOCAL {
                 return files.set_current(None);
@@ -84,6 +86,22 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
     } else {
         println!("To make it the current one: swarmctl context use {name}");
     }
+    Ok(())
+}
+
+fn update(files: &Files, name: &str, named: &[String]) -> Result<()> {
+    let Entry::Managers { managers } = files.entry(name)? else {
+        return Err(Failure::failed(format!(
+            "context {name:?} uses a local socket and has no manager addresses"
+        )));
+    };
+    for address in named {
+        manager_addresses(address).map_err(|error| Failure::usage(format!("invalid --manager: {error}")))?;
+    }
+    let port = managers.first().and_then(|first| port_of(first)).unwrap_or(MANAGER_PORT);
+    let managers: Vec<String> = named.iter().map(|address| with_port(address, port)).collect();
+    files.save_managers(name, &managers)?;
+    println!("{name}");
     Ok(())
 }
 

@@ -44,6 +44,22 @@ pub fn of_node(advertise: &str, data: &str) -> anyhow::Result<Addresses> {
     own.resolve(advertise, data)
 }
 
+/// Whether `address` is the wildcard or belongs to this host. Usually one route lookup; no packet is sent.
+pub fn is_usable(address: Ipv4Addr) -> bool {
+    let source = || {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect((address, 9))?;
+        socket.local_addr()
+    };
+    let is_listed =
+        || swarm_network::addresses().map_or(true, |own| own.iter().any(|(_, it)| *it == address));
+    // The source of a secondary address is the primary one, so only the full list proves that an address is gone.
+    address.is_unspecified()
+        || address.is_loopback()
+        || source().is_ok_and(|it| it.ip() == address)
+        || is_listed()
+}
+
 /// This machine's IPv4 addresses, with their interfaces.
 struct Own(Vec<(String, Ipv4Addr)>);
 

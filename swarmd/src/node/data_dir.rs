@@ -11,11 +11,11 @@ use swarm_model::{FORMER_MANAGER_PORT, NodeRole};
 use swarm_pki::{Credentials, NodeIdentity};
 use swarm_remove::remove_tree;
 
-use super::address::Addresses;
+use super::address::{Addresses, is_usable};
 use crate::config::Config;
 
 /// What is remembered beside the credentials. Its file is written last and removed first: it is the membership.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Where other nodes reach this one's manager.
     pub advertise: SocketAddrV4,
@@ -32,6 +32,15 @@ pub struct Record {
     /// When the managers removed the node, microseconds since 1970. It is in no cluster then, but for what it kept.
     #[serde(default)]
     pub removed_at: Option<u64>,
+    /// The interface that last had the advertised address. `None` behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise_interface: Option<String>,
+    /// The interface that last had the data address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_interface: Option<String>,
+    /// Whether the advertised address has changed since the node joined.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moved: bool,
 }
 
 /// Of nodes from before it was written down.
@@ -48,7 +57,37 @@ impl Record {
     pub fn of_founder(addresses: Addresses, listen: SocketAddrV4) -> Self {
         let advertise = addresses.advertise(listen);
         let managers = vec![advertise.to_string()];
-        Self { advertise, listen, data_address: addresses.data, managers, seat: None, removed_at: None }
+        let mut record = Self {
+            advertise,
+            listen,
+            data_address: addresses.data,
+            managers,
+            seat: None,
+            removed_at: None,
+            advertise_interface: None,
+            data_interface: None,
+            moved: false,
+        };
+        record.note_interfaces(&swarm_network::addresses().unwrap_or_default());
+        record
+    }
+
+    /// Records which interfaces have the node's addresses. `own` lists the host's addresses.
+    pub fn note_interfaces(&mut self, own: &[(String, Ipv4Addr)]) {
+        let holder = |address| own.iter().find(|(_, held)| *held == address).map(|(name, _)| name.clone());
+        self.advertise_interface = holder(*self.advertise.ip()).or(self.advertise_interface.take());
+        self.data_interface = holder(self.data_address).or(self.data_interface.take());
+    }
+
+    /// Where the manager listens. The configured address wins unless the host has lost it.
+    pub fn listen_address(&self, configured: Option<SocketAddrV4>) -> SocketAddrV4 {
+        match configured {
+            Some(lost) if !self.listen.ip().is_unspecified() && !is_usable(*lost.ip()) => {
+                SocketAddrV4::new(*self.listen.ip(), lost.port())
+            }
+            Some(configured) => configured,
+            None => self.listen,
+        }
     }
 }
 

@@ -170,6 +170,17 @@ impl Local for LocalService {
         Ok(self.answer().await)
     }
 
+    async fn reconnect(
+        &self,
+        request: Request<v1::ReconnectRequest>,
+    ) -> Result<Response<v1::LocalStatus>, Status> {
+        // In a task of its own: a caller that disconnects must not interrupt the restart.
+        let node = Arc::clone(&self.0);
+        let done = tokio::spawn(async move { node.reconnect(request.into_inner()).await }).await;
+        done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| told(&error))?;
+        Ok(self.answer().await)
+    }
+
     async fn renew(&self, _: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
         let node = &self.0;
         node.renew(Renewal::OfCertificate).await.map_err(|error| told(&error))?;

@@ -23,6 +23,7 @@ use tracing::warn;
 use crate::config::Config;
 use crate::local_socket::ManagerDoor;
 use crate::node::data_dir::{DataDir, Record, Seat};
+use crate::node::discovery::Discovery;
 
 /// What the node says to join by token.
 pub fn join_request(
@@ -62,6 +63,7 @@ pub struct Membership {
     agent: Agent,
     managers: Managers,
     ways: Ways,
+    discovery: Discovery,
 }
 
 /// The agent's ways to others, on which it proves its credentials.
@@ -107,7 +109,9 @@ impl Membership {
             Ok((agent, managers, ways)) => {
                 door.open(manager.local_routes());
                 let (manager, credentials) = (Some(Arc::new(manager)), Arc::new(credentials));
-                Ok(Self { record, credentials, manager, agent, managers, ways })
+                let discovery =
+                    Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);
+                Ok(Self { record, credentials, manager, agent, managers, ways, discovery })
             }
             Err(error) => {
                 manager.stop().await;
@@ -227,7 +231,9 @@ impl Membership {
             Some(manager) => door.open(manager.local_routes()),
             None => door.refer(),
         }
-        let member = Self { record, credentials: Arc::new(credentials), manager, agent, managers, ways };
+        let discovery = Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);
+        let member =
+            Self { record, credentials: Arc::new(credentials), manager, agent, managers, ways, discovery };
         if member.manager.is_some() {
             // All others that the node knows may be gone.
             member.name_managers(&[member.record.advertise.to_string()]);
@@ -290,6 +296,7 @@ impl Membership {
     /// Stops agent and manager. Containers go on, unless they are to be removed.
     pub async fn stop(self, door: &ManagerDoor, remove_containers: bool) {
         door.close();
+        self.discovery.stop().await;
         if !remove_containers {
             self.agent.stop().await;
         } else if let Err(left) = self.agent.leave().await {
@@ -302,9 +309,13 @@ impl Membership {
 }
 
 fn manager_config(config: &Config, record: &Record, engine: EngineDescription) -> ManagerConfig {
+    let listen = record.listen_address(config.listen);
+    if let Some(configured) = config.listen.filter(|configured| *configured != listen) {
+        warn!(%configured, %listen, "this host does not have the configured listen address; update `listen`");
+    }
     ManagerConfig {
         directory: DataDir::new(config).manager(),
-        listen: config.listen.unwrap_or(record.listen),
+        listen,
         advertise: record.advertise.to_string(),
         raft_id: record.seat.map(|seat| seat.raft_id),
         engine,

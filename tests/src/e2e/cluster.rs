@@ -64,6 +64,8 @@ pub struct Cluster {
 
 #[derive(Debug)]
 struct Node {
+    /// Set after an address change.
+    address: Option<Ipv4Addr>,
     child: Option<Child>,
     disk: Option<SmallDisk>,
     swarmd: PathBuf,
@@ -121,7 +123,8 @@ impl Cluster {
         let root = test_directory().join(&name);
         std::fs::create_dir_all(&root).expect("a directory for the hosts");
         let network = DevNetwork::create(&name, options.nodes).expect("networks for the hosts");
-        let node = |_| Node { child: None, disk: None, swarmd: binary("swarmd"), boot_id: None };
+        let node =
+            |_| Node { address: None, child: None, disk: None, swarmd: binary("swarmd"), boot_id: None };
         let nodes = (0..options.nodes).map(node).collect();
         let registry = options.registry.then(|| Registry::start(&network, 1, &root));
         if let Some(registry) = &registry {
@@ -200,7 +203,8 @@ impl Cluster {
     }
 
     pub fn address(&self, number: u16) -> Ipv4Addr {
-        self.network().address(number)
+        let changed = self.nodes.get(usize::from(number).wrapping_sub(1)).and_then(|node| node.address);
+        changed.unwrap_or_else(|| self.network().address(number))
     }
 
     pub fn endpoint(&self, number: u16, port: u16) -> SocketAddrV4 {
@@ -368,6 +372,11 @@ impl Cluster {
         });
         let channel = Endpoint::from_static("http://local").connect_with_connector(connector).await;
         channel.expect("the daemon listens")
+    }
+
+    /// Adds a flag for every `swarmd` that starts from now on.
+    pub fn add_daemon_flag(&mut self, flag: String) {
+        self.options.swarmd.push(flag);
     }
 
     /// Starts a node's `swarmd` (again).

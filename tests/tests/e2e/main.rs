@@ -1,5 +1,6 @@
 //! End-to-end tests: real daemons as hosts in network namespaces, real containers. They need root.
 
+mod addresses;
 mod backups;
 mod bad_input;
 mod builds;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::kernel_state::State;
+use super::routing_entries::Entry;
 use super::ruleset::{self, BACKENDS, BY_CLIENT, NODES};
 use super::set_elements::{Changes, Port};
 use crate::backend_slots;
@@ -62,6 +63,16 @@ impl State {
     fn change_peers(&self, nodes: &BTreeMap<u16, Ipv4Addr>, changes: &mut Changes) -> (Batch, Batch) {
         let (mut appear, mut vanish) = (Batch::new(), Batch::new());
         let before = &self.tables.peers;
+        // First, because another node may have taken over the old address.
+        for (&index, &old) in
+            before.iter().filter(|(index, old)| nodes.get(index).is_some_and(|new| new != *old))
+        {
+            let is_of_old = |entry: &&Entry| matches!(entry, Entry::Neighbour(it) if it.address == old);
+            self.peer_entries(index, old)
+                .iter()
+                .filter(is_of_old)
+                .for_each(|entry| entry.delete(&mut appear));
+        }
         for (&index, &address) in self.peers(nodes) {
             if before.get(&index) != Some(&address) {
                 self.peer_entries(index, address).iter().for_each(|entry| entry.set(&mut appear));

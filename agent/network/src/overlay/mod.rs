@@ -232,6 +232,7 @@ impl Overlays {
         let Some(number) = number.filter(|number| !self.segments.contains_key(number)) else {
             return Ok(None);
         };
+        segment.remove_stale_tunnel(self.underlays.open.local)?;
         self.segments.insert(number, segment);
         Ok(Some(number))
     }

@@ -123,6 +123,17 @@ impl Segment {
         self.route.execute(batch)
     }
 
+    /// Removes a tunnel that sends from another address than `local`, which the node had before.
+    pub fn remove_stale_tunnel(&mut self, local: Ipv4Addr) -> Result<(), NetlinkError> {
+        let is_stale =
+            |link: &Link| link.vxlan.is_some_and(|it| !it.local.is_unspecified() && it.local != local);
+        let Some(stale) = link::find(&mut self.route, TUNNEL)?.filter(is_stale) else { return Ok(()) };
+        let mut batch = Batch::new();
+        link::delete(&mut batch, stale.index);
+        self.tunnel = None;
+        self.route.execute(batch)
+    }
+
     /// Goes on with a namespace that an earlier process made; `None`: it is no such one.
     pub fn adopt(netns: OwnedFd) -> Result<Option<Self>, OverlayError> {
         let inside = netns::within(netns.as_fd(), || Socket::open(Subsystem::Route));

@@ -207,6 +207,27 @@ impl Command for SeatManager {
     }
 }
 
+/// Stores the new `host:port` that a manager reported about itself.
+#[derive(Debug, Clone)]
+pub struct SetManagerAddress {
+    pub node: NodeId,
+    pub address: String,
+}
+
+impl Command for SetManagerAddress {
+    type Answer = NodeView;
+    const NEEDS_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let Self { node, address } = self;
+        Ok(if lookup::node(admission.store, &node.to_string())?.manager_address.as_ref() == Some(&address) {
+            Decision::AlreadyDone(Subject::Node(node))
+        } else {
+            Decision::one(Action::SetManagerAddress { node, address }, Subject::Node(node))
+        })
+    }
+}
+
 impl Admission<'_> {
     /// The number after the highest one, so that the addresses of a node that left are reused late; else any free one.
     fn free_node_index(&self, capacity: u16) -> Result<u16, ApiError> {

@@ -56,10 +56,17 @@ impl Leader {
 
     /// Each is asked by the leader's own node and by two others: only the leader's path may be cut.
     fn ask_hosts(&mut self, doubted: &[NodeId], store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
+        if doubted.is_empty() {
+            return;
+        }
         let mut questions: BTreeMap<SessionId, Vec<HostQuestion>> = BTreeMap::new();
         let mut asked = 0;
+        let connected = store.nodes().filter(|node| self.observed.fleet.session(node.id).is_some());
+        let holders = connected.map(|node| (node.engine.data_address, node.id)).collect();
         for node in doubted {
-            let Some(question) = question(*node, store).filter(|_| asked < MAX_ASKED) else { continue };
+            let Some(question) = question(*node, store, &holders).filter(|_| asked < MAX_ASKED) else {
+                continue;
+            };
             let witnesses = self.observed.fleet.witnesses(self.own_node, *node, now);
             if self.observed.fleet.ask(*node, &witnesses, now) {
                 asked += 1;
@@ -172,9 +179,14 @@ impl Leader {
     }
 }
 
-fn question(id: NodeId, store: &Store) -> Option<HostQuestion> {
+/// `holders` has the addresses of connected nodes. A response from an address that another node has taken over proves nothing.
+fn question(id: NodeId, store: &Store, holders: &BTreeMap<Ipv4Addr, NodeId>) -> Option<HostQuestion> {
     let underlay = store.node(id)?.engine.data_address;
-    Some(HostQuestion { node: id, addresses: [own_address(id, store)?, underlay].to_vec() })
+    let mut addresses = vec![own_address(id, store)?];
+    if holders.get(&underlay).is_none_or(|holder| *holder == id) {
+        addresses.push(underlay);
+    }
+    Some(HostQuestion { node: id, addresses })
 }
 
 /// The node's own address in the gateway network: it leads through the tunnel, which firewalls let through.

@@ -97,6 +97,11 @@ pub(crate) enum Action {
         address: String,
         raft_id: u64,
     },
+    /// A manager has a new `host:port`.
+    SetManagerAddress {
+        node: NodeId,
+        address: String,
+    },
     /// A node that was demoted is no Raft member any more.
     UnseatManager {
         node: NodeId,

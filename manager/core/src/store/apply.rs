@@ -191,6 +191,7 @@ impl Store {
             Action::SeatManager { node, address, raft_id } => {
                 self.seat_manager(stamp, node, address, raft_id)
             }
+            Action::SetManagerAddress { node, address } => self.set_manager_address(stamp, node, address),
             Action::UnseatManager { node, raft_id } => self.unseat_manager(stamp, node, raft_id),
             Action::RemoveNode { node } => self.remove_node(stamp, node),
             Action::NoteAbsence { node, cause, running } => self.note_absence(stamp, node, cause, running),

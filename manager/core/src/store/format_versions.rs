@@ -32,6 +32,7 @@
 //!   subnets that the cluster chooses hold no node.
 //! - 12: the PROXY protocol.
 //! - 13: unhealthy containers that keep running; the run time that resets the restart back-off; restarts in place;
+//!   new manager addresses;
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names.
 
@@ -212,6 +213,7 @@ enums! {
         DescribeNode { node, engine },
         #[since(10, "keys of encrypted tunnels")] SetTunnelKeys { node, keys },
         SeatManager { node, address, raft_id },
+        #[since(13, "a new manager address")] SetManagerAddress { node, address },
         UnseatManager { node, raft_id },
         RemoveNode { node },
         #[since(3, "events of nodes")] NoteAbsence { node, cause, running },

@@ -22,6 +22,8 @@ use crate::tls::TlsError;
 
 /// For the TCP connection and the TLS handshake with one manager.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Addresses that are kept: the largest number of managers twice, by name and by address, and some former ones.
+const MAX_ADDRESSES: usize = 20;
 
 /// Dials the managers of one cluster as an operator. Clones share what was learnt.
 #[derive(Clone)]
@@ -55,6 +57,19 @@ impl OperatorDialler {
     /// The managers, the one that answered last in front.
     pub fn managers(&self) -> Vec<String> {
         self.managers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Adds the addresses that the cluster reports, behind the first one. Other addresses stay, because they may be DNS names
+    /// or lead through NAT.
+    pub fn learn(&self, reported: &[String]) {
+        let mut managers = self.managers.lock().unwrap_or_else(PoisonError::into_inner);
+        for address in reported {
+            if !managers.contains(address) {
+                let at = managers.len().min(1);
+                managers.insert(at, address.clone());
+                managers.truncate(MAX_ADDRESSES);
+            }
+        }
     }
 
     /// # Errors

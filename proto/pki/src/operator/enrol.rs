@@ -134,11 +134,10 @@ fn certified(
     Ok(Enrolled { credentials, managers: issued.managers })
 }
 
-/// The roots to believe, as the cluster says over a connection that one of them vouched for, PEM; the last one issues.
-/// `None`: it cannot be asked at the moment.
-pub async fn current_roots(channel: Channel) -> Option<String> {
+/// The cluster's root certificates and manager addresses, over a connection that one of the roots verified.
+/// `None` if the cluster cannot be asked at the moment.
+pub async fn roots_and_managers(channel: Channel) -> Option<v1::GetRootResponse> {
     let mut call = tonic::Request::new(v1::GetRootRequest {});
     call.set_timeout(CALL_TIMEOUT);
-    let answer = CertificateAuthorityClient::new(channel).get_root(call).await.ok()?.into_inner();
-    Some(answer.root_certificates).filter(|roots| !roots.is_empty())
+    Some(CertificateAuthorityClient::new(channel).get_root(call).await.ok()?.into_inner())
 }

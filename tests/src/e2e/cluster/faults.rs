@@ -1,5 +1,6 @@
 //! What befalls nodes: daemons that die, hang or start again, hosts without power or network, full disks.
 
+use std::net::Ipv4Addr;
 use std::process::Command;
 
 use rustix::process::Signal;
@@ -102,6 +103,23 @@ impl Cluster {
         {
             run(Command::new("tc").args(place).args(bucket)).expect("a slow cable");
         }
+    }
+
+    /// Gives the node the address that ends in `host`, as a new DHCP lease does.
+    pub fn change_address(&mut self, number: u16, host: u8) {
+        let [a, b, c, _] = self.address(number).octets();
+        let (new, network) = (Ipv4Addr::new(a, b, c, host), self.network());
+        let (inside, gateway) = (network.netns_name(number), network.host_address().to_string());
+        let ip = |arguments: &[&str]| run(Command::new("ip").args(arguments)).expect("an address change");
+        ip(&["-n", &inside, "-4", "address", "flush", "dev", "eth0"]);
+        ip(&["-n", &inside, "address", "add", &format!("{new}/24"), "dev", "eth0"]);
+        ip(&["-n", &inside, "route", "replace", "default", "via", &gateway]);
+        // In place of the gratuitous ARP that a DHCP client sends.
+        ip(&["neighbour", "flush", "to", &new.to_string()]);
+        for other in 1..=network.nodes() {
+            ip(&["-n", &network.netns_name(other), "neighbour", "flush", "to", &new.to_string()]);
+        }
+        self.node(number).address = Some(new);
     }
 
     pub fn reconnect(&self, number: u16) {

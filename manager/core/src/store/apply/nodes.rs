@@ -70,6 +70,16 @@ impl Store {
         })
     }
 
+    pub(super) fn set_manager_address(&mut self, stamp: Stamp, id: NodeId, address: String) -> Result {
+        if self.tables.nodes.get(&id).ok_or(ApplyError::Gone("node"))?.raft_id.is_none() {
+            return Err(ApplyError::NotSeatable);
+        }
+        self.change_node(id, |node| {
+            node.manager_address = Some(address);
+            node.updated_at = stamp.at;
+        })
+    }
+
     pub(super) fn unseat_manager(&mut self, stamp: Stamp, id: NodeId, raft_id: u64) -> Result {
         let node = self.tables.nodes.get(&id).ok_or(ApplyError::Gone("node"))?;
         if node.spec.role == NodeRole::Manager || node.raft_id != Some(raft_id) {

@@ -47,6 +47,7 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         | Action::DropCopy { .. }
         | Action::ForgetWarmCopy { .. }
         | Action::DescribeNode { .. }
+        | Action::SetManagerAddress { .. }
         | Action::SetTunnelKeys { .. }
         | Action::RenewOperator { .. } => return None,
         Action::CreateCluster(cluster) => {

@@ -1,0 +1,64 @@
+//! The manager's part in an address change: it finds its peers again, and the leader replicates their new addresses.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use swarm_manager_core::api::{ListNodes, NodeView, SetManagerAddress};
+use swarm_manager_core::interface::Leadership;
+use swarm_model::{NodeId, NodeState, Principal};
+use tracing::{debug, info};
+
+use super::Manager;
+use crate::engine::Engine;
+use crate::raft_transport::Peers;
+
+const REPLICATE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Manager {
+    /// If this manager knows no leader, sends its address to the managers at `addresses`, and returns within `limit`.
+    /// A peer that receives the address connects back and so reveals its own.
+    pub async fn find_peers(&self, addresses: &[String], limit: Duration) {
+        let peers = &self.operations.peers;
+        if matches!(*self.engine().leadership().borrow(), Leadership::Follower { leader: None }) {
+            let others = addresses.iter().filter(|address| *address != peers.own_address());
+            join_all(others.map(|address| peers.introduce_to(address, limit))).await;
+        }
+    }
+
+    /// The workers that may be disconnected, with their data addresses. Empty unless this manager leads.
+    pub async fn missing_workers(&self) -> Vec<(NodeId, Ipv4Addr)> {
+        if !leads(self.engine()) {
+            return Vec::new();
+        }
+        let nodes = self.engine().query(ListNodes).await.unwrap_or_default();
+        // A node whose host responds stays ready for a while without a session, but then has a message.
+        let is_missing =
+            |it: &&NodeView| it.manager.is_none() && (it.state != NodeState::Ready || !it.message.is_empty());
+        nodes.iter().filter(is_missing).map(|it| (it.node.id, it.node.engine.data_address)).collect()
+    }
+}
+
+/// Stores the addresses that managers report while this manager leads. The command is rejected while a node runs an older
+/// release, and succeeds after the upgrade.
+pub(super) async fn replicate(engine: Engine, peers: Peers) {
+    loop {
+        tokio::time::sleep(REPLICATE_INTERVAL).await;
+        if !leads(&engine) {
+            continue;
+        }
+        for (member, address) in peers.moved() {
+            let command = SetManagerAddress { node: member.node, address: address.clone() };
+            match engine.command(Principal::Manager, command).await {
+                Ok(_) => {
+                    info!(node.id = %member.node, from = member.address, to = address, "a manager has a new address")
+                }
+                Err(error) => debug!(node.id = %member.node, %error, "cannot store a manager's new address"),
+            }
+        }
+    }
+}
+
+fn leads(engine: &Engine) -> bool {
+    matches!(*engine.leadership().borrow(), Leadership::Leader { .. })
+}

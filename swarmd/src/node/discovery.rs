@@ -1,0 +1,138 @@
+//! Restores contact with managers whose addresses have changed.
+//!
+//! A manager without a leader sends its address to every manager that its agent knows. A leader that has moved sends its address
+//! to the disconnected workers, which listen on the manager port only while they are disconnected. Both sides verify each other's
+//! certificate, and a worker treats the address as one more to try.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use swarm_agent::{Agent, AgentStatus, Link, Managers};
+use swarm_manager::Manager;
+use swarm_model::{NodeId, NodeRole};
+use swarm_pki::{Caller, Peers};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tonic::transport::server::Connected;
+use tracing::{debug, info};
+
+use super::data_dir::Record;
+
+/// Between two rounds, and the limit of one call. A worker also waits this long before it listens, which outlasts an election.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Concurrent calls to workers. A round over 1,000 workers that all time out takes 16 s.
+const CALLS_AT_ONCE: usize = 128;
+
+/// The background tasks of one membership. Dropping it aborts them.
+pub struct Discovery(JoinSet<()>);
+
+impl Discovery {
+    pub fn start(
+        record: &Record,
+        manager: Option<&Arc<Manager>>,
+        agent: &Agent,
+        managers: &Managers,
+        peers: &Peers,
+    ) -> Self {
+        let mut tasks = JoinSet::new();
+        if let Some(manager) = manager {
+            tasks.spawn(find_peers(Arc::clone(manager), managers.clone()));
+            // Otherwise a copy of the cluster that was restored for a drill would attract the original's workers.
+            if record.moved {
+                tasks.spawn(announce(Arc::clone(manager), peers.clone(), record.advertise));
+            }
+        } else {
+            let worker =
+                Worker { address: record.data_address, managers: managers.clone(), peers: peers.clone() };
+            tasks.spawn(worker.listen_while_disconnected(agent.status(), agent.manager_namer()));
+        }
+        Self(tasks)
+    }
+
+    /// Returns when the manager port is free.
+    pub async fn stop(mut self) {
+        self.0.shutdown().await;
+    }
+}
+
+async fn find_peers(manager: Arc<Manager>, managers: Managers) {
+    loop {
+        sleep(INTERVAL).await;
+        manager.find_peers(&managers.addresses(), INTERVAL).await;
+    }
+}
+
+async fn announce(manager: Arc<Manager>, peers: Peers, own: SocketAddrV4) {
+    let peers = &peers;
+    let call = |(node, address): (NodeId, Ipv4Addr)| async move {
+        let send = async {
+            let mut stream = peers.connect(node, (address, own.port()).into()).await?;
+            stream.write_u32(own.ip().to_bits()).await?;
+            stream.write_u16(own.port()).await?;
+            stream.shutdown().await
+        };
+        if let Ok(Err(error)) = timeout(INTERVAL, send).await {
+            debug!(node.id = %node, %error, "cannot send this manager's address to a worker");
+        }
+    };
+    loop {
+        sleep(INTERVAL).await;
+        stream::iter(manager.missing_workers().await).for_each_concurrent(CALLS_AT_ONCE, call).await;
+    }
+}
+
+struct Worker {
+    address: Ipv4Addr,
+    managers: Managers,
+    peers: Peers,
+}
+
+impl Worker {
+    async fn listen_while_disconnected(
+        self,
+        mut status: watch::Receiver<AgentStatus>,
+        name: impl Fn(Vec<String>) + Send + Sync,
+    ) {
+        let is_up = |status: &AgentStatus| matches!(status.connection.link, Link::Up { .. });
+        while status.wait_for(|status| !is_up(status)).await.is_ok() {
+            let listen = async {
+                sleep(INTERVAL).await;
+                if let Err(error) = self.listen(&name).await {
+                    debug!(%error, "cannot listen for a manager's new address");
+                }
+            };
+            tokio::select! {
+                () = listen => {}
+                _ = async { status.wait_for(is_up).await.is_ok() } => {}
+            }
+        }
+    }
+
+    async fn listen(&self, name: &(impl Fn(Vec<String>) + Sync)) -> io::Result<()> {
+        let port = self.managers.addresses().first().and_then(|first| swarm_pki::port_of(first));
+        let port = port.ok_or_else(|| io::Error::other("no manager is known"))?;
+        let mut calls = self.peers.accept(TcpListener::bind((self.address, port)).await?);
+        while let Some(Ok(call)) = calls.next().await {
+            let Caller::Node(caller) = call.connect_info() else { continue };
+            if caller.role == NodeRole::Manager
+                && let Ok(Ok(address)) = timeout(INTERVAL, read_address(call)).await
+            {
+                info!(node.id = %caller.node, %address, "a manager announced its address");
+                let addresses = vec![address.to_string()];
+                self.managers.add_addresses(&addresses);
+                name(addresses);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn read_address(mut call: impl AsyncRead + Unpin) -> io::Result<SocketAddrV4> {
+    Ok(SocketAddrV4::new(call.read_u32().await?.into(), call.read_u16().await?))
+}

@@ -1,0 +1,244 @@
+//! Nodes that get a new IP address return with their identity and data.
+
+use std::time::{Duration, Instant};
+
+use swarm_tests::e2e::{Cluster, Options, demo_image, eventually, try_get};
+
+use crate::operators::{Laptop, managers, token};
+
+/// The documented limit is 30 s. Twice that tolerates a loaded machine.
+const LIMIT: Duration = Duration::from_secs(60);
+const NODES: u16 = 3;
+
+/// Runs `web` on every node, with a published port, an open and an encrypted network.
+fn start(managers: u16) -> Cluster {
+    let cluster = Cluster::with(Options { nodes: NODES, managers, ..Options::default() });
+    let path = demo_image("demo:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    cluster.ctl_ok(&["network", "create", "open"]);
+    cluster.ctl_ok(&["network", "create", "--opt", "encrypted", "bank"]);
+    let create = ["service", "create", "--name", "web", "--mode", "global", "-p", "8080:80"];
+    cluster.ctl_ok(&[&create[..], &["--network", "open", "--network", "bank", "demo:1"]].concat());
+    cluster
+}
+
+fn ask(cluster: &Cluster, number: u16, arguments: &[&str]) -> Result<String, String> {
+    let output = cluster.ctl_at(number, arguments);
+    if output.code == 0 {
+        Ok(output.stdout)
+    } else {
+        Err(format!("node {number}: {arguments:?}: {output:?}"))
+    }
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(otherwise.to_owned()) }
+}
+
+/// Runs `change`, then waits until the same nodes are ready at their current addresses and all traffic flows.
+fn survives(cluster: &mut Cluster, voters: u16, change: impl FnOnce(&mut Cluster)) {
+    let ids = cluster.ctl_ok(&["node", "ls", "-q"]);
+    change(cluster);
+    let changed = Instant::now();
+    eventually("the nodes are back", || {
+        assert!(changed.elapsed() < LIMIT, "{:?}", members(cluster, voters));
+        members(cluster, voters)
+    });
+    println!("back after {:?}", changed.elapsed());
+    eventually("traffic flows", || traffic(cluster));
+    println!("traffic after {:?}", changed.elapsed());
+    assert_eq!(cluster.ctl_ok(&["node", "ls", "-q"]), ids);
+}
+
+fn members(cluster: &Cluster, voters: u16) -> Result<(), String> {
+    for manager in 1..=voters {
+        let nodes = ask(
+            cluster,
+            manager,
+            &["node", "ls", "--format", "{{.Hostname}} {{.Address}} {{.Status}} {{.ManagerStatus}}"],
+        )?;
+        let is_back = |number| nodes.contains(&format!("node-{number} {} Ready", cluster.address(number)));
+        ensure((1..=NODES).all(is_back) && !nodes.contains("Unreachable"), &nodes)?;
+    }
+    let join = ask(cluster, 1, &["cluster", "join-token", "worker"])?;
+    ensure((1..=voters).all(|number| join.contains(&cluster.endpoint(number, 2378).to_string())), &join)?;
+    let backup = cluster.directory().join(swarm_tests::e2e::unique_name()).display().to_string();
+    ask(cluster, 1, &["cluster", "backup", &backup])?;
+    let stored = ask(cluster, 1, &["cluster", "backup", "--verify", &backup])?;
+    ensure((1..=voters).all(|number| stored.contains(&cluster.endpoint(number, 2378).to_string())), &stored)?;
+    for number in 1..=NODES {
+        let info = ask(cluster, number, &["cluster", "info", "--format", "{{.Managers}}"])?;
+        ensure((1..=voters).all(|it| info.contains(&cluster.endpoint(it, 2378).to_string())), &info)?;
+    }
+    Ok(())
+}
+
+fn traffic(cluster: &Cluster) -> Result<(), String> {
+    let tasks = cluster.running("web");
+    ensure(tasks.len() == usize::from(NODES), &format!("{tasks:?}"))?;
+    for (task, network) in tasks.iter().flat_map(|task| [(task, "open"), (task, "bank")]) {
+        let target = format!("web.{network}:80");
+        let load = ask(cluster, 1, &["exec", &task.id, "/swarm-demo", "load", &target, "1", "1"])?;
+        ensure(load.matches("version=1").count() == tasks.len() && load.contains("failed=0"), &load)?;
+    }
+    (1..=NODES)
+        .try_for_each(|number| (0..20).try_for_each(|_| try_get(cluster.endpoint(number, 8080)).map(drop)))
+}
+
+fn leader(cluster: &Cluster) -> u16 {
+    let nodes = cluster.ctl_ok(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]);
+    (1..=NODES).find(|number| nodes.contains(&format!("node-{number} Leader"))).expect("a leader")
+}
+
+#[test]
+fn workers_keep_their_containers_and_volumes_at_new_addresses() {
+    let mut cluster = start(1);
+    let mount = ["--mount", "type=volume,source=data,target=/data", "--constraint", "node.hostname==node-3"];
+    cluster.ctl_ok(
+        &[&["service", "create", "--name", "db", "--network", "open"], &mount[..], &["demo:1"]].concat(),
+    );
+    std::fs::write(cluster.data(3).join("volumes/data/file"), "kept").unwrap();
+    let pid = cluster.pid("db.1");
+    survives(&mut cluster, 1, |cluster| cluster.change_address(3, 103));
+    assert_eq!(cluster.pid("db.1"), pid);
+    eventually("the adopted container reaches all nodes", || {
+        let load = ask(&cluster, 1, &["exec", "db.1", "/swarm-demo", "load", "web:80", "1", "1"])?;
+        ensure(load.matches("version=1").count() == 3 && load.contains("failed=0"), &load)
+    });
+
+    // Two workers swap addresses, one of them while its daemon is stopped.
+    cluster.ctl_ok(&["cluster", "update", "--encrypt-networks=true"]);
+    survives(&mut cluster, 1, |cluster| {
+        cluster.terminate(2);
+        cluster.change_address(2, 103);
+        cluster.change_address(3, 2);
+        cluster.restart(2);
+    });
+    // A worker takes the address of a dead one, which later returns with another.
+    survives(&mut cluster, 1, |cluster| {
+        cluster.crash_host(3);
+        cluster.change_address(2, 2);
+        eventually("the dead node is down although its address responds", || {
+            let nodes =
+                ask(cluster, 1, &["node", "ls", "--format", "{{.Hostname}} {{.Address}} {{.Status}}"])?;
+            let has = |name, state| nodes.contains(&format!("{name} {} {state}", cluster.address(2)));
+            ensure(has("node-2", "Ready") && has("node-3", "Down"), &nodes)
+        });
+        cluster.change_address(3, 3);
+        cluster.restart(3);
+    });
+    cluster.ctl_ok(&["service", "rm", "db"]);
+    cluster.ctl_ok(&["volume", "move", "data", "node-2"]);
+    assert_eq!(std::fs::read_to_string(cluster.data(2).join("volumes/data/file")).unwrap(), "kept");
+}
+
+#[test]
+fn the_only_manager_tells_its_workers_its_new_address() {
+    let mut cluster = start(1);
+    let laptop = Laptop::new(&cluster, "laptop");
+    let invitation = token(&cluster, "admin", "admin", &[]);
+    laptop.ok(&[
+        "context",
+        "create",
+        "prod",
+        "--manager",
+        &managers(&cluster, 1..=1),
+        "--token",
+        &invitation,
+    ]);
+    survives(&mut cluster, 1, |cluster| cluster.change_address(1, 101));
+    laptop.refused(&["context", "update", "prod", "--manager", "host:port"], 64, "invalid --manager");
+    laptop.ok(&["context", "update", "prod", "--manager", &managers(&cluster, 1..=1)]);
+    laptop.ok(&["node", "ls"]);
+
+    // The manager reboots with another address while a worker is off.
+    survives(&mut cluster, 1, |cluster| {
+        cluster.crash_host(3);
+        cluster.crash_host(1);
+        cluster.change_address(1, 111);
+        cluster.restart(1);
+        cluster.restart_daemon(1);
+        cluster.restart(3);
+    });
+    // The worker has released the manager port.
+    cluster.ctl_ok(&["node", "promote", "node-3"]);
+    cluster.wait_voting(2);
+}
+
+#[test]
+fn managers_follow_each_other_to_new_addresses() {
+    let mut cluster = start(3);
+    let laptop = Laptop::new(&cluster, "laptop");
+    let invitation = token(&cluster, "admin", "admin", &[]);
+    laptop.ok(&[
+        "context",
+        "create",
+        "prod",
+        "--manager",
+        &managers(&cluster, 1..=1),
+        "--token",
+        &invitation,
+    ]);
+    let follower = leader(&cluster) % NODES + 1;
+    survives(&mut cluster, 3, |cluster| cluster.change_address(follower, 101));
+    let first = leader(&cluster);
+    survives(&mut cluster, 3, |cluster| cluster.change_address(first, 102));
+    eventually("the context learns the new addresses", || {
+        laptop.ok(&["node", "ls"]);
+        let context = laptop.ok(&["context", "ls"]);
+        ensure((1..=NODES).all(|it| context.contains(&cluster.endpoint(it, 2378).to_string())), &context)
+    });
+
+    // All managers change at once, and one command on one of them is enough.
+    survives(&mut cluster, 3, |cluster| {
+        (1..=NODES).for_each(|number| cluster.terminate(number));
+        [(1, 201), (2, 202), (3, 203)]
+            .into_iter()
+            .for_each(|(number, host)| cluster.change_address(number, host));
+        (1..=NODES).for_each(|number| cluster.restart(number));
+        cluster.ctl_ok(&[
+            "cluster",
+            "reconnect",
+            &cluster.address(2).to_string(),
+            &cluster.address(3).to_string(),
+        ]);
+    });
+
+    cluster.ctl_fails(
+        &["cluster", "reconnect", "--advertise-addr", "192.0.2.1"],
+        1,
+        "does not have the address",
+    );
+    cluster.ctl_fails(&["cluster", "reconnect", "host:port"], 1, "HOST[:PORT]");
+}
+
+#[test]
+fn an_explicit_address_is_kept_until_the_host_loses_it() {
+    let mut cluster = Cluster::with(Options { nodes: 1, unformed: true, ..Options::default() });
+    let old = cluster.endpoint(1, 2378);
+    cluster.terminate(1);
+    cluster.add_daemon_flag(format!("--listen={old}"));
+    cluster.restart(1);
+    cluster.ctl_ok(&["cluster", "init", "--advertise-addr", &old.to_string()]);
+    cluster.ctl_fails(&["cluster", "reconnect", "--advertise-addr", "lo"], 1, "listen only on");
+    let advertises = |cluster: &Cluster, address: String| {
+        eventually("the join command has the address", || {
+            let join = ask(cluster, 1, &["cluster", "join-token", "worker"])?;
+            ensure(join.contains(&address), &join)
+        });
+    };
+    cluster.change_address(1, 101);
+    advertises(&cluster, cluster.endpoint(1, 2378).to_string());
+    cluster.restart_daemon(1);
+    std::net::TcpStream::connect(cluster.endpoint(1, 2378)).unwrap();
+    assert!(std::fs::read_to_string(cluster.log(1)).unwrap().contains("update `listen`"));
+
+    // The operator moves the node to a second address of the host.
+    let second = format!("{}.77", old.ip().to_string().rsplit_once('.').unwrap().0);
+    let inside = cluster.network().netns_name(1);
+    let add = ["-n", &inside, "address", "add", &format!("{second}/24"), "dev", "eth0"];
+    assert!(std::process::Command::new("ip").args(add).status().unwrap().success());
+    cluster.ctl_ok(&["cluster", "reconnect", "--advertise-addr", &second]);
+    cluster.restart_daemon(1);
+    advertises(&cluster, format!("{second}:2378"));
+}
