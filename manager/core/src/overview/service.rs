@@ -76,7 +76,10 @@ impl Glance {
             of_slot.clear();
             of_slot.push(first);
             of_slot.extend(std::iter::from_fn(|| tasks.next_if(|next| next.slot == first.slot)));
-            let is_surplus = service.spec.mode.slots().is_some_and(|slots| first.slot > slots);
+            // After a scale-down, a replicated service may keep slots whose numbers are above its replica count.
+            let is_kept = !service.spec.mode.is_job()
+                && of_slot.iter().any(|task| task.desired <= DesiredState::Running);
+            let is_surplus = !is_kept && service.spec.mode.slots().is_some_and(|slots| first.slot > slots);
             let verdict = if is_surplus || is_stopped { None } else { judge.slot(&of_slot) };
             note_places(&mut places, &of_slot, verdict.as_ref());
             if let Some((state, found)) = verdict {
@@ -238,7 +241,7 @@ fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> Ser
         spec.mode.slots().filter(|slots| !spec.stopped && *slots as usize <= ServiceSummary::MAX_SLOTS)
     {
         let missing = (1..=wanted).filter(|slot| !slots.iter().any(|(known, _)| known == slot));
-        let missing: Vec<u32> = missing.collect();
+        let missing: Vec<u32> = missing.take((wanted as usize).saturating_sub(slots.len())).collect();
         slots.extend(missing.into_iter().map(|slot| (slot, SlotState::Waits)));
         slots.sort_by_key(|(slot, _)| *slot);
     }

@@ -67,6 +67,26 @@ fn patient(name: &str, replicas: u32) -> ServiceSpec {
 }
 
 #[test]
+fn slots_that_a_scale_down_keeps_count_whatever_their_numbers_are() {
+    let mut world = World::with_agents(1, 1, 3);
+    create(&mut world, &specs::service("web", 3));
+    world.wait_running("web", 3);
+    // Slot 1 moves to the node of slot 2, so the scale-down removes slot 2.
+    for (slot, availability) in [(3, Availability::Pause), (1, Availability::Drain)] {
+        let task = world.running("web").into_iter().find(|view| view.task.slot == slot).unwrap().task;
+        set_availability(&mut world, task.node.unwrap(), availability);
+    }
+    world.run_for(Duration::from_secs(30));
+    update(&mut world, "web", specs::service("web", 2).into());
+    world.run_for(Duration::from_secs(120));
+    let overview = overview(&mut world);
+    assert_eq!(overview.problems, []);
+    let summary = &overview.services[0].summary;
+    let slots: Vec<u32> = summary.slots.iter().map(|(slot, _)| *slot).collect();
+    assert_eq!((summary.running, summary.desired, slots), (2, 2, vec![1, 3]));
+}
+
+#[test]
 fn nothing_is_wrong_with_a_new_cluster_and_a_service_that_starts() {
     let mut world = World::with_agents(1, 1, 3);
     check(&mut world, "All is well. There is no service yet. All 3 nodes are ready.", &[]);
