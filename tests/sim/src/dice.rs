@@ -25,6 +25,7 @@ pub enum Purpose {
     Stacks = 13,
     Ailments = 14,
     Drills = 15,
+    Outages = 16,
 }
 
 #[derive(Debug)]

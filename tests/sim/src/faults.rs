@@ -45,6 +45,7 @@ impl World {
         if self.damage_dice.per_mille(self.plan.damage) {
             self.damage_some_disk();
         }
+        self.brief_outage();
         match self.fault_dice.below(24) {
             0..=2 => self.crash_some_manager(),
             3 => self.crash_leader(),
@@ -77,6 +78,7 @@ impl World {
                     (0..self.hosts.len()).filter(|host| self.is_cut_off(*host)).collect();
                 cut_off.into_iter().for_each(|host| self.block_all(host));
             }
+            Cure::Raft => self.network.unblock_raft(),
             Cure::DiskSpace { manager } => self.managers[manager].disk.full = false,
             Cure::HostDiskSpace { host } => self.set_disk_full(host, false),
             Cure::Operations { host } => self.resume_operations(host),

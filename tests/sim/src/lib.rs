@@ -31,6 +31,7 @@ mod mutation;
 mod network;
 mod networks;
 mod operator;
+mod outages;
 mod plan;
 mod planned;
 mod runtime;

@@ -329,7 +329,8 @@ impl World {
 
     fn send_raft(&mut self, from: usize, to: u64, message: Bytes) {
         let Some(peer) = self.manager_with(to) else { return };
-        if !self.network.passes(from, peer) || self.managers[peer].core.is_none() || self.network.loses() {
+        if !self.network.passes_raft(from, peer) || self.managers[peer].core.is_none() || self.network.loses()
+        {
             return self.notice_loss(from, peer, LOSS_NOTICED);
         }
         let Some(message) = self.tamper_raft(message) else { return };

@@ -152,6 +152,10 @@ mutations! {
     HoldNobody,
     /// a node whose disk was full never gets tasks again
     ShunNodeForEver,
+    /// the overview does not change during an outage
+    FreezeOverview,
+    /// the overview keeps its problems after an outage
+    KeepProblems,
 }
 
 /// What tampers.

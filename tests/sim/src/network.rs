@@ -12,6 +12,8 @@ pub struct Network {
     dice: Dice,
     /// Directed: nothing comes through from the first host to the second.
     blocked: BTreeSet<(usize, usize)>,
+    /// Directed: only Raft messages are dropped.
+    raft_blocked: BTreeSet<(usize, usize)>,
     /// Raft messages that break their connection, of a thousand.
     pub loss: u64,
     /// Raft messages that come twice, of a thousand.
@@ -27,6 +29,7 @@ impl Network {
         Self {
             dice,
             blocked: BTreeSet::new(),
+            raft_blocked: BTreeSet::new(),
             loss: 0,
             duplication: 0,
             spikes: 0,
@@ -42,6 +45,21 @@ impl Network {
 
     pub fn unblock_all(&mut self) {
         self.blocked.clear();
+        self.unblock_raft();
+    }
+
+    pub fn block_raft(&mut self, from: usize, to: usize) {
+        if from != to {
+            self.raft_blocked.insert((from, to));
+        }
+    }
+
+    pub fn unblock_raft(&mut self) {
+        self.raft_blocked.clear();
+    }
+
+    pub fn passes_raft(&self, from: usize, to: usize) -> bool {
+        self.passes(from, to) && !self.raft_blocked.contains(&(from, to))
     }
 
     pub fn unblock(&mut self, from: usize, to: usize) {

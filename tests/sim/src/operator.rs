@@ -125,7 +125,7 @@ impl World {
     }
 
     pub fn replied(&mut self, manager: usize, id: RequestId, result: Result<AnyAnswer, ApiError>) {
-        if self.leases_answered(id, &result) {
+        if self.leases_answered(id, &result) || self.overview_answered(id, &result) {
             return;
         }
         if let Some(watched) = self.operator.watches.remove(&id) {

@@ -44,19 +44,8 @@ impl World {
         if let Err(text) = self.remove_what_is_wild() {
             return self.violate("convergence", text);
         }
-        // What was seen most often held it up; the last may be a task that moves.
-        let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-        let converged = self.run_until(CONVERGENCE_LIMIT, |world| {
-            let missing = world.missing();
-            let converged = missing.is_none();
-            missing.into_iter().for_each(|text| *seen.entry(text).or_default() += 1);
-            converged
-        });
-        if !converged {
-            let why = self.said_of_waiting();
-            let missing = seen.into_iter().max_by_key(|(_, times)| *times).map(|(text, _)| text);
-            let missing = missing.unwrap_or_default();
-            return self.violate("convergence", format!("after {CONVERGENCE_LIMIT:?}: {missing}; {why}"));
+        if !self.converge() {
+            return;
         }
         if !self.run_until(UPDATES_LIMIT, |world| world.service_under_way().is_none()) {
             let (name, why) = (self.update_under_way().unwrap_or_default(), self.said_of_waiting());
@@ -69,6 +58,28 @@ impl World {
         }
         self.spread();
         self.stay_quiet();
+        if self.violation.is_none() && self.converge() {
+            self.long_outage();
+        }
+    }
+
+    /// Runs until the cluster matches its specs. Returns `false` after a violation.
+    pub fn converge(&mut self) -> bool {
+        // What was seen most often held it up; the last may be a task that moves.
+        let mut seen: BTreeMap<String, u32> = BTreeMap::new();
+        let converged = self.run_until(CONVERGENCE_LIMIT, |world| {
+            let missing = world.missing();
+            let converged = missing.is_none();
+            missing.into_iter().for_each(|text| *seen.entry(text).or_default() += 1);
+            converged
+        });
+        if !converged {
+            let why = self.said_of_waiting();
+            let missing = seen.into_iter().max_by_key(|(_, times)| *times).map(|(text, _)| text);
+            let missing = missing.unwrap_or_default();
+            self.violate("convergence", format!("after {CONVERGENCE_LIMIT:?}: {missing}; {why}"));
+        }
+        converged
     }
 
     /// Tasks that had to crowd move half a minute after nodes are back, one after the other, and then no more. A node that

@@ -137,6 +137,7 @@ pub enum Happening {
 pub enum Cure {
     Link { from: usize, to: usize },
     Network,
+    Raft,
     DiskSpace { manager: usize },
     HostDiskSpace { host: usize },
     Operations { host: usize },
@@ -166,6 +167,7 @@ pub struct World {
     pub stack_dice: Dice,
     pub ailment_dice: Dice,
     pub drill_dice: Dice,
+    pub outage_dice: Dice,
     pub questions: BTreeMap<RequestId, Question>,
     pub operator: Operator,
     /// Faults happen, and the operator acts.
@@ -213,6 +215,7 @@ impl World {
             stack_dice: dice(Purpose::Stacks),
             ailment_dice: dice(Purpose::Ailments),
             drill_dice: dice(Purpose::Drills),
+            outage_dice: dice(Purpose::Outages),
             questions: BTreeMap::new(),
             operator: Operator::new(dice(Purpose::Operator)),
             is_chaos: false,

@@ -22,6 +22,7 @@ mod seen;
 pub mod slots;
 mod stacks;
 mod states;
+pub mod status;
 mod truth;
 mod updates;
 mod writers;
@@ -54,6 +55,7 @@ pub struct Checks {
     equal: equal_stores::Memory,
     placement: placement::Memory,
     proposals: proposals::Proposals,
+    status: status::Memory,
     updates: updates::Memory,
     writers: writers::Memory,
     /// Where every task was ever placed, and the most that was desired of it.

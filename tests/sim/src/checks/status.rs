@@ -1,0 +1,203 @@
+//! The overview, which `swarmctl status` prints, is neither wrongly green nor wrongly red.
+//!
+//! `status` exits with 1 if the overview has a problem, or if no leader responds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_agent_core::Found;
+use swarm_manager_core::api::{AnyAnswer, ApiError, ClusterOverview, GetOverview, Problem, Request};
+use swarm_manager_core::interface::{Event, RequestId};
+use swarm_model::{
+    Availability, Node, NodeId, ObjectKind, Principal, Service, ServiceId, StackState, Task, Timestamp,
+    UpdateState,
+};
+
+use crate::mutation::Mutation;
+use crate::world::World;
+
+/// The overview must name a shortage after this time, and must have dropped it this long after its end.
+pub const REPORT_LIMIT: Duration = Duration::from_secs(15);
+const INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub struct Memory {
+    request: Option<RequestId>,
+    answer: Option<Arc<ClusterOverview>>,
+    /// The answer that a mutation repeats.
+    kept: Option<Arc<ClusterOverview>>,
+}
+
+/// Something that the cluster really lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Shortage {
+    /// The service has fewer running containers than before the outage.
+    Containers(ServiceId),
+    /// The node's daemon is not running, or its manager and the leader cannot exchange Raft messages.
+    Node(NodeId),
+}
+
+impl World {
+    /// Runs for `time`, and compares the overview with the hosts once per second. `before` is [`Self::containers_by_service`]
+    /// from before the outage.
+    pub fn check_shortages_are_named(&mut self, before: &BTreeMap<ServiceId, usize>, time: Duration) {
+        let end = self.now + time;
+        let mut since: BTreeMap<Shortage, Timestamp> = BTreeMap::new();
+        while self.now < end && self.violation.is_none() {
+            let overview = self.overview();
+            let first_seen = |shortage| (shortage, since.get(&shortage).copied().unwrap_or(self.now));
+            since = self.shortages(before).into_iter().map(first_seen).collect();
+            let old = since.iter().filter(|(_, at)| self.now.since(**at) >= REPORT_LIMIT);
+            let mut old = old.map(|(shortage, _)| *shortage);
+            let text = match overview {
+                Some(overview) => old
+                    .find(|shortage| !overview.problems.iter().any(|it| self.names(it, *shortage)))
+                    .map(|shortage| format!("no problem names {shortage:?}: {:?}", overview.problems)),
+                None => old.next().filter(|_| self.has_quorum()).map(|_| "no leader responds".to_owned()),
+            };
+            if let Some(text) = text {
+                return self.violate("status", text);
+            }
+            self.run_for(INTERVAL);
+        }
+    }
+
+    /// In a cluster without faults, every problem has a cause that the specs or the hosts confirm.
+    pub fn check_no_false_alarm(&mut self) {
+        let Some(overview) = self.overview() else {
+            return self.violate("status", "no leader responds".to_owned());
+        };
+        if let Some(problem) = overview.problems.iter().find(|problem| !self.is_real(problem)) {
+            self.violate("status", format!("false alarm: {problem:?}"));
+        }
+    }
+
+    /// Containers that do their work.
+    pub fn containers_by_service(&self) -> BTreeMap<ServiceId, usize> {
+        let mut counts = BTreeMap::new();
+        for container in self.hosts.iter().flat_map(|host| host.runtime.running()) {
+            *counts.entry(container.assignment.service).or_default() += usize::from(!container.stands_still);
+        }
+        counts
+    }
+
+    fn shortages(&self, before: &BTreeMap<ServiceId, usize>) -> BTreeSet<Shortage> {
+        let now = self.containers_by_service();
+        let services = before.iter().filter(|(service, count)| now.get(service).unwrap_or(&0) < count);
+        let is_cut_off = |host: usize| {
+            self.leader().is_none_or(|leader| {
+                !self.network.passes_raft(host, leader) || !self.network.passes_raft(leader, host)
+            })
+        };
+        let is_lost = |host: &usize| {
+            let manager = &self.managers[*host];
+            self.hosts[*host].agent.is_none()
+                || manager.is_member && (manager.core.is_none() || is_cut_off(*host))
+        };
+        let nodes = (0..self.hosts.len()).filter(is_lost).map(|host| Shortage::Node(self.hosts[host].node));
+        services.map(|(service, _)| Shortage::Containers(*service)).chain(nodes).collect()
+    }
+
+    fn names(&self, problem: &Problem, shortage: Shortage) -> bool {
+        let (kind, id) = match shortage {
+            Shortage::Containers(service) => (ObjectKind::Service, service.to_string()),
+            Shortage::Node(node) => (ObjectKind::Node, node.to_string()),
+        };
+        // A new leader lists the nodes that have not reported to it in one problem. It does not know their containers yet.
+        let names_host = |node: &Node| {
+            let is_killed = self.hosts.iter().any(|host| host.node == node.id && host.agent.is_none());
+            let is_cause = match shortage {
+                Shortage::Containers(service) => {
+                    self.truth.open_tasks().any(|task| (task.service, task.node) == (service, Some(node.id)))
+                }
+                Shortage::Node(lost) => lost == node.id,
+            };
+            is_killed && is_cause && problem.cause.contains(&node.engine.hostname)
+        };
+        problem.others.iter().chain([&problem.subject]).any(|it| it.kind == kind && it.id == id)
+            || problem.subject.kind == ObjectKind::Cluster
+                && self.truth.nodes.values().any(|it| names_host(it))
+    }
+
+    fn has_quorum(&self) -> bool {
+        let members = || self.managers.iter().filter(|it| it.is_member);
+        members().filter(|it| it.core.is_some()).count() * 2 > members().count()
+    }
+
+    fn is_real(&self, problem: &Problem) -> bool {
+        let (truth, id) = (&self.truth, &problem.subject.id);
+        let is_troubled =
+            |id: &String| truth.services.values().any(|it| it.id.to_string() == *id && self.is_troubled(it));
+        match problem.subject.kind {
+            ObjectKind::Service => is_troubled(id),
+            ObjectKind::Node => {
+                let mut closed =
+                    truth.nodes.values().filter(|it| it.spec.availability != Availability::Active);
+                closed.any(|it| it.id.to_string() == *id)
+                    && problem.others.iter().any(|it| is_troubled(&it.id))
+            }
+            ObjectKind::Cluster => {
+                problem.is_warning && self.managers.iter().filter(|it| it.is_member).count() == 2
+            }
+            ObjectKind::Stack => truth.stacks.get(id).is_some_and(|it| it.status.state == StackState::Failed),
+            ObjectKind::Volume => {
+                truth.volumes.get(id).is_some_and(|it| it.copies.len() < it.warm_copies as usize)
+            }
+            ObjectKind::Operator
+            | ObjectKind::Image
+            | ObjectKind::Task
+            | ObjectKind::Secret
+            | ObjectKind::Config
+            | ObjectKind::Registry
+            | ObjectKind::Network => false,
+        }
+    }
+
+    /// Whether an update is paused, or a wanted task does not run or has only just started.
+    fn is_troubled(&self, service: &Service) -> bool {
+        let state = service.update.as_ref().map(|update| update.state);
+        let is_new = |task: &Task| {
+            let mut containers = self.hosts.iter().filter_map(|host| host.runtime.containers.get(&task.id));
+            containers.any(
+                |it| matches!(it.found, Found::Running { since, .. } if self.now.since(since) < REPORT_LIMIT),
+            )
+        };
+        let mut tasks = self.truth.tasks.values().filter(|task| task.service == service.id && task.is_live());
+        matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
+            || tasks.any(|task| !self.runs(task) || is_new(task))
+    }
+
+    /// `None` if no leader responds.
+    fn overview(&mut self) -> Option<Arc<ClusterOverview>> {
+        let (leader, id) = (self.leader()?, self.operator.draw_request());
+        self.checks.status.request = Some(id);
+        let (life, request) = (self.managers[leader].life, Request::query(GetOverview::default()));
+        self.checks.status.answer = None;
+        self.tell_manager(leader, life, Event::Request { id, by: Principal::Manager, request });
+        self.run_until(INTERVAL, |world| world.checks.status.request.is_none());
+        let overview = self.checks.status.answer.take()?;
+        Some(self.tamper_overview(overview))
+    }
+
+    /// Returns `false` if the reply belongs to another request.
+    pub fn overview_answered(&mut self, id: RequestId, result: &Result<AnyAnswer, ApiError>) -> bool {
+        if self.checks.status.request.take_if(|request| *request == id).is_none() {
+            return false;
+        }
+        if let Ok(AnyAnswer::Overview(Some(view))) = result {
+            self.checks.status.answer = Some(Arc::clone(&view.overview));
+        }
+        true
+    }
+
+    fn tamper_overview(&mut self, overview: Arc<ClusterOverview>) -> Arc<ClusterOverview> {
+        let kept = &mut self.checks.status.kept;
+        if self.tampering.is(Mutation::FreezeOverview)
+            || self.tampering.is(Mutation::KeepProblems) && !overview.problems.is_empty()
+        {
+            kept.get_or_insert_with(|| Arc::clone(&overview));
+        }
+        kept.clone().unwrap_or(overview)
+    }
+}

@@ -1,0 +1,189 @@
+//! Faults that leave hosts reachable, so that only missing evidence reveals them.
+//!
+//! They happen briefly among the other faults. At the end of a run, one of them lasts long enough to check the overview.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
+use std::time::Duration;
+
+use swarm_agent_core::Exit;
+use swarm_model::TaskId;
+
+use super::checks::status::REPORT_LIMIT;
+use super::runtime::Container;
+use super::world::{Cure, Happening, World};
+
+/// Of a thousand faults, this many are joined by an outage.
+const CHANCE: u64 = 40;
+/// From the loss of the quorum until no agent has a session.
+const SESSIONS_END: Duration = Duration::from_secs(8);
+/// From an exit until all load balancers skip the container. It is shorter than the restart delay without a manager.
+const DROP_LIMIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Outage {
+    /// The follower sends Raft messages but receives none.
+    DeafFollower(usize),
+    /// No Raft message passes between the two. Both reach the other managers.
+    FollowerWithoutLeader { follower: usize, leader: usize },
+    /// The daemon and the containers of a host are killed. Its kernel still responds.
+    KilledNode(usize),
+    /// These managers crash, and then containers do.
+    NoQuorum(Vec<usize>),
+}
+
+impl World {
+    /// Sometimes starts an outage that ends within a few seconds.
+    pub fn brief_outage(&mut self) {
+        if !self.outage_dice.per_mille(CHANCE) {
+            return;
+        }
+        let Some(outage) = self.choose_outage() else { return };
+        self.begin_outage(&outage);
+        let longest = if matches!(outage, Outage::NoQuorum(_)) { 9_000 } else { 3_000 };
+        let lasts = self.outage_dice.millis(longest / 3..longest);
+        if matches!(outage, Outage::NoQuorum(_)) {
+            let after = self.outage_dice.millis(0..2_000);
+            self.crash_containers(after);
+        }
+        self.end_outage(&outage, lasts);
+    }
+
+    /// Checks the overview before, during and after a long outage. The cluster must be at rest.
+    pub fn long_outage(&mut self) {
+        self.check_no_false_alarm();
+        let Some(outage) = self.choose_outage().filter(|_| self.violation.is_none()) else { return };
+        let before = self.containers_by_service();
+        let lasts = REPORT_LIMIT + self.outage_dice.millis(2_000..30_000);
+        self.begin_outage(&outage);
+        if matches!(outage, Outage::NoQuorum(_)) {
+            self.crash_containers_without_quorum();
+        }
+        self.check_shortages_are_named(&before, lasts);
+        self.tell("the outage ends");
+        self.end_outage(&outage, Duration::ZERO);
+        self.run_for(REPORT_LIMIT);
+        if self.converge() {
+            self.check_no_false_alarm();
+        }
+    }
+
+    /// `None` if no outage of the drawn kind or a later kind is possible.
+    fn choose_outage(&mut self) -> Option<Outage> {
+        let hosts = || 0..self.hosts.len();
+        let managers: Vec<usize> = hosts().filter(|it| self.managers[*it].is_member).collect();
+        // A manager with a damaged disk would not start again.
+        let can_restart = |host: &usize| !self.managers[*host].disk.is_damaged();
+        let majority: Vec<usize> =
+            managers.iter().copied().filter(can_restart).take(managers.len().div_ceil(2)).collect();
+        let running: Vec<usize> =
+            hosts().filter(|it| self.hosts[*it].agent.is_some()).filter(can_restart).collect();
+        let leader = self.leader().filter(|_| managers.len() >= 3);
+        let followers: Vec<usize> = managers.iter().copied().filter(|it| Some(*it) != leader).collect();
+        let pair = self.outage_dice.pick(&followers).copied().zip(leader);
+        let outages = [
+            pair.map(|(follower, _)| Outage::DeafFollower(follower)),
+            pair.map(|(follower, leader)| Outage::FollowerWithoutLeader { follower, leader }),
+            self.outage_dice.pick(&running).copied().map(Outage::KilledNode),
+            (majority.len() * 2 >= managers.len()).then_some(Outage::NoQuorum(majority)),
+        ];
+        let first = self.outage_dice.below(outages.len());
+        outages.into_iter().skip(first).flatten().next()
+    }
+
+    fn begin_outage(&mut self, outage: &Outage) {
+        self.tell(&format!("an outage begins: {outage:?}"));
+        match *outage {
+            Outage::DeafFollower(follower) => {
+                (0..self.hosts.len()).for_each(|other| self.network.block_raft(other, follower));
+            }
+            Outage::FollowerWithoutLeader { follower, leader } => {
+                self.network.block_raft(follower, leader);
+                self.network.block_raft(leader, follower);
+            }
+            Outage::KilledNode(host) => {
+                self.kill_agent(host);
+                self.crash_manager(host);
+                let lost = Exit::Lost { reason: "its shim was killed".to_owned() };
+                let exit = if self.outage_dice.coin() { killed() } else { lost };
+                let tasks: Vec<TaskId> = self.hosts[host].runtime.running().map(task_of).collect();
+                for task in tasks {
+                    self.container_ends(host, self.hosts[host].boot, task, exit.clone());
+                }
+            }
+            Outage::NoQuorum(ref managers) => {
+                managers.iter().for_each(|manager| self.crash_manager(*manager))
+            }
+        }
+    }
+
+    fn end_outage(&mut self, outage: &Outage, after: Duration) {
+        match *outage {
+            Outage::DeafFollower(_) | Outage::FollowerWithoutLeader { .. } => {
+                self.schedule(after, Happening::Heal(Cure::Raft));
+            }
+            Outage::KilledNode(host) => {
+                self.schedule(after, Happening::StartManager { manager: host });
+                self.schedule(after, Happening::StartAgent { host });
+            }
+            Outage::NoQuorum(ref managers) => {
+                for manager in managers.iter().copied() {
+                    self.schedule(after, Happening::StartManager { manager });
+                }
+            }
+        }
+    }
+
+    /// Crashes one container on each host. Returns the hosts and tasks.
+    fn crash_containers(&mut self, after: Duration) -> Vec<(usize, TaskId)> {
+        let mut crashed = Vec::new();
+        for host in 0..self.hosts.len() {
+            let tasks: Vec<TaskId> = self.hosts[host].runtime.running().map(task_of).collect();
+            let Some(task) = self.outage_dice.pick(&tasks).copied() else { continue };
+            let boot = self.hosts[host].boot;
+            self.schedule(after, Happening::ContainerEnds { host, boot, task, exit: killed() });
+            crashed.push((host, task));
+        }
+        crashed
+    }
+
+    /// Checks that the nodes skip the crashed containers and then restart them.
+    fn crash_containers_without_quorum(&mut self) {
+        self.run_for(SESSIONS_END);
+        let crashed = self.crash_containers(Duration::ZERO);
+        self.run_for(DROP_LIMIT);
+        if let Some(text) = self.dead_backend() {
+            return self.violate("without quorum", text);
+        }
+        self.run_for(REPORT_LIMIT);
+        for (host, task) in crashed {
+            let container = self.hosts[host].runtime.containers.get(&task);
+            // A sidecar waits for its primary task, which may need a lease.
+            let waits = |it: &Container| it.assignment.is_fenced || it.assignment.network_of.is_some();
+            if !container.is_some_and(|it| it.is_running() || waits(it)) {
+                return self.violate("without quorum", format!("host {host} does not restart task {task}"));
+            }
+        }
+    }
+
+    /// A published port that leads to an exited container although it has a running one.
+    fn dead_backend(&self) -> Option<String> {
+        let running = self.hosts.iter().flat_map(|host| host.runtime.running());
+        let own = running.filter(|it| it.assignment.network_of.is_none());
+        let alive: BTreeSet<_> = own.map(|it| it.assignment.address).collect();
+        let is_alive = |backend: &SocketAddrV4| alive.contains(backend.ip());
+        self.hosts.iter().enumerate().filter(|(_, it)| it.agent.is_some()).find_map(|(host, it)| {
+            let served = it.runtime.mesh.ports.values().filter(|backends| backends.iter().any(is_alive));
+            let dead = served.flatten().find(|backend| !is_alive(backend))?;
+            Some(format!("host {host} sends connections to {dead}, which has exited"))
+        })
+    }
+}
+
+fn task_of(container: &Container) -> TaskId {
+    container.assignment.task
+}
+
+fn killed() -> Exit {
+    Exit::Code { code: 137, signal: Some("SIGKILL".to_owned()), oom: false }
+}
