@@ -193,11 +193,13 @@ impl World {
 
     fn tamper_overview(&mut self, overview: Arc<ClusterOverview>) -> Arc<ClusterOverview> {
         let kept = &mut self.checks.status.kept;
-        if self.tampering.is(Mutation::FreezeOverview)
-            || self.tampering.is(Mutation::KeepProblems) && !overview.problems.is_empty()
-        {
-            kept.get_or_insert_with(|| Arc::clone(&overview));
+        if self.tampering.is(Mutation::FreezeOverview) {
+            return Arc::clone(kept.get_or_insert(overview));
         }
-        kept.clone().unwrap_or(overview)
+        if self.tampering.is(Mutation::KeepProblems) && overview.problems.is_empty() {
+            return kept.clone().unwrap_or(overview);
+        }
+        *kept = Some(Arc::clone(&overview));
+        overview
     }
 }
