@@ -45,7 +45,7 @@ impl Survey {
         let deadline = Instant::now() + limit;
         let managers = state.capture.nodes().filter_map(|node| Some((node.raft_id?, Node::clone(node))));
         let probes = managers.map(|(id, node)| async move {
-            let address = node.manager_address.clone().unwrap_or_default();
+            let address = peers.address(id).or_else(|| node.manager_address.clone()).unwrap_or_default();
             let reply = if id == peers.own() {
                 Reply::Own { term: state.term }
             } else {
