@@ -50,6 +50,11 @@ pub fn wait_writable(cluster: &Cluster, managers: &[u16]) -> anyhow::Result<()> 
     })
 }
 
+/// Repeats a command until it succeeds.
+pub fn wait_accepted(cluster: &Cluster, command: &[&str]) -> anyhow::Result<()> {
+    patiently(|| ask(cluster, 1, command).map(drop))
+}
+
 /// Waits until the first thing that `swarmctl status` shows at a manager is about this node: a problem, or else what is under way.
 pub fn wait_named(cluster: &Cluster, at: u16, node: u16) -> anyhow::Result<()> {
     patiently(|| {

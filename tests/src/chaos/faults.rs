@@ -9,6 +9,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_model::MANAGER_PORT;
 
+use super::outages::Scene;
+use super::traffic::Traffic;
 use super::{MANAGERS, NODES, checks};
 use crate::e2e::Cluster;
 
@@ -46,6 +48,22 @@ pub enum Fault {
     CrashHost,
     /// The leader's disk is full
     FillDisk,
+    /// A follower drops inbound connections to the manager port
+    BlockFollowerPort,
+    /// A follower and the leader cannot reach each other; both reach the third manager
+    CutFollowerFromLeader,
+    /// The tunnel between two nodes is blocked
+    BlockTunnel,
+    /// A follower's disk is full
+    FillFollowerDisk,
+    /// SIGKILL to a worker's daemon and containers; its network stays up
+    KillWorkerProcesses,
+    /// A node gets a new IP address
+    ChangeAddress,
+    /// A container crashes while two of the three managers are down
+    CrashWithoutQuorum,
+    /// A file system that a running task mounts stops responding
+    HangMount,
 }
 
 impl Fault {
@@ -66,13 +84,54 @@ impl Fault {
             | Self::DeafenLeader
             | Self::PartitionLeader
             | Self::FillDisk => true,
-            Self::UnplugLeader | Self::UnplugWorker | Self::CrashHost => false,
+            Self::UnplugLeader
+            | Self::UnplugWorker
+            | Self::CrashHost
+            | Self::BlockFollowerPort
+            | Self::CutFollowerFromLeader
+            | Self::BlockTunnel
+            | Self::FillFollowerDisk
+            | Self::KillWorkerProcesses
+            | Self::ChangeAddress
+            | Self::CrashWithoutQuorum
+            | Self::HangMount => false,
         }
     }
 
+    /// Whether the fault lasts until `status` must report it.
+    pub fn is_outage(self) -> bool {
+        self.outage().is_some()
+    }
+
+    fn outage(self) -> Option<fn(Scene<'_>) -> anyhow::Result<()>> {
+        Some(match self {
+            Self::BlockFollowerPort => |scene| scene.block_follower_port(),
+            Self::CutFollowerFromLeader => |scene| scene.cut_follower_from_leader(),
+            Self::BlockTunnel => |scene| scene.block_tunnel(),
+            Self::FillFollowerDisk => |scene| scene.fill_follower_disk(),
+            Self::KillWorkerProcesses => |scene| scene.kill_worker_processes(),
+            Self::ChangeAddress => |scene| scene.change_address(),
+            Self::CrashWithoutQuorum => |scene| scene.crash_without_quorum(),
+            Self::HangMount => |scene| scene.hang_mount(),
+            _ => return None,
+        })
+    }
+
     /// Does it, waits for what must come of it, and heals.
-    pub(super) fn strike(self, cluster: &mut Cluster, random: &mut StdRng) -> anyhow::Result<()> {
+    pub(super) fn strike(
+        self,
+        cluster: &mut Cluster,
+        traffic: &Traffic,
+        random: &mut StdRng,
+    ) -> anyhow::Result<()> {
         let leader = checks::wait_leader(cluster, 1..=MANAGERS, None)?;
+        match self.outage() {
+            Some(outage) => outage(Scene { cluster, traffic, random, leader }),
+            None => self.strike_briefly(cluster, leader, random),
+        }
+    }
+
+    fn strike_briefly(self, cluster: &mut Cluster, leader: u16, random: &mut StdRng) -> anyhow::Result<()> {
         let others: Vec<u16> = (1..=MANAGERS).filter(|number| *number != leader).collect();
         match self {
             Self::KillLeader => {
@@ -130,18 +189,22 @@ impl Fault {
                 succeed(cluster, &others, number)?;
                 cluster.restart(number);
             }
-            Self::FillDisk => {
-                cluster.fill_disk(leader);
-                checks::wait_writable(cluster, &others)?;
-                checks::wait_named(cluster, others[0], leader)?;
-                std::thread::sleep(BRIEFLY);
-                cluster.free_disk(leader);
-                // A manager that cannot write any more stops, and the service manager starts it again.
-                cluster.restart_if_stopped(leader);
-            }
+            Self::FillDisk => fill_disk(cluster, leader, &others)?,
+            _ => unreachable!("{self:?} is an outage"),
         }
         Ok(())
     }
+}
+
+fn fill_disk(cluster: &mut Cluster, leader: u16, others: &[u16]) -> anyhow::Result<()> {
+    cluster.fill_disk(leader);
+    checks::wait_writable(cluster, others)?;
+    checks::wait_named(cluster, others[0], leader)?;
+    std::thread::sleep(BRIEFLY);
+    cluster.free_disk(leader);
+    // A manager that cannot write any more stops, and the service manager starts it again.
+    cluster.restart_if_stopped(leader);
+    Ok(())
 }
 
 fn kill_all(cluster: &mut Cluster) -> anyhow::Result<()> {
@@ -168,7 +231,7 @@ fn cut(cluster: &Cluster, from: &[u16], to: &[u16]) -> anyhow::Result<()> {
 }
 
 /// Adds or removes rules that drop the cluster's own traffic; that of containers passes.
-fn drop_packets(cluster: &Cluster, from: &[u16], to: &[u16], change: &str) -> anyhow::Result<()> {
+pub(super) fn drop_packets(cluster: &Cluster, from: &[u16], to: &[u16], change: &str) -> anyhow::Result<()> {
     for from in from {
         for address in to.iter().map(|to| cluster.address(*to)) {
             for port in ["sport", "dport"] {

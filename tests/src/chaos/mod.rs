@@ -3,11 +3,14 @@
 //!
 //! After every fault the cluster is healed and must converge: one leader that all managers agree on, every node ready,
 //! every task running once. What only hits the control plane must not be noticed by containers or their clients at all.
+//! `swarmctl status` must report each lasting fault and its end (`status.rs`).
 //! No acknowledged write may be lost. Which faults hit what follows from a seed; when things happen does not.
 
 pub(crate) mod checks;
 pub(crate) mod clients;
 mod faults;
+mod outages;
+mod status;
 mod traffic;
 
 use std::path::PathBuf;
@@ -123,13 +126,16 @@ fn one(
     clients: &Clients,
     random: &mut StdRng,
 ) -> anyhow::Result<Duration> {
-    if fault.is_of_the_control_plane() {
-        return unnoticed(cluster, clients, |cluster| fault.strike(cluster, random));
-    }
-    fault.strike(cluster, random)?;
-    let healed = Instant::now();
-    checks::wait_whole(cluster)?;
-    Ok(healed.elapsed())
+    let took = if fault.is_of_the_control_plane() {
+        unnoticed(cluster, clients, |cluster| fault.strike(cluster, &clients.traffic, random))?
+    } else {
+        fault.strike(cluster, &clients.traffic, random)?;
+        let lifted = Instant::now();
+        checks::wait_whole(cluster)?;
+        lifted.elapsed()
+    };
+    status::expect_green(cluster, &clients.traffic)?;
+    Ok(took)
 }
 
 /// Something that neither containers nor their clients may notice; how long the cluster took to be whole again.

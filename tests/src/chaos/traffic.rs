@@ -9,6 +9,8 @@ use std::time::Duration;
 use crate::e2e::try_get;
 
 const PAUSE: Duration = Duration::from_millis(10);
+/// Requests in a row that show that all paths work: one broken path of 25 goes unnoticed in 2% of the cases.
+const SERVED_STREAK: u64 = 100;
 
 #[derive(Debug)]
 pub struct Traffic {
@@ -19,6 +21,7 @@ pub struct Traffic {
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
+    endpoints: Mutex<Vec<SocketAddrV4>>,
     requests: AtomicU64,
     ended: AtomicU64,
     failed: AtomicU64,
@@ -27,10 +30,10 @@ struct Shared {
 
 impl Traffic {
     pub fn start(endpoints: Vec<SocketAddrV4>) -> Self {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Shared { endpoints: Mutex::new(endpoints), ..Shared::default() });
         let client = std::thread::spawn({
             let shared = Arc::clone(&shared);
-            move || shared.ask(&endpoints)
+            move || shared.ask()
         });
         Self { shared, client }
     }
@@ -42,6 +45,27 @@ impl Traffic {
             std::thread::sleep(PAUSE);
         }
         self.shared.failed.load(Ordering::Relaxed)
+    }
+
+    /// Sends all further requests to these endpoints.
+    pub fn aim(&self, endpoints: Vec<SocketAddrV4>) {
+        *self.shared.endpoints.lock().unwrap_or_else(PoisonError::into_inner) = endpoints;
+    }
+
+    /// Whether the next requests all succeed. Returns at the first failure.
+    pub fn is_served(&self) -> bool {
+        let failed = self.failed();
+        let end = self.shared.ended.load(Ordering::Acquire) + SERVED_STREAK;
+        loop {
+            let is_done = self.shared.ended.load(Ordering::Acquire) >= end;
+            if self.shared.failed.load(Ordering::Relaxed) != failed || self.client.is_finished() {
+                return false;
+            }
+            if is_done {
+                return true;
+            }
+            std::thread::sleep(PAUSE);
+        }
     }
 
     pub fn last_failure(&self) -> String {
@@ -57,13 +81,14 @@ impl Traffic {
 }
 
 impl Shared {
-    fn ask(&self, endpoints: &[SocketAddrV4]) {
-        for endpoint in endpoints.iter().cycle() {
+    fn ask(&self) {
+        let endpoints = || self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for endpoint in std::iter::repeat_with(endpoints).flatten() {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
             self.requests.fetch_add(1, Ordering::Relaxed);
-            if let Err(failure) = try_get(*endpoint) {
+            if let Err(failure) = try_get(endpoint) {
                 self.failed.fetch_add(1, Ordering::Relaxed);
                 *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
             }

@@ -1,0 +1,226 @@
+//! Faults that last until `status` must report them. Each function injects one, checks the report and lifts the fault.
+
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use swarm_model::{DataPort, MANAGER_PORT};
+
+use super::faults::drop_packets;
+use super::status::{self, LAG};
+use super::traffic::Traffic;
+use super::{MANAGERS, NODES, PORT, SERVICE, checks};
+use crate::e2e::{Cluster, FuseServer, kill};
+
+/// The service with a mount that some faults add.
+const STORE: &str = "store";
+/// For a node to be back at a new address.
+const REJOIN_LIMIT: Duration = Duration::from_secs(30);
+
+pub struct Scene<'a> {
+    pub cluster: &'a mut Cluster,
+    pub traffic: &'a Traffic,
+    pub random: &'a mut StdRng,
+    pub leader: u16,
+}
+
+impl Scene<'_> {
+    pub fn block_follower_port(mut self) -> anyhow::Result<()> {
+        let follower = self.follower();
+        self.drop_input(follower, &format!("tcp dport {MANAGER_PORT}"))?;
+        self.expect_named(&managers_except(follower), &[follower])?;
+        self.accept_input(follower)
+    }
+
+    pub fn cut_follower_from_leader(mut self) -> anyhow::Result<()> {
+        let (leader, follower) = (self.leader, self.follower());
+        let rules = |cluster: &Cluster, change| {
+            drop_packets(cluster, &[leader], &[follower], change)?;
+            drop_packets(cluster, &[follower], &[leader], change)
+        };
+        rules(self.cluster, "add")?;
+        self.expect_named(&managers_except(follower), &[follower])?;
+        let advice = status::expect_error(self.cluster, follower, "cut off")?.stderr;
+        ensure!(
+            !advice.contains("cluster recover"),
+            "recovery is proposed although a leader exists: {advice}"
+        );
+        rules(self.cluster, "del")
+    }
+
+    pub fn block_tunnel(mut self) -> anyhow::Result<()> {
+        let one = self.random.random_range(1..=NODES);
+        let other = (one + self.random.random_range(0..NODES - 1)) % NODES + 1;
+        for (at, from) in [(one, other), (other, one)] {
+            self.drop_input(
+                at,
+                &format!("ip saddr {} udp dport {}", self.cluster.address(from), DataPort::USUAL.0),
+            )?;
+        }
+        self.expect_named(&[self.leader], &[one, other])?;
+        self.accept_input(one)?;
+        self.accept_input(other)
+    }
+
+    pub fn fill_follower_disk(mut self) -> anyhow::Result<()> {
+        let follower = self.follower();
+        self.cluster.fill_disk(follower);
+        self.expect_named(&managers_except(follower), &[follower])?;
+        self.cluster.free_disk(follower);
+        self.cluster.restart_if_stopped(follower);
+        Ok(())
+    }
+
+    /// The worker has a volume, so that a remedy could abandon data.
+    pub fn kill_worker_processes(mut self) -> anyhow::Result<()> {
+        let worker = self.worker();
+        self.create_store(worker, "type=volume,source=kept,target=/data")?;
+        let file = self.cluster.data(worker).join("volumes/kept/file");
+        std::fs::write(&file, "kept")?;
+        self.cluster.kill(worker);
+        self.cluster.all_processes(worker).into_iter().for_each(kill);
+        self.expect_named(&[self.leader], &[worker])?;
+        self.cluster.restart(worker);
+        self.expect_healed()?;
+        let tasks = self.cluster.running(STORE);
+        ensure!(tasks.iter().any(|task| task.node == name(worker)), "{STORE} has left its data: {tasks:?}");
+        ensure!(std::fs::read_to_string(&file)? == "kept", "the volume has changed");
+        self.cluster.ctl_ok(&["service", "rm", STORE]);
+        checks::wait_whole(self.cluster)?;
+        checks::wait_accepted(self.cluster, &["volume", "rm", "kept"])
+    }
+
+    /// The cluster repairs this fault itself, so `status` must report it only if clients still fail after [`LAG`].
+    pub fn change_address(self) -> anyhow::Result<()> {
+        let number = self.random.random_range(1..=NODES);
+        let host = self.cluster.address(number).octets()[3] ^ 0x80;
+        self.cluster.change_address(number, host);
+        self.traffic.aim((1..=NODES).map(|it| self.cluster.endpoint(it, PORT)).collect());
+        let changed = Instant::now();
+        while !self.traffic.is_served() {
+            let failure = self.traffic.last_failure();
+            ensure!(
+                changed.elapsed() < REJOIN_LIMIT,
+                "node {number} is not back after {REJOIN_LIMIT:?}: {failure}"
+            );
+            if changed.elapsed() >= LAG {
+                let red = status::expect_red(
+                    self.cluster,
+                    &managers_except(number)[..1],
+                    &[&name(number), SERVICE],
+                    self.random,
+                );
+                // The node may have returned in the meantime.
+                red.or_else(|error| if self.traffic.is_served() { Ok(()) } else { Err(error) })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn crash_without_quorum(mut self) -> anyhow::Result<()> {
+        let survivor = self.follower();
+        let containers: Vec<i32> = checks::containers(self.cluster)?.into_values().collect();
+        let lost = managers_except(survivor);
+        lost.iter().for_each(|number| self.cluster.kill(*number));
+        kill(containers[self.random.random_range(0..containers.len())]);
+        sleep(LAG);
+        ensure!(
+            self.traffic.is_served(),
+            "requests still fail without a quorum: {}",
+            self.traffic.last_failure()
+        );
+        let advice = status::expect_error(self.cluster, survivor, &name(lost[0]))?.stderr;
+        let (restart, recover) = (advice.find("Start them again"), advice.find("cluster recover"));
+        ensure!(
+            recover.is_none_or(|recover| restart.is_some_and(|it| it < recover)),
+            "recovery comes first: {advice}"
+        );
+        lost.iter().for_each(|number| self.cluster.restart(*number));
+        Ok(())
+    }
+
+    pub fn hang_mount(mut self) -> anyhow::Result<()> {
+        let (worker, path) = (self.worker(), self.cluster.directory().join("share"));
+        let mount = FuseServer::mount(&path)?;
+        self.create_store(worker, &format!("type=bind,source={},target=/data", path.display()))?;
+        mount.set_hanging(true);
+        sleep(LAG);
+        status::expect_red(self.cluster, &[self.leader], &[&name(worker), STORE], self.random)?;
+        mount.set_hanging(false);
+        self.expect_healed()?;
+        self.cluster.ctl_ok(&["service", "rm", STORE]);
+        checks::wait_whole(self.cluster).map(drop)
+    }
+
+    fn follower(&mut self) -> u16 {
+        let followers = managers_except(self.leader);
+        followers[self.random.random_range(0..followers.len())]
+    }
+
+    fn worker(&mut self) -> u16 {
+        self.random.random_range(MANAGERS + 1..=NODES)
+    }
+
+    /// Lets the fault last for [`LAG`], after which `managers` must name one of `nodes`.
+    fn expect_named(&mut self, managers: &[u16], nodes: &[u16]) -> anyhow::Result<()> {
+        sleep(LAG);
+        let names: Vec<String> = nodes.iter().copied().map(name).collect();
+        status::expect_red(
+            self.cluster,
+            managers,
+            &names.iter().map(String::as_str).collect::<Vec<_>>(),
+            self.random,
+        )
+    }
+
+    fn expect_healed(&self) -> anyhow::Result<()> {
+        checks::wait_whole(self.cluster)?;
+        status::expect_green(self.cluster, self.traffic)
+    }
+
+    fn create_store(&self, node: u16, mount: &str) -> anyhow::Result<()> {
+        let constraint = format!("node.hostname=={}", name(node));
+        self.cluster.ctl_ok(&[
+            "service",
+            "create",
+            "--name",
+            STORE,
+            "--constraint",
+            &constraint,
+            "--mount",
+            mount,
+            "demo:1",
+        ]);
+        self.expect_healed()
+    }
+
+    fn drop_input(&self, node: u16, packets: &str) -> anyhow::Result<()> {
+        self.nft(node, &format!("table inet chaos {{ chain input {{ type filter hook input priority -10; {packets} drop; }}; }}"))
+    }
+
+    fn accept_input(&self, node: u16) -> anyhow::Result<()> {
+        self.nft(node, "delete table inet chaos")
+    }
+
+    fn nft(&self, node: u16, script: &str) -> anyhow::Result<()> {
+        let status = self
+            .cluster
+            .network()
+            .spawn(node, Command::new("nft").arg(script))
+            .context("nft, of nftables")?
+            .wait()?;
+        ensure!(status.success(), "node {node}: nft {script}: {status}");
+        Ok(())
+    }
+}
+
+fn managers_except(number: u16) -> Vec<u16> {
+    (1..=MANAGERS).filter(|other| *other != number).collect()
+}
+
+fn name(number: u16) -> String {
+    format!("node-{number}")
+}
