@@ -300,6 +300,9 @@ fn problem(error: &LayerError) -> String {
         LayerError::Entry { action, entry, source, .. } => {
             format!("cannot {action} {entry:?} of the archive: {source}")
         }
+        LayerError::Archive { source, .. } if source.is_truncated_stream() => {
+            "the compressed archive is truncated".to_owned()
+        }
         LayerError::Archive { source, .. } => format!("the archive cannot be read: {}", chain(source)),
         error => chain(error),
     }

@@ -209,8 +209,18 @@ fn reason(error: &io::Error) -> String {
 
 /// Puts what an archive holds into an empty directory that nobody else has.
 pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
+    let is_exhausted = Cell::new(false);
+    match (unpack_entries(input, directory, &is_exhausted), is_exhausted.get()) {
+        (Ok(false), _) => Err(io::Error::other("this is no archive: it is empty")),
+        // One that is cut between two files would look whole else.
+        (_, true) => Err(io::Error::other("the archive is truncated: its end marker is missing")),
+        (unpacked, false) => unpacked.map(drop),
+    }
+}
+
+/// Returns whether the archive has any entries.
+fn unpack_entries(input: impl Read, directory: &Path, is_exhausted: &Cell<bool>) -> io::Result<bool> {
     let (left, found) = (Cell::new(0), RefCell::default());
-    let is_exhausted = &Cell::new(false);
     let input =
         Careful { input, disk: File::open(directory)?, unlooked_bytes: LOOK_EVERY_BYTES, is_exhausted };
     let mut archive = Archive::new(WithoutAttributes::new(Rationed { input, left: &left }, &found));
@@ -238,12 +248,7 @@ pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {}", reason(&error))))?;
     }
     unpacker.leave(|_| true)?;
-    match (is_empty, is_exhausted.get()) {
-        (true, _) => Err(io::Error::other("this is no archive: it is empty")),
-        // One that is cut between two files would look whole else.
-        (false, true) => Err(io::Error::other("the archive is cut short: the mark of its end is missing")),
-        (false, false) => Ok(()),
-    }
+    Ok(!is_empty)
 }
 
 struct Unpacker<'a> {

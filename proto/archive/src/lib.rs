@@ -203,9 +203,16 @@ fn append_one(archive: &mut tar::Builder<impl Write>, found: &Found, mark: Optio
 /// Puts what was packed into a directory, replacing files that are there. With `owners`, it belongs to whom it belonged.
 ///
 /// # Errors
-/// It is no archive, or cannot be written, or would leave the directory, or asks for more than anybody who means well.
+/// It is no archive, or is truncated, or cannot be written, or would leave the directory, or asks for more than anybody who means well.
 pub fn unpack(input: impl Read, directory: &Path, owners: bool) -> io::Result<()> {
-    unpack_entries(input, directory, owners).map_err(|error| {
+    let mut input = EofWatcher { input, reached_eof: false };
+    let unpacked = unpack_entries(&mut input, directory, owners);
+    // As in Docker, the end marker may be missing after a complete entry.
+    if input.reached_eof && unpacked.is_err() {
+        let text = "the archive is truncated; files that were already copied may be incomplete";
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
+    }
+    unpacked.map_err(|error| {
         // The innermost cause has the kernel's words; those around it repeat paths.
         let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
         let cause = causes.last().map(ToString::to_string);
@@ -240,6 +247,19 @@ fn unpack_entries(input: impl Read, directory: &Path, owners: bool) -> io::Resul
         entry.unpack_in(directory)?;
     }
     Ok(())
+}
+
+struct EofWatcher<R> {
+    input: R,
+    reached_eof: bool,
+}
+
+impl<R: Read> Read for EofWatcher<R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(bytes)?;
+        self.reached_eof |= read == 0 && !bytes.is_empty();
+        Ok(read)
+    }
 }
 
 /// An archive of which only so much is read. What comes before a file's content, its name and attributes, is held in memory.

@@ -111,6 +111,32 @@ fn a_few_bytes_never_become_many() {
     assert!(sparse.contains("sparse files are not supported"), "{sparse}");
 }
 
+#[test]
+fn an_archive_may_end_only_at_an_entry_boundary() {
+    let home = tempfile::tempdir().unwrap();
+    fs::write(home.path().join("one"), "text").unwrap();
+    fs::write(home.path().join("long".repeat(30)), [7; 600]).unwrap();
+    let whole = packed(home.path(), "top", false);
+    let unpack_start = |length| unpack(&whole[..length], tempfile::tempdir().unwrap().path(), false);
+    let end_marker = whole.len() - 1024;
+    let mut boundaries = vec![0];
+    for entry in tar::Archive::new(&*whole).entries().unwrap() {
+        let entry = entry.unwrap();
+        boundaries
+            .push(usize::try_from(entry.raw_file_position() + entry.size().next_multiple_of(512)).unwrap());
+    }
+    assert_eq!(boundaries.last(), Some(&end_marker));
+    for length in (0..end_marker + 512).step_by(128) {
+        match unpack_start(length) {
+            Ok(()) => assert!(boundaries.contains(&length), "{length}"),
+            Err(error) => {
+                assert!(!boundaries.contains(&length), "{length}: {error}");
+                assert!(error.to_string().contains("is truncated"), "{length}: {error}");
+            }
+        }
+    }
+}
+
 /// Paths below a directory, in order, with the content of files.
 fn below(top: &Path) -> Vec<String> {
     let (mut found, mut left) = (Vec::new(), vec![top.to_owned()]);

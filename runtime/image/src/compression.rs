@@ -157,7 +157,13 @@ impl<R: Read> Read for Inflate<R> {
                     member.take().filter(|_| !is_last).map(|it| Box::new(GzDecoder::new(it.into_inner())));
             },
             Decoder::Zstd(decoder) => decoder.read(buffer)?,
-            Decoder::Xz(decoder) => decoder.read(buffer)?,
+            Decoder::Xz(decoder) => match decoder.read(buffer) {
+                // The decoder reports missing input as corrupt data.
+                Err(error) if decoder.inner_mut().fill_buf()?.is_empty() => {
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, error));
+                }
+                read => read?,
+            },
             Decoder::Bzip2(decoder) => decoder.read(buffer)?,
         };
         self.produced += read as u64;

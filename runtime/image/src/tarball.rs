@@ -97,6 +97,13 @@ pub enum TarError {
     },
 }
 
+impl TarError {
+    /// Whether the compressed stream around the archive ends too early.
+    pub fn is_truncated_stream(&self) -> bool {
+        matches!(self, Self::Read { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof)
+    }
+}
+
 /// Reads entries one after the other. Content that was not read is skipped.
 pub(crate) struct TarReader<R> {
     source: R,
@@ -280,6 +287,11 @@ impl<R: Read> TarReader<R> {
         let mut scratch = vec![0; 64 << 10];
         while self.read_up_to(&mut scratch)? > 0 {}
         Ok(())
+    }
+
+    /// Checks, after the last entry, that the compressed stream is not truncated. Other trailing data is ignored.
+    pub(crate) fn check_complete(self) -> Result<(), TarError> {
+        self.drain().or_else(|error| if error.is_truncated_stream() { Err(error) } else { Ok(()) })
     }
 
     /// Fills `buffer` unless the stream ends.

@@ -120,5 +120,8 @@ fn an_archive_that_was_cut_between_two_files_counted_as_whole() {
     let unpacked =
         |bytes: &[u8]| unpack(bytes, tempfile::tempdir().unwrap().path()).map_err(|it| it.to_string());
     assert_eq!(unpacked(&whole), Ok(()));
-    assert!(unpacked(&whole[..1024]).unwrap_err().contains("cut short"));
+    for length in [100, 512, 514, 600, 1024, 1100, 2048, 2100] {
+        let error = unpacked(&whole[..length]).unwrap_err();
+        assert!(error.contains("is truncated"), "{length}: {error}");
+    }
 }

@@ -79,19 +79,32 @@ pub(super) fn unpack(
     Ok(listing.and_then(|listing| listing.into_index(&frames, hashed.source.members())))
 }
 
+/// Offset of the end of `ustar` in a tar header.
+const TAR_MAGIC_END: u64 = 262;
+
 /// Unpacks any archive into `root` in the empty directory `staging`, as a layer is. Gives the inodes of the directories that it
 /// names: others are there only because something is in them. `None`: it is no archive.
 ///
 /// # Errors
-/// It is one, but malformed, beyond a limit, or it cannot be written.
+/// It is one, but truncated, malformed, beyond a limit, or it cannot be written.
 pub fn unpack_archive(file: &File, staging: &Path) -> Result<Option<BTreeSet<u64>>, LayerError> {
     let layer = Digest::of(&[]);
     let unreadable =
         |source| LayerError::Archive { layer, source: crate::TarError::Read { offset: 0, source } };
     let inflate = || Inflate::sniffed(file, UnpackLimits::DEFAULT.inflate);
-    let first = inflate().map(|inflated| TarReader::new(inflated).next());
-    if !matches!(first, Ok(Ok(Some(_)))) {
-        return Ok(None);
+    let Ok(mut inflated) = inflate() else { return Ok(None) };
+    let mut start = Vec::new();
+    let first = match inflated.by_ref().take(TAR_MAGIC_END).read_to_end(&mut start) {
+        Ok(_) => TarReader::new(start.as_slice().chain(inflated)).next(),
+        Err(source) => Err(crate::TarError::Read { offset: 0, source }),
+    };
+    let has_magic = start.len() as u64 == TAR_MAGIC_END && start.ends_with(b"ustar");
+    match first {
+        Ok(Some(_)) => {}
+        Err(source) if has_magic || source.is_truncated_stream() => {
+            return Err(LayerError::Archive { layer, source });
+        }
+        Ok(None) | Err(_) => return Ok(None),
     }
     (&mut &*file).rewind().map_err(unreadable)?;
     let mut unpacker = Unpacker::new(layer, inflate().map_err(unreadable)?, staging, UnpackLimits::DEFAULT)?;
@@ -99,7 +112,9 @@ pub fn unpack_archive(file: &File, staging: &Path) -> Result<Option<BTreeSet<u64
     while let Some(entry) = unpacker.next()? {
         unpacker.apply(&entry)?;
     }
-    unpacker.leave().map(|()| unpacker.directories)
+    unpacker.leave()?;
+    unpacker.tar.check_complete().map_err(|source| LayerError::Archive { layer, source })?;
+    Ok(unpacker.directories)
 }
 
 fn create_dir(path: &Path, mode: Mode) -> Result<OwnedFd, StoreError> {
@@ -305,3 +320,6 @@ impl<R: Read> Read for Hashed<R> {
         Ok(read)
     }
 }
+
+#[cfg(test)]
+mod tests;
