@@ -6,7 +6,7 @@
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
 pub use crate::observed::node_health::Evidence;
 pub use crate::observed::raft_membership::ManagerStatus;
@@ -14,7 +14,7 @@ pub use crate::overview::{
     ClusterOverview, Excluded, Explanation, Fact, NodeGlance, OverviewView, Problem, Remedy, ServiceGlance,
     ServiceSummary, Share, SlotState, Subject, UnderWay,
 };
-pub use crate::placement::{LeavingData, Prospect};
+pub use crate::placement::{LeavingData, Prospect, RestorePlan};
 pub use crate::queries::*;
 pub use crate::store::{After, Capture, EventQuery};
 pub use crate::views::*;

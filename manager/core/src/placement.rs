@@ -6,6 +6,6 @@ mod plan_state;
 mod request;
 
 pub(crate) use destinations::Destinations;
-pub use destinations::{LeavingData, Prospect};
+pub use destinations::{LeavingData, Prospect, RestorePlan};
 pub(crate) use plan_state::{Lack, PlanState};
 pub(crate) use request::{host_ports, no_address_in, request};

@@ -1,5 +1,6 @@
 //! Queries, and what each means: a look at the state as it is now.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_model::{
@@ -8,7 +9,7 @@ use swarm_model::{
 };
 
 use crate::overview::Overview;
-use crate::placement::{Destinations, LeavingData};
+use crate::placement::{Destinations, LeavingData, RestorePlan};
 use crate::store::{Capture, EventQuery, Gone, Store};
 use crate::views::lookup::{self, image_not_found, no_cluster, uses_file};
 use crate::views::{
@@ -524,6 +525,30 @@ impl Query for ListLeavingData {
         Ok(Destinations { store: input.store, node_state, volumes: &observed.volumes }
             .leaving(node)
             .collect())
+    }
+}
+
+/// Plans the restore of a volume whose node is down or removed.
+#[derive(Debug, Clone)]
+pub struct PlanRestore {
+    pub volume: String,
+    /// The target node; `None` lets the leader choose.
+    pub node: Option<String>,
+    /// Volumes that are mounted with it and start empty.
+    pub empty: BTreeSet<String>,
+}
+
+impl Query for PlanRestore {
+    type Answer = RestorePlan;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<RestorePlan, ApiError> {
+        let observed = input.leader()?.observed;
+        let volume = lookup::volume(input.store, &self.volume)?;
+        let to = self.node.map(|node| lookup::node(input.store, &node)).transpose()?;
+        let node_state = &|node| observed.fleet.state(node);
+        Destinations { store: input.store, node_state, volumes: &observed.volumes }
+            .plan_restore(volume, to, &self.empty)
+            .map_err(ApiError::FailedPrecondition)
     }
 }
 

@@ -1,8 +1,10 @@
 //! Volumes that operators export, import, back up and restore: on which node, and that its agent is to open a stream.
 
+use std::collections::BTreeSet;
+
 use swarm_manager_core::api::{
-    ApiError, GetNode, GetSecrets, GetVolume, ListNodes, ListTasks, NodeView, NoteVisit, VisitVolume,
-    VolumeView, VolumeVisit, check_backup_place,
+    ApiError, GetNode, GetSecrets, GetVolume, ListNodes, ListTasks, NodeView, NoteVisit, PlanRestore,
+    VisitVolume, VolumeView, VolumeVisit, check_backup_place,
 };
 use swarm_model::{
     Availability, BackupCommand, BackupPlace, Constraint, ManagerMessage, NodeId, NodeState, OperatorRole,
@@ -20,6 +22,8 @@ pub struct VolumeCall {
     pub node: String,
     /// `None`: they only look which backups there are, also of a volume that is gone.
     pub visit: Option<VolumeVisit>,
+    /// A restore on another node than the lost owner. `FinishRestore` records it later.
+    pub staged: bool,
     /// Where backups are kept, if it is about them.
     pub place: Option<BackupPlace>,
     /// Runs in a task first.
@@ -38,7 +42,7 @@ impl Operations {
     /// # Errors
     /// There is no such volume, it is not clear which node is meant, its agent is not connected, or the operator may not.
     pub async fn call_volume(&self, by: Principal, call: VolumeCall) -> Result<String, OperationError> {
-        let VolumeCall { volume, node, visit, place, before, constraints, stream, manager } = call;
+        let VolumeCall { volume, node, visit, staged, place, before, constraints, stream, manager } = call;
         // Everybody who may look may ask for this.
         if by.lacking(OperatorRole::Deployer).is_some() {
             let text = "the data of volumes is for operators who may deploy";
@@ -52,7 +56,10 @@ impl Operations {
             Some(before) => self.task_before_backup(by.clone(), &volume, node.id, before).await?,
             None => None,
         };
-        if let Some(visit) = visit {
+        if staged {
+            let plan = PlanRestore { volume, node: Some(node.id.to_string()), empty: BTreeSet::new() };
+            self.query(plan).await?;
+        } else if let Some(visit) = visit {
             self.command(by, VisitVolume { volume, node: node.id, visit }).await?;
         }
         let call = ManagerMessage::OpenTaskStream(TaskStreamCall { stream, task, manager, looks: false });
@@ -155,7 +162,16 @@ enum Whereabouts {
 fn whereabouts(view: &VolumeView, visit: Option<VolumeVisit>) -> Whereabouts {
     let is_single = view.volume.scope == VolumeScope::Single;
     if let Some(owner) = view.volume.owner.node.filter(|_| is_single) {
-        return Whereabouts::Node(owner.to_string());
+        let is_lost = view
+            .copies
+            .iter()
+            .any(|copy| copy.node == owner && (copy.hostname.is_empty() || copy.state == NodeState::Down));
+        // Any node can list the backups of a lost volume.
+        return if is_lost && visit.is_none() {
+            Whereabouts::Nowhere
+        } else {
+            Whereabouts::Node(owner.to_string())
+        };
     }
     match &view.copies[..] {
         // What a single one left behind when it was given up is not where it will live.

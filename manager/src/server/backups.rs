@@ -65,6 +65,7 @@ pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<Vo
         volume: volume.clone(),
         node: node.clone(),
         visit,
+        staged: matches!(what, What::RestoreVolume(it) if it.staged),
         place,
         constraints: match what {
             What::ImportVolume(it) => constraints(&it.constraints)?,

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, GetVolume, ListVolumes, MoveVolume, RemoveVolume, SetBackups, UpdateVolume,
+    CreateVolume, FinishRestore, GetVolume, ListVolumes, MoveVolume, PlanRestore, RemoveVolume, SetBackups,
+    UpdateVolume,
 };
 use swarm_model::{BackupSchedule, VolumeScope, VolumeSpec};
 use swarm_proto::v1;
@@ -50,6 +51,26 @@ impl Volumes for Operations {
         let schedule = backups.map(BackupSchedule::try_from).transpose().map_err(from_convert)?;
         let schedule = schedule.map(Box::new);
         let volume = self.command(by, SetBackups { volume: name, schedule }).await?;
+        Ok(Response::new(views::volume(&volume)))
+    }
+
+    async fn plan_restore(&self, request: Request<v1::PlanRestoreRequest>) -> Reply<v1::RestorePlan> {
+        let v1::PlanRestoreRequest { name, node, empty } = request.into_inner();
+        let node = Some(node).filter(|node| !node.is_empty());
+        let plan = self.query(PlanRestore { volume: name, node, empty: empty.into_iter().collect() }).await?;
+        Ok(Response::new(v1::RestorePlan {
+            node_id: plan.to.id.to_string(),
+            node_hostname: plan.to.engine.hostname.clone(),
+            volumes: plan.volumes.into_iter().collect(),
+            lost_hostname: plan.from_hostname.unwrap_or_default(),
+            left_behind: plan.left_behind,
+        }))
+    }
+
+    async fn finish_restore(&self, request: Request<v1::FinishRestoreRequest>) -> Reply<v1::Volume> {
+        let (by, v1::FinishRestoreRequest { name, node, restored, empty, epoch }) = asked(request)?;
+        let (restored, empty) = (restored.into_iter().collect(), empty.into_iter().collect());
+        let volume = self.command(by, FinishRestore { volume: name, node, restored, empty, epoch }).await?;
         Ok(Response::new(views::volume(&volume)))
     }
 

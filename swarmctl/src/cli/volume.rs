@@ -98,6 +98,9 @@ pub enum VolumeCommand {
     /// Replace the contents of a volume with a backup
     ///
     /// No task may mount the volume during the restore. The contents are replaced atomically after the whole backup is downloaded and verified.
+    ///
+    /// If the volume's node is down or removed, the volume is restored on another node, together with the newest backups of the volumes that
+    /// are mounted with it. Waiting services start there after all volumes are restored.
     Restore {
         name: String,
         /// Backup name from `volume backups` [default: the newest backup]
@@ -111,12 +114,18 @@ pub enum VolumeCommand {
         /// Restore a backup of this other volume; the target volume is created if it does not exist
         #[arg(long, value_name = "VOLUME")]
         of: Option<String>,
-        /// Node of a per-node volume, or the node for a new volume
+        /// Node of a per-node volume, or the node for a new or lost volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
         /// Overwrite a volume that is not empty
         #[arg(short, long)]
         force: bool,
+        /// Let this other volume of the lost node start empty instead of restoring it
+        #[arg(long, value_name = "VOLUME")]
+        empty: Vec<String>,
+        /// Do not prompt for confirmation before abandoning data on a lost node
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Copy a volume to another node while its service runs, then restart the service on that node
     ///

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use swarm_proto::v1;
 
 use super::recovery::confirm;
+use super::volume::restore_lost::is_lost;
 use super::volume::warm_copies;
 use crate::cli::{RelocateArgs, WaitArgs};
 use crate::client::Client;
@@ -140,20 +141,33 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
             );
         }
     }
-    let is_backed_up =
-        |it: &&v1::Volume| it.services.contains(name) && it.warm.is_empty() && it.backups.is_some();
-    for v1::Volume { name: volume, .. } in volumes.iter().filter(is_backed_up) {
-        println!(
-            "Volume {volume} has backups, which pause from now on (unless a manager still runs an older swarmd). To go on with the newest one afterwards: swarmctl service scale \
-             {name}=0; swarmctl volume restore {volume}; and scale it up again."
-        );
-    }
+    tell_of_backups(name, &volumes);
     confirm(args.yes)?;
     let slots = wanted.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };
     let answer = client.services().relocate(request).await?.into_inner();
     let service = answer.service.ok_or_else(|| Failure::failed("the manager answered without a service"))?;
     if wait.detach { Ok(()) } else { progress::wait(client, &service, Goal::Running, wait).await }
+}
+
+fn tell_of_backups(name: &str, volumes: &[v1::Volume]) {
+    let is_backed_up = |it: &&v1::Volume| {
+        it.services.iter().any(|service| service == name) && it.warm.is_empty() && it.backups.is_some()
+    };
+    for backed_up in volumes.iter().filter(is_backed_up) {
+        let volume = &backed_up.name;
+        if is_lost(backed_up) {
+            println!(
+                "Volume {volume} has backups, which pause if you relocate. To start with the newest backup instead: swarmctl volume \
+                 restore {volume}"
+            );
+            continue;
+        }
+        println!(
+            "Volume {volume} has backups, which pause from now on (unless a manager still runs an older swarmd). To go on with the newest one afterwards: swarmctl service scale \
+             {name}=0; swarmctl volume restore {volume}; and scale it up again."
+        );
+    }
 }
 
 /// New tasks may start there.

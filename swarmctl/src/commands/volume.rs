@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod drain;
 mod moving;
+pub mod restore_lost;
 pub mod warm_copies;
 
 use std::collections::BTreeMap;
@@ -62,9 +63,9 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             }
             None => backup::schedules(client, &format.format, quiet).await,
         },
-        VolumeCommand::Restore { name, backup, from, store, of, node, force } => {
+        VolumeCommand::Restore { name, backup, from, store, of, node, force, empty, yes } => {
             let source = backup::Source { name, from, store, node };
-            backup::restore(client, source, backup::Restored { of, backup, force }).await
+            backup::restore(client, source, backup::Restored { of, backup, force, empty, yes }).await
         }
         VolumeCommand::Export { name, node } => copy::export(client, name, node).await,
         VolumeCommand::Import { name, file, node, force } => {

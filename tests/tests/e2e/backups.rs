@@ -128,3 +128,86 @@ fn a_destroyed_volume_comes_back_from_its_backup() {
     assert_eq!(look(&cluster, "db"), before);
     cluster.finish();
 }
+
+/// Runs `db` on node 2 with a file in each of the volumes `data`, `wal` and `cache`. Only `data` and `wal` are backed up.
+fn cluster_with_backups() -> Cluster {
+    let cluster = Cluster::start(3);
+    let image = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    let nas = cluster.directory().join("nas").display().to_string();
+    fs::create_dir(&nas).unwrap();
+    for node in ["node-1", "node-3"] {
+        cluster.ctl_ok(&["node", "update", "--availability", "pause", node]);
+    }
+    let create = "service create --name db --init --mount source=data,target=/data --mount source=wal,target=/wal \
+                  --mount source=cache,target=/cache busybox:1 sleep 1000";
+    cluster.ctl_ok(&create.split_whitespace().collect::<Vec<_>>());
+    cluster.wait_running("db", 1);
+    cluster.ctl_ok(&["exec", "db", "sh", "-c", "for v in data wal cache; do echo $v > /$v/f; done"]);
+    cluster.ctl_ok(&["volume", "backup", "data", "--to", &nas, "--every", "1h"]);
+    cluster.ctl_ok(&["volume", "backup", "wal", "--to", &nas]);
+    cluster.ctl_ok(&["exec", "db", "sh", "-c", "echo newer > /data/f"]);
+    cluster.ctl_ok(&["node", "update", "--availability", "active", "node-3"]);
+    cluster
+}
+
+fn assert_restored(cluster: &Cluster) {
+    eventually("db runs on node 3", || match &cluster.running("db")[..] {
+        [task] if task.node == "node-3" => Ok(()),
+        _ => Err(format!("{:?}", cluster.tasks("db"))),
+    });
+    assert_eq!(cluster.ctl_ok(&["exec", "db", "sh", "-c", "cat /data/f /wal/f; ls /cache"]), "data\nwal\n");
+}
+
+#[test]
+fn volumes_of_a_down_node_are_restored_before_their_service_starts() {
+    let mut cluster = cluster_with_backups();
+    cluster.crash_host(2);
+    cluster.wait_node(2, "Down");
+    eventually("status offers the restore before relocate", || {
+        let status = cluster.ctl(&["status"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        let offers = status.split_once("swarmctl volume restore data").is_some_and(|(before, after)| {
+            before.contains("newest scheduled backup of volume data") && after.contains("service relocate db")
+        });
+        if offers { Ok(()) } else { Err(status) }
+    });
+    assert_eq!(names(&cluster).len(), 1);
+    let restore = ["volume", "restore", "data", "--empty", "cache", "--yes"];
+    cluster.ctl_fails(&restore[..3], 1, "found no backup of volume cache");
+    cluster.ctl_fails(&restore[..5], 64, "--yes");
+
+    // The second volume fails after the first is restored.
+    let backup = fs::read_dir(cluster.directory().join("nas/wal")).unwrap().next().unwrap().unwrap().path();
+    let whole = fs::read(&backup).unwrap();
+    fs::write(&backup, &whole[..whole.len() / 2]).unwrap();
+    cluster.ctl_fails(&restore, 1, "cannot restore volume wal on node-3");
+    cluster.restart_daemon(1);
+    cluster.wait_node(3, "Ready");
+    cluster.wait_node(2, "Down");
+    assert_eq!(cluster.ctl_ok(&["volume", "ls", "--format", "{{.Node}}"]), "node-2\n".repeat(3));
+    assert!(cluster.tasks("db").iter().all(|task| task.node == "node-2"), "{:?}", cluster.tasks("db"));
+
+    fs::write(&backup, whole).unwrap();
+    cluster.ctl_fails(&restore, 1, "add --node NODE --force");
+    cluster.ctl_ok(&[&restore[..], &["--node", "node-3", "--force"]].concat());
+    assert_restored(&cluster);
+
+    cluster.restart(2);
+    cluster.wait_node(2, "Ready");
+    assert!(cluster.ctl_ok(&["volume", "export", "--node", "node-2", "data"]).contains("newer\n"));
+    assert_restored(&cluster);
+    cluster.finish();
+}
+
+#[test]
+fn volumes_of_a_removed_node_are_restored_for_a_service_without_replicas() {
+    let mut cluster = cluster_with_backups();
+    cluster.ctl_ok(&["service", "scale", "db=0"]);
+    cluster.crash_host(2);
+    cluster.wait_node(2, "Down");
+    cluster.ctl_ok(&["node", "rm", "--force", "node-2"]);
+    cluster.ctl_fails(&["volume", "restore", "data", "--empty", "other"], 1, "invalid --empty other");
+    cluster.ctl_ok(&["volume", "restore", "data", "--empty", "cache"]);
+    cluster.ctl_ok(&["service", "scale", "db=1"]);
+    assert_restored(&cluster);
+}

@@ -5,7 +5,7 @@ use derive_more::From;
 use super::{Admission, Command, Decision};
 use super::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
 use crate::views::ApiError;
 
@@ -46,6 +46,7 @@ pub enum AnyCommand {
     CreateVolume(CreateVolume),
     VisitVolume(VisitVolume),
     MoveVolume(MoveVolume),
+    FinishRestore(FinishRestore),
     UpdateVolume(UpdateVolume),
     RemoveVolume(RemoveVolume),
     SetBackups(SetBackups),
@@ -95,6 +96,7 @@ impl AnyCommand {
             Self::CreateVolume(it) => it.admit(admission),
             Self::VisitVolume(it) => it.admit(admission),
             Self::MoveVolume(it) => it.admit(admission),
+            Self::FinishRestore(it) => it.admit(admission),
             Self::UpdateVolume(it) => it.admit(admission),
             Self::RemoveVolume(it) => it.admit(admission),
             Self::SetBackups(it) => it.admit(admission),

@@ -161,7 +161,7 @@ impl Admission<'_> {
         Ok(Decision::Propose(Admitted { actions, claims: self.claim_users(volumes), subject }))
     }
 
-    fn claim_users(&self, volumes: &BTreeSet<String>) -> Claims {
+    pub(super) fn claim_users(&self, volumes: &BTreeSet<String>) -> Claims {
         let services = volumes.iter().flat_map(|name| self.store.services_mounting(name));
         Claims { services: services.map(|service| service.id).collect(), ..Claims::default() }
     }

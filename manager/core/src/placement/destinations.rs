@@ -13,6 +13,10 @@ use crate::observed::volumes::Volumes;
 use crate::scheduler::runs_on;
 use crate::store::Store;
 
+mod restores;
+
+pub use restores::RestorePlan;
+
 /// Volumes that move at the same time.
 const MAX_MOVES: usize = 64;
 /// Nodes of which an operator reads why nothing can go there.

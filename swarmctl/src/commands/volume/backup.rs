@@ -11,7 +11,7 @@ use swarm_proto::v1::from_task::Message as Said;
 use tonic::Code;
 
 use super::moving::Line;
-use super::{all, create, get};
+use super::{all, create, get, restore_lost};
 use crate::cli::{BackupArgs, StoreArgs};
 use crate::client::Client;
 use crate::commands::exec::{begin_with, broke_off};
@@ -125,7 +125,7 @@ pub async fn list(client: &Client, mut source: Source, format: &Format, quiet: b
     let name = source.name.clone();
     let place = source.place(client, &name).await?;
     let wanted = v1::ListBackups { name: name.clone(), node: source.node, place: Some(place.clone()) };
-    let backups = follow(client, What::ListBackups(wanted), "").await?;
+    let backups = find(client, wanted).await?;
     if quiet {
         backups.iter().for_each(|backup| println!("{}", backup.name));
         return Ok(());
@@ -179,22 +179,44 @@ pub struct Restored {
     pub of: Option<String>,
     pub backup: String,
     pub force: bool,
+    pub empty: Vec<String>,
+    pub yes: bool,
 }
 
 pub async fn restore(client: &Client, mut source: Source, wanted: Restored) -> Result<()> {
-    let Restored { of, backup, force: replace } = wanted;
+    let Restored { of, backup, force: replace, empty, yes } = wanted;
     let of = of.unwrap_or_else(|| source.name.clone());
     let place = source.place(client, &of).await?;
     let name = source.name;
-    if all(client).await?.iter().all(|volume| volume.name != name) {
-        create(client, name.clone(), Vec::new(), false, 0).await?;
+    let (node, place) = (source.node, Some(place));
+    let wanted = v1::RestoreVolume { name: name.clone(), node, place, of, backup, replace, staged: false };
+    match all(client).await?.iter().find(|volume| volume.name == name) {
+        Some(volume) if restore_lost::is_lost(volume) => {
+            return restore_lost::run(client, volume, wanted, empty, yes).await;
+        }
+        _ if !empty.is_empty() => {
+            return Err(Failure::usage(format!(
+                "--empty does not apply: volume {name} is not on a lost node"
+            )));
+        }
+        Some(_) => {}
+        None => create(client, name.clone(), Vec::new(), false, 0).await?,
     }
-    let wanted =
-        v1::RestoreVolume { name: name.clone(), node: source.node, place: Some(place), of, backup, replace };
-    let restored = follow(client, What::RestoreVolume(wanted), "restored").await?;
-    let restored = restored.first().ok_or_else(broke_off)?;
-    println!("volume {name} holds what it did {}, as {} says", ago(restored.at), restored.name);
+    report_restored(&name, &download(client, wanted).await?);
     Ok(())
+}
+
+/// Restores one volume on one node, and returns the backup that was used.
+pub(super) async fn download(client: &Client, wanted: v1::RestoreVolume) -> Result<v1::Backup> {
+    follow(client, What::RestoreVolume(wanted), "restored").await?.into_iter().next().ok_or_else(broke_off)
+}
+
+pub(super) async fn find(client: &Client, wanted: v1::ListBackups) -> Result<Vec<v1::Backup>> {
+    follow(client, What::ListBackups(wanted), "").await
+}
+
+pub(super) fn report_restored(volume: &str, backup: &v1::Backup) {
+    println!("volume {volume} holds what it did {}, as {} says", ago(backup.at), backup.name);
 }
 
 /// Tells how far it is, to the end; the backups that it was about. Who leaves ends it.

@@ -123,6 +123,10 @@ impl Store {
             self.volume(name).is_some_and(|volume| {
                 let is_lost = match volume.owner.node {
                     Some(owner) if !self.tables.nodes.contains_key(&owner) => true,
+                    // A restore has told the tasks to stop, which a node that is down cannot confirm.
+                    Some(owner) if self.format() >= 13 && self.is_mounted_on(owner, name) => {
+                        self.writers_on(owner, vec![name.as_str()]).next().is_none()
+                    }
                     // An operator has said that the data is not there.
                     Some(owner) => self.format() >= 11 && !self.may_be_mounted_on(owner, name),
                     None => self.takes_up_what_was_given_up(),

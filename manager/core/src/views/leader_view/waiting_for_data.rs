@@ -26,6 +26,7 @@ const MAX_COPIES: usize = 2;
 const TO_STAY: &str = "to stay with its data";
 const WITHOUT_DATA: &str = "starts WITHOUT its data";
 const FROM_A_COPY: &str = "loses what was written since the copy";
+const FROM_A_BACKUP: &str = "loses what was written since the backup";
 
 impl LeaderView<'_> {
     /// `None`: it is no such task, or its node is no obstacle.
@@ -175,8 +176,30 @@ impl LeaderView<'_> {
                 Some(Reason { why, ..reason })
             }
             (_, Some(_)) => Some(reason.or_at_a_loss("to go on with its warm copy", relocate, FROM_A_COPY)),
-            (_, None) => Some(reason.or_at_a_loss("to start without that data", relocate, WITHOUT_DATA)),
+            (_, None) => {
+                let reason = self.with_restore(reason, spec);
+                Some(reason.or_at_a_loss("to start without that data", relocate, WITHOUT_DATA))
+            }
         }
+    }
+
+    /// Names the newest scheduled backup of a volume on a lost node, and offers to restore it.
+    fn with_restore(&self, mut reason: Reason, spec: &ServiceSpec) -> Reason {
+        let is_lost =
+            |node| self.store.node(node).is_none() || self.observed.fleet.state(node) == NodeState::Down;
+        let mut lost = self.store.single_volumes(spec).filter(|it| it.owner.node.is_some_and(is_lost));
+        let Some((name, schedule)) = lost.find_map(|it| Some((&it.name, it.backups.as_ref()?))) else {
+            return reason;
+        };
+        let micros = i64::try_from(schedule.made_at.as_micros()).unwrap_or_default();
+        let made = jiff::Timestamp::from_microsecond(micros).unwrap_or_default().strftime("%F %R UTC");
+        reason.why +=
+            &format!("; the newest scheduled backup of volume {name} is from {made}, in {}", schedule.place);
+        reason.or_at_a_loss(
+            "to restore that backup",
+            format!("swarmctl volume restore {name}"),
+            FROM_A_BACKUP,
+        )
     }
 
     pub fn warm_copies(&self, volume: &Volume) -> Vec<WarmCopyView> {
