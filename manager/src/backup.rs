@@ -3,6 +3,10 @@
 //! Where managers are locked, the pieces are encrypted with the unlock key, each bound to the header, to its place and to
 //! whether it is the last; else the file holds the key of the cluster's CA in the clear, and its keeper is told so.
 
+mod blobs;
+
+use std::io;
+use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -14,9 +18,11 @@ use swarm_model::NodeRole;
 use swarm_proto::backup::{BackupError, PIECE_BYTES, Reader, Writer};
 use swarm_proto::v1;
 
+use crate::images::ImageSnapshot;
 use crate::keys::UnlockKey;
+use blobs::BlobReceiver;
 
-/// Of a whole file: a million tasks at 1 KiB, and three times as much again. It is in memory once.
+/// Of the state, without images: a million tasks at 1 KiB, and three times as much again. It is in memory once.
 const MAX_BYTES: usize = 4 << 30;
 
 /// Why nothing can be made of a file. Nothing was changed.
@@ -35,37 +41,49 @@ pub enum ReadBackupError {
     Content,
     #[error("the state in the backup cannot be used")]
     State(#[from] SalvageError),
+    #[error("cannot store the images of the backup")]
+    Images(#[from] swarm_image::StoreError),
 }
 
 /// Makes a backup's bytes; `put` takes them in turn, and false ends it.
-pub fn write(capture: &Capture, unlock: Option<&UnlockKey>, put: &mut dyn FnMut(Vec<u8>) -> bool) {
+///
+/// # Errors
+/// An image cannot be read or is corrupt, or `put` returned false. The backup then lacks its end.
+pub fn write(
+    capture: &Capture,
+    images: Option<&ImageSnapshot>,
+    unlock: Option<&UnlockKey>,
+    put: &mut dyn FnMut(Vec<u8>) -> bool,
+) -> io::Result<()> {
     let taken_at = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let header = v1::BackupHeader {
         state: Some(summary(capture)),
         taken_at: u64::try_from(taken_at.as_micros()).unwrap_or(u64::MAX),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         unlock_key_id: unlock.map(UnlockKey::id).unwrap_or_default(),
+        images: images.map(|images| images.summary.clone()),
     };
+    let mut put = |bytes| if put(bytes) { Ok(()) } else { Err(io::Error::from(io::ErrorKind::BrokenPipe)) };
     let (writer, begin) = Writer::begin(&header);
     let mut pieces = Pieces { writer, unlock, header: header.encode_to_vec(), number: 0 };
-    if !put(begin) {
-        return;
-    }
+    put(begin)?;
     let mut waiting = BytesMut::new();
-    for object in capture.objects() {
-        for part in [&object.key.0, &object.value] {
+    let mut record = |key: &[u8], value: &[u8]| -> io::Result<()> {
+        for part in [key, value] {
             let length = u32::try_from(part.len()).expect("objects are bounded at admission");
             waiting.extend_from_slice(&length.to_be_bytes());
             waiting.extend_from_slice(part);
         }
         // One byte more, so that something is left for the last one.
         while waiting.len() > PIECE_BYTES {
-            if !put(pieces.next(&waiting.split_to(PIECE_BYTES), false)) {
-                return;
-            }
+            put(pieces.next(&waiting.split_to(PIECE_BYTES), false))?;
         }
-    }
-    let _ = put(pieces.next(&waiting, true)) && put(pieces.writer.end());
+        Ok(())
+    };
+    capture.objects().try_for_each(|object| record(&object.key.0, &object.value))?;
+    images.map_or(Ok(()), |images| blobs::write(images, &mut record))?;
+    put(pieces.next(&waiting, true))?;
+    put(pieces.writer.end())
 }
 
 struct Pieces<'a> {
@@ -128,6 +146,8 @@ pub struct BackupReader {
     waiting: Option<Vec<u8>>,
     plain: BytesMut,
     objects: Vec<StoredObject>,
+    /// `None`: image content is skipped.
+    images: Option<BlobReceiver>,
 }
 
 /// A backup that was read and found whole.
@@ -147,16 +167,19 @@ impl BackupReader {
             waiting: None,
             plain: BytesMut::new(),
             objects: Vec::new(),
+            images: None,
         }
+    }
+
+    /// Stores the backup's images for the manager with this directory. They are deleted again unless [`Self::finish`] succeeds.
+    #[must_use]
+    pub fn with_images(self, manager_directory: &Path) -> Self {
+        Self { images: Some(BlobReceiver::new(manager_directory.join("images"))), ..self }
     }
 
     /// # Errors
     /// It is damaged, too large, or encrypted with another key.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), ReadBackupError> {
-        self.bytes += bytes.len();
-        if self.bytes > MAX_BYTES {
-            return Err(ReadBackupError::TooLarge);
-        }
         for piece in self.file.push(bytes)? {
             if let Some(before) = self.waiting.replace(piece) {
                 self.take(before, false)?;
@@ -183,6 +206,7 @@ impl BackupReader {
         if summary(&salvage.capture()) != state {
             return Err(ReadBackupError::Content);
         }
+        self.images.map_or(Ok(()), BlobReceiver::finish)?;
         Ok(Backup { state, salvage })
     }
 
@@ -202,9 +226,16 @@ impl BackupReader {
         self.number += 1;
         self.plain.extend_from_slice(&plain);
         while let Some(object) = split_object(&mut self.plain) {
-            self.objects.push(object);
+            match (blobs::digest_of(&object.key.0), &mut self.images) {
+                (Some(digest), Some(images)) => images.push(digest, &object.value)?,
+                (Some(_), None) => {}
+                (None, _) => {
+                    self.bytes += 8 + object.key.0.len() + object.value.len();
+                    self.objects.push(object);
+                }
+            }
         }
-        Ok(())
+        if self.bytes + self.plain.len() > MAX_BYTES { Err(ReadBackupError::TooLarge) } else { Ok(()) }
     }
 }
 

@@ -1,13 +1,15 @@
 //! The cluster's own image store: blobs on this manager's disk, names in the replicated state.
 //!
-//! A name is written only once everything that it stands for is on disk. Blobs that no name and no service leads to
+//! A name is written only once everything that it stands for is on the disks of a majority of the managers. Blobs that no name and no service leads to
 //! are removed; what is being brought in is protected by a lock until it has its name.
 
+mod backup;
 mod by_id;
 mod declared_volumes;
 mod error;
 mod export;
 mod garbage;
+mod majority;
 mod receive_built;
 mod registries;
 mod replicate;
@@ -15,7 +17,7 @@ mod resolve;
 mod retry;
 pub mod spread;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::Path;
 use std::sync::{Arc, PoisonError, Weak};
@@ -33,6 +35,7 @@ use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
 use crate::engine::Engine;
 use crate::raft_transport::Peers;
+pub use backup::ImageSnapshot;
 pub use error::ImageError;
 pub use export::Inspected;
 pub use garbage::clean_up_once;
@@ -152,6 +155,9 @@ impl Images {
                 images => return Err(ImageError::NotOne { images: images.len() }),
             }
         }
+        let named = import.images.iter().filter(|image| !image.names.is_empty());
+        let roots: BTreeSet<Digest> = named.map(|image| image.target.digest).collect();
+        self.copy_to_majority(roots.clone()).await?;
         let mut loaded = Vec::new();
         for image in &import.images {
             let platform = image.platforms.first().ok_or(ImageError::Nameless)?;
@@ -160,6 +166,8 @@ impl Images {
                 loaded.push(self.put(by.clone(), name, &image.target, total, platform).await?);
             }
         }
+        // Another manager may have collected the blobs while they had no name.
+        self.copy_to_majority(roots).await?;
         if loaded.is_empty() { Err(ImageError::Nameless) } else { Ok(loaded) }
     }
 
@@ -215,9 +223,14 @@ impl Images {
                 },
             }
         };
+        let roots = BTreeSet::from([manifest.target().digest]);
+        self.copy_to_majority(roots.clone()).await?;
         let total = manifest.blobs().map(|blob| blob.size).sum();
         let stored = reference.without_digest().unwrap_or(reference);
-        self.put(by, &stored, manifest.target(), total, &platform_of(&manifest, &platform)).await
+        let image =
+            self.put(by, &stored, manifest.target(), total, &platform_of(&manifest, &platform)).await?;
+        // Another manager may have collected the blobs while they had no name.
+        self.copy_to_majority(roots).await.map(|()| image)
     }
 
     /// Removes a name, or an image by its id with all names, and then the content that nothing leads to any more.

@@ -135,6 +135,21 @@ impl Query for ListNodes {
     }
 }
 
+/// The managers that vote in Raft, including the leader.
+#[derive(Debug, Clone)]
+pub struct ListVoters;
+
+impl Query for ListVoters {
+    type Answer = Vec<NodeView>;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<NodeView>, ApiError> {
+        let view = input.leader()?;
+        let voters = &view.raft_status.membership.voters;
+        let nodes = input.store.nodes().filter(|node| node.raft_id.is_some_and(|id| voters.contains(&id)));
+        Ok(nodes.map(|node| view.node(node)).collect())
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct GetNode(pub String);
 

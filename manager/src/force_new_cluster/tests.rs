@@ -56,10 +56,11 @@ fn cluster(nodes: u128) -> Recovered {
 
 fn backup(salvage: &Salvage, unlock: Option<&UnlockKey>) -> Vec<u8> {
     let mut file = Vec::new();
-    backup::write(&salvage.capture(), unlock, &mut |bytes| {
+    let written = backup::write(&salvage.capture(), None, unlock, &mut |bytes| {
         file.extend(bytes);
         true
     });
+    written.expect("written");
     file
 }
 

@@ -90,6 +90,11 @@ pub enum ImageError {
         #[source]
         source: Box<RegistryError>,
     },
+    #[error(
+        "the image reached only {stored} of {managers} managers, which is not a majority ({}); \
+         check swarmctl status and repeat the command", .failures.join("; ")
+    )]
+    NoMajority { stored: usize, managers: usize, failures: Vec<String> },
     #[error("too many images are brought in or sent out at this moment; try again")]
     Busy,
     #[error("reading the image was interrupted")]

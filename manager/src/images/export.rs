@@ -152,7 +152,7 @@ impl Images {
         self.named(name).await.map(|mut named| named.swap_remove(0))
     }
 
-    async fn parts(&self, digest: &str) -> Result<Parts, ImageError> {
+    pub(super) async fn parts(&self, digest: &str) -> Result<Parts, ImageError> {
         self.with_all(digest, |content, target| Parts::of(content, target).map_err(ImageError::NotWhole))
             .await
     }

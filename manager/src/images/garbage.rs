@@ -75,6 +75,15 @@ fn remove_unreachable(content: &ContentStore, roots: BTreeSet<Digest>) -> Result
     Ok((blobs, bytes))
 }
 
+/// The blobs of these images that are in the store, with their sizes.
+pub(super) fn stored_blobs(content: &ContentStore, roots: BTreeSet<Digest>) -> Vec<(Digest, u64)> {
+    let mut blobs = BTreeSet::new();
+    for root in roots {
+        mark(content, root, &mut blobs);
+    }
+    blobs.into_iter().filter_map(|digest| Some((digest, content.size(&digest).ok()?))).collect()
+}
+
 fn mark(content: &ContentStore, root: Digest, keep: &mut BTreeSet<Digest>) {
     let mut documents = vec![root];
     let mut read = 0;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_image::{Descriptor, Digest, IngestError};
+use swarm_manager_core::interface::Leadership;
 use swarm_model::NodeId;
 use swarm_pki::DialError;
 use swarm_proto::v1;
@@ -120,7 +121,14 @@ impl Images {
             return Some(false);
         }
         let _room = self.0.fetching.acquire().await;
-        for (node, address) in self.0.peers.others() {
+        // The leader has new content first, and a manager that is down would cost a timeout for each blob.
+        let leader = match *self.0.engine.leadership().borrow() {
+            Leadership::Follower { leader } => leader.and_then(|id| self.0.peers.address(id)),
+            Leadership::Leader { .. } => None,
+        };
+        let mut others = self.0.peers.others();
+        others.sort_by_key(|(_, address)| Some(address) != leader.as_ref());
+        for (node, address) in others {
             match self.fetch(node, &address, digest).await {
                 Ok(()) => return Some(true),
                 Err(FetchError::Refused { status, .. }) if status.code() == Code::NotFound => {}

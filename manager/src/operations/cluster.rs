@@ -1,5 +1,6 @@
 //! The cluster: its join tokens, the key that unlocks its managers' disks, backups of its state.
 
+use std::io;
 use std::time::Duration;
 
 use swarm_manager_core::api::{ApiError, GetSecrets, RotateJoinSecret, SetAutolock, TakeCapture};
@@ -14,6 +15,8 @@ use crate::keys::UnlockKey;
 
 /// Pieces of a backup on their way to whoever takes it.
 const MAX_BACKUP_PIECES: usize = 4;
+/// For the caller to take one piece. Unused images are not collected meanwhile.
+const BACKUP_PIECE_TIMEOUT: Duration = Duration::from_mins(10);
 /// For one small file to be written.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,19 +34,30 @@ impl Operations {
         Ok(self.authority.join_token(role).await?)
     }
 
-    /// The whole state as a file, in pieces. Encrypted with `key`, or with the key that managers are locked with.
+    /// The whole state as a file, in pieces, optionally with the image store's content. Encrypted with `key`, or with the key that managers are locked with.
     ///
     /// # Errors
     /// The manager cannot answer.
-    pub async fn back_up(&self, key: Option<UnlockKey>) -> Result<mpsc::Receiver<Vec<u8>>, OperationError> {
+    pub async fn back_up(
+        &self,
+        key: Option<UnlockKey>,
+        with_images: bool,
+    ) -> Result<mpsc::Receiver<io::Result<Vec<u8>>>, OperationError> {
         let capture = self.query(TakeCapture).await?;
         let unlock = capture.cluster().map(|cluster| unlock_key(&cluster.autolock)).transpose()?.flatten();
         let unlock = key.or(unlock);
         info!(raft.index = capture.index(), "a backup is taken");
         let (sender, pieces) = mpsc::channel(MAX_BACKUP_PIECES);
+        let images = if with_images { Some(self.images.snapshot(&capture).await?) } else { None };
+        let runtime = tokio::runtime::Handle::current();
         // Ends with the caller, who takes the pieces or goes.
         tokio::task::spawn_blocking(move || {
-            backup::write(&capture, unlock.as_ref(), &mut |piece| sender.blocking_send(piece).is_ok());
+            let send = |piece| runtime.block_on(sender.send_timeout(piece, BACKUP_PIECE_TIMEOUT)).is_ok();
+            if let Err(error) =
+                backup::write(&capture, images.as_ref(), unlock.as_ref(), &mut |piece| send(Ok(piece)))
+            {
+                send(Err(error));
+            }
         });
         Ok(pieces)
     }

@@ -89,10 +89,14 @@ impl Clusters for Operations {
     type BackupStream = Answers<v1::BackupPiece>;
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Reply<Self::BackupStream> {
-        let key = Some(request.into_inner().key).filter(|key| !key.is_empty());
+        let v1::BackupRequest { key, images } = request.into_inner();
+        let key = Some(key).filter(|key| !key.is_empty());
         let key = key.map(|key| key.parse()).transpose();
         let key = key.map_err(|error: ParseUnlockKeyError| Status::invalid_argument(error.to_string()))?;
-        Ok(answers(self.back_up(key).await?, |data| Ok(v1::BackupPiece { data: data.into() })))
+        Ok(answers(self.back_up(key, images).await?, |data: std::io::Result<Vec<u8>>| {
+            let data = data.map_err(|error| Status::internal(format!("cannot write the backup: {error}")))?;
+            Ok(v1::BackupPiece { data: data.into() })
+        }))
     }
 
     async fn set_autolock(&self, request: Request<v1::SetAutolockRequest>) -> Reply<v1::UnlockKey> {

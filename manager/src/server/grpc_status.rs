@@ -85,6 +85,7 @@ impl From<ImageError> for Status {
             | ImageError::NotPushed { .. }
             | ImageError::NotLoggedIn { .. }
             | ImageError::NoWay { .. }
+            | ImageError::NoMajority { .. }
             | ImageError::SeveralNames { .. } => Code::FailedPrecondition,
             ImageError::Busy => Code::ResourceExhausted,
             ImageError::Store(_) | ImageError::Digest(_) | ImageError::Save(_) | ImageError::Interrupted => {

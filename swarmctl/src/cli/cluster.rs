@@ -193,6 +193,9 @@ pub enum ClusterCommand {
         /// Encrypt the backup with the key in this file, which is created if missing; store it separately from the backup
         #[arg(long, value_name = "FILE", conflicts_with = "verify")]
         key_file: Option<std::path::PathBuf>,
+        /// Include the images in the cluster's image store, which a restore then brings back
+        #[arg(long, conflicts_with = "verify")]
+        images: bool,
     },
     /// Restore a cluster backup with this node as the only manager
     Restore {
@@ -206,6 +209,9 @@ pub enum ClusterCommand {
         /// Address for container traffic between nodes [default: the advertised address]
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
+        /// Also remove the backup's workers from the cluster; use this if all machines are lost
+        #[arg(long)]
+        remove_workers: bool,
     },
     /// Make this manager the only manager, after the quorum is permanently lost
     Recover {

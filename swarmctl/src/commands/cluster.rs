@@ -45,14 +45,16 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         ClusterCommand::UnlockKey { quiet, rotate } => autolock::key(client, quiet, rotate).await?,
         ClusterCommand::Unlock => autolock::unlock(client).await?,
         ClusterCommand::Backup { file, verify: true, .. } => recovery::verify(&file)?,
-        ClusterCommand::Backup { file, key_file, .. } => recovery::backup(client, &file, key_file).await?,
-        ClusterCommand::Restore { file, yes, advertise_addr, data_path_addr } => {
+        ClusterCommand::Backup { file, key_file, images, .. } => {
+            recovery::backup(client, &file, key_file, images).await?
+        }
+        ClusterCommand::Restore { file, yes, advertise_addr, data_path_addr, remove_workers } => {
             let begin = v1::RestoreBegin {
                 advertise_address: advertise_addr.unwrap_or_default(),
                 data_address: data_path_addr.unwrap_or_default(),
                 unlock_key: String::new(),
             };
-            recovery::restore(client, &file, yes, begin).await?;
+            recovery::restore(client, &file, yes, begin, remove_workers).await?;
         }
         ClusterCommand::Recover { yes } => recovery::recover(client, yes).await?,
         ClusterCommand::Join { token, managers, advertise_addr, data_path_addr } => {

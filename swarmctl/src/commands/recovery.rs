@@ -23,13 +23,13 @@ const CHUNK_BYTES: usize = 256 << 10;
 const MAX_SHOWN: usize = 15;
 
 /// Checks each byte on its way to the file, which has its name only once it is whole.
-pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>) -> Result<()> {
+pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, images: bool) -> Result<()> {
     let to_stdout = path == Path::new("-");
     if to_stdout && std::io::stdout().is_terminal() {
         return Err(Failure::usage("a backup is not for a terminal").next("swarmctl cluster backup FILE"));
     }
     let key = key_file.as_deref().map(backup_key).transpose()?.unwrap_or_default();
-    let mut pieces = client.clusters().backup(v1::BackupRequest { key }).await?.into_inner();
+    let mut pieces = client.clusters().backup(v1::BackupRequest { key, images }).await?.into_inner();
     let mut file = if to_stdout { None } else { Some(WholeFile::create(path)?) };
     let mut reader = Reader::default();
     let mut bytes = 0;
@@ -45,6 +45,9 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>) -> 
     let header = reader.finish().map_err(|error| broken("what the manager sent", &error))?;
     if key_file.is_some() && header.unlock_key_id.is_empty() {
         return Err(Failure::failed("the manager did not encrypt the backup").why("its swarmd is too old"));
+    }
+    if images && header.images.is_none() {
+        return Err(Failure::failed("the manager did not include the images").why("its swarmd is too old"));
     }
     match file {
         Some(file) => file.finish()?,
@@ -70,8 +73,19 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>) -> 
             header.unlock_key_id
         );
     }
-    eprintln!("Images are not part of it; load or pull them again after a restore.");
+    eprintln!("Images: {}.", image_summary(header.images.as_ref()));
     Ok(())
+}
+
+fn image_summary(images: Option<&v1::BackupImages>) -> String {
+    let Some(v1::BackupImages { count, bytes, incomplete }) = images else {
+        return "not included (see --images); build, load or pull them again after a restore".to_owned();
+    };
+    let included = format!("{count} included ({})", size(*bytes));
+    if incomplete.is_empty() {
+        return included;
+    }
+    format!("{included}; MISSING, because no manager had them: {}", incomplete.join(", "))
 }
 
 /// A key has about 50 characters.
@@ -132,6 +146,7 @@ fn show(header: &v1::BackupHeader) {
     println!("  taken       {}, at index {} of term {}", rfc3339(header.taken_at), state.index, state.term);
     println!("  last change {}", rfc3339(state.at));
     println!("  holds       {}", counts(&state));
+    println!("  images      {}", image_summary(header.images.as_ref()));
     println!("  managers    {}", managers(&state.managers));
     let encrypted = match header.unlock_key_id.as_str() {
         "" => "no: it holds the CA's key in the clear".to_owned(),
@@ -157,13 +172,24 @@ fn managers(managers: &[v1::ManagerSummary]) -> String {
     if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
 }
 
-pub async fn restore(client: &Client, path: &Path, yes: bool, begin: v1::RestoreBegin) -> Result<()> {
+pub async fn restore(
+    client: &Client,
+    path: &Path,
+    yes: bool,
+    begin: v1::RestoreBegin,
+    remove_workers: bool,
+) -> Result<()> {
     let header = read_header(path)?;
     println!("Restoring {}:", path.display());
     show(&header);
+    let workers = if remove_workers {
+        "All its workers are removed"
+    } else {
+        "Its workers come back by themselves with their running tasks"
+    };
     println!(
-        "This node becomes the only manager of that cluster. Its workers come back by themselves with their running tasks; \
-         the managers above are removed from it, and have to join again.\nMake sure that none of them runs any more."
+        "This node becomes the only manager of that cluster. {workers}; the managers above are removed from it, and have to \
+         join again.\nMake sure that none of them runs any more."
     );
     confirm(yes)?;
     let unlock_key = if header.unlock_key_id.is_empty() { String::new() } else { read_key().await? };
@@ -171,15 +197,33 @@ pub async fn restore(client: &Client, path: &Path, yes: bool, begin: v1::Restore
     let answer = client.local("cluster restore")?.restore(upload(path, begin)?).await?.into_inner();
     let node = answer.status.unwrap_or_default().node_id;
     println!("Restored: this node ({node}) is the only manager, at {}.", answer.address);
+    if remove_workers {
+        return remove_other_nodes(client, &node).await.map_err(|failure| {
+            failure.about("cannot remove the workers").next("swarmctl node ls; swarmctl node rm --force NODE")
+        });
+    }
     let known = header.state.unwrap_or_default().managers;
     if !known.iter().any(|manager| manager.address == answer.address) {
         println!(
-            "Workers look for the managers where they were: {}. Give this node one of these addresses, or they will not find \
-             it.",
-            managers(&known)
+            "Workers look for the managers where they were: {}. To point a worker at this node, run on it: swarmctl cluster \
+             join --token TOKEN {}",
+            managers(&known),
+            answer.address
         );
     }
     println!("Next: swarmctl node ls; swarmctl cluster join-token manager");
+    Ok(())
+}
+
+async fn remove_other_nodes(client: &Client, own_id: &str) -> Result<()> {
+    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    for node in nodes.into_iter().filter(|node| node.id != own_id) {
+        client.nodes().remove(v1::RemoveNodeRequest { node_id: node.id, force: true }).await?;
+    }
+    println!("The workers are removed. Services with data wait until their volumes are restored.");
+    println!(
+        "Next: swarmctl cluster join-token worker; after the new nodes have joined: swarmctl volume restore --all"
+    );
     Ok(())
 }
 

@@ -213,7 +213,8 @@ impl Local for LocalService {
         request: Request<Streaming<v1::RestoreRequest>>,
     ) -> Result<Response<v1::RestoreResponse>, Status> {
         self.refuse_member().await?;
-        let upload = Upload::receive(request.into_inner()).await.map_err(|error| told(&error))?;
+        let place = super::data_dir::DataDir::new(&self.0.config);
+        let upload = Upload::receive(request.into_inner(), &place).await.map_err(|error| told(&error))?;
         let _change = self.0.change.lock().await;
         self.refuse_member().await?;
         let restored = self.0.restore(upload).await.map_err(|error| told(&error))?;

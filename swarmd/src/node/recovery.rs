@@ -29,7 +29,10 @@ pub struct Upload {
 impl Upload {
     /// # Errors
     /// The upload breaks off, or is no whole backup. Nothing was touched.
-    pub async fn receive(mut messages: Streaming<v1::RestoreRequest>) -> anyhow::Result<Self> {
+    pub async fn receive(
+        mut messages: Streaming<v1::RestoreRequest>,
+        place: &DataDir,
+    ) -> anyhow::Result<Self> {
         let mut next = async || {
             let message = tokio::time::timeout(PIECE_TIMEOUT, messages.message()).await;
             Ok::<_, anyhow::Error>(message.context("the upload stopped")??)
@@ -40,10 +43,11 @@ impl Upload {
             "" => None,
             text => Some(text.parse::<UnlockKey>()?),
         };
-        let mut reader = BackupReader::new(unlock);
+        let mut reader = BackupReader::new(unlock).with_images(&place.manager());
         reader.push(&first.data)?;
         while let Some(message) = next().await? {
-            reader.push(&message.data)?;
+            reader =
+                tokio::task::spawn_blocking(move || reader.push(&message.data).map(|()| reader)).await??;
         }
         let backup = tokio::task::spawn_blocking(|| reader.finish()).await??;
         Ok(Self { begin, backup })

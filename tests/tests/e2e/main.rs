@@ -17,6 +17,7 @@ mod health;
 mod host_mounts;
 mod host_ports;
 mod identity;
+mod image_safety;
 mod images;
 mod inside;
 mod interface;

@@ -1,0 +1,134 @@
+//! Image content in a cluster backup. It follows the objects of the state and is encrypted like them.
+//!
+//! A blob is a run of records with the key `blob:DIGEST`, ended by a record with an empty value. Blobs are streamed, and are
+//! verified both when they are written and when they are restored.
+
+use std::fmt;
+use std::io::{self, Read};
+use std::path::PathBuf;
+
+use swarm_image::{BlobWriter, ContentStore, Digest, Hasher, Ingested};
+use swarm_proto::backup::PIECE_BYTES;
+
+use super::ReadBackupError;
+use crate::images::ImageSnapshot;
+
+const KEY_PREFIX: &str = "blob:";
+
+/// `None`: the key belongs to an object of the state.
+pub(super) fn digest_of(key: &[u8]) -> Option<Digest> {
+    std::str::from_utf8(key.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?.parse().ok()
+}
+
+pub(super) fn write(
+    images: &ImageSnapshot,
+    record: &mut impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; PIECE_BYTES];
+    for (digest, _) in &images.blobs {
+        let key = format!("{KEY_PREFIX}{digest}");
+        let mut file = images.content.open_blob(digest).map_err(io::Error::other)?;
+        let mut hash = Hasher::default();
+        loop {
+            let count = file.read(&mut buffer)?;
+            hash.update(&buffer[..count]);
+            record(key.as_bytes(), &buffer[..count])?;
+            if count == 0 {
+                break;
+            }
+        }
+        if hash.finish() != *digest {
+            return Err(io::Error::other(format!("image blob {digest} is corrupt on the leader's disk")));
+        }
+    }
+    Ok(())
+}
+
+/// Writes blobs to an image store, and deletes the new ones when it is dropped before [`Self::finish`].
+pub(super) struct BlobReceiver {
+    directory: PathBuf,
+    /// Opened at the first blob.
+    store: Option<ContentStore>,
+    current: Option<BlobWriter>,
+    added: Vec<Digest>,
+}
+
+impl BlobReceiver {
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory, store: None, current: None, added: Vec::new() }
+    }
+
+    pub fn push(&mut self, digest: Digest, data: &[u8]) -> Result<(), ReadBackupError> {
+        let store = match &self.store {
+            Some(store) => store,
+            None => &*self.store.insert(ContentStore::open(&self.directory)?),
+        };
+        let mut writer = self.current.take().map_or_else(|| store.writer(), Ok)?;
+        if !data.is_empty() {
+            writer.write(data)?;
+            self.current = Some(writer);
+            return Ok(());
+        }
+        let blob = writer.finish();
+        if *blob.digest() != digest {
+            return Err(ReadBackupError::Content);
+        }
+        if matches!(blob.commit()?, Ingested::New) {
+            self.added.push(digest);
+        }
+        Ok(())
+    }
+
+    pub fn finish(mut self) -> Result<(), ReadBackupError> {
+        if self.current.is_some() {
+            return Err(ReadBackupError::Content);
+        }
+        self.added.clear();
+        Ok(())
+    }
+}
+
+impl Drop for BlobReceiver {
+    fn drop(&mut self) {
+        let Some(store) = &self.store else { return };
+        for digest in &self.added {
+            // The image store's garbage collection removes any that remain.
+            let _ = store.remove(digest);
+        }
+    }
+}
+
+impl fmt::Debug for BlobReceiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlobReceiver").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_restore_leaves_blobs_behind() {
+        let home = tempfile::tempdir().unwrap();
+        let stored = || ContentStore::open(home.path()).unwrap().list().unwrap();
+        let (digest, other) = (Digest::of(b"one two"), Digest::of(b"other"));
+        let with_one_blob = || {
+            let mut receiver = BlobReceiver::new(home.path().to_owned());
+            for data in [&b"one "[..], b"two", b""] {
+                receiver.push(digest, data).unwrap();
+            }
+            receiver.push(other, b"oth").unwrap();
+            receiver
+        };
+        assert!(matches!(with_one_blob().push(other, b""), Err(ReadBackupError::Content)));
+        assert!(matches!(with_one_blob().finish(), Err(ReadBackupError::Content)));
+        assert_eq!(stored(), []);
+
+        let mut receiver = with_one_blob();
+        receiver.push(other, b"er").unwrap();
+        receiver.push(other, b"").unwrap();
+        receiver.finish().unwrap();
+        assert_eq!(stored().len(), 2);
+    }
+}

@@ -1,0 +1,52 @@
+//! Selects the image content for a cluster backup: everything that an image name, a service or a rollback refers to.
+
+use std::sync::Arc;
+
+use swarm_image::{ContentStore, Digest};
+use swarm_manager_core::api::Capture;
+use swarm_proto::v1;
+use tokio::sync::OwnedRwLockReadGuard;
+
+use super::garbage::stored_blobs;
+use super::{ImageError, Images};
+
+/// Incomplete images that the backup's header names.
+const MAX_INCOMPLETE: usize = 20;
+
+/// Blobs that are protected from garbage collection while this value exists.
+pub struct ImageSnapshot {
+    pub(crate) content: ContentStore,
+    pub(crate) blobs: Vec<(Digest, u64)>,
+    pub(crate) summary: v1::BackupImages,
+    _collecting: OwnedRwLockReadGuard<()>,
+}
+
+impl Images {
+    /// Fetches missing content from the other managers first. An image that no manager has completely is named in the summary.
+    ///
+    /// # Errors
+    /// The manager cannot read its state.
+    pub async fn snapshot(&self, capture: &Capture) -> Result<ImageSnapshot, ImageError> {
+        let collecting = Arc::clone(&self.0.collecting).read_owned().await;
+        let mut roots = self.roots().await?;
+        roots.extend(capture.images().filter_map(|image| image.digest.parse::<Digest>().ok()));
+        let mut summary = v1::BackupImages::default();
+        for root in &roots {
+            let digest = root.to_string();
+            let parts = self.parts(&digest).await;
+            if parts.is_ok_and(|parts| parts.blobs().iter().all(|blob| self.0.content.contains(&blob.digest)))
+            {
+                summary.count += 1;
+            } else if summary.incomplete.len() < MAX_INCOMPLETE {
+                let name =
+                    capture.images().find(|image| image.digest == digest).map(|image| image.name.clone());
+                summary.incomplete.push(name.unwrap_or(digest));
+            }
+        }
+        let content = self.0.content.clone();
+        let blobs = tokio::task::spawn_blocking(move || stored_blobs(&content, roots)).await;
+        let blobs = blobs.map_err(|_| ImageError::Interrupted)?;
+        summary.bytes = blobs.iter().map(|(_, size)| size).sum();
+        Ok(ImageSnapshot { content: self.0.content.clone(), blobs, summary, _collecting: collecting })
+    }
+}

@@ -1,0 +1,98 @@
+//! Copies a new image to a majority of the managers, so that it survives any failure that the replicated state survives.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
+use swarm_image::Digest;
+use swarm_manager_core::api::ListVoters;
+use swarm_model::NodeId;
+use swarm_proto::v1;
+use swarm_proto::v1::images_client::ImagesClient;
+
+use super::garbage::stored_blobs;
+use super::{ImageError, Images, MAX_FETCHING};
+use crate::error_text::chain;
+
+/// The time limit for one manager is this, plus the time for the image at the lowest acceptable rate.
+const BASE_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+/// Enough for a manager that is restarting.
+const ATTEMPTS: u32 = 4;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Images {
+    /// Returns when a majority of the voting managers, including this one, has the images on disk. The caller holds the
+    /// `collecting` lock.
+    pub(super) async fn copy_to_majority(&self, roots: BTreeSet<Digest>) -> Result<(), ImageError> {
+        let peers = self.0.peers.others();
+        if peers.is_empty() {
+            return Ok(());
+        }
+        let voters = self.0.engine.query(ListVoters).await?;
+        let managers = voters.len();
+        let needed = managers / 2 + 1;
+        let content = self.0.content.clone();
+        let blobs = tokio::task::spawn_blocking(move || stored_blobs(&content, roots)).await;
+        let blobs = &blobs.map_err(|_| ImageError::Interrupted)?;
+        let copies = peers.iter().filter_map(|(node, address)| {
+            let hostname = &voters.iter().find(|it| it.node.id == *node)?.node.engine.hostname;
+            Some((*node, address.clone(), hostname.clone()))
+        });
+        let mut pending = FuturesUnordered::new();
+        for (node, address, hostname) in copies.collect::<Vec<_>>() {
+            pending.push(async move {
+                self.copy_to(node, &address, blobs).await.map_err(|reason| format!("{hostname}: {reason}"))
+            });
+        }
+        let (mut stored, mut failures) = (1, Vec::new());
+        while stored < needed {
+            match pending.next().await {
+                Some(Ok(())) => stored += 1,
+                Some(Err(failure)) => failures.push(failure),
+                None => return Err(ImageError::NoMajority { stored, managers, failures }),
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_to(&self, node: NodeId, address: &str, blobs: &[(Digest, u64)]) -> Result<(), String> {
+        let bytes: u64 = blobs.iter().map(|(_, size)| size).sum();
+        let limit = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let attempts = async {
+            for _ in 1..ATTEMPTS {
+                if self.request_copies(node, address, blobs).await.is_ok() {
+                    return Ok(());
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            self.request_copies(node, address, blobs).await
+        };
+        let copied = tokio::time::timeout(limit, attempts).await;
+        copied.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs())))
+    }
+
+    /// A manager fetches and stores a blob before it serves any part of it. Requesting an empty part therefore makes it copy the
+    /// blob, and also works with released managers.
+    async fn request_copies(
+        &self,
+        node: NodeId,
+        address: &str,
+        blobs: &[(Digest, u64)],
+    ) -> Result<(), String> {
+        let channel = self.0.peers.dial(node, address).await.map_err(|error| chain(&error))?;
+        let digests: Vec<Result<Digest, String>> = blobs.iter().map(|(digest, _)| Ok(*digest)).collect();
+        let request = move |digest: Digest| {
+            let mut client = ImagesClient::new(channel.clone());
+            async move {
+                let request =
+                    v1::GetBlobRequest { digest: digest.to_string(), own_only: false, parts: vec![0, 0] };
+                client.get_blob(request).await.map(drop).map_err(|status| match status.code() {
+                    tonic::Code::NotFound => "cannot fetch or store the image; is its disk full?".to_owned(),
+                    _ => status.message().to_owned(),
+                })
+            }
+        };
+        futures_util::stream::iter(digests).try_for_each_concurrent(MAX_FETCHING, request).await
+    }
+}
