@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use swarm_image::Room;
-use swarm_model::{AgentMessage, VolumeSize, volume_name};
+use swarm_model::{AgentMessage, VolumeSize, volume_or_aside_name};
 use swarm_remove::remove_tree;
 use swarm_volume::{delete_copies, incoming_name, remove_leftovers};
 
@@ -104,7 +104,7 @@ fn names(volumes: &Path) -> io::Result<Vec<String>> {
     for entry in fs::read_dir(volumes)? {
         let entry = entry?;
         if let Ok(name) = entry.file_name().into_string()
-            && volume_name(&name).is_ok()
+            && volume_or_aside_name(&name).is_ok()
             && entry.file_type()?.is_dir()
         {
             names.push(name);
@@ -122,7 +122,7 @@ fn taken_prefix(name: &str) -> String {
 
 /// What is done from here on may be about a new volume of the same name.
 pub(crate) fn take_away(volumes: &Path, name: &str) -> io::Result<()> {
-    volume_name(name).map_err(io::Error::other)?;
+    volume_or_aside_name(name).map_err(io::Error::other)?;
     let number = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     // What is being imported would come back under a name that is free by then.
     for directory in [name.to_owned(), import_name(name)] {
@@ -162,6 +162,8 @@ pub(crate) fn delete_taken(volumes: &Path, name: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use swarm_model::volume_name;
+
     use super::*;
 
     #[test]

@@ -65,12 +65,17 @@ pub(super) fn host_paths(
     Ok(paths)
 }
 
-/// Refuses to make volumes anew that this node has handed on.
+/// Refuses to make volumes anew that this node has handed on, and records the epochs of the others.
 pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> Result<(), MountError> {
     assignment.spec.container.mounts.iter().try_for_each(|Mount { kind, target, .. }| {
         let MountKind::Volume { name, .. } = kind else { return Ok(()) };
         let failed = |source| MountError::Volume { target: target.clone(), name: name.clone(), source };
-        volumes.check_epoch(name, assignment.volume_epochs.get(name).copied().unwrap_or(0)).map_err(failed)
+        let epoch = assignment.volume_epochs.get(name).copied();
+        volumes.check_epoch(name, epoch.unwrap_or(0)).map_err(failed)?;
+        if let Some(Err(error)) = epoch.map(|epoch| volumes.note_mounted(name, epoch)) {
+            tracing::warn!(volume = name, %error, "cannot record the epoch of a volume");
+        }
+        Ok(())
     })
 }
 

@@ -233,7 +233,7 @@ fn destination(node: &Node, place: Option<wire::BackupPlace>) -> io::Result<Dest
 
 /// It becomes a part of a path.
 fn file_name(volume: String) -> io::Result<String> {
-    swarm_model::volume_name(&volume).map_err(io::Error::other)?;
+    swarm_model::volume_or_aside_name(&volume).map_err(io::Error::other)?;
     Ok(volume)
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
-use swarm_model::volume_name;
+use swarm_model::{volume_name, volume_or_aside_name};
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter, QUEUE, Window};
 use swarm_proto::v1 as wire;
 use swarm_proto::v1::from_task::Message as Said;
@@ -128,7 +128,7 @@ pub async fn receive<T: Send + 'static>(
 
 impl Node {
     pub(super) fn volume(&self, name: &str) -> Result<PathBuf, Refusal> {
-        let known = self.executor.volumes().filter(|_| volume_name(name).is_ok());
+        let known = self.executor.volumes().filter(|_| volume_or_aside_name(name).is_ok());
         known.map_or(Ok(()), |known| known.check(name)).map_err(|error| not_tried(error.to_string()))?;
         let volume = known.map(|known| known.directory().join(name)).filter(|volume| volume.is_dir());
         volume.ok_or_else(|| not_tried(format!("{} has no volume {name}", self.hostname)))

@@ -5,7 +5,7 @@
 //! Empty ones are not noted: they have nothing to lose, and may be where a disk belongs. File systems that do not tell that time are not watched.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -96,6 +96,29 @@ impl KnownVolumes {
              restore {name}. To begin with an empty one, type on this node: rm {}",
             self.gone_path(name).display()
         )))
+    }
+
+    /// Records that a task mounts the volume while its owner has this epoch. Managers that were restored from an older backup
+    /// compare the epochs to find the node with the newest data.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn note_mounted(&self, name: &str, epoch: u64) -> io::Result<()> {
+        if self.mounted_epoch(name) >= Some(epoch) {
+            return Ok(());
+        }
+        let mut file = fs::File::create(self.epoch_path(name))?;
+        file.write_all(epoch.to_string().as_bytes())?;
+        file.sync_all()
+    }
+
+    /// The highest epoch that [`Self::note_mounted`] has recorded.
+    pub fn mounted_epoch(&self, name: &str) -> Option<u64> {
+        fs::read_to_string(self.epoch_path(name)).ok()?.parse().ok()
+    }
+
+    fn epoch_path(&self, name: &str) -> PathBuf {
+        self.note_path(&format!("{name}@epoch"))
     }
 
     /// No volume's name has an `@`.

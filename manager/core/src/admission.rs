@@ -18,6 +18,7 @@ pub(crate) mod node;
 pub(crate) mod operator;
 mod ports;
 pub(crate) mod relocate;
+pub(crate) mod remove_copy;
 pub(crate) mod restore_volume;
 pub(crate) mod rollback;
 pub(crate) mod service;

@@ -6,7 +6,7 @@
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
 pub use crate::observed::node_health::Evidence;
 pub use crate::observed::raft_membership::ManagerStatus;

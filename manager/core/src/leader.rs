@@ -17,6 +17,7 @@ mod lost_nodes;
 mod manager_addresses;
 mod moves;
 mod networks;
+mod outdated_volumes;
 mod plan;
 mod registrations;
 mod serving;

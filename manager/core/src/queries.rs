@@ -472,6 +472,34 @@ impl Query for GetVolume {
     }
 }
 
+/// Like [`GetVolume`], but also finds unregistered volumes.
+#[derive(Debug, Clone)]
+pub struct GetAnyVolume(pub String);
+
+impl Query for GetAnyVolume {
+    type Answer = VolumeView;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<VolumeView, ApiError> {
+        let view = input.leader()?;
+        match lookup::volume(input.store, &self.0) {
+            Ok(volume) => Ok(view.volume(volume)),
+            Err(not_found) => view.unregistered_volumes(|name| name == self.0).pop().ok_or(not_found),
+        }
+    }
+}
+
+/// Per-slot volumes, and other volumes that only their nodes record.
+#[derive(Debug, Clone)]
+pub struct ListUnregisteredVolumes;
+
+impl Query for ListUnregisteredVolumes {
+    type Answer = Vec<VolumeView>;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<VolumeView>, ApiError> {
+        Ok(input.leader()?.unregistered_volumes(|_| true))
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct ListNetworks;
 
@@ -549,7 +577,7 @@ pub struct PlanRestore {
     pub volume: String,
     /// The target node; `None` lets the leader choose.
     pub node: Option<String>,
-    /// Volumes that are mounted with it and start empty.
+    /// Volumes of the plan that start empty.
     pub empty: BTreeSet<String>,
 }
 
@@ -558,12 +586,14 @@ impl Query for PlanRestore {
 
     fn answer(self, input: &QueryInput<'_>) -> Result<RestorePlan, ApiError> {
         let observed = input.leader()?.observed;
-        let volume = lookup::volume(input.store, &self.volume)?;
         let to = self.node.map(|node| lookup::node(input.store, &node)).transpose()?;
         let node_state = &|node| observed.fleet.state(node);
-        Destinations { store: input.store, node_state, volumes: &observed.volumes }
-            .plan_restore(volume, to, &self.empty)
-            .map_err(ApiError::FailedPrecondition)
+        let destinations = Destinations { store: input.store, node_state, volumes: &observed.volumes };
+        let plan = match input.store.slot_of_volume(&self.volume) {
+            Some((service, slot)) => destinations.plan_slot_restore(service, slot, to, &self.empty),
+            None => destinations.plan_restore(lookup::volume(input.store, &self.volume)?, to, &self.empty),
+        };
+        plan.map_err(ApiError::FailedPrecondition)
     }
 }
 

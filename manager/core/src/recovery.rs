@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use prost011::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
-use swarm_model::{Availability, Cluster, Node, NodeId, NodeRole, NodeSpec, Timestamp};
+use swarm_model::{Availability, Cluster, DesiredState, Node, NodeId, NodeRole, NodeSpec, Timestamp};
 
 use crate::admission::node::NewNode;
 use crate::interface::{CheckpointState, LogEntry, Recovered, StoredObject};
@@ -163,6 +163,10 @@ impl Salvage {
             Survivor::Member(id) => (*id, Vec::new()),
             Survivor::Newcomer(new) => (new.id, vec![Action::CreateNode(Box::new(self.newcomer(new, now)?))]),
         };
+        if matches!(survivor, Survivor::Newcomer(_)) {
+            let writers = self.store.mark_owners_unverified().into_iter();
+            actions.extend(writers.map(|task| Action::SetDesired { task, desired: DesiredState::Shutdown }));
+        }
         let others = self.managers().filter(|node| node.id != id).map(|node| node.id);
         actions.extend(others.map(|node| Action::RemoveNode { node }));
         // By the clock, too: nodes may have followed an earlier restore, of this backup or of another one.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_manager_core::api::{
-    ApiError, GetNode, GetSecrets, GetVolume, ListNodes, ListTasks, NodeView, NoteVisit, PlanRestore,
+    ApiError, GetAnyVolume, GetNode, GetSecrets, ListNodes, ListTasks, NodeView, NoteVisit, PlanRestore,
     VisitVolume, VolumeView, VolumeVisit, check_backup_place,
 };
 use swarm_model::{
@@ -80,7 +80,7 @@ impl Operations {
         visit: Option<VolumeVisit>,
         constraints: &[Constraint],
     ) -> Result<NodeView, OperationError> {
-        let whereabouts = match self.query(GetVolume(volume.to_owned())).await {
+        let whereabouts = match self.query(GetAnyVolume(volume.to_owned())).await {
             Err(OperationError::Api(ApiError::NotFound { .. })) if visit.is_none() => Whereabouts::Nowhere,
             view => whereabouts(&view?, visit),
         };
@@ -111,7 +111,7 @@ impl Operations {
         node: NodeId,
         before: BackupCommand,
     ) -> Result<Option<TaskId>, OperationError> {
-        let users = self.query(GetVolume(volume.to_owned())).await?.services;
+        let VolumeView { services: users, slot, .. } = self.query(GetAnyVolume(volume.to_owned())).await?;
         let service = match (before.service, &users[..]) {
             (Some(named), users) if users.contains(&named) => named,
             (Some(named), _) => {
@@ -128,7 +128,9 @@ impl Operations {
                 .into());
             }
         };
-        let tasks = self.query(ListTasks { service: Some(service), node: Some(node.to_string()) }).await?;
+        let mut tasks =
+            self.query(ListTasks { service: Some(service), node: Some(node.to_string()) }).await?;
+        tasks.retain(|view| slot.as_ref().is_none_or(|(_, slot)| view.task.slot == *slot));
         let Some(task) = choose_writer(&tasks) else {
             return Ok(None);
         };

@@ -138,7 +138,7 @@ pub fn volume(view: &VolumeView) -> v1::Volume {
         owner_id: volume.owner.node.map(|node| node.to_string()).unwrap_or_default(),
         epoch: volume.owner.epoch,
         services: view.services.clone(),
-        copies: view.copies.iter().map(copy).collect(),
+        copies: view.copies.iter().map(|it| copy(it, volume.is_left_over_on(it.node))).collect(),
         removed: volume.removed,
         r#move: volume.moving.as_ref().zip(view.moving.as_ref()).map(|(moving, view)| v1::VolumeMove {
             to_id: moving.to.to_string(),
@@ -159,6 +159,9 @@ pub fn volume(view: &VolumeView) -> v1::Volume {
             copied_at: it.copied_at.as_micros(),
         }),
         backups: volume.backups.as_ref().map(Into::into),
+        unregistered: view.is_unregistered,
+        slot: view.slot.as_ref().map(|(service, slot)| format!("{service}.{slot}")).unwrap_or_default(),
+        newer_copy_hostname: view.newer_copy.clone(),
     }
 }
 
@@ -172,8 +175,9 @@ fn warm_copy(copy: &WarmCopyView) -> v1::WarmCopy {
     }
 }
 
-fn copy(copy: &VolumeCopy) -> v1::VolumeCopy {
+fn copy(copy: &VolumeCopy, being_deleted: bool) -> v1::VolumeCopy {
     v1::VolumeCopy {
+        being_deleted,
         node_id: copy.node.to_string(),
         node_hostname: copy.hostname.clone(),
         node_state: v1::NodeState::from(copy.state) as i32,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    CreateVolume, FinishRestore, GetVolume, ListVolumes, MoveVolume, PlanRestore, RemoveVolume, SetBackups,
-    UpdateVolume,
+    CreateVolume, FinishRestore, GetAnyVolume, GetVolume, ListUnregisteredVolumes, ListVolumes, MoveVolume,
+    PlanRestore, RemoveCopy, RemoveVolume, SetBackups, UpdateVolume,
 };
 use swarm_model::{BackupSchedule, VolumeScope, VolumeSpec};
 use swarm_proto::v1;
@@ -70,8 +70,18 @@ impl Volumes for Operations {
     async fn finish_restore(&self, request: Request<v1::FinishRestoreRequest>) -> Reply<v1::Volume> {
         let (by, v1::FinishRestoreRequest { name, node, restored, empty, epoch }) = asked(request)?;
         let (restored, empty) = (restored.into_iter().collect(), empty.into_iter().collect());
-        let volume = self.command(by, FinishRestore { volume: name, node, restored, empty, epoch }).await?;
-        Ok(Response::new(views::volume(&volume)))
+        self.command(by, FinishRestore { volume: name.clone(), node, restored, empty, epoch }).await?;
+        Ok(Response::new(views::volume(&self.query(GetAnyVolume(name)).await?)))
+    }
+
+    async fn list_unregistered(&self, _: Request<v1::ListVolumesRequest>) -> Reply<v1::ListVolumesResponse> {
+        let volumes = self.query(ListUnregisteredVolumes).await?;
+        Ok(Response::new(v1::ListVolumesResponse { volumes: volumes.iter().map(views::volume).collect() }))
+    }
+
+    async fn remove_copy(&self, request: Request<v1::RemoveCopyRequest>) -> Reply<v1::Volume> {
+        let (by, v1::RemoveCopyRequest { name, node }) = asked(request)?;
+        Ok(Response::new(views::volume(&self.command(by, RemoveCopy { volume: name, node }).await?)))
     }
 
     async fn r#move(&self, request: Request<v1::MoveVolumeRequest>) -> Reply<v1::Volume> {

@@ -60,7 +60,7 @@ pub use image::Image;
 pub use mode::{Overlap, Schedule, ServiceMode};
 pub use name::{
     NameError, file_name, is_swarm_file_name, is_swarm_service_name, service_name, service_prefixes,
-    volume_name,
+    volume_name, volume_or_aside_name,
 };
 pub use network::{
     ChosenAddress, Endpoint, EndpointMode, Network, NetworkChange, NetworkService, NetworkSpec, NetworkTable,

@@ -75,9 +75,31 @@ pub fn volume_name(name: &str) -> Result<(), NameError> {
     }
 }
 
+/// Checks the name of a data directory on a node: a volume, or an old copy that a failover renamed to `NAME.aside-ID`.
+///
+/// # Errors
+/// The name is neither.
+pub fn volume_or_aside_name(name: &str) -> Result<(), NameError> {
+    let is_id = |id: &str| id.bytes().all(|byte| byte.is_ascii_digit()) && id.parse::<u64>().is_ok();
+    match name.rsplit_once(".aside-") {
+        Some((volume, id)) if is_id(id) => volume_name(volume),
+        Some(_) | None => volume_name(name),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_that_was_set_aside_has_a_volume_name_and_a_number() {
+        for good in ["db", "db.aside-17"] {
+            assert_eq!(volume_or_aside_name(good), Ok(()), "{good}");
+        }
+        for bad in [".aside-1", "db.aside-", "db.aside-+1", "db.aside-1/..", "../db.aside-1", "db.held-1"] {
+            assert!(volume_or_aside_name(bad).is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn secrets_may_be_called_like_files() {

@@ -48,6 +48,9 @@ pub struct Volume {
     /// The last time that a copy took the volume's place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take_over: Option<TakeOver>,
+    /// The owner comes from a cluster backup, and a warm copy may have taken over since. Cleared when a task is placed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub owner_unverified: bool,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -104,6 +107,7 @@ impl Volume {
             warm_copies: 0,
             copies: BTreeMap::new(),
             take_over: None,
+            owner_unverified: false,
         }
     }
 
@@ -258,6 +262,8 @@ impl VolumeScope {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeVolumes {
     pub sizes: BTreeMap<String, VolumeSize>,
+    /// For each single volume, the owner's epoch when a task last mounted it on this node.
+    pub epochs: BTreeMap<String, u64>,
     /// What volumes may still take of its disk, rounded down; `None`: not known.
     pub free_bytes: Option<u64>,
 }

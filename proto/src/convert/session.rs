@@ -133,18 +133,21 @@ fn wire_epochs(volumes: &BTreeMap<String, u64>) -> Vec<wire::VolumeEpoch> {
 }
 
 fn volume_name(name: String) -> Result<String, ConvertError> {
-    model::volume_name(&name).map_err(|_| invalid("name of a volume", name.len()))?;
+    model::volume_or_aside_name(&name).map_err(|_| invalid("name of a volume", name.len()))?;
     Ok(name)
 }
 
 fn node_volumes(volumes: wire::NodeVolumes) -> Result<model::NodeVolumes, ConvertError> {
-    check_volume_count(volumes.volumes.len() + volumes.dotted.len())?;
-    let size = |it: wire::NodeVolume| {
-        Ok((volume_name(it.name)?, model::VolumeSize { bytes: it.bytes, is_whole: !it.more }))
-    };
-    let sizes: Result<_, ConvertError> =
-        volumes.volumes.into_iter().chain(volumes.dotted).map(size).collect();
-    Ok(model::NodeVolumes { sizes: sizes?, free_bytes: volumes.free_bytes })
+    check_volume_count(volumes.volumes.len() + volumes.dotted.len() + volumes.set_aside.len())?;
+    let mut reported = model::NodeVolumes { free_bytes: volumes.free_bytes, ..model::NodeVolumes::default() };
+    for volume in volumes.volumes.into_iter().chain(volumes.dotted).chain(volumes.set_aside) {
+        let name = volume_name(volume.name)?;
+        if volume.epoch > 0 {
+            reported.epochs.insert(name.clone(), volume.epoch);
+        }
+        reported.sizes.insert(name, model::VolumeSize { bytes: volume.bytes, is_whole: !volume.more });
+    }
+    Ok(reported)
 }
 
 fn wire_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVolumes {
@@ -152,10 +155,13 @@ fn wire_node_volumes(volumes: &model::NodeVolumes) -> wire::NodeVolumes {
         name: name.clone(),
         bytes: size.bytes,
         more: !size.is_whole,
+        epoch: volumes.epochs.get(name).copied().unwrap_or(0),
     };
     let is_plain = |it: &wire::NodeVolume| model::is_swarm_service_name(&it.name);
-    let (plain, dotted) = volumes.sizes.iter().map(volume).partition(is_plain);
-    wire::NodeVolumes { volumes: plain, free_bytes: volumes.free_bytes, dotted }
+    let (named, set_aside): (Vec<_>, _) =
+        volumes.sizes.iter().map(volume).partition(|it| model::volume_name(&it.name).is_ok());
+    let (plain, dotted) = named.into_iter().partition(is_plain);
+    wire::NodeVolumes { volumes: plain, free_bytes: volumes.free_bytes, dotted, set_aside }
 }
 
 impl From<&model::Registration> for wire::AgentMessage {

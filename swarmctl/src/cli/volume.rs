@@ -53,11 +53,14 @@ pub enum VolumeCommand {
         /// Do not fail if a volume is not found
         #[arg(short, long)]
         force: bool,
+        /// Delete only the old copy that a relocation, failover or restore left on this node
+        #[arg(long)]
+        node: Option<String>,
     },
     /// Write the contents of a volume to stdout as a tar archive
     Export {
         name: String,
-        /// Node whose volume to export, for a per-node volume
+        /// Node whose volume to export, for a per-node volume or an old copy
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
     },
@@ -102,7 +105,8 @@ pub enum VolumeCommand {
     /// If the volume's node is down or removed, the volume is restored on another node, together with the newest backups of the volumes that
     /// are mounted with it. Waiting services start there after all volumes are restored.
     Restore {
-        name: String,
+        #[arg(required_unless_present = "all")]
+        name: Option<String>,
         /// Backup name from `volume backups` [default: the newest backup]
         #[arg(default_value = "", hide_default_value = true)]
         backup: String,
@@ -120,7 +124,10 @@ pub enum VolumeCommand {
         /// Overwrite a volume that is not empty
         #[arg(short, long)]
         force: bool,
-        /// Let this other volume of the lost node start empty instead of restoring it
+        /// Restore the newest backups of all volumes whose node is down or removed; --from applies to those without a schedule
+        #[arg(long, conflicts_with_all = ["name", "of"])]
+        all: bool,
+        /// Let this volume of a lost node start empty instead of restoring it
         #[arg(long, value_name = "VOLUME")]
         empty: Vec<String>,
         /// Do not prompt for confirmation before abandoning data on a lost node

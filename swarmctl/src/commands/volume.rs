@@ -18,7 +18,7 @@ use super::recovery::confirm;
 use super::{each, print_objects};
 use crate::cli::{ListArgs, PruneArgs, VolumeCommand};
 use crate::client::Client;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::{ANY, Row, ago, filter, print, rfc3339, size};
 
 /// For nodes to delete a volume's data. Large ones take longer, and go on.
@@ -39,12 +39,15 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
         VolumeCommand::Inspect { volumes, format } => {
             let mut objects = Vec::new();
             for name in volumes {
-                objects.push(object(&get(client, &name).await?));
+                objects.push(object(&get_any(client, &name).await?));
             }
             print_objects(objects, format.as_ref())
         }
-        VolumeCommand::Rm { volumes, force } => {
-            let all = all(client).await?;
+        VolumeCommand::Rm { volumes, node: Some(node), .. } => {
+            each(&volumes, async |name| remove_copy(client, name, &node).await).await
+        }
+        VolumeCommand::Rm { volumes, force, node: None } => {
+            let all = with_unregistered(client).await?;
             each(&volumes, async |name| match all.iter().find(|volume| volume.name == name) {
                 Some(volume) => remove(client, volume).await,
                 None if force => Ok(()),
@@ -63,14 +66,21 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             }
             None => backup::schedules(client, &format.format, quiet).await,
         },
-        VolumeCommand::Restore { name, backup, from, store, of, node, force, empty, yes } => {
+        VolumeCommand::Restore { name: None, from, store, node, force, empty, yes, .. } => {
+            let place = from.map(|from| backup::parse_place(&from, &store)).transpose()?;
+            let template = v1::RestoreVolume { node, place, replace: force, ..v1::RestoreVolume::default() };
+            restore_lost::run_all(client, template, &empty, yes).await
+        }
+        VolumeCommand::Restore {
+            name: Some(name), backup, from, store, of, node, force, empty, yes, ..
+        } => {
             let source = backup::Source { name, from, store, node };
             backup::restore(client, source, backup::Restored { of, backup, force, empty, yes }).await
         }
         VolumeCommand::Export { name, node } => copy::export(client, name, node).await,
         VolumeCommand::Import { name, file, node, force } => {
             let archive = copy::open_archive(&name, file.as_deref())?;
-            if all(client).await?.iter().all(|volume| volume.name != name) {
+            if existing(client, &name).await?.is_none() {
                 create(client, name.clone(), Vec::new(), false, 0).await?;
             }
             copy::import(client, archive, name, node, force).await
@@ -84,6 +94,40 @@ pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Volume> {
 
 async fn all(client: &Client) -> Result<Vec<v1::Volume>> {
     Ok(client.volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes)
+}
+
+/// Also per-slot volumes and others that only their nodes record, sorted by name.
+async fn with_unregistered(client: &Client) -> Result<Vec<v1::Volume>> {
+    let mut volumes = all(client).await?;
+    match client.volumes().list_unregistered(v1::ListVolumesRequest {}).await {
+        // An older manager or leader does not know the call.
+        Err(status)
+            if matches!(
+                status.code(),
+                Code::Unimplemented | Code::PermissionDenied | Code::FailedPrecondition
+            ) => {}
+        answer => volumes.extend(answer?.into_inner().volumes),
+    }
+    volumes.sort_by(|one, other| one.name.cmp(&other.name));
+    volumes.dedup_by(|one, other| one.name == other.name);
+    Ok(volumes)
+}
+
+/// Like [`get`], but also finds unregistered volumes.
+async fn get_any(client: &Client, name: &str) -> Result<v1::Volume> {
+    match client.volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await {
+        Err(status) if status.code() == Code::NotFound => {
+            let found = with_unregistered(client).await?.into_iter().find(|volume| volume.name == name);
+            found.ok_or_else(|| status.into())
+        }
+        answer => Ok(answer?.into_inner()),
+    }
+}
+
+/// `None`: the volume must be created before an import or restore. A per-slot volume belongs to its slot, and is never created.
+async fn existing(client: &Client, name: &str) -> Result<Option<v1::Volume>> {
+    let mut volumes = with_unregistered(client).await?.into_iter();
+    Ok(volumes.find(|volume| volume.name == name && (!volume.unregistered || !volume.slot.is_empty())))
 }
 
 async fn create(
@@ -100,7 +144,12 @@ async fn create(
 }
 
 async fn list(client: &Client, args: &ListArgs) -> Result<()> {
-    let volumes = all(client).await?;
+    let volumes = with_unregistered(client).await?;
+    let any_old = volumes.iter().any(|volume| !old_copies(volume).is_empty());
+    let row = |volume: &v1::Volume| match any_old {
+        true => row(volume).column("OLD COPIES", "OldCopies", old_copies(volume).join(", ")),
+        false => row(volume).field("OldCopies", ""),
+    };
     let any_schedule = volumes.iter().any(|volume| volume.backups.is_some());
     let with_backup = |volume: &v1::Volume| match any_schedule {
         true => row(volume).column("BACKUP", "Backup", backup::state(volume.backups.as_ref())),
@@ -110,7 +159,7 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     let keys = [
         ("name", "Name", ANY),
         ("label", "Labels", ANY),
-        ("scope", "Scope", &["single", "per-node"][..]),
+        ("scope", "Scope", &["single", "per-node", "per-slot", "unregistered"][..]),
         ("dangling", "Dangling", &["true", "false"]),
     ];
     let rows = filter(rows, &args.filter, &keys)?;
@@ -127,7 +176,11 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
 
 fn row(volume: &v1::Volume) -> Row {
     let created = volume.meta.map_or(0, |meta| meta.created_at);
-    let services = if volume.removed { "(being deleted)".to_owned() } else { volume.services.join(", ") };
+    let services = match volume.slot.as_str() {
+        _ if volume.removed => "(being deleted)".to_owned(),
+        "" => volume.services.join(", "),
+        slot => slot.to_owned(),
+    };
     Row::default()
         .column("VOLUME NAME", "Name", volume.name.clone())
         .column("SCOPE", "Scope", scope(volume))
@@ -135,7 +188,7 @@ fn row(volume: &v1::Volume) -> Row {
         .column("SERVICES", "Services", services)
         .column("SIZE", "Size", total(volume))
         .column("WARM COPIES", "WarmCopies", warm_copies::summary(volume))
-        .column("CREATED", "CreatedSince", ago(created))
+        .column("CREATED", "CreatedSince", if volume.unregistered { String::new() } else { ago(created) })
         .field("CreatedAt", rfc3339(created))
         .labels(&volume.labels)
         .field("Dangling", volume.services.is_empty())
@@ -143,6 +196,8 @@ fn row(volume: &v1::Volume) -> Row {
 
 fn scope(volume: &v1::Volume) -> &'static str {
     match volume.scope() {
+        _ if !volume.slot.is_empty() => "per-slot",
+        _ if volume.unregistered => "unregistered",
         v1::VolumeScope::Single => "single",
         v1::VolumeScope::PerNode => "per-node",
         v1::VolumeScope::Unspecified => "unknown",
@@ -156,6 +211,17 @@ fn hostname(copy: &v1::VolumeCopy) -> &str {
 fn lives_on(volume: &v1::Volume) -> impl Iterator<Item = &v1::VolumeCopy> {
     let single = volume.scope() == v1::VolumeScope::Single && !volume.removed;
     volume.copies.iter().filter(move |copy| !single || copy.node_id == volume.owner_id)
+}
+
+/// Hostnames of the nodes that keep data which the volume's tasks no longer use.
+fn old_copies(volume: &v1::Volume) -> Vec<&str> {
+    let is_old = |copy: &&v1::VolumeCopy| {
+        volume.scope() == v1::VolumeScope::Single
+            && copy.node_id != volume.owner_id
+            && !copy.being_deleted
+            && !["", &volume.newer_copy_hostname].contains(&copy.node_hostname.as_str())
+    };
+    volume.copies.iter().filter(is_old).map(hostname).collect()
 }
 
 /// Where it lives, in few words.
@@ -199,6 +265,9 @@ pub(super) fn object(volume: &v1::Volume) -> serde_json::Value {
         "Owner": { "NodeID": volume.owner_id, "Epoch": volume.epoch },
         "Services": volume.services,
         "Copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
+        "OldCopies": old_copies(volume),
+        "NewerCopy": (!volume.newer_copy_hostname.is_empty()).then_some(&volume.newer_copy_hostname),
+        "Slot": (!volume.slot.is_empty()).then_some(&volume.slot),
         "BeingDeleted": volume.removed,
         "Move": volume.r#move.as_ref().map(moving::object),
         "WarmCopies": warm_copies::copies(volume),
@@ -233,6 +302,19 @@ async fn remove(client: &Client, volume: &v1::Volume) -> Result<()> {
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
+}
+
+async fn remove_copy(client: &Client, name: &str, node: &str) -> Result<()> {
+    if get_any(client, name).await?.unregistered {
+        return Err(Failure::usage(format!(
+            "--node does not apply to volume {name}, which is deleted on all nodes at once"
+        )));
+    }
+    let request = v1::RemoveCopyRequest { name: name.to_owned(), node: node.to_owned() };
+    client.volumes().remove_copy(request).await?;
+    println!("{name}");
+    eprintln!("{node} deletes its old copy in the background, or when it is back");
+    Ok(())
 }
 
 async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {

@@ -75,7 +75,7 @@ impl World {
         }
         agent.told_volumes = Some(names.clone().cloned().collect());
         let sizes = names.map(|name| (name.clone(), VolumeSize { bytes: 1 << 20, is_whole: true })).collect();
-        self.say(host, Up::Message(AgentMessage::Volumes(NodeVolumes { sizes, free_bytes: None })));
+        self.say(host, Up::Message(AgentMessage::Volumes(NodeVolumes { sizes, ..NodeVolumes::default() })));
     }
 
     fn delete_volume(&mut self, host: usize, volume: &str) {

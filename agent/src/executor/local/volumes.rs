@@ -20,7 +20,10 @@ pub(super) async fn report_sizes(node: Arc<Local>, managers: Managers) {
         let look = tokio::task::spawn_blocking(move || {
             known.note();
             let volumes = known.directory();
-            (NodeVolumes { sizes: sizes.look(volumes), free_bytes: free_bytes(volumes) }, sizes)
+            let found = sizes.look(volumes);
+            let epochs = found.keys().filter_map(|name| Some((name.clone(), known.mounted_epoch(name)?)));
+            let epochs = epochs.collect();
+            (NodeVolumes { sizes: found, epochs, free_bytes: free_bytes(volumes) }, sizes)
         });
         let Ok((known, back)) = look.await else { return };
         sizes = back;

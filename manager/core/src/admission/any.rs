@@ -5,7 +5,7 @@ use derive_more::From;
 use super::{Admission, Command, Decision};
 use super::{
     backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
 };
 use crate::views::ApiError;
 
@@ -49,6 +49,7 @@ pub enum AnyCommand {
     FinishRestore(FinishRestore),
     UpdateVolume(UpdateVolume),
     RemoveVolume(RemoveVolume),
+    RemoveCopy(RemoveCopy),
     SetBackups(SetBackups),
     NoteBackup(NoteBackup),
     CreateNetwork(CreateNetwork),
@@ -99,6 +100,7 @@ impl AnyCommand {
             Self::FinishRestore(it) => it.admit(admission),
             Self::UpdateVolume(it) => it.admit(admission),
             Self::RemoveVolume(it) => it.admit(admission),
+            Self::RemoveCopy(it) => it.admit(admission),
             Self::SetBackups(it) => it.admit(admission),
             Self::NoteBackup(it) => it.admit(admission),
             Self::CreateNetwork(it) => it.admit(admission),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{Node, NodeId, Volume, VolumeScope};
+use swarm_model::{DesiredState, Node, NodeId, Volume, VolumeScope};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::placement::Destinations;
@@ -52,6 +52,9 @@ impl Command for MoveVolume {
                 "volume {name} holds nothing yet: it will live where its first task runs"
             ));
         };
+        if self.adopt && volume.moving.is_none() && admission.volumes.newer_copy(volume).is_some() {
+            return admission.choose_copy(name, owner, to, subject);
+        }
         match &volume.moving {
             Some(moving) if owner == to.id => {
                 let reason = "an operator wants it to stay".to_owned();
@@ -134,6 +137,29 @@ impl Admission<'_> {
             return Ok(());
         };
         Err(ApiError::FailedPrecondition(refusal))
+    }
+
+    /// Two nodes have used the volume, and the operator chooses one of them, which may be the owner. The other keeps its data.
+    fn choose_copy(
+        &self,
+        name: &str,
+        owner: NodeId,
+        to: &Node,
+        subject: Subject,
+    ) -> Result<Decision, ApiError> {
+        let volumes = self.store.together_with(vec![name.to_owned()]);
+        if self.store.format() < 13 || !volumes.iter().all(|name| self.is_kept_on(name, to.id)) {
+            self.check_adoption(&volumes, owner, to, true)?;
+        }
+        let mut actions = self.stop_writers(owner, &volumes);
+        actions.push(Action::DropCopy { volume: name.to_owned(), node: to.id });
+        actions.push(Action::TakeUpVolumes { volumes: volumes.iter().cloned().collect(), node: to.id });
+        Ok(Decision::Propose(Admitted { actions, claims: self.claim_users(&volumes), subject }))
+    }
+
+    pub(super) fn stop_writers(&self, node: NodeId, volumes: &BTreeSet<String>) -> Vec<Action> {
+        let writers = self.store.writers_on(node, volumes.iter().map(String::as_str).collect());
+        writers.map(|task| Action::SetDesired { task: task.id, desired: DesiredState::Shutdown }).collect()
     }
 
     /// The node that had them is gone for good or has nothing of them: there is nothing to copy, but this one may have copies of its own.

@@ -3,13 +3,14 @@
 //! The lost node owns the volumes until this entry is applied, so no task can start on an incomplete restore.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use swarm_model::DesiredState;
+use swarm_model::{DesiredState, Node, Service};
 
-use super::{Admission, Admitted, Command, Decision, Subject};
-use crate::placement::Destinations;
+use super::{Admission, Admitted, Claims, Command, Decision, Subject};
+use crate::placement::{Destinations, RestorePlan};
 use crate::store::{Action, VolumeVisit};
-use crate::views::{ApiError, VolumeView, lookup};
+use crate::views::{ApiError, lookup};
 
 /// Makes `node` the owner of a lost volume and of the volumes that are mounted with it. The lost node keeps its data.
 #[derive(Debug, Clone)]
@@ -25,41 +26,86 @@ pub struct FinishRestore {
 }
 
 impl Command for FinishRestore {
-    type Answer = VolumeView;
+    type Answer = ();
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
-        let store = admission.store;
-        let (volume, to) = (lookup::volume(store, &self.volume)?, lookup::node(store, &self.node)?);
+        let to = lookup::node(admission.store, &self.node)?;
+        match admission.store.slot_of_volume(&self.volume) {
+            Some((service, slot)) => self.admit_slot(admission, service, slot, to),
+            None => self.admit_volumes(admission, to),
+        }
+    }
+}
+
+impl FinishRestore {
+    fn admit_volumes<'a>(self, admission: &Admission<'a>, to: &'a Arc<Node>) -> Result<Decision, ApiError> {
+        let (store, node) = (admission.store, to.id);
+        let volume = lookup::volume(store, &self.volume)?;
         admission.check_is_kept(volume)?;
-        let (node, subject) = (to.id, Subject::Volume(volume.name.clone()));
         if volume.owner.node == Some(node) {
-            return Ok(Decision::AlreadyDone(subject));
+            return Ok(Decision::AlreadyDone(Subject::Nothing));
         }
         let destinations =
             Destinations { store, node_state: admission.node_state, volumes: admission.volumes };
         let plan =
             destinations.plan_restore(volume, Some(to), &self.empty).map_err(ApiError::FailedPrecondition)?;
-        if volume.owner.epoch != self.epoch || plan.volumes != self.restored {
-            return Err(ApiError::FailedPrecondition(format!(
-                "volume {} or its services changed during the restore",
-                volume.name
-            )));
-        }
-        let is_reported = |name: &str| {
-            admission.volumes.has(node, name) && store.volume(name).is_some_and(|it| it.nodes.contains(&node))
-        };
-        if let Some(name) = self.restored.iter().find(|name| !is_reported(name)) {
-            let hostname = &to.engine.hostname;
-            return Err(ApiError::FailedPrecondition(format!("{hostname} has not reported volume {name}")));
-        }
+        self.check(admission, &plan, volume.owner.epoch)?;
         let all = &self.restored | &self.empty;
-        let writers = store.writers_on(plan.from, all.iter().map(String::as_str).collect());
-        let stop = |task| Action::SetDesired { task, desired: DesiredState::Shutdown };
-        let mut actions: Vec<Action> = writers.map(|task| stop(task.id)).collect();
+        let mut actions = admission.stop_writers(plan.from, &all);
         actions.extend(self.empty.into_iter().map(|volume| Action::NoteCopy { volume, node }));
         actions.push(Action::TakeUpVolumes { volumes: all.iter().cloned().collect(), node });
         let visit = |volume| Action::VisitVolume { volume, node, visit: VolumeVisit::Restore };
         actions.extend(self.restored.into_iter().map(visit));
-        Ok(Decision::Propose(Admitted { actions, claims: admission.claim_users(&all), subject }))
+        Ok(Decision::Propose(Admitted {
+            actions,
+            claims: admission.claim_users(&all),
+            subject: Subject::Nothing,
+        }))
+    }
+
+    fn admit_slot<'a>(
+        self,
+        admission: &Admission<'a>,
+        service: &Service,
+        slot: u32,
+        to: &'a Arc<Node>,
+    ) -> Result<Decision, ApiError> {
+        let store = admission.store;
+        if service.data_node(slot) == Some(to.id) {
+            return Ok(Decision::AlreadyDone(Subject::Nothing));
+        }
+        let destinations =
+            Destinations { store, node_state: admission.node_state, volumes: admission.volumes };
+        let plan = destinations.plan_slot_restore(service, slot, Some(to), &self.empty);
+        let plan = plan.map_err(ApiError::FailedPrecondition)?;
+        self.check(admission, &plan, service.data.get(&slot).map_or(0, |owner| owner.epoch))?;
+        let writers =
+            store.tasks_of_slot(service.id, slot).filter(|it| it.is_live() && it.node == Some(plan.from));
+        let stops = writers.map(|task| Action::SetDesired { task: task.id, desired: DesiredState::Shutdown });
+        let restore = Action::RestoreSlot { service: service.id, slot, from: plan.from, to: to.id };
+        Ok(Decision::Propose(Admitted {
+            actions: [restore].into_iter().chain(stops).collect(),
+            claims: Claims { services: [service.id].into_iter().collect(), ..Claims::default() },
+            subject: Subject::Nothing,
+        }))
+    }
+
+    /// Checks that the plan still holds, and that the target node has every restored volume.
+    fn check(&self, admission: &Admission<'_>, plan: &RestorePlan, epoch: u64) -> Result<(), ApiError> {
+        if epoch != self.epoch || plan.volumes != self.restored {
+            let text = format!("volume {} or its services changed during the restore", self.volume);
+            return Err(ApiError::FailedPrecondition(text));
+        }
+        let (node, hostname) = (plan.to.id, &plan.to.engine.hostname);
+        let is_reported = |name: &str| {
+            admission.volumes.has(node, name)
+                && admission.store.volume(name).is_none_or(|it| it.nodes.contains(&node))
+        };
+        match self.restored.iter().find(|name| !is_reported(name)) {
+            Some(name) => {
+                Err(ApiError::FailedPrecondition(format!("{hostname} has not reported volume {name}")))
+            }
+            None => Ok(()),
+        }
     }
 }

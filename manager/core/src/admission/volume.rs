@@ -139,7 +139,8 @@ impl Command for RemoveVolume {
     const NEEDS_SPACE: bool = false;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
-        let name = lookup::volume(admission.store, &self.0)?.name.clone();
+        let name = self.0;
+        let unregistered = admission.unregistered_volume(&name)?;
         if admission.store.volume(&name).is_some_and(|volume| volume.removed) {
             return Ok(Decision::AlreadyDone(Subject::Nothing));
         }
@@ -150,7 +151,14 @@ impl Command for RemoveVolume {
                 users.join(", ")
             )));
         }
-        Ok(Decision::one(Action::RemoveVolume { name }, Subject::Nothing))
+        let Some(nodes) = unregistered else {
+            return Ok(Decision::one(Action::RemoveVolume { name }, Subject::Nothing));
+        };
+        // The store tracks the deletion until every node has confirmed it.
+        let volume = Volume { nodes, ..Volume::new(name.clone(), VolumeScope::PerNode) };
+        let claims = Claims { new_volumes: vec![(name.clone(), volume.scope)], ..Claims::default() };
+        let actions = vec![Action::CreateVolume(Box::new(volume)), Action::RemoveVolume { name }];
+        Ok(Decision::Propose(Admitted { actions, claims, subject: Subject::Nothing }))
     }
 }
 
@@ -168,7 +176,17 @@ impl Command for VisitVolume {
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let Self { volume, node, visit } = self;
         let store = admission.store;
-        let known = lookup::volume(store, &volume)?;
+        let unregistered = admission.unregistered_volume(&volume)?;
+        let stand_in;
+        let known = if let Some(nodes) = unregistered {
+            let slot = store.slot_of_volume(&volume);
+            let node = slot.and_then(|(service, slot)| store.data_node(service, service.revision, slot));
+            let owner = DataOwner { node, epoch: 0 };
+            stand_in = Volume { nodes, owner, ..Volume::new(volume.clone(), VolumeScope::Single) };
+            &stand_in
+        } else {
+            &**lookup::volume(store, &volume)?
+        };
         admission.check_is_kept(known)?;
         let fills = match visit {
             VolumeVisit::Export | VolumeVisit::BackUp => false,
@@ -206,6 +224,25 @@ impl Command for VisitVolume {
 }
 
 impl Admission<'_> {
+    /// The nodes that have or should have an unregistered volume. `None`: the volume is registered.
+    fn unregistered_volume(&self, name: &str) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
+        let Err(not_found) = lookup::volume(self.store, name) else { return Ok(None) };
+        let slot = self.store.slot_of_volume(name);
+        let owner = slot.and_then(|(service, slot)| self.store.data_node(service, service.revision, slot));
+        let holders = self.volumes.holders(name).filter(|node| self.volumes.has(*node, name));
+        let nodes: BTreeSet<NodeId> = holders.chain(owner).collect();
+        if nodes.is_empty() {
+            return Err(not_found);
+        }
+        if self.store.format() < 13 {
+            let text = format!(
+                "volume {name} is unregistered, so this command works only after all nodes are upgraded"
+            );
+            return Err(ApiError::FailedPrecondition(text));
+        }
+        Ok(Some(nodes))
+    }
+
     fn check_volume_count(&self, new: usize) -> Result<(), ApiError> {
         let (size, limit) = ((self.store.volumes().len() + new) as u64, MAX_VOLUMES as u64);
         if new > 0 && size > limit {

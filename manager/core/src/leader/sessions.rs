@@ -131,7 +131,7 @@ impl Leader {
                     self.health_changed(node, store, watch);
                 }
             }
-            AgentMessage::Volumes(volumes) => self.observed.volumes.note_volumes(node, volumes, store),
+            AgentMessage::Volumes(volumes) => self.hear_volumes(node, volumes, store),
             AgentMessage::VolumesDeleted(volumes) => self.observed.volumes.note_deleted(node, volumes),
             AgentMessage::Moves(moves) => self.observed.volumes.note_moves(node, moves, now),
             AgentMessage::Leaving => self.node_leaves(node, store, now, watch, effects),

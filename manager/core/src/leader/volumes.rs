@@ -138,7 +138,10 @@ impl Leader {
             orders.entry(*to).or_default().moves.insert(key, MoveOrder::Receive { from, images });
         }
         for volume in self.observed.volumes.copied.iter().filter_map(|name| store.volume(name)) {
-            copy_orders(volume, store, &mut orders);
+            // A node whose copy took over must not treat the data as a copy again.
+            if !self.observed.volumes.may_be_outdated(volume) {
+                copy_orders(volume, store, &mut orders);
+            }
         }
         orders
     }

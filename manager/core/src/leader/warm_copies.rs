@@ -75,6 +75,10 @@ impl Leader {
     }
 
     fn is_to_be_taken_over(&self, volume: &Volume, store: &Store) -> bool {
+        // After a cluster restore, the warm copy may follow outdated data and would replace newer data.
+        if self.observed.volumes.may_be_outdated(volume) {
+            return false;
+        }
         // Without wanted copies it is to begin anew, whatever there still is of them.
         let Some(owner) = volume.owner.node else { return volume.warm_copies > 0 };
         let asks = store.services_mounting(&volume.name).any(|it| it.spec.on_node_loss() == OnNodeLoss::Warm);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_model::{
     AgentMessage, CopyMoment, CopyProgress, DataOwner, MoveKey, MoveState, NodeId, NodeVolumes, Timestamp,
-    Volume, VolumeOrders, VolumeSize,
+    Volume, VolumeOrders, VolumeScope, VolumeSize,
 };
 
 use super::LOOK;
@@ -63,6 +63,40 @@ impl Volumes {
     /// The nodes that say that they have a volume.
     pub fn holders(&self, volume: &str) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().filter(move |(_, said)| said.sizes.contains_key(volume)).map(|(node, _)| *node)
+    }
+
+    /// Every volume that a node has, with that node.
+    pub fn all(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let named = self.nodes.iter().flat_map(|(node, said)| said.sizes.keys().map(|name| (*node, &**name)));
+        named.filter(|(node, name)| self.has(*node, name))
+    }
+
+    /// A node that mounted the volume after its owner did. That happens only if the state comes from a cluster backup, and the
+    /// volume has changed its owner since. An owner that no longer has the volume refuses its tasks itself.
+    pub fn newer_copy(&self, volume: &Volume) -> Option<NodeId> {
+        let epoch = |node: NodeId| self.nodes.get(&node)?.epochs.get(&volume.name).copied();
+        let current = volume.owner.node.and_then(epoch).unwrap_or(0).max(volume.owner.epoch);
+        let others = volume.nodes.iter().chain(volume.copies.keys());
+        let (newest, node) = others.filter_map(|node| Some((epoch(*node)?, *node))).max()?;
+        let is_outdated = newest > current && volume.scope == VolumeScope::Single && !volume.removed;
+        (is_outdated && !volume.owner.node.is_some_and(|owner| self.lacks(owner, &volume.name)))
+            .then_some(node)
+    }
+
+    /// A node with a warm copy that may have taken over since the cluster backup, and that has not reported yet.
+    pub fn awaited_copy(&self, volume: &Volume) -> Option<NodeId> {
+        let mut holders = volume.kept_copies().map(|(node, _)| node);
+        holders.find(|node| volume.owner_unverified && !self.has_said(*node))
+    }
+
+    /// Whether another node has, or may have, newer data than the owner.
+    pub fn may_be_outdated(&self, volume: &Volume) -> bool {
+        self.newer_copy(volume).is_some() || self.awaited_copy(volume).is_some()
+    }
+
+    /// Whether this report is the node's first, or can change the result of [`Self::newer_copy`].
+    pub fn has_new_epochs(&self, node: NodeId, report: &NodeVolumes) -> bool {
+        self.nodes.get(&node).is_none_or(|before| before.epochs != report.epochs)
     }
 
     /// Whether the node has told this leader which volumes it has.

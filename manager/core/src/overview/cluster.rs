@@ -37,7 +37,8 @@ fn whole(view: &LeaderView<'_>) -> Subject {
 
 pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let volumes = view.store.volumes().filter(|volume| !volume.removed);
-    let volumes = volumes.flat_map(|volume| [backup(volume, now), warm_copy(view, volume, now)]);
+    let volumes = volumes
+        .flat_map(|volume| [outdated(view, volume), backup(volume, now), warm_copy(view, volume, now)]);
     let whole = [unknown(view), managers(view, now), rotation(view, now), versions(view, now)];
     whole
         .into_iter()
@@ -194,6 +195,20 @@ fn versions(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
 
 fn subject_of(volume: &Volume) -> Subject {
     Subject { kind: ObjectKind::Volume, id: volume.name.clone(), name: volume.name.clone() }
+}
+
+/// A service whose task waits for this reason has its own problem.
+fn outdated(view: &LeaderView<'_>, volume: &Volume) -> Option<Problem> {
+    let reason = view.outdated(volume)?;
+    let mut tasks =
+        view.store.services_mounting(&volume.name).flat_map(|it| view.store.tasks_of_service(it.id));
+    if tasks.any(|task| task.is_live() && task.node.is_none()) {
+        return None;
+    }
+    let (id, remedies) =
+        (format!("outdated {}", volume.name), reason.ways.iter().map(Remedy::from).collect());
+    let problem = warning(&id, subject_of(volume), "data is outdated", view.observed.since, reason.why);
+    Some(Problem { is_warning: false, remedies, ..problem })
 }
 
 fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {

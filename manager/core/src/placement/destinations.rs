@@ -258,7 +258,8 @@ impl<'a> Destinations<'a> {
 
     /// Each once, by id.
     fn services(&self, volumes: &BTreeSet<String>) -> Vec<&'a Arc<Service>> {
-        let services = volumes.iter().flat_map(|name| self.store.services_mounting(name));
+        let of_slots = volumes.iter().filter_map(|name| Some(self.store.slot_of_volume(name)?.0));
+        let services = volumes.iter().flat_map(|name| self.store.services_mounting(name)).chain(of_slots);
         // Others go with them.
         let all = services.flat_map(|service| self.store.company(&service.spec).chain([service]));
         let ids: BTreeSet<ServiceId> = all.map(|service| service.id).collect();

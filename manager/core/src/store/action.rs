@@ -245,6 +245,18 @@ pub(crate) enum Action {
         volumes: Vec<String>,
         node: NodeId,
     },
+    /// The node is to delete its old copy of a volume that another node owns.
+    DiscardCopy {
+        volume: String,
+        node: NodeId,
+    },
+    /// The per-slot volumes that the lost node `from` had were restored on `to`.
+    RestoreSlot {
+        service: ServiceId,
+        slot: u32,
+        from: NodeId,
+        to: NodeId,
+    },
     /// Volumes that belong together go to another node. Of a move there that is under way, the limits change.
     BeginMove {
         volumes: Vec<String>,

@@ -232,6 +232,10 @@ impl Store {
             Action::ForgetCopy { volume, node, epoch } => self.forget_copy(volume, node, epoch),
             Action::NoteCopy { volume, node } => self.note_copy(volume, node),
             Action::TakeUpVolumes { volumes, node } => self.take_up_volumes(stamp, volumes, node),
+            Action::DiscardCopy { volume, node } => self.discard_copy(volume, node),
+            Action::RestoreSlot { service, slot, from, to } => {
+                self.restore_slot(stamp, service, slot, from, to)
+            }
             Action::BeginMove { volumes, to, max_pause, max_rate_bytes } => {
                 self.begin_move(stamp, volumes, to, max_pause, max_rate_bytes)
             }

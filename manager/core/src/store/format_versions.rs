@@ -34,7 +34,8 @@
 //! - 13: unhealthy containers that keep running; the run time that resets the restart back-off; restarts in place;
 //!   new manager addresses;
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
-//!   placement groups; privilege profiles; Docker's rule for names.
+//!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
+//!   volumes; volume owners that are unverified after a cluster restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -248,6 +249,8 @@ enums! {
         #[since(3, "volumes")] ForgetCopy { volume, node, epoch },
         #[since(6, "volumes that nodes bring along")] NoteCopy { volume, node },
         #[since(6, "volumes that nodes bring along")] TakeUpVolumes { volumes, node },
+        #[since(13, "volume rm --node")] DiscardCopy { volume, node },
+        #[since(13, "volume restore of a lost per-slot volume")] RestoreSlot { service, slot, from, to },
         #[since(3, "volumes")] BeginMove {
             volumes, to, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes
         },
@@ -464,7 +467,8 @@ structs! {
         #[since(5, "volume backup --every")] backups,
         #[since(7, "--warm-copy")] warm_copies,
         #[since(7, "--warm-copy")] copies,
-        #[since(7, "--warm-copy")] take_over
+        #[since(7, "--warm-copy")] take_over,
+        #[since(13, "cluster restore with warm copies")] owner_unverified
     }
     WarmCopy { id, dropped }
     TakeOver { from, at, lost_at, copied_at }

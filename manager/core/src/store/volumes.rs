@@ -100,6 +100,25 @@ impl Store {
         })
     }
 
+    /// The per-slot volumes of all slots that have ever had data, by name.
+    pub fn slot_volumes(&self) -> impl Iterator<Item = (String, &Arc<Service>, u32)> {
+        self.services_with(PER_TASK).flat_map(|service| {
+            let of_slot = move |slot: &u32| {
+                let slot = *slot;
+                volumes_of_slot(&service.spec, slot).map(move |name| (name, service, slot))
+            };
+            service.data.keys().flat_map(of_slot)
+        })
+    }
+
+    /// The slot whose per-slot volume has this name. `None` for a registered volume.
+    pub fn slot_of_volume(&self, name: &str) -> Option<(&Arc<Service>, u32)> {
+        if self.volume(name).is_some() {
+            return None;
+        }
+        self.slot_volumes().find(|(volume, ..)| volume == name).map(|(_, service, slot)| (service, slot))
+    }
+
     /// The node that has what tasks of the slot mount: they run there or nowhere. `None`: they may be anywhere.
     pub fn data_node(&self, service: &Service, revision: u64, slot: u32) -> Option<NodeId> {
         let spec = service.revisions.get(&revision).unwrap_or(&service.spec);

@@ -1,6 +1,7 @@
 //! Objects as operators see them: what is replicated, with what the leader observes beside it.
 
 mod node_health;
+mod unregistered_volumes;
 mod waiting_for_data;
 mod waiting_for_nodes;
 
@@ -148,6 +149,14 @@ impl LeaderView<'_> {
             warm: self.warm_copies(volume),
             warm_problem: self.observed.volumes.no_place.get(&volume.name).cloned().unwrap_or_default(),
             taken_from: volume.take_over.and_then(|it| Some(self.hostname(it.from?))).unwrap_or_default(),
+            is_unregistered: false,
+            slot: None,
+            newer_copy: self
+                .observed
+                .volumes
+                .newer_copy(volume)
+                .map(|it| self.hostname(it))
+                .unwrap_or_default(),
             volume: volume.clone(),
         }
     }

@@ -143,6 +143,12 @@ pub struct VolumeView {
     pub warm_problem: String,
     /// The host that was lost when a warm copy took its place last.
     pub taken_from: String,
+    /// The store has no such object: `volume` is derived from a slot, or from the nodes' reports.
+    pub is_unregistered: bool,
+    /// The service and slot of a per-slot volume.
+    pub slot: Option<(String, u32)>,
+    /// The host with newer data than the owner; empty: there is none.
+    pub newer_copy: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -353,7 +353,7 @@ fn what_a_node_brings_along_can_be_taken_up() {
     let refused = world.command(move_to("data", to)).expect_err("it has nothing of it").to_string();
     assert!(refused.contains("was on a node that was removed"), "{refused}");
     let sizes = BTreeMap::from([("data".to_owned(), VolumeSize { bytes: 7, is_whole: true })]);
-    world.say(3, AgentMessage::Volumes(NodeVolumes { sizes, free_bytes: None }));
+    world.say(3, AgentMessage::Volumes(NodeVolumes { sizes, ..NodeVolumes::default() }));
     world.run_until("its copy is known", |world| volume(world, "data").volume.nodes.contains(&to));
     assert_eq!(world.running("db").len(), 0, "whether it is the right one, an operator knows");
     world.command(move_to("data", to)).unwrap();

@@ -11,7 +11,7 @@ use swarm_proto::v1::from_task::Message as Said;
 use tonic::Code;
 
 use super::moving::Line;
-use super::{all, create, get, restore_lost};
+use super::{all, create, existing, get, get_any, restore_lost};
 use crate::cli::{BackupArgs, StoreArgs};
 use crate::client::Client;
 use crate::commands::exec::{begin_with, broke_off};
@@ -24,13 +24,20 @@ const KEEP: u32 = 14;
 
 pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
     let BackupArgs { name, to, store, node, every, keep, pre_backup, service, stop_schedule } = args;
-    let known = get(client, &name).await?.backups;
+    let volume = get_any(client, &name).await?;
+    if volume.unregistered && (every.is_some() || stop_schedule) {
+        return Err(Failure::usage(format!(
+            "volume {name} cannot have a schedule, because only its node records it"
+        ))
+        .next(format!("run swarmctl volume backup {name} --to PLACE from a timer")));
+    }
+    let known = volume.backups;
     if stop_schedule {
         client.volumes().set_backups(v1::SetBackupsRequest { name: name.clone(), backups: None }).await?;
         println!("volume {name} is not backed up by itself any more; its backups stay");
         return Ok(());
     }
-    let (place, is_same) = place(&name, "--to", to, store, known.as_ref())?;
+    let (place, is_same) = place(&name, "--to", to, &store, known.as_ref())?;
     let known = known.filter(|_| is_same);
     let before = match pre_backup {
         Some(text) => parse::command(&text).map_err(Failure::usage)?.map(|command| v1::BackupCommand {
@@ -75,21 +82,25 @@ fn place(
     name: &str,
     option: &str,
     to: Option<String>,
-    store: StoreArgs,
+    store: &StoreArgs,
     known: Option<&v1::BackupSchedule>,
 ) -> Result<(v1::BackupPlace, bool)> {
     let known = known.and_then(|known| known.place.clone());
-    let StoreArgs { endpoint, region, secret } = store;
     let Some(to) = to else {
         return known.map(|known| (known, true)).ok_or_else(|| {
             Failure::usage(format!("volume {name} has no schedule that says where its backups are"))
                 .next(format!("{option} /mnt/nas/backups, or {option} s3://BUCKET/PREFIX --secret NAME"))
         });
     };
-    let named = BackupPlace::parse(&to, &endpoint, &region, &secret).map_err(Failure::usage)?;
-    let named = v1::BackupPlace::from(&named);
+    let named = parse_place(&to, store)?;
     let is_same = known.as_ref() == Some(&named);
     Ok((named, is_same))
+}
+
+pub(super) fn parse_place(text: &str, store: &StoreArgs) -> Result<v1::BackupPlace> {
+    let place =
+        BackupPlace::parse(text, &store.endpoint, &store.region, &store.secret).map_err(Failure::usage)?;
+    Ok((&place).into())
 }
 
 async fn make(client: &Client, wanted: v1::BackUpVolume, place: &v1::BackupPlace) -> Result<()> {
@@ -113,11 +124,10 @@ impl Source {
     async fn place(&mut self, client: &Client, of: &str) -> Result<v1::BackupPlace> {
         let volume = match client.volumes().get(v1::GetVolumeRequest { name: of.to_owned() }).await {
             Err(status) if status.code() == Code::NotFound && self.from.is_some() => None,
+            Err(status) if status.code() == Code::NotFound => get_any(client, of).await?.backups,
             answer => answer?.into_inner().backups,
         };
-        let StoreArgs { endpoint, region, secret } = &self.store;
-        let store = StoreArgs { endpoint: endpoint.clone(), region: region.clone(), secret: secret.clone() };
-        Ok(place(of, "--from", self.from.take(), store, volume.as_ref())?.0)
+        Ok(place(of, "--from", self.from.take(), &self.store, volume.as_ref())?.0)
     }
 }
 
@@ -190,9 +200,9 @@ pub async fn restore(client: &Client, mut source: Source, wanted: Restored) -> R
     let name = source.name;
     let (node, place) = (source.node, Some(place));
     let wanted = v1::RestoreVolume { name: name.clone(), node, place, of, backup, replace, staged: false };
-    match all(client).await?.iter().find(|volume| volume.name == name) {
-        Some(volume) if restore_lost::is_lost(volume) => {
-            return restore_lost::run(client, volume, wanted, empty, yes).await;
+    match existing(client, &name).await? {
+        Some(volume) if restore_lost::is_lost(&volume) => {
+            return restore_lost::run(client, &volume, wanted, empty, yes).await;
         }
         _ if !empty.is_empty() => {
             return Err(Failure::usage(format!(

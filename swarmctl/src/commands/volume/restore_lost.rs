@@ -1,13 +1,14 @@
 //! `volume restore` for a volume whose node is down or removed. All volumes that are mounted together are restored on another node
 //! first. Only then does that node become their owner.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use swarm_proto::v1;
 use tonic::Code;
 
 use super::backup::{download, find, report_restored};
-use super::get;
+use super::{get_any, with_unregistered};
 use crate::client::Client;
 use crate::commands::recovery::confirm;
 use crate::failure::{Failure, Result};
@@ -24,6 +25,80 @@ pub fn is_lost(volume: &v1::Volume) -> bool {
             && matches!(copy.node_state(), v1::NodeState::Ready | v1::NodeState::Unknown)
     };
     !volume.removed && !volume.owner_id.is_empty() && !volume.copies.iter().any(is_reachable_owner)
+}
+
+/// Restores all lost volumes. A failure for one group of volumes does not stop the others. `template` has the node, the location
+/// for volumes without a schedule, and whether to overwrite.
+pub async fn run_all(
+    client: &Client,
+    template: v1::RestoreVolume,
+    empty: &[String],
+    yes: bool,
+) -> Result<()> {
+    let volumes = with_unregistered(client).await?;
+    let lost: Vec<&v1::Volume> = volumes.iter().filter(|volume| is_lost(volume)).collect();
+    if let Some(other) = empty.iter().find(|name| lost.iter().all(|volume| volume.name != **name)) {
+        return Err(Failure::usage(format!("invalid --empty {other}: not a volume on a lost node")));
+    }
+    let (mut done, mut failed) = (BTreeSet::new(), Vec::new());
+    for volume in &lost {
+        if !done.insert(volume.name.clone()) {
+            continue;
+        }
+        if let Err(failure) = restore_group(client, volume, &template, empty, yes, &mut done).await {
+            if failure.code == crate::failure::Code::Usage {
+                return Err(failure);
+            }
+            eprintln!("{}", failure.about(&format!("volume {}", volume.name)));
+            failed.push(volume.name.as_str());
+        }
+    }
+    for volume in &volumes {
+        let is_unknown = |copy: &&v1::VolumeCopy| {
+            copy.node_id == volume.owner_id && copy.node_state() == v1::NodeState::Unknown
+        };
+        if let Some(owner) = volume.copies.iter().find(is_unknown).filter(|_| !is_lost(volume)) {
+            eprintln!("volume {}: {} is neither ready nor down yet", volume.name, owner.node_hostname);
+            failed.push(&volume.name);
+        }
+    }
+    if !failed.is_empty() {
+        return Err(Failure::failed(format!("volumes that were not restored: {}", failed.join(", ")))
+            .next("fix the causes above and repeat the command; their services keep waiting"));
+    }
+    if lost.is_empty() {
+        println!("No volume is on a lost node.");
+    }
+    Ok(())
+}
+
+/// Restores the volumes that are mounted together with `volume`, and adds them to `done`.
+async fn restore_group(
+    client: &Client,
+    volume: &v1::Volume,
+    template: &v1::RestoreVolume,
+    empty: &[String],
+    yes: bool,
+    done: &mut BTreeSet<String>,
+) -> Result<()> {
+    let name = volume.name.clone();
+    let request =
+        v1::PlanRestoreRequest { name: name.clone(), node: template.node.clone(), empty: Vec::new() };
+    let group = client.volumes().plan_restore(request).await?.into_inner().volumes;
+    done.extend(group.iter().cloned());
+    let empty = empty.iter().filter(|name| group.contains(name)).cloned().collect();
+    let mut place = template.place.clone();
+    for name in &group {
+        if place.is_none() {
+            place = scheduled_place(client, name).await?;
+        }
+    }
+    // No volume is named in it, so each one gets its own newest backup.
+    run(client, volume, v1::RestoreVolume { place, ..template.clone() }, empty, yes).await
+}
+
+async fn scheduled_place(client: &Client, name: &str) -> Result<Option<v1::BackupPlace>> {
+    Ok(get_any(client, name).await?.backups.and_then(|schedule| schedule.place))
 }
 
 /// Restores `wanted`, and the newest backups of the volumes that are mounted with it, except those in `empty`.
@@ -65,29 +140,29 @@ pub async fn run(
     Ok(())
 }
 
-/// Each other volume comes from its schedule's location, or else from the same location as `first`. Checks that it has a backup.
+/// Each other volume comes from its schedule's location, or else from the same location as `named`. Checks that it has a backup.
 async fn with_other_volumes(
     client: &Client,
-    first: v1::RestoreVolume,
+    named: v1::RestoreVolume,
     plan: &v1::RestorePlan,
 ) -> Result<Vec<v1::RestoreVolume>> {
-    let mut restores = vec![first.clone()];
-    for name in plan.volumes.iter().filter(|name| **name != first.name) {
-        let scheduled = get(client, name).await?.backups.and_then(|schedule| schedule.place);
-        let place = scheduled.or_else(|| first.place.clone());
-        let list = v1::ListBackups { name: name.clone(), node: first.node.clone(), place: place.clone() };
-        let problem = match find(client, list).await {
-            Ok(backups) => backups.is_empty().then(|| "its backup location is empty".to_owned()),
-            Err(failure) => Some(failure.in_a_line()),
+    let mut restores = Vec::from_iter(plan.volumes.contains(&named.name).then(|| named.clone()));
+    for name in plan.volumes.iter().filter(|name| **name != named.name) {
+        let place = scheduled_place(client, name).await?.or_else(|| named.place.clone());
+        let list = v1::ListBackups { name: name.clone(), node: named.node.clone(), place: place.clone() };
+        let problem = match place {
+            None => Some("it has no backup schedule, and --from is not set".to_owned()),
+            Some(_) => match find(client, list).await {
+                Ok(backups) => backups.is_empty().then(|| "its backup location is empty".to_owned()),
+                Err(failure) => Some(failure.in_a_line()),
+            },
         };
         if let Some(problem) = problem {
-            let what =
-                format!("found no backup of volume {name}, which is mounted together with {}", first.name);
             let next = format!("if it has no backup, add --empty {name} to start with an empty volume");
-            return Err(Failure::failed(what).why(problem).next(next));
+            return Err(Failure::failed(format!("found no backup of volume {name}")).why(problem).next(next));
         }
         let (name, of) = (name.clone(), name.clone());
-        restores.push(v1::RestoreVolume { name, of, place, backup: String::new(), ..first.clone() });
+        restores.push(v1::RestoreVolume { name, of, place, backup: String::new(), ..named.clone() });
     }
     Ok(restores)
 }

@@ -71,6 +71,10 @@ impl Leader {
                 draft.still_waiting.push(service.id);
                 continue;
             }
+            if let Some(reason) = self.outdated_volume(spec, draft.store) {
+                self.plan.refusals.insert(service.id, reason.into());
+                continue;
+            }
             match draft.store.home(spec) {
                 // A global service that was made at the same moment as another one with this volume.
                 Home::Node(home) if only.is_some_and(|node| node != home) => {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{Node, NodeId, NodeState, Volume};
+use swarm_model::{Mount, MountKind, Node, NodeId, NodeState, Service, Volume};
 
-use super::{Check, Destinations};
+use super::{Check, Destinations, Load};
+use crate::store::volumes_of_slot;
 
 /// Which volumes must be restored, and on which node, before their services can start again.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,18 +33,10 @@ impl<'a> Destinations<'a> {
     ) -> Result<RestorePlan, String> {
         let name = &volume.name;
         let from = volume.owner.node.ok_or_else(|| format!("volume {name} has no data on a lost node"))?;
-        let from_hostname = self.store.node(from).map(|node| node.engine.hostname.clone());
-        if let Some(hostname) = from_hostname.as_ref().filter(|_| (self.node_state)(from) != NodeState::Down)
-        {
-            return Err(format!("volume {name} stays on {hostname}, because that node is not down"));
-        }
+        let from_hostname = self.lost_hostname(from)?;
         let mut lost = self.store.together_with(vec![name.clone()]);
         lost.retain(|it| self.store.volume(it).is_some_and(|it| it.owner.node == Some(from)));
-        if let Some(other) = empty.iter().find(|it| *it == name || !lost.contains(*it)) {
-            return Err(format!(
-                "invalid --empty {other}: not a lost volume that is mounted together with {name}"
-            ));
-        }
+        check_empty(&lost, empty)?;
         for volume in self.known(&lost) {
             self.check_restorable(volume, from, empty.contains(&volume.name))?;
         }
@@ -60,12 +53,91 @@ impl<'a> Destinations<'a> {
         Ok(RestorePlan { from, from_hostname, to: Arc::clone(to), volumes: &lost - empty, left_behind })
     }
 
+    /// Like [`Self::plan_restore`], for the per-slot volumes of one slot. Prefers the node with the fewest slots of the service.
+    pub fn plan_slot_restore(
+        &self,
+        service: &Service,
+        slot: u32,
+        to: Option<&'a Arc<Node>>,
+        empty: &BTreeSet<String>,
+    ) -> Result<RestorePlan, String> {
+        let name = &service.spec.name;
+        if let Some(single) = self.store.single_volumes(&service.spec).next() {
+            return Err(format!(
+                "service {name} runs on the node of volume {0}: scale the service to 0, and restore {0} first",
+                single.name
+            ));
+        }
+        if self.store.format() < 13 {
+            return Err("a lost per-slot volume can be restored only after all nodes are upgraded".to_owned());
+        }
+        let from =
+            service.data_node(slot).ok_or_else(|| format!("{name}.{slot} has no data on a lost node"))?;
+        let from_hostname = self.lost_hostname(from)?;
+        let lost: BTreeSet<String> = volumes_of_slot(&service.spec, slot).collect();
+        check_empty(&lost, empty)?;
+        let mut needs = Load::default();
+        needs.add_task(service, service.revision);
+        let slots_on = |node: &Node| {
+            (1..=service.replicas()).filter(|it| service.data_node(*it) == Some(node.id)).count()
+        };
+        let check = |node: &Node, absent: &BTreeSet<String>| {
+            let hostname = &node.engine.hostname;
+            self.check_arrival(&lost, &needs, node, &self.load(node.id), true)?;
+            self.check_has_said(node.id)?;
+            if service
+                .spec
+                .task
+                .placement
+                .max_replicas_per_node
+                .is_some_and(|most| slots_on(node) >= most as usize)
+            {
+                return Err(format!("{hostname} already has the maximum number of replicas of {name}"));
+            }
+            match absent.iter().find(|volume| self.volumes.has(node.id, volume)) {
+                Some(volume) => Err(format!("{hostname} has an old copy of volume {volume}")),
+                None => Ok(()),
+            }
+        };
+        let to = if let Some(to) = to {
+            check(to, empty)?;
+            to
+        } else {
+            let eligible = self.store.nodes().filter(|node| check(node, &lost).is_ok());
+            eligible.min_by_key(|node| (slots_on(node), node.id)).ok_or_else(|| {
+                format!("found no eligible node for {name}.{slot} without a copy of its volumes; name one with --node")
+            })?
+        };
+        let is_restored = |mount: &Mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.contains(".Task.Slot") && !name.contains(".Node"));
+        let others =
+            service.spec.task.container.mounts.iter().filter(|it| it.holds_data() && !is_restored(it));
+        let left_behind = others.map(|mount| format!("{} of {name}.{slot}", mount.target)).collect();
+        Ok(RestorePlan { from, from_hostname, to: Arc::clone(to), volumes: &lost - empty, left_behind })
+    }
+
+    /// `None`: the node was removed. Fails unless the node is lost.
+    fn lost_hostname(&self, node: NodeId) -> Result<Option<String>, String> {
+        match self.store.node(node).map(|node| node.engine.hostname.clone()) {
+            Some(hostname) if (self.node_state)(node) != NodeState::Down => {
+                Err(format!("the volume stays on {hostname}, because that node is not down"))
+            }
+            hostname => Ok(hostname),
+        }
+    }
+
     fn check_restorable(&self, volume: &Volume, from: NodeId, starts_empty: bool) -> Check {
         let (name, hostname) = (&volume.name, self.hostname(from));
-        if volume.kept_copies().next().is_some() {
+        if let Some(newer) = self.volumes.newer_copy(volume) {
             return Err(format!(
-                "volume {name} has a warm copy, which a restore would overwrite. To use the copy: swarmctl service relocate \
-                 SERVICE. To delete it: swarmctl volume update --warm-copy 0 {name}"
+                "{0} has the newest data of volume {name}; to use it: swarmctl volume move --adopt {name} {0}",
+                self.hostname(newer)
+            ));
+        }
+        if let Some((holder, _)) = volume.kept_copies().next() {
+            return Err(format!(
+                "volume {name} has a warm copy on {0}, which a restore would overwrite. To use the copy: swarmctl service \
+                 relocate SERVICE. If that node is lost too: swarmctl node rm --force {0}",
+                self.hostname(holder)
             ));
         }
         if volume.moving.is_some() {
@@ -131,5 +203,15 @@ impl<'a> Destinations<'a> {
 
     fn may_have_copy(&self, node: NodeId, volume: &Volume) -> bool {
         volume.nodes.contains(&node) || self.volumes.has(node, &volume.name)
+    }
+}
+
+fn check_empty(lost: &BTreeSet<String>, empty: &BTreeSet<String>) -> Check {
+    match empty.difference(lost).next() {
+        Some(other) => {
+            let lost = Vec::from_iter(lost.iter().cloned()).join(", ");
+            Err(format!("invalid --empty {other}: the lost volumes to restore are {lost}"))
+        }
+        None => Ok(()),
     }
 }

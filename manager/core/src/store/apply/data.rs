@@ -85,6 +85,26 @@ impl Store {
         }
     }
 
+    pub(super) fn restore_slot(
+        &mut self,
+        stamp: Stamp,
+        id: ServiceId,
+        slot: u32,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result {
+        if !self.tables.nodes.contains_key(&to) {
+            return Err(ApplyError::Gone("node"));
+        }
+        let service = &mut self.tables.services.get_mut(&id).ok_or(ApplyError::Gone("service"))?.service;
+        if service.data_node(slot) != Some(from) {
+            return Err(ApplyError::OtherOwner);
+        }
+        let before = service.clone();
+        Arc::make_mut(service).data.insert(slot, DataOwner { node: Some(to), epoch: stamp.index });
+        Ok(Changed::Service { service: id, before: Some(before) })
+    }
+
     /// The next task of the slot starts without its data, which stays where it is. So do all tasks that mount one of its
     /// single volumes.
     pub(super) fn give_up_data(&mut self, stamp: Stamp, id: ServiceId, slot: u32, from: NodeId) -> Result {

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use swarm_model::{BackupFailure, BackupSchedule, DataOwner, NodeId, ServiceSpec, Volume, VolumeScope};
+use swarm_model::{
+    BackupFailure, BackupSchedule, DataOwner, NodeId, ServiceSpec, TaskId, Volume, VolumeScope,
+};
 
 use super::{ApplyError, Changed, Result, Stamp};
 use crate::store::{Store, VolumeVisit};
@@ -33,6 +35,10 @@ impl Store {
         node: NodeId,
         visit: VolumeVisit,
     ) -> Result {
+        if self.format() >= 13 && self.volume(&name).is_none() {
+            // An unregistered volume: the entry is only for the audit trail.
+            return Ok(Changed::Nothing);
+        }
         let volume = self.volume(&name).filter(|volume| !volume.removed).ok_or(ApplyError::Gone("volume"))?;
         let is_elsewhere = volume.owner.node.is_some_and(|owner| owner != node);
         if !self.tables.nodes.contains_key(&node) {
@@ -113,6 +119,18 @@ impl Store {
         Ok(Changed::Volumes(vec![name]))
     }
 
+    pub(super) fn discard_copy(&mut self, name: String, node: NodeId) -> Result {
+        let is_member = self.tables.nodes.contains_key(&node);
+        let volume = self.tables.volumes.get_mut(&name).filter(|it| !it.removed && it.nodes.contains(&node));
+        let volume = volume.ok_or(ApplyError::Gone("volume"))?;
+        let is_needed = volume.moving.is_some() || volume.copies.contains_key(&node);
+        if !is_member || is_needed || volume.owner.node.is_none_or(|owner| owner == node) {
+            return Err(ApplyError::OtherOwner);
+        }
+        Arc::make_mut(volume).leftovers.insert(node);
+        Ok(Changed::Volumes(vec![name]))
+    }
+
     /// Whether every manager lets a volume come back to data that an operator had given up.
     pub fn takes_up_what_was_given_up(&self) -> bool {
         self.format() >= 8
@@ -123,7 +141,7 @@ impl Store {
             self.volume(name).is_some_and(|volume| {
                 let is_lost = match volume.owner.node {
                     Some(owner) if !self.tables.nodes.contains_key(&owner) => true,
-                    // A restore has told the tasks to stop, which a node that is down cannot confirm.
+                    // The same entry has told the tasks to stop, which a node that is down cannot confirm.
                     Some(owner) if self.format() >= 13 && self.is_mounted_on(owner, name) => {
                         self.writers_on(owner, vec![name.as_str()]).next().is_none()
                     }
@@ -142,6 +160,7 @@ impl Store {
             if let Some(volume) = self.tables.volumes.get_mut(name) {
                 let volume = Arc::make_mut(volume);
                 volume.owner = DataOwner { node: Some(node), epoch: stamp.index };
+                volume.owner_unverified = false;
                 volume.leftovers.remove(&node);
                 volume.backups.iter_mut().for_each(|schedule| schedule.is_paused = false);
             }
@@ -163,6 +182,24 @@ impl Store {
                 Some(_) | None => drop(self.tables.volumes.take(&name)),
             }
         }
+    }
+
+    /// For a state from a backup: marks the volumes whose warm copy may have taken over since. Returns the tasks that must stop,
+    /// because the old owner would run them again on outdated data.
+    pub fn mark_owners_unverified(&mut self) -> BTreeSet<TaskId> {
+        let copied = self.volumes().filter(|it| self.format() >= 13 && it.kept_copies().next().is_some());
+        let copied: Vec<(String, Option<NodeId>)> =
+            copied.map(|it| (it.name.clone(), it.owner.node)).collect();
+        let mut writers = BTreeSet::new();
+        for (name, owner) in copied {
+            if let Some(owner) = owner {
+                writers.extend(self.writers_on(owner, vec![name.as_str()]).map(|task| task.id));
+            }
+            if let Some(volume) = self.tables.volumes.get_mut(&name) {
+                Arc::make_mut(volume).owner_unverified = true;
+            }
+        }
+        writers
     }
 
     fn forget_deleted(&mut self, name: &str) {
@@ -216,8 +253,12 @@ impl Store {
 
     fn settle_volume(&mut self, epoch: u64, name: &str, node: NodeId) {
         let is_homeless = |it: &Volume| it.scope == VolumeScope::Single && it.owner.node.is_none();
-        let moves =
-            |it: &Arc<Volume>| is_homeless(it) || !it.nodes.contains(&node) || it.leftovers.contains(&node);
+        let moves = |it: &Arc<Volume>| {
+            is_homeless(it)
+                || it.owner_unverified
+                || !it.nodes.contains(&node)
+                || it.leftovers.contains(&node)
+        };
         if self.volume(name).is_some_and(moves)
             && let Some(volume) = self.tables.volumes.get_mut(&name.to_owned())
         {
@@ -225,6 +266,7 @@ impl Store {
             if is_homeless(volume) {
                 volume.owner = DataOwner { node: Some(node), epoch };
             }
+            volume.owner_unverified = false;
             volume.nodes.insert(node);
             // Data was given up, and a task is where a copy of it still had to go: it is the volume now.
             volume.leftovers.remove(&node);

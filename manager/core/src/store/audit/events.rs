@@ -218,6 +218,15 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
             };
             (ObjectKind::Volume, "schedule backups", String::new(), volume.clone(), schedule)
         }
+        Action::DiscardCopy { volume, node } => {
+            let difference = format!("its old copy on {} is deleted", hostname(store, *node));
+            (ObjectKind::Volume, "remove copy", String::new(), volume.clone(), difference)
+        }
+        Action::RestoreSlot { service, slot, to, .. } => {
+            let name = store.service(*service)?.spec.name.clone();
+            let difference = format!("volumes of slot {slot} on {}", hostname(store, *to));
+            (ObjectKind::Service, "restore", service.to_string(), name, difference)
+        }
         Action::TakeUpVolumes { volumes, node } => (
             ObjectKind::Volume,
             "move",

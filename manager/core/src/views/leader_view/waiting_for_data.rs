@@ -38,6 +38,9 @@ impl LeaderView<'_> {
         }
         // As the task began: one without a lease may still write.
         let spec = service.revisions.get(&task.revision).unwrap_or(&service.spec);
+        if let Some(reason) = self.store.single_volumes(spec).find_map(|volume| self.outdated(volume)) {
+            return Some(reason);
+        }
         let Some(node) = self.store.node(owner) else {
             return self.held(self.on_removed_node(spec, task.slot), spec, task.slot);
         };
@@ -70,6 +73,18 @@ impl LeaderView<'_> {
             reason = Reason { closed_node: Some(owner), ..reason.or("to go on with its data", activate) };
         }
         self.held(reason, spec, task.slot)
+    }
+
+    /// `None`: no other node has newer data of the volume than its owner.
+    pub fn outdated(&self, volume: &Volume) -> Option<Reason> {
+        let newer = node_name(self.store.node(self.observed.volumes.newer_copy(volume)?)?);
+        let name = &volume.name;
+        let why =
+            format!("volume {name} is outdated: {newer} took it over after the cluster backup was made");
+        Some(
+            Reason::of(why)
+                .or("to use the newer data", format!("swarmctl volume move --adopt {name} {newer}")),
+        )
     }
 
     /// Nobody knows which copy is the newest. That of the node that joined last comes first: it may be the removed one, back under another id.

@@ -446,7 +446,7 @@ impl Agent {
         if self.link.is_some() && self.told_volumes.as_ref() != Some(&self.volumes) {
             let size = VolumeSize { bytes: 7, is_whole: true };
             let sizes = self.volumes.iter().map(|name| (name.clone(), size)).collect();
-            messages.push(AgentMessage::Volumes(NodeVolumes { sizes, free_bytes: None }));
+            messages.push(AgentMessage::Volumes(NodeVolumes { sizes, ..NodeVolumes::default() }));
             self.told_volumes = Some(self.volumes.clone());
         }
         if self.next_beat <= now {

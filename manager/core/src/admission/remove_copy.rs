@@ -1,0 +1,55 @@
+//! `volume rm --node`: deletes the copy that a relocation, failover or restore left on a volume's former node.
+
+use swarm_model::{NodeState, VolumeScope};
+
+use super::{Admission, Admitted, Command, Decision, Subject};
+use crate::store::Action;
+use crate::views::{ApiError, VolumeView, lookup};
+
+/// Deletes the old copy of a single volume on one node. Refused unless the owner is up and has the volume.
+#[derive(Debug, Clone)]
+pub struct RemoveCopy {
+    pub volume: String,
+    pub node: String,
+}
+
+impl Command for RemoveCopy {
+    type Answer = VolumeView;
+    const NEEDS_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let volume = lookup::volume(admission.store, &self.volume)?;
+        let node = lookup::node(admission.store, &self.node)?;
+        admission.check_is_kept(volume)?;
+        let (name, hostname, subject) =
+            (&volume.name, &node.engine.hostname, Subject::Volume(volume.name.clone()));
+        let is_intact =
+            |owner| (admission.node_state)(owner) == NodeState::Ready && admission.volumes.has(owner, name);
+        let refusal = if volume.scope != VolumeScope::Single {
+            format!("volume {name} is a per-node volume, which has no old copies")
+        } else if volume.owner.node == Some(node.id) {
+            format!("{hostname} has the current data of volume {name}, not an old copy")
+        } else if !volume.nodes.contains(&node.id) {
+            format!("{hostname} has no old copy of volume {name}")
+        } else if volume.leftovers.contains(&node.id) {
+            return Ok(Decision::AlreadyDone(subject));
+        } else if !volume.owner.node.is_some_and(is_intact) || admission.volumes.newer_copy(volume).is_some()
+        {
+            format!(
+                "the copy on {hostname} may be the only or the newest data of volume {name}; see swarmctl status"
+            )
+        } else if volume.moving.is_some() {
+            format!("volume {name} is being moved; repeat the command when the move has ended")
+        } else if volume.copies.contains_key(&node.id) {
+            format!(
+                "{hostname} also has a warm copy of volume {name}, which would be deleted too; pause that node until the warm \
+                 copy has moved, or first run: swarmctl volume update --warm-copy 0 {name}"
+            )
+        } else {
+            let actions = vec![Action::DiscardCopy { volume: name.clone(), node: node.id }];
+            let claims = admission.claim_users(&[name.clone()].into());
+            return Ok(Decision::Propose(Admitted { actions, claims, subject }));
+        };
+        Err(ApiError::FailedPrecondition(refusal))
+    }
+}

@@ -1,0 +1,40 @@
+//! Keeps tasks off a volume's owner while another node has newer data, or may have.
+//!
+//! A state from a cluster backup can name an owner that has since been replaced, e.g. by a failover to a warm copy. Only the nodes
+//! know that, from the epochs of the tasks that they ran.
+
+use swarm_model::{NodeId, NodeVolumes, ServiceSpec};
+
+use super::Leader;
+use crate::scheduler::reason::Reason;
+use crate::store::Store;
+use crate::views::wording::node_name;
+
+impl Leader {
+    pub(super) fn hear_volumes(&mut self, node: NodeId, volumes: NodeVolumes, store: &Store) {
+        if self.observed.volumes.has_new_epochs(node, &volumes)
+            && store.volumes().any(|it| it.owner_unverified)
+        {
+            self.plan.retry_all();
+        }
+        self.observed.volumes.note_volumes(node, volumes, store);
+    }
+
+    /// Why a task of the spec must not be placed on the owner of its volumes.
+    pub(super) fn outdated_volume(&self, spec: &ServiceSpec, store: &Store) -> Option<Reason> {
+        let reports = &self.observed.volumes;
+        store.single_volumes(spec).find_map(|volume| {
+            let name = &volume.name;
+            if reports.newer_copy(volume).is_some() {
+                return Some(Reason::of(format!("another node has newer data of volume {name}")));
+            }
+            let holder = node_name(store.node(reports.awaited_copy(volume)?)?);
+            let why = format!(
+                "waiting for {holder}, whose warm copy of volume {name} may have taken over after the cluster backup was made"
+            );
+            let remove = format!("swarmctl node rm --force {holder}");
+            let reason = Reason::of(why).or("to see whether it is up", "swarmctl node ls");
+            Some(reason.or_at_a_loss("if it is lost for good", remove, "abandons any newer data on that node"))
+        })
+    }
+}
