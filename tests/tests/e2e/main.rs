@@ -12,6 +12,7 @@ mod dev;
 mod devices;
 mod disk;
 mod docker_commands;
+mod drill;
 mod encryption;
 mod health;
 mod host_mounts;

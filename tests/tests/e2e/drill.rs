@@ -1,0 +1,126 @@
+//! The disaster drill of docs/backups.md: all machines are destroyed, and a stack returns on new addresses from backups alone.
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+use std::fs;
+use std::process::Stdio;
+
+use swarm_test_support::{BoundedChild, run_bounded};
+use swarm_tests::e2e::{Cluster, Options, busybox_image, demo_image, eventually, try_get};
+
+/// Has the shape of deploy/examples/shop.
+const COMPOSE: &str = "
+name: shop
+services:
+  web:
+    image: demo:1
+    ports: ['8080:80']
+    depends_on:
+      migrate: {condition: service_completed_successfully}
+    deploy: {replicas: 2, update_config: {monitor: 300ms}}
+  migrate:
+    image: shop/db
+    command: [sh, -c, 'nc db 5432 < /dev/null']
+    depends_on:
+      db: {condition: service_healthy}
+  db:
+    build: .
+    image: shop/db
+    command: [sh, -c, 'echo \"start: $$(cat /data/orders)\" >> /data/starts; exec nc -ll -p 5432 -e cat /data/orders']
+    volumes: ['database:/data']
+    secrets: [password]
+    healthcheck: {test: [CMD, cat, /data/starts], interval: 300ms}
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 300ms}, placement: {constraints: [node.role==worker]}}
+  files:
+    image: busybox:1
+    volumes: ['uploads:/uploads']
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 300ms}, placement: {constraints: [node.role==manager]}}
+  cache:
+    image: busybox:1
+    volumes: ['cache:/cache']
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 300ms}}
+volumes: {database: , uploads: , cache: }
+secrets:
+  password: {environment: PASSWORD}
+";
+
+fn deploy(cluster: &Cluster) {
+    for image in [busybox_image("busybox:1"), demo_image("demo:1", "1")] {
+        let path = image.write(cluster.directory());
+        cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    }
+    let project = cluster.directory().join("shop");
+    fs::create_dir(&project).unwrap();
+    fs::write(project.join("compose.yaml"), COMPOSE).unwrap();
+    fs::write(project.join("Dockerfile"), "FROM busybox:1\nRUN echo built > /built\n").unwrap();
+    let mut up = cluster.ctl_command(1, &["up", "-d"]);
+    let output = run_bounded(up.current_dir(&project).env("PASSWORD", "s3cret")).unwrap();
+    assert!(output.status.success(), "{output:?}");
+    for service in ["shop_db", "shop_files", "shop_cache"] {
+        cluster.wait_running(service, 1);
+    }
+    cluster.wait_running("shop_web", 2);
+}
+
+fn wait_for_output(cluster: &Cluster, command: &[&str], code: i32, expected: &str) {
+    eventually(expected, || {
+        let output = cluster.ctl(command);
+        let text = output.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        if output.code == code && text.contains(expected) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+fn a_stack_returns_on_new_machines_from_backups_alone() {
+    let nas = tempfile::tempdir().unwrap();
+    let path = |name: &str| nas.path().join(name).display().to_string();
+    let (volumes, state, key) = (path(""), path("state.backup"), path("backup.key"));
+    let old = Cluster::start(2);
+    deploy(&old);
+    old.ctl_ok(&["exec", "shop_db", "sh", "-c", "echo 3 orders > /data/orders"]);
+    old.ctl_ok(&["exec", "shop_files", "sh", "-c", "echo photo > /uploads/file"]);
+    for volume in ["shop_database", "shop_uploads"] {
+        old.ctl_ok(&["volume", "backup", volume, "--to", &volumes, "--every", "6h"]);
+    }
+    old.ctl_ok(&["cluster", "backup", &state, "--images", "--key-file", &key]);
+    let starts = old.ctl_ok(&["exec", "shop_db", "cat", "/data/starts"]);
+
+    // Created first, so that it cannot get the same addresses.
+    let cluster = Cluster::with(Options { nodes: 3, unformed: true, ..Options::default() });
+    assert_ne!(cluster.address(1), old.address(1));
+    drop(old);
+
+    let address = cluster.address(1).to_string();
+    let restore = ["cluster", "restore", &state, "--remove-workers", "--yes", "--advertise-addr", &address];
+    let mut restore = cluster.ctl_command(1, &restore);
+    restore.stdin(fs::File::open(&key).unwrap()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let output = restore.spawn().unwrap().output_bounded().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let token = cluster.ctl_ok(&["cluster", "join-token", "-q", "worker"]);
+    for number in [2, 3] {
+        cluster.join(number, token.trim());
+        cluster.wait_node(number, "Ready");
+    }
+    wait_for_output(&cluster, &["status"], 1, "swarmctl volume restore shop_database");
+    assert_eq!(cluster.running("shop_db"), []);
+
+    // A volume without a backup does not stop the others, and never starts empty by itself.
+    cluster.ctl_fails(&["volume", "restore", "--all"], 1, "volumes that were not restored: shop_cache\n");
+    cluster.wait_running("shop_db", 1);
+    assert_eq!(cluster.running("shop_cache"), []);
+    cluster.ctl_ok(&["volume", "restore", "--all", "--empty", "shop_cache"]);
+
+    wait_for_output(&cluster, &["status"], 0, "");
+    let read = |service, file| cluster.ctl_ok(&["exec", service, "cat", file]);
+    assert_eq!(read("shop_db", "/data/starts"), format!("{starts}start: 3 orders\n"));
+    assert_eq!(read("shop_db", "/run/secrets/password"), "s3cret");
+    assert_eq!(read("shop_db", "/built"), "built\n");
+    assert_eq!(read("shop_files", "/uploads/file"), "photo\n");
+    wait_for_output(&cluster, &["exec", "shop_files", "sh", "-c", "nc db 5432 < /dev/null"], 0, "3 orders");
+    for number in 1..=3 {
+        eventually("every new node serves the shop", || try_get(cluster.endpoint(number, 8080)));
+    }
+    assert_eq!(cluster.ctl_ok(&["volume", "backups", "-q"]), "shop_database\nshop_uploads\n");
+}
