@@ -301,6 +301,7 @@ impl Driver {
         let neighbour = |(index, address): (&u16, &Ipv4Addr)| Neighbour {
             index: *index,
             tunnel_address: plan.tunnel_address(*index),
+            service_address: plan.service_address(*index),
             data_address: *address,
             port: place.data_port,
         };

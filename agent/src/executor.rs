@@ -80,6 +80,11 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
+    /// `None` if no task of this node is on an encrypted network. Blocks.
+    fn encrypted_tunnels(&self) -> Option<EncryptedTunnels> {
+        None
+    }
+
     /// The agent ends: nothing new is begun, and what waits gives up. Resolves when nothing is under way any more.
     /// Containers go on.
     fn stop(&self) -> BoxFuture<'_, ()>;
@@ -90,6 +95,16 @@ pub trait Executor: Send + Sync + 'static {
 
     /// The node has left its cluster: remove everything of it that is on this machine.
     fn clear(&self) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// The WireGuard tunnels that this node's tasks depend on.
+#[derive(Debug)]
+pub struct EncryptedTunnels {
+    pub netns: std::os::fd::OwnedFd,
+    /// This node's address in that namespace.
+    pub address: Ipv4Addr,
+    /// The indexes of the nodes that share an encrypted network with this one.
+    pub peers: BTreeSet<u16>,
 }
 
 /// Which lines of a container's output to read.

@@ -48,8 +48,8 @@ pub use answers::Answers;
 pub use builds::{BuildError, BuildEvent, BuildRequest, BuiltImage};
 pub use departure::Departures;
 pub use executor::{
-    Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader, NetworkOptions,
-    OpenLocalError,
+    EncryptedTunnels, Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader,
+    NetworkOptions, OpenLocalError,
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};

@@ -5,6 +5,7 @@
 pub mod mount_probe;
 mod mounts;
 mod ports;
+mod raft;
 mod tunnel;
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, m
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut tunnel, mut ports, mut mounts) =
         (tunnel::Check::new(), ports::Check::default(), mounts::Check::default());
+    let mut raft = raft::Check::default();
     let mut reported: Option<(Instant, Vec<NodeFault>)> = None;
     loop {
         ticks.tick().await;
@@ -38,8 +40,14 @@ pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, m
         let with_pid = |task: Arc<Assignment>| executor.container(task.task).map(|it| (task, it.init_pid()));
         let tasks: Vec<Running> = questions.running().await.into_iter().filter_map(with_pid).collect();
         let peers = questions.neighbours().await;
-        let found = tokio::join!(host, tunnel.run(&peers), mounts.run(&tasks), ports.run(&tasks));
-        let faults = <[Vec<NodeFault>; 4]>::from(found).concat();
+        let found = tokio::join!(
+            host,
+            tunnel.run(&peers, Arc::clone(&executor)),
+            raft.run(&managers),
+            mounts.run(&tasks),
+            ports.run(&tasks)
+        );
+        let faults = <[Vec<NodeFault>; 5]>::from(found).concat();
         if reported.as_ref().is_none_or(|(at, known)| *known != faults || at.elapsed() >= REPORT_INTERVAL) {
             managers.report_faults(faults.clone());
             reported = Some((Instant::now(), faults));

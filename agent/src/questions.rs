@@ -34,6 +34,7 @@ pub(crate) struct TaskAnswer {
 pub(crate) struct Neighbour {
     pub index: u16,
     pub tunnel_address: Ipv4Addr,
+    pub service_address: Ipv4Addr,
     pub data_address: Ipv4Addr,
     pub port: DataPort,
 }

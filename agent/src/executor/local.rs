@@ -403,6 +403,10 @@ impl Executor for LocalExecutor {
         Some(check.map(Result::unwrap_or_default).boxed())
     }
 
+    fn encrypted_tunnels(&self) -> Option<super::EncryptedTunnels> {
+        encryption::in_use(&self.node)
+    }
+
     fn stop(&self) -> BoxFuture<'_, ()> {
         self.node.stopping.cancel();
         self.node.work.close();

@@ -1,17 +1,29 @@
-//! Probes a bounded sample of other nodes through the tunnel.
+//! Probes a bounded sample of other nodes through the tunnel. The peer's kernel replies, so its daemon need not run.
 
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use swarm_model::{FaultScope, NodeCheck, NodeFault};
+use swarm_network::{NodeNetwork, socket_within};
+use tokio::io::Interest;
+use tokio::net::{TcpSocket, UdpSocket};
+use tokio::time::timeout;
 
 use super::{FAILURES, Rotation};
+use crate::executor::{EncryptedTunnels, Executor};
 use crate::questions::Neighbour;
 use crate::reachability::lives;
 
 /// Long enough for one retransmission.
 const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
+const DATAGRAM_LIMIT: Duration = Duration::from_secs(1);
+/// The IPv4 and UDP headers.
+const HEADER_BYTES: u32 = 28;
 
 pub(super) struct Check {
     rotation: Rotation,
@@ -25,22 +37,74 @@ impl Check {
         Self { rotation: Rotation { next: rand::random::<u16>().into() }, failures: BTreeMap::new() }
     }
 
-    pub async fn run(&mut self, peers: &[Neighbour]) -> Vec<NodeFault> {
+    pub async fn run(&mut self, peers: &[Neighbour], executor: Arc<dyn Executor>) -> Vec<NodeFault> {
+        let encrypted = tokio::task::spawn_blocking(move || executor.encrypted_tunnels()).await;
+        let encrypted = encrypted.ok().flatten().map(Arc::new);
         let before = std::mem::take(&mut self.failures);
         let chosen = self.rotation.choose(peers, |peer| before.contains_key(&peer.index));
-        let probes = chosen.into_iter().map(|peer| async move {
-            let reply = tokio::time::timeout(PROBE_LIMIT, lives(&[peer.tunnel_address], peer.port)).await;
-            (reply != Ok(true)).then_some(peer.index)
-        });
-        for index in join_all(probes).await.into_iter().flatten() {
-            self.failures.insert(index, before.get(&index).map_or(1, |count| count.saturating_add(1)));
+        let found = join_all(chosen.iter().map(|peer| dropped(peer, encrypted.clone()))).await;
+        let mut faults = Vec::new();
+        for (index, detail) in chosen.iter().zip(found).filter_map(|(peer, it)| Some((peer.index, it?))) {
+            let count = before.get(&index).map_or(1, |count| count.saturating_add(1));
+            self.failures.insert(index, count);
+            if count >= FAILURES {
+                faults.push(NodeFault { check: NodeCheck::Tunnel, scope: FaultScope::Peer(index), detail });
+            }
         }
-        let broken = self.failures.iter().filter(|(_, count)| **count >= FAILURES);
-        let fault = |index| NodeFault {
-            check: NodeCheck::Tunnel,
-            scope: FaultScope::Peer(index),
-            detail: String::new(),
-        };
-        broken.map(|(index, _)| fault(*index)).collect()
+        faults.sort();
+        faults
     }
+}
+
+/// Describes the traffic to `peer` that is lost. The text is empty if that is all traffic.
+async fn dropped(peer: &Neighbour, encrypted: Option<Arc<EncryptedTunnels>>) -> Option<String> {
+    let address = [peer.tunnel_address];
+    let plain = timeout(PROBE_LIMIT, lives(&address, peer.port));
+    let encrypted = async {
+        match encrypted.filter(|tunnels| tunnels.peers.contains(&peer.index)) {
+            Some(tunnels) => timeout(PROBE_LIMIT, connect_encrypted(tunnels, peer)).await.is_ok(),
+            None => true,
+        }
+    };
+    match tokio::join!(plain, encrypted, lost_packet_size(peer.service_address)) {
+        (Ok(false) | Err(_), ..) => Some(String::new()),
+        (_, false, _) => {
+            let (first, second) = (peer.port.0 + 1, peer.port.0 + 2);
+            Some(format!("encrypted traffic; allow UDP ports {first} and {second} between the nodes in both directions"))
+        }
+        (_, _, size) => size.map(|size| {
+            format!("packets of {size} bytes; lower the MTU of the nodes' interfaces to that of the path, and restart swarmd")
+        }),
+    }
+}
+
+/// Returns when the peer refuses the connection, or at once if it cannot be tried. Only silence is a failure.
+async fn connect_encrypted(tunnels: Arc<EncryptedTunnels>, peer: &Neighbour) -> io::Result<()> {
+    let source = tunnels.address;
+    let socket =
+        tokio::task::spawn_blocking(move || socket_within(tunnels.netns.as_fd(), source.into())).await??;
+    let socket = TcpSocket::from_std_stream(socket.into());
+    // Peers have a route only to this address.
+    socket.bind((source, 0).into())?;
+    socket.connect((peer.tunnel_address, peer.port.0).into()).await.map(drop)
+}
+
+/// The tunnel's MTU, if a packet of that size gets no reply while a small one does. Nodes of earlier versions drop both.
+async fn lost_packet_size(address: Ipv4Addr) -> Option<u32> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
+    socket.connect((address, NodeNetwork::PROBE_PORT)).await.ok()?;
+    let mtu = rustix::net::sockopt::ip_mtu(&socket).ok()?;
+    let reply = async |bytes: u32| {
+        let exchange = async {
+            socket.send(&vec![0; bytes as usize]).await?;
+            socket.ready(Interest::ERROR).await?;
+            socket.take_error()?.map_or(Ok(()), Err)
+        };
+        timeout(DATAGRAM_LIMIT, exchange).await.ok()
+    };
+    // Any reply counts: "fragmentation needed" lets TCP adapt.
+    if reply(mtu.checked_sub(HEADER_BYTES)?).await.is_some() {
+        return None;
+    }
+    matches!(reply(1).await, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused).then_some(mtu)
 }

@@ -37,8 +37,9 @@ fn describe(survey: &Survey) -> String {
     }
     let voters = survey.voters();
     format!(
-        "the cluster has no leader: managers reached: {}; not reached: {}; needs {} of {voters}. Start them again, or \
-         `swarmctl cluster recover` here if they are lost for good",
+        "the cluster has no leader: managers reached: {}; not reached: {}; needs {} of {voters}. Start them again. If their \
+         addresses have changed, run `swarmctl cluster reconnect ADDRESS...` here. Only if they are lost for good, run \
+         `swarmctl cluster recover` on one manager",
         reached.join(", "),
         lost.join(", "),
         voters / 2 + 1
@@ -64,8 +65,9 @@ mod tests {
     #[test]
     fn recovery_is_proposed_only_if_the_quorum_is_lost() {
         let expect = "the cluster has no leader: managers reached: n1 (this one, term 7); not reached: n2 n2:2377 \
-                      (connection refused), n3 n3:2377 (timed out); needs 2 of 3. Start them again, or `swarmctl cluster \
-                      recover` here if they are lost for good";
+                      (connection refused), n3 n3:2377 (timed out); needs 2 of 3. Start them again. If their \
+                      addresses have changed, run `swarmctl cluster reconnect ADDRESS...` here. Only if they are lost for \
+                      good, run `swarmctl cluster recover` on one manager";
         assert_eq!(describe_peers(Reply::Unreachable("connection refused".to_owned())), expect);
         for (reply, expect) in [
             (Reply::NoLeader, "2 of 3 managers are reachable"),

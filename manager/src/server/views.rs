@@ -198,11 +198,13 @@ pub fn leaving_data(data: LeavingData) -> v1::LeavingData {
 }
 
 pub fn node(view: &NodeView) -> v1::Node {
+    let checks =
+        NodeCheck::ALL.into_iter().filter(|check| *check != NodeCheck::Raft || view.manager.is_some());
     v1::Node {
         state: view.away.map_or(view.state.into(), |_| v1::NodeState::Away) as i32,
         state_since: view.away.unwrap_or(view.since).as_micros(),
         state_message: view.message.clone(),
-        conditions: NodeCheck::ALL.into_iter().map(|check| condition(&view.health, check)).collect(),
+        conditions: checks.map(|check| condition(&view.health, check)).collect(),
         leader: view.leader,
         manager_status: manager_status(view.manager) as i32,
         reserved: Some(view.reserved.into()),

@@ -19,11 +19,21 @@ pub enum NodeCheck {
     Ports,
     /// The clock agrees with the leader's.
     Clock,
+    /// A manager can connect to the other managers. The detail of a fault is the other manager's address.
+    Raft,
 }
 
 impl NodeCheck {
-    pub const ALL: [Self; 7] =
-        [Self::Runtime, Self::Network, Self::Tunnel, Self::Disk, Self::Mounts, Self::Ports, Self::Clock];
+    pub const ALL: [Self; 8] = [
+        Self::Runtime,
+        Self::Network,
+        Self::Tunnel,
+        Self::Disk,
+        Self::Mounts,
+        Self::Ports,
+        Self::Clock,
+        Self::Raft,
+    ];
 }
 
 /// What a fault affects.
@@ -42,7 +52,7 @@ pub enum FaultScope {
 pub struct NodeFault {
     pub check: NodeCheck,
     pub scope: FaultScope,
-    /// For operators. Empty for [`FaultScope::Peer`].
+    /// For operators. For [`FaultScope::Peer`], what the tunnel drops; empty if it drops everything.
     pub detail: String,
 }
 

@@ -52,7 +52,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     let nodes = match client.nodes().list(v1::ListNodesRequest::default()).await {
         Ok(answer) => answer.into_inner().nodes,
         Err(status) => {
-            let advice = "a majority of the managers must run and reach each other";
+            let advice = "a majority of the managers must run and reach each other; after an address change: swarmctl cluster reconnect";
             return vec![finding("quorum", Failed, status.message(), advice)];
         }
     };

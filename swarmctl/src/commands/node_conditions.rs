@@ -14,6 +14,7 @@ pub fn name(check: NodeCheck) -> &'static str {
         NodeCheck::Mounts => "mounts",
         NodeCheck::Ports => "ports",
         NodeCheck::Clock => "clock",
+        NodeCheck::Raft => "raft",
     }
 }
 

@@ -255,9 +255,13 @@ pub async fn recover(client: &Client, yes: bool) -> Result<()> {
     }
     println!("  keeps    {}", counts(&kept));
     println!("  drops    managers {}", managers(&plan.dropped));
+    if !plan.stranded_data.is_empty() {
+        println!("  strands  the data of {} on those nodes", plan.stranded_data.join(", "));
+    }
     println!(
-        "What only the dropped managers hold is lost. Their nodes are removed, their tasks are replaced; if one comes back, it \
-         is refused, has to leave, and may join again.\nMake sure that none of them runs any more."
+        "Changes that only the dropped managers hold are lost, and their nodes are removed. Their tasks are replaced, except \
+         tasks with data, which wait until the node has rejoined or a backup is restored.\nMake sure that none of them is \
+         running. If only their addresses have changed, use `swarmctl cluster reconnect` instead."
     );
     confirm(yes)?;
     client.local("cluster recover")?.recover(v1::RecoverRequest { confirmed: true }).await?;

@@ -17,6 +17,8 @@ use super::{Node, address};
 
 /// Between two pieces of a backup.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Volumes and services that the plan of `recover` names.
+const MAX_STRANDED: usize = 100;
 /// How long `recover` waits for the other managers to respond.
 const PROBE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -132,10 +134,12 @@ fn plan(state: &OwnState, node: swarm_model::NodeId) -> Result<v1::RecoverRespon
         ));
     }
     let seated = state.capture.nodes().filter(|other| other.raft_id.is_some());
-    let dropped = seated.filter(|other| other.id != node).map(|other| backup::manager(other));
+    let dropped: Vec<_> = seated.filter(|other| other.id != node).collect();
+    let stranded = dropped.iter().flat_map(|other| state.capture.data_on(other.id));
     Ok(v1::RecoverResponse {
         kept: Some(backup::summary(&state.capture)),
         uncommitted: state.uncommitted,
-        dropped: dropped.collect(),
+        stranded_data: stranded.take(MAX_STRANDED).collect(),
+        dropped: dropped.iter().map(|other| backup::manager(other)).collect(),
     })
 }

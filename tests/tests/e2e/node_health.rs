@@ -26,22 +26,66 @@ fn wait_until_well(cluster: &Cluster) {
     wait_for(cluster, &["status"], 0, &["All is well"]);
 }
 
+fn nft(cluster: &Cluster, node: u16, rules: &str) {
+    let mut nft = cluster.network().spawn(node, Command::new("nft").arg(rules)).expect("nft starts");
+    assert!(nft.wait_bounded().expect("it ends").success());
+}
+
+fn drop_inbound(cluster: &Cluster, node: u16, packets: &str) {
+    let chain = "add table ip cut; add chain ip cut in { type filter hook prerouting priority -400; }";
+    nft(cluster, node, &format!("{chain}; add rule ip cut in {packets} drop"));
+}
+
+#[test]
+fn a_tunnel_that_drops_only_large_or_encrypted_packets_is_reported() {
+    if !require_program("nft") {
+        return;
+    }
+    let cluster = with_busybox(Options { nodes: 2, ..Options::default() });
+    cluster.ctl_ok(&["network", "create", "--opt", "encrypted", "private"]);
+    let create =
+        ["service", "create", "-d", "--init", "--name", "app", "--mode", "global", "--network", "private"];
+    cluster.ctl_ok(&[&create[..], &["busybox:1", "sleep", "1000"]].concat());
+    cluster.wait_running("app", 2);
+    for (packets, cause) in [
+        ("udp dport 14790-14791", "drops encrypted traffic; allow UDP ports 14790 and 14791"),
+        ("ip protocol udp ip length > 1400", "drops packets of 1450 bytes; lower the MTU"),
+    ] {
+        drop_inbound(&cluster, 2, packets);
+        wait_for(&cluster, &["status"], 1, &["tunnel is broken", cause]);
+        nft(&cluster, 2, "delete table ip cut");
+        wait_until_well(&cluster);
+    }
+    cluster.finish();
+}
+
+#[test]
+fn followers_that_cannot_reach_each_other_are_reported() {
+    if !require_program("nft") {
+        return;
+    }
+    let cluster = Cluster::with(Options { nodes: 3, managers: 3, ..Options::default() });
+    drop_inbound(&cluster, 3, &format!("ip saddr {} tcp dport 2378", cluster.address(2)));
+    eventually("status reports the lost redundancy", || {
+        let output = cluster.ctl(&["status", "--format", "json"]);
+        // If the load has made node 2 the leader, node 3 is cut off from the leader instead.
+        let causes = ["cannot connect to the manager node-3", "does not respond to the leader"];
+        let is_reported = output.code == 1 && causes.iter().any(|cause| output.stdout.contains(cause));
+        if is_reported { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+    nft(&cluster, 3, "delete table ip cut");
+    wait_until_well(&cluster);
+    cluster.finish();
+}
+
 #[test]
 fn a_blocked_tunnel_is_reported() {
     if !require_program("nft") {
         return;
     }
     let cluster = Cluster::start(3);
-    let nft = |rules: &str| {
-        let mut nft = cluster.network().spawn(3, Command::new("nft").arg(rules)).expect("nft starts");
-        assert!(nft.wait_bounded().expect("it ends").success());
-    };
     wait_for(&cluster, &["node", "inspect", "--pretty", "node-2"], 0, &["runtime ok", "tunnel ok"]);
-    nft(&format!(
-        "add table ip cut; add chain ip cut in {{ type filter hook prerouting priority -400; }}; \
-         add rule ip cut in ip saddr {} ip protocol udp drop",
-        cluster.address(2)
-    ));
+    drop_inbound(&cluster, 3, &format!("ip saddr {} ip protocol udp", cluster.address(2)));
     let status =
         wait_for(&cluster, &["status"], 1, &["tunnel is broken", "node-2", "node-3", "allow UDP port"]);
     assert!(!status.contains("node-1"), "{status}");
@@ -52,7 +96,7 @@ fn a_blocked_tunnel_is_reported() {
         0,
         &["tunnel failing no reply from node-2"],
     );
-    nft("delete table ip cut");
+    nft(&cluster, 3, "delete table ip cut");
     wait_until_well(&cluster);
     cluster.finish();
 }

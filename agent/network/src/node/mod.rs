@@ -332,6 +332,9 @@ impl NodeNetwork {
         self.state.lock().attach(name, address, prepared)
     }
 
+    /// A closed UDP port at every node's service address. Other nodes test the tunnel with datagrams that it refuses.
+    pub const PROBE_PORT: u16 = 9;
+
     /// Makes a namespace in which this node serves other nodes, which reach `ports` there through the tunnel, as they reach
     /// tasks: no firewall has to know of it. Tasks and the world outside do not reach it. It goes with the last one who
     /// holds it.
@@ -341,7 +344,8 @@ impl NodeNetwork {
         self.detach(SERVICE)?;
         let netns = self.attach(SERVICE, address)?;
         let target = |port: &u16| Target { protocol: Protocol::Tcp, target_port: *port };
-        self.set_targets(SERVICE, &ports.iter().map(target).collect::<Vec<_>>())?;
+        let probe = Target { protocol: Protocol::Udp, target_port: Self::PROBE_PORT };
+        self.set_targets(SERVICE, &ports.iter().map(target).chain([probe]).collect::<Vec<_>>())?;
         Ok((netns, address))
     }
 
@@ -355,6 +359,12 @@ impl NodeNetwork {
         let free = addresses.find(|address| state.tasks.values().all(|task| task.address != *address));
         let address = free.ok_or_else(|| TaskError::Full { name: name.to_owned() })?;
         state.attach(name, address, prepared)
+    }
+
+    /// This node's address in the tunnel and in the namespace of the encrypted tunnels.
+    pub fn tunnel_address(&self) -> Ipv4Addr {
+        let parameters = self.state.lock().tunnel.parameters;
+        parameters.plan.tunnel_address(parameters.index)
     }
 
     /// Where another node serves: see [`Self::attach_service`].

@@ -3,6 +3,7 @@
 //! Their namespace, with the keys in it, is held by a process beside this one, so that nothing stops while no daemon runs. Where the kernel
 //! has no WireGuard, that process does its work.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -10,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use swarm_model::{EncryptionReport, TunnelKey};
+use swarm_model::{EncryptionReport, NetworkTable, TunnelKey};
 use swarm_network::NodeNetwork;
 use swarm_runtime::{Held, Holder};
 use tokio::sync::Notify;
 
 use super::Local;
 use crate::error_text::chain;
+use crate::executor::EncryptedTunnels;
 use crate::manager_connections::Managers;
 
 /// Between two looks whether something is due.
@@ -141,6 +143,18 @@ pub(super) fn follow(node: &Local, network: &NodeNetwork, is_used: bool) {
         }
     }
     node.encryption.changed.notify_one();
+}
+
+/// The tunnels, if a task of this node is on an encrypted network.
+pub(super) fn in_use(node: &Local) -> Option<EncryptedTunnels> {
+    let netns = node.encryption.tunnels.lock().open.as_ref()?.netns.try_clone().ok()?;
+    let network = node.network.open_now()?;
+    let (own, tables) = (network.index(), node.networks.programmed.lock().clone());
+    let nodes =
+        |table: &Arc<NetworkTable>| table.endpoints.values().map(|it| it.node).collect::<BTreeSet<u16>>();
+    let joined =
+        tables.values().filter(|table| table.encrypted).map(nodes).filter(|nodes| nodes.contains(&own));
+    Some(EncryptedTunnels { netns, address: network.tunnel_address(), peers: joined.flatten().collect() })
 }
 
 /// Ends the process that holds the tunnels, and them with it.

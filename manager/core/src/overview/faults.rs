@@ -68,6 +68,7 @@ fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
         let name = wording::node_name(node);
         let (state, command) = match fault.check {
             NodeCheck::Clock => ("clock is wrong", "timedatectl set-ntp true"),
+            NodeCheck::Raft => ("cut off from a manager", "swarmctl cluster doctor"),
             NodeCheck::Disk => ("disk is nearly full", "df -h"),
             NodeCheck::Network | NodeCheck::Tunnel => ("network is broken", "swarmctl cluster doctor"),
             NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports => {
@@ -103,12 +104,23 @@ fn tunnels(view: &LeaderView<'_>, faults: &[Located<'_>], now: Timestamp) -> Vec
         && let Some(peers) = broken.remove(&worst)
     {
         broken.retain(|_, others| !(others.remove(&worst) && others.is_empty()));
-        problems.extend(tunnel(view, worst, &peers, now));
+        let is_involved = |node: &Node, index| node.id == worst || view.store.node_at(index) == Some(worst);
+        let own = faults.iter().filter(
+            |(node, fault, _)| matches!(fault.scope, FaultScope::Peer(index) if is_involved(node, index)),
+        );
+        let dropped = own.map(|(_, fault, _)| fault.detail.as_str()).min().unwrap_or_default();
+        problems.extend(tunnel(view, worst, &peers, dropped, now));
     }
     problems
 }
 
-fn tunnel(view: &LeaderView<'_>, node: NodeId, peers: &BTreeSet<NodeId>, now: Timestamp) -> Option<Problem> {
+fn tunnel(
+    view: &LeaderView<'_>,
+    node: NodeId,
+    peers: &BTreeSet<NodeId>,
+    dropped: &str,
+    now: Timestamp,
+) -> Option<Problem> {
     let (node, cluster) = (view.store.node(node)?, view.store.cluster()?);
     let peers = peers.iter().filter_map(|peer| view.store.node(*peer));
     let mut names: Vec<String> = peers.clone().map(|peer| wording::node_name(peer)).collect();
@@ -118,11 +130,14 @@ fn tunnel(view: &LeaderView<'_>, node: NodeId, peers: &BTreeSet<NodeId>, now: Ti
         ClusterEncryption::Off => format!("port {port}"),
         ClusterEncryption::Starting | ClusterEncryption::On => format!("ports {port} to {}", port + 2),
     };
-    let cause = format!(
-        "no traffic passes through the tunnel from {} to {}; allow UDP {ports} between them in both directions",
-        wording::node_name(node),
-        wording::list(&names, names.len())
-    );
+    let tunnel =
+        format!("the tunnel from {} to {}", wording::node_name(node), wording::list(&names, names.len()));
+    let cause = match dropped {
+        "" => {
+            format!("no traffic passes through {tunnel}; allow UDP {ports} between them in both directions")
+        }
+        dropped => format!("{tunnel} drops {dropped}"),
+    };
     let mut problem =
         problem(format!("tunnel {}", node.id), nodes::subject(node), "tunnel is broken", now, cause);
     problem.remedies.push(Remedy::anywhere("swarmctl network doctor"));

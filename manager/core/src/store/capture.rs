@@ -67,6 +67,17 @@ impl Capture {
         self.0.tables.nodes.values()
     }
 
+    /// Names the volumes that `node` owns and the services that keep other data there.
+    pub fn data_on(&self, node: swarm_model::NodeId) -> impl Iterator<Item = String> {
+        let volumes =
+            self.0.tables.volumes.values().filter(move |it| !it.removed && it.owner.node == Some(node));
+        let services = self.0.tables.services.values().filter(move |record| {
+            !record.removed && record.service.data.values().any(|owner| owner.node == Some(node))
+        });
+        let services = services.map(|record| format!("service {}", record.service.spec.name));
+        volumes.map(|volume| format!("volume {}", volume.name)).chain(services)
+    }
+
     pub fn services(&self) -> usize {
         self.0.tables.services.values().filter(|record| !record.removed).count()
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_manager_core::api::Problem;
+use swarm_manager_core::api::{Problem, RemoveNode};
 use swarm_model::{AgentMessage, Constraint, Departure, FaultScope, HealthReport, NodeCheck, NodeFault};
 
 use crate::lifecycle::create;
@@ -117,4 +117,20 @@ fn an_update_that_keeps_a_service_down_is_a_problem() {
     assert_eq!(problems[0].remedies[0].command, "swarmctl explain service db");
     world.wait_running("db", 1);
     assert_eq!(overview(&mut world).problems, []);
+}
+
+#[test]
+fn rejoining_comes_before_abandoning_the_data_of_a_removed_node() {
+    let mut world = World::with_agents(7, 1, 2);
+    let mut spec = crate::data::database();
+    spec.task.placement.constraints.push(Constraint::parse("node.hostname==host-1").unwrap());
+    create(&mut world, &spec);
+    world.wait_running("db", 1);
+    world.vanish(1);
+    world.run_for(Duration::from_secs(10));
+    world.command(RemoveNode { node: "host-1".to_owned(), force: true }).unwrap();
+    world.run_for(Duration::from_secs(2));
+    let problems = overview(&mut world).problems.clone();
+    let commands: Vec<&str> = problems[0].remedies.iter().map(|remedy| remedy.command.as_str()).collect();
+    assert_eq!(commands, ["swarmctl cluster join-token worker", "swarmctl service relocate db --slot 1"]);
 }

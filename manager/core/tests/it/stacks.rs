@@ -641,6 +641,7 @@ fn a_failure_is_attributed_to_the_newest_deployment_and_not_to_an_earlier_rollba
         get(world).stack.status.state == StackState::RolledBack
     });
     world.run_for(Duration::from_secs(14));
+    bad.services[1].update.failure_action = swarm_model::FailureAction::Pause;
     world.by = Principal::Operator(Actor { name: "ops-2".to_owned(), role: OperatorRole::Admin });
     world.command(DeployStack { keep_failed: true, ..asked(&bad) }).unwrap();
     world.run_until("status reports the service", |world| {

@@ -17,6 +17,7 @@ impl From<NodeCheck> for wire::NodeCheck {
             NodeCheck::Mounts => Self::Mounts,
             NodeCheck::Ports => Self::Ports,
             NodeCheck::Clock => Self::Clock,
+            NodeCheck::Raft => Self::Raft,
         }
     }
 }

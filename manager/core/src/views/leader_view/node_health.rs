@@ -3,11 +3,13 @@
 use swarm_model::{FaultScope, NodeCheck, NodeFault, NodeId};
 
 use super::LeaderView;
+use crate::observed::raft_membership::ManagerStatus;
 use crate::views::{NodeHealth, wording};
 
 impl LeaderView<'_> {
     pub(super) fn node_health(&self, node: NodeId) -> NodeHealth {
-        let reported = self.observed.reported_faults(node).iter().filter_map(|fault| self.describe(fault));
+        let reported =
+            self.observed.reported_faults(node).iter().filter_map(|fault| self.describe(node, fault));
         let disk = self
             .observed
             .fleet
@@ -31,13 +33,34 @@ impl LeaderView<'_> {
         }
     }
 
+    /// A manager that does not respond to the leader is a problem of its own.
+    fn is_in_quorum(&self, node: NodeId) -> bool {
+        let status = self
+            .store
+            .node(node)
+            .and_then(|it| self.raft_status.status(it.raft_id, it.spec.role, self.raft_id));
+        matches!(status, Some(ManagerStatus::Leader | ManagerStatus::Reachable))
+            && self.observed.expects_tunnel_to(node)
+    }
+
     /// Adds a message that names the peer or task. `None` if that peer or task is not expected to work.
-    fn describe(&self, fault: &NodeFault) -> Option<(NodeFault, String)> {
+    fn describe(&self, node: NodeId, fault: &NodeFault) -> Option<(NodeFault, String)> {
         let message = match fault.scope {
+            FaultScope::Node if fault.check == NodeCheck::Raft => {
+                let peer =
+                    self.store.managers().find(|it| it.manager_address.as_ref() == Some(&fault.detail))?;
+                let (name, address) = (wording::node_name(peer), &fault.detail);
+                (peer.id != node && self.is_in_quorum(node) && self.is_in_quorum(peer.id)).then(|| {
+                    format!("it cannot connect to the manager {name} at {address}, so the two cannot elect a leader together; allow that TCP port between them")
+                })?
+            }
             FaultScope::NewTasks | FaultScope::Node => fault.detail.clone(),
             FaultScope::Peer(index) => {
                 let peer = self.store.node_at(index).filter(|peer| self.observed.expects_tunnel_to(*peer))?;
-                format!("no reply from {} through the tunnel", self.hostname(peer))
+                match fault.detail.as_str() {
+                    "" => format!("no reply from {} through the tunnel", self.hostname(peer)),
+                    dropped => format!("the tunnel to {} drops {dropped}", self.hostname(peer)),
+                }
             }
             FaultScope::Task(task) => {
                 let task = self.store.task(task).filter(|task| self.observed.serving.contains(task.id))?;

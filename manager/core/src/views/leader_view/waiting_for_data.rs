@@ -24,6 +24,7 @@ const NEWS: Duration = Duration::from_secs(600);
 /// For so many a command is proposed.
 const MAX_COPIES: usize = 2;
 const TO_STAY: &str = "to stay with its data";
+const REJOIN: &str = "to join that host again with its data";
 const WITHOUT_DATA: &str = "starts WITHOUT its data";
 const FROM_A_COPY: &str = "loses what was written since the copy";
 const FROM_A_BACKUP: &str = "loses what was written since the backup";
@@ -95,9 +96,11 @@ impl LeaderView<'_> {
             nodes.into_iter().map(|node| node_name(node)).collect::<Vec<_>>()
         };
         let mut reason = Reason::of("its data is on a removed node");
+        let mut has_holders = false;
         for volume in volumes_of_slot(spec, slot) {
             let hosts = last_joined(self.observed.volumes.holders(&volume).collect());
             if !hosts.is_empty() {
+                has_holders = true;
                 reason.why += &format!(
                     "; a volume {volume}, perhaps an older one, is on {}: relocated while all other nodes are paused, it goes on with that",
                     wording::list(&hosts, hosts.len())
@@ -108,7 +111,13 @@ impl LeaderView<'_> {
             .store
             .single_volumes(spec)
             .map(|volume| (&volume.name, last_joined(volume.nodes.iter().copied().collect())));
-        let Some((volume, hosts)) = copies.find(|(_, hosts)| !hosts.is_empty()) else { return reason };
+        let Some((volume, hosts)) = copies.find(|(_, hosts)| !hosts.is_empty()) else {
+            if has_holders {
+                return reason;
+            }
+            reason.why += "; if that host's disk is intact, run `swarmctl cluster leave --force` there and join it again";
+            return reason.or(REJOIN, "swarmctl cluster join-token worker".to_owned());
+        };
         if hosts.len() > 1 {
             let hosts = wording::list(&hosts, hosts.len());
             reason.why += &format!("; copies of {volume} on {hosts} may differ in age");
