@@ -31,6 +31,16 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the managers do not have the RPCs that `feature` needs.
+pub async fn require_current(client: &Client, feature: &str) -> Result<()> {
+    if are_older(client).await? {
+        return Err(Failure::failed(format!("the managers do not support {feature}"))
+            .why("they run an older version than this swarmctl; nothing was changed")
+            .next("upgrade swarmd on all nodes, then repeat the command"));
+    }
+    Ok(())
+}
+
 async fn are_older(client: &Client) -> Result<bool> {
     let cluster = client.persist(|| async { client.clusters().get(v1::GetClusterRequest {}).await }).await?;
     Ok(cluster.get_ref().state_format.is_none())

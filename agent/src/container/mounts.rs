@@ -71,12 +71,14 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
         let MountKind::Volume { name, .. } = kind else { return Ok(()) };
         let failed = |source| MountError::Volume { target: target.clone(), name: name.clone(), source };
         let epoch = assignment.volume_epochs.get(name).copied();
-        volumes.check_epoch(name, epoch.unwrap_or(0)).map_err(failed)?;
-        if let Some(Err(error)) = epoch.map(|epoch| volumes.note_mounted(name, epoch)) {
+        volumes.check_epoch(name, epoch.unwrap_or(0)).map_err(failed)
+    })?;
+    for (name, epoch) in &assignment.volume_epochs {
+        if let Err(error) = volumes.note_mounted(name, *epoch) {
             tracing::warn!(volume = name, %error, "cannot record the epoch of a volume");
         }
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 fn one(

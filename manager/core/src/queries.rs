@@ -304,8 +304,10 @@ impl Query for ListBackupSchedules {
 
     fn answer(self, input: &QueryInput<'_>) -> Result<Vec<Arc<Volume>>, ApiError> {
         // Only the leader has it done.
-        input.leader()?;
-        let scheduled = |volume: &&Arc<Volume>| volume.backups.is_some() && !volume.removed;
+        let reports = &input.leader()?.observed.volumes;
+        // A backup of outdated data would replace a newer backup.
+        let scheduled =
+            |it: &&Arc<Volume>| it.backups.is_some() && !it.removed && !reports.may_be_outdated(it);
         Ok(input.store.volumes().filter(scheduled).cloned().collect())
     }
 }

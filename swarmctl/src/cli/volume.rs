@@ -50,8 +50,8 @@ pub enum VolumeCommand {
     Rm {
         #[arg(required = true)]
         volumes: Vec<String>,
-        /// Do not fail if a volume is not found
-        #[arg(short, long)]
+        /// Do not fail if a volume is not found; with --node, do not prompt for confirmation
+        #[arg(short, long, visible_alias = "yes")]
         force: bool,
         /// Delete only the old copy that a relocation, failover or restore left on this node
         #[arg(long)]

@@ -43,8 +43,8 @@ pub async fn run(client: &Client, command: VolumeCommand) -> Result<()> {
             }
             print_objects(objects, format.as_ref())
         }
-        VolumeCommand::Rm { volumes, node: Some(node), .. } => {
-            each(&volumes, async |name| remove_copy(client, name, &node).await).await
+        VolumeCommand::Rm { volumes, force, node: Some(node) } => {
+            each(&volumes, async |name| remove_copy(client, name, &node, force).await).await
         }
         VolumeCommand::Rm { volumes, force, node: None } => {
             let all = with_unregistered(client).await?;
@@ -304,11 +304,27 @@ async fn remove(client: &Client, volume: &v1::Volume) -> Result<()> {
     }
 }
 
-async fn remove_copy(client: &Client, name: &str, node: &str) -> Result<()> {
-    if get_any(client, name).await?.unregistered {
+async fn remove_copy(client: &Client, name: &str, node: &str, force: bool) -> Result<()> {
+    crate::older_managers::require_current(client, "volume rm --node").await?;
+    let volume = get_any(client, name).await?;
+    if volume.unregistered {
         return Err(Failure::usage(format!(
             "--node does not apply to volume {name}, which is deleted on all nodes at once"
         )));
+    }
+    if !force {
+        println!(
+            "The old copy on {node} may have data that the current volume lacks. The copies of {name} are:"
+        );
+        for copy in &volume.copies {
+            let role = if copy.node_id == volume.owner_id { "current" } else { "old" };
+            println!(
+                "  {}  {role}  {}",
+                hostname(copy),
+                copy.bytes.map_or_else(|| "size unknown".to_owned(), size)
+            );
+        }
+        confirm(false)?;
     }
     let request = v1::RemoveCopyRequest { name: name.to_owned(), node: node.to_owned() };
     client.volumes().remove_copy(request).await?;

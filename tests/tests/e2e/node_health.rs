@@ -42,9 +42,9 @@ fn a_tunnel_that_drops_only_large_or_encrypted_packets_is_reported() {
         return;
     }
     let cluster = with_busybox(Options { nodes: 2, ..Options::default() });
-    cluster.ctl_ok(&["network", "create", "--opt", "encrypted", "private"]);
+    cluster.ctl_ok(&["network", "create", "--opt", "encrypted", "secure"]);
     let create =
-        ["service", "create", "-d", "--init", "--name", "app", "--mode", "global", "--network", "private"];
+        ["service", "create", "-d", "--init", "--name", "app", "--mode", "global", "--network", "secure"];
     cluster.ctl_ok(&[&create[..], &["busybox:1", "sleep", "1000"]].concat());
     cluster.wait_running("app", 2);
     for (packets, cause) in [

@@ -86,3 +86,48 @@ fn without_a_failover_the_service_restarts_on_its_owner() {
     wait_for_output(&cluster, 4, &["exec", "db", "cat", "/data/starts"], 0, "started started");
     wait_for_output(&cluster, 4, &["volume", "ls", "--format", "{{.Node}}"], 0, "node-2");
 }
+
+#[test]
+fn newer_data_from_a_relocation_since_the_backup_is_reported_and_protected() {
+    let mut cluster = Cluster::with(Options { nodes: 4, spares: 1, ..Options::default() });
+    let image = busybox_image("busybox:1").write(cluster.directory()).display().to_string();
+    let run = |command: &str| cluster.ctl_ok(&command.split_whitespace().collect::<Vec<_>>());
+    run(&format!("image load -i {image}"));
+    run("node update --availability pause node-3");
+    for (name, source) in [("db", "data"), ("kv", "kv-{{.Task.Slot}}")] {
+        run(&format!(
+            "service create --name {name} --stop-signal KILL --constraint node.role==worker --mount source={source},target=/data busybox:1"
+        ));
+    }
+    run("node update --availability active node-3");
+    let backup = cluster.directory().join("state.backup").display().to_string();
+    run(&format!("cluster backup {backup} --images"));
+    run("node update --availability drain node-2");
+    for name in ["db", "kv"] {
+        run(&format!("service relocate --yes {name} --slot 1"));
+        cluster.ctl_ok(&["exec", name, "sh", "-c", "echo newer > /data/file"]);
+    }
+
+    restore(&mut cluster, &backup);
+    for number in [2, 3] {
+        point_at_new_manager(&cluster, number);
+    }
+    for volume in ["data", "kv-1"] {
+        wait_for_output(
+            &cluster,
+            4,
+            &["status"],
+            1,
+            &format!("swarmctl volume move --adopt {volume} node-3"),
+        );
+    }
+    wait_for_output(&cluster, 4, &["service", "rm", "db"], 0, "");
+    let refused = cluster.ctl_at(4, &["volume", "prune", "--all", "--force"]);
+    assert!(refused.code == 1 && refused.stderr.contains("newer data"), "{refused:?}");
+    for volume in ["data", "kv-1"] {
+        wait_for_output(&cluster, 4, &["volume", "move", "--adopt", volume, "node-3"], 0, "is on node-3");
+    }
+    wait_for_output(&cluster, 4, &["exec", "kv", "cat", "/data/file"], 0, "newer");
+    wait_for_output(&cluster, 4, &["volume", "export", "data"], 0, "newer");
+    wait_for_output(&cluster, 4, &["status"], 0, "");
+}

@@ -106,7 +106,7 @@ fn old_copies_and_copies_set_aside_are_listed_read_and_removed() {
     relocate("node-2", "node-1");
     write("second");
     wait_for_list(&cluster, "{{.Name}} {{.Node}} {{.OldCopies}}", "data node-1 node-2\n");
-    cluster.ctl_fails(&["volume", "rm", "--node", "node-1", "data"], 1, "has the current data");
+    cluster.ctl_fails(&["volume", "rm", "--yes", "--node", "node-1", "data"], 1, "has the current data");
 
     // A failover to node 2 sets its old copy aside.
     run(&cluster, "node update --availability active node-2");
@@ -117,7 +117,7 @@ fn old_copies_and_copies_set_aside_are_listed_read_and_removed() {
         let parsed: serde_json::Value = serde_json::from_str(&copies).unwrap();
         if parsed[0]["AgeSeconds"].is_number() { Ok(()) } else { Err(copies) }
     });
-    cluster.ctl_fails(&["volume", "rm", "--node", "node-2", "data"], 1, "also has a warm copy");
+    cluster.ctl_fails(&["volume", "rm", "--yes", "--node", "node-2", "data"], 1, "also has a warm copy");
     relocate("node-1", "node-2");
     wait_for_file(&cluster, "db", "second\n");
     let aside = eventually("the copy is listed", || {
@@ -130,7 +130,8 @@ fn old_copies_and_copies_set_aside_are_listed_read_and_removed() {
     cluster.ctl_ok(&["volume", "restore", "rescued", "--of", &aside, "--from", &nas]);
     assert!(run(&cluster, "volume export rescued").contains("first\n"));
 
-    run(&cluster, "volume rm --node node-1 data");
+    cluster.ctl_fails(&["volume", "rm", "--node", "node-1", "data"], 64, "--yes");
+    run(&cluster, "volume rm --yes --node node-1 data");
     eventually("both copies are deleted", || {
         let paths = [cluster.data(1).join("volumes/data"), cluster.data(2).join("volumes").join(&aside)];
         paths.iter().find(|path| path.exists()).map_or(Ok(()), |path| Err(path.display().to_string()))

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{DesiredState, Node, NodeId, Volume, VolumeScope};
+use swarm_model::{DesiredState, Node, NodeId, Service, Volume, VolumeScope};
 
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::placement::Destinations;
 use crate::store::Action;
+use crate::store::volumes_of_slot;
 use crate::views::{ApiError, VolumeView, lookup};
 
 /// What an operator accepts who says nothing: longer than any volume needs whose changes the kernel tells.
@@ -30,11 +31,56 @@ pub struct MoveVolume {
     pub adopt: bool,
 }
 
+impl MoveVolume {
+    /// Chooses between the outdated and the newer copy of a slot's volumes after a cluster restore.
+    fn adopt_slot(
+        self,
+        admission: &Admission<'_>,
+        service: &Service,
+        slot: u32,
+    ) -> Result<Decision, ApiError> {
+        let (store, name) = (admission.store, &self.volume);
+        let (to, subject) = (lookup::node(store, &self.node)?, Subject::Volume(name.clone()));
+        let is_outdated = admission.volumes.newer_slot_copies(store).contains_key(name);
+        let from = match service.data_node(slot) {
+            Some(from) if self.adopt && is_outdated && store.format() >= 13 => from,
+            Some(from) if from == to.id => return Ok(Decision::AlreadyDone(subject)),
+            _ => {
+                return Err(ApiError::FailedPrecondition(format!(
+                    "volume {name} is a per-slot volume, which cannot be moved"
+                )));
+            }
+        };
+        if let Some(missing) =
+            volumes_of_slot(&service.spec, slot).find(|it| !admission.volumes.has(to.id, it))
+        {
+            return Err(ApiError::FailedPrecondition(format!(
+                "{} has no copy of volume {missing}",
+                to.engine.hostname
+            )));
+        }
+        let writers = store
+            .tasks_of_slot(service.id, slot)
+            .filter(|it| it.is_live() && it.node == Some(from) && from != to.id);
+        let stops = writers.map(|task| Action::SetDesired { task: task.id, desired: DesiredState::Shutdown });
+        let adopt = Action::RestoreSlot { service: service.id, slot, from, to: to.id };
+        let claims = Claims { services: [service.id].into_iter().collect(), ..Claims::default() };
+        Ok(Decision::Propose(Admitted {
+            actions: [adopt].into_iter().chain(stops).collect(),
+            claims,
+            subject,
+        }))
+    }
+}
+
 impl Command for MoveVolume {
     type Answer = VolumeView;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let store = admission.store;
+        if let Some((service, slot)) = store.slot_of_volume(&self.volume) {
+            return self.adopt_slot(admission, service, slot);
+        }
         let volume = lookup::volume(store, &self.volume)?;
         let to = lookup::node(store, &self.node)?;
         admission.check_is_kept(volume)?;

@@ -144,6 +144,12 @@ impl Command for RemoveVolume {
         if admission.store.volume(&name).is_some_and(|volume| volume.removed) {
             return Ok(Decision::AlreadyDone(Subject::Nothing));
         }
+        if admission.store.volume(&name).is_some_and(|volume| admission.volumes.may_be_outdated(volume)) {
+            return Err(ApiError::FailedPrecondition(format!(
+                "cannot remove volume {name}: since the cluster restore, another node has or may have newer data, which would be \
+                 deleted too. Choose the current data first; see swarmctl status"
+            )));
+        }
         let users = admission.store.users_of(&name);
         if !users.is_empty() {
             return Err(ApiError::FailedPrecondition(format!(

@@ -132,7 +132,7 @@ impl Assignments {
             desired,
             address: reached.address?,
             bind_paths: bind_paths(store, &spec),
-            volume_epochs: volume_epochs(store, &spec),
+            volume_epochs: volume_epochs(store, &spec).chain(slot_epochs(service, task)).collect(),
             privileges: store.cluster().map(|cluster| cluster.privileges).unwrap_or_default(),
             spec,
             ports: ports(service, task.revision),
@@ -146,10 +146,17 @@ impl Assignments {
     }
 }
 
-fn volume_epochs(store: &Store, spec: &TaskSpec) -> BTreeMap<String, u64> {
+fn volume_epochs(store: &Store, spec: &TaskSpec) -> impl Iterator<Item = (String, u64)> {
     let volumes = spec.container.volumes().filter_map(|name| store.volume(name));
     let single = volumes.filter(|volume| volume.scope == swarm_model::VolumeScope::Single);
-    single.map(|volume| (volume.name.clone(), volume.owner.epoch)).collect()
+    single.map(|volume| (volume.name.clone(), volume.owner.epoch))
+}
+
+/// The per-slot volumes under their expanded names, if the task's node owns them.
+fn slot_epochs(service: &swarm_model::Service, task: &Task) -> impl Iterator<Item = (String, u64)> {
+    let owner = service.data.get(&task.slot).filter(|owner| owner.node == task.node);
+    let names = crate::store::volumes_of_slot(&service.spec, task.slot);
+    names.filter_map(move |name| Some((name, owner?.epoch)))
 }
 
 fn networks(store: &Store, task: &Task) -> BTreeMap<NetworkId, TaskNetwork> {

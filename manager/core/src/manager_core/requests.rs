@@ -242,7 +242,11 @@ impl ManagerCore {
             Subject::Node(id) => view.node(store.node(*id).ok_or_else(|| gone("node"))?).into(),
             Subject::Service(id) => view.service(store.service(*id).ok_or_else(|| gone("service"))?).into(),
             Subject::Image(name) => store.image(name).cloned().ok_or_else(|| gone("image"))?.into(),
-            Subject::Volume(name) => view.volume(store.volume(name).ok_or_else(|| gone("volume"))?).into(),
+            Subject::Volume(name) => {
+                let registered = store.volume(name).map(|volume| view.volume(volume));
+                let found = registered.or_else(|| view.unregistered_volumes(|other| other == name).pop());
+                found.ok_or_else(|| gone("volume"))?.into()
+            }
             Subject::Network(id) => {
                 network_view(store, store.network(*id).ok_or_else(|| gone("network"))?).into()
             }

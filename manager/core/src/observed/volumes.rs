@@ -83,6 +83,27 @@ impl Volumes {
             .then_some(node)
     }
 
+    /// Like [`Self::newer_copy`], for all per-slot volumes.
+    pub fn newer_slot_copies(&self, store: &Store) -> BTreeMap<String, NodeId> {
+        let mut newest: BTreeMap<&str, (u64, NodeId)> = BTreeMap::new();
+        for (node, report) in &self.nodes {
+            for (name, epoch) in &report.epochs {
+                let known = newest.entry(name).or_insert((*epoch, *node));
+                *known = (*known).max((*epoch, *node));
+            }
+        }
+        let newer = store.slot_volumes().filter_map(|(name, service, slot)| {
+            let ((epoch, node), owner) = (*newest.get(&*name)?, service.data.get(&slot)?);
+            // Services that share a name may each have their own data, on different nodes.
+            let is_newer = owner.node.is_some_and(|owner| owner != node)
+                && epoch > owner.epoch
+                && store.volume(&name).is_none()
+                && store.users_of(&name).len() == 1;
+            is_newer.then_some((name, node))
+        });
+        newer.collect()
+    }
+
     /// A node with a warm copy that may have taken over since the cluster backup, and that has not reported yet.
     pub fn awaited_copy(&self, volume: &Volume) -> Option<NodeId> {
         let mut holders = volume.kept_copies().map(|(node, _)| node);

@@ -9,6 +9,7 @@ use swarm_model::{
 };
 
 use super::view::{Problem, Remedy, Subject, UnderWay};
+use crate::scheduler::reason::Reason;
 use crate::views::{LeaderView, wording};
 
 /// What all nodes have to do, as renewing their certificates, takes less, unless one of them does not do it.
@@ -44,6 +45,7 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         .into_iter()
         .chain(volumes)
         .flatten()
+        .chain(outdated_slots(view))
         .chain(subnets(view))
         .chain(shared_ports(view, now))
         .chain(excluded(view, now))
@@ -205,10 +207,19 @@ fn outdated(view: &LeaderView<'_>, volume: &Volume) -> Option<Problem> {
     if tasks.any(|task| task.is_live() && task.node.is_none()) {
         return None;
     }
-    let (id, remedies) =
-        (format!("outdated {}", volume.name), reason.ways.iter().map(Remedy::from).collect());
-    let problem = warning(&id, subject_of(volume), "data is outdated", view.observed.since, reason.why);
-    Some(Problem { is_warning: false, remedies, ..problem })
+    Some(outdated_data(view, &volume.name, reason))
+}
+
+fn outdated_slots(view: &LeaderView<'_>) -> impl Iterator<Item = Problem> {
+    let outdated = view.observed.volumes.newer_slot_copies(view.store).into_iter();
+    outdated.filter_map(|(name, node)| Some(outdated_data(view, &name, view.outdated_by(&name, node)?)))
+}
+
+fn outdated_data(view: &LeaderView<'_>, volume: &str, reason: Reason) -> Problem {
+    let subject = Subject { kind: ObjectKind::Volume, id: volume.to_owned(), name: volume.to_owned() };
+    let (id, remedies) = (format!("outdated {volume}"), reason.ways.iter().map(Remedy::from).collect());
+    let problem = warning(&id, subject, "data is outdated", view.observed.since, reason.why);
+    Problem { is_warning: false, remedies, ..problem }
 }
 
 fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {

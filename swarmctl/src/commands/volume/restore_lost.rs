@@ -12,7 +12,9 @@ use super::{get_any, with_unregistered};
 use crate::client::Client;
 use crate::commands::recovery::confirm;
 use crate::failure::{Failure, Result};
+use crate::older_managers::require_current;
 
+const FEATURE: &str = "restoring the volume of a lost node";
 /// Time for the node to report the restored volumes, and for the managers to elect a leader.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,6 +37,7 @@ pub async fn run_all(
     empty: &[String],
     yes: bool,
 ) -> Result<()> {
+    require_current(client, FEATURE).await?;
     let volumes = with_unregistered(client).await?;
     let lost: Vec<&v1::Volume> = volumes.iter().filter(|volume| is_lost(volume)).collect();
     if let Some(other) = empty.iter().find(|name| lost.iter().all(|volume| volume.name != **name)) {
@@ -45,12 +48,17 @@ pub async fn run_all(
         if !done.insert(volume.name.clone()) {
             continue;
         }
+        let before = done.clone();
         if let Err(failure) = restore_group(client, volume, &template, empty, yes, &mut done).await {
             if failure.code == crate::failure::Code::Usage {
                 return Err(failure);
             }
             eprintln!("{}", failure.about(&format!("volume {}", volume.name)));
-            failed.push(volume.name.as_str());
+            failed.extend(
+                lost.iter()
+                    .map(|it| it.name.as_str())
+                    .filter(|it| *it == volume.name || (done.contains(*it) && !before.contains(*it))),
+            );
         }
     }
     for volume in &volumes {
@@ -109,10 +117,14 @@ pub async fn run(
     empty: Vec<String>,
     yes: bool,
 ) -> Result<()> {
+    require_current(client, FEATURE).await?;
     let name = volume.name.clone();
     let request =
         v1::PlanRestoreRequest { name: name.clone(), node: wanted.node.clone(), empty: empty.clone() };
     let plan = client.volumes().plan_restore(request).await?.into_inner();
+    if !wanted.replace {
+        check_no_old_copy(client, &plan).await?;
+    }
     let wanted = v1::RestoreVolume { node: plan.node_id.clone(), staged: true, ..wanted };
     let restores = with_other_volumes(client, wanted, &plan).await?;
     confirm_losses(&name, &plan, yes)?;
@@ -165,6 +177,19 @@ async fn with_other_volumes(
         restores.push(v1::RestoreVolume { name, of, place, backup: String::new(), ..named.clone() });
     }
     Ok(restores)
+}
+
+async fn check_no_old_copy(client: &Client, plan: &v1::RestorePlan) -> Result<()> {
+    let host = &plan.node_hostname;
+    for name in &plan.volumes {
+        let is_old = |copy: &v1::VolumeCopy| copy.node_id == plan.node_id && copy.bytes != Some(0);
+        if get_any(client, name).await?.copies.iter().any(is_old) {
+            return Err(Failure::failed(format!("{host} already has a copy of volume {name}"))
+                .why("unless it is from an interrupted restore, it may have data that is in no backup")
+                .next(format!("save it with swarmctl volume export --node {host} {name}, then add --force to overwrite it")));
+        }
+    }
+    Ok(())
 }
 
 fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {

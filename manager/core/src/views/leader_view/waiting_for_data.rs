@@ -78,8 +78,12 @@ impl LeaderView<'_> {
 
     /// `None`: no other node has newer data of the volume than its owner.
     pub fn outdated(&self, volume: &Volume) -> Option<Reason> {
-        let newer = node_name(self.store.node(self.observed.volumes.newer_copy(volume)?)?);
-        let name = &volume.name;
+        self.outdated_by(&volume.name, self.observed.volumes.newer_copy(volume)?)
+    }
+
+    /// Explains that the node `newer` has newer data of the volume `name` than its owner.
+    pub fn outdated_by(&self, name: &str, newer: NodeId) -> Option<Reason> {
+        let newer = node_name(self.store.node(newer)?);
         let why =
             format!("volume {name} is outdated: {newer} took it over after the cluster backup was made");
         Some(
@@ -197,7 +201,8 @@ impl LeaderView<'_> {
             (OnNodeLoss::Warm, Some(true)) => None,
             (OnNodeLoss::Warm, _) => {
                 let why = format!("{}; the first node with a copy that is back takes over", reason.why);
-                Some(Reason { why, ..reason })
+                let reason = Reason { why, ..reason };
+                Some(if is_there.is_none() { self.with_restore(reason, spec) } else { reason })
             }
             (_, Some(_)) => Some(reason.or_at_a_loss("to go on with its warm copy", relocate, FROM_A_COPY)),
             (_, None) => {
