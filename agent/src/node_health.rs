@@ -8,6 +8,7 @@ mod ports;
 mod raft;
 mod tunnel;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -21,8 +22,6 @@ use crate::questions::Questions;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// An unchanged report is repeated this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-/// A probe counts as a fault when it has failed this many times in a row.
-const FAILURES: u32 = 3;
 
 /// A running task and the PID of its container's init process.
 type Running = (Arc<Assignment>, i32);
@@ -59,6 +58,31 @@ pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, m
 pub(crate) fn message(faults: Vec<NodeFault>) -> AgentMessage {
     let clock = Timestamp::ZERO + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     AgentMessage::Health(HealthReport { faults, clock })
+}
+
+/// Counts how often probes have failed in a row. A check starts each round with a new, empty count.
+#[derive(Debug)]
+struct Failures<K>(BTreeMap<K, u32>);
+
+impl<K> Default for Failures<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord> Failures<K> {
+    const FOR_FAULT: u32 = 3;
+
+    fn contains(&self, key: &K) -> bool {
+        self.0.contains_key(key)
+    }
+
+    /// Records a failure in this round, and returns whether the probe counts as a fault.
+    fn add(&mut self, key: K, last_round: &Self) -> bool {
+        let count = last_round.0.get(&key).map_or(1, |count| count.saturating_add(1));
+        self.0.insert(key, count);
+        count >= Self::FOR_FAULT
+    }
 }
 
 /// Chooses what a check probes in one round: the items that failed last time, and the next few others in rotation.

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use swarm_model::{FaultScope, NodeCheck, NodeFault, PortSpec, TaskId};
 use tokio::net::TcpStream;
 
-use super::{FAILURES, Rotation, Running};
+use super::{Failures, Rotation, Running};
 use crate::wait_for_ports::expected_ports;
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
@@ -21,8 +21,8 @@ const MAX_CONNECTS: usize = 4;
 #[derive(Default)]
 pub(super) struct Check {
     rotation: Rotation,
-    /// Consecutive failures of a task's current container.
-    failures: BTreeMap<(TaskId, i32), u32>,
+    /// By task and PID, so that a restarted container has time to start again.
+    failures: Failures<(TaskId, i32)>,
 }
 
 impl Check {
@@ -30,14 +30,12 @@ impl Check {
         let before = std::mem::take(&mut self.failures);
         let published = tasks.iter().filter(|(task, _)| task.has_own_network() && !task.ports.is_empty());
         let published: Vec<&Running> = published.collect();
-        let chosen = self.rotation.choose(&published, |(task, pid)| before.contains_key(&(task.task, *pid)));
+        let chosen = self.rotation.choose(&published, |(task, pid)| before.contains(&(task.task, *pid)));
         let found = join_all(chosen.iter().map(|running| closed_port(running))).await;
         let mut faults = Vec::new();
         for ((task, pid), detail) in chosen.into_iter().zip(found).filter_map(|(task, it)| Some((*task, it?)))
         {
-            let count = before.get(&(task.task, *pid)).map_or(1, |count| count.saturating_add(1));
-            self.failures.insert((task.task, *pid), count);
-            if count >= FAILURES {
+            if self.failures.add((task.task, *pid), &before) {
                 faults.push(NodeFault {
                     check: NodeCheck::Ports,
                     scope: FaultScope::Task(task.task),

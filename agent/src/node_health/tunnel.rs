@@ -1,6 +1,5 @@
 //! Probes a bounded sample of other nodes through the tunnel. The peer's kernel replies, so its daemon need not run.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
@@ -14,7 +13,7 @@ use tokio::io::Interest;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
-use super::{FAILURES, Rotation};
+use super::{Failures, Rotation};
 use crate::executor::{EncryptedTunnels, Executor};
 use crate::questions::Neighbour;
 use crate::reachability::lives;
@@ -27,27 +26,25 @@ const HEADER_BYTES: u32 = 28;
 
 pub(super) struct Check {
     rotation: Rotation,
-    /// Consecutive failures, by node index.
-    failures: BTreeMap<u16, u32>,
+    /// By node index.
+    failures: Failures<u16>,
 }
 
 impl Check {
     /// Nodes start at different peers, so that a node that is cut off from all others is found in the first rounds.
     pub fn new() -> Self {
-        Self { rotation: Rotation { next: rand::random::<u16>().into() }, failures: BTreeMap::new() }
+        Self { rotation: Rotation { next: rand::random::<u16>().into() }, failures: Failures::default() }
     }
 
     pub async fn run(&mut self, peers: &[Neighbour], executor: Arc<dyn Executor>) -> Vec<NodeFault> {
         let encrypted = tokio::task::spawn_blocking(move || executor.encrypted_tunnels()).await;
         let encrypted = encrypted.ok().flatten().map(Arc::new);
         let before = std::mem::take(&mut self.failures);
-        let chosen = self.rotation.choose(peers, |peer| before.contains_key(&peer.index));
+        let chosen = self.rotation.choose(peers, |peer| before.contains(&peer.index));
         let found = join_all(chosen.iter().map(|peer| dropped(peer, encrypted.clone()))).await;
         let mut faults = Vec::new();
         for (index, detail) in chosen.iter().zip(found).filter_map(|(peer, it)| Some((peer.index, it?))) {
-            let count = before.get(&index).map_or(1, |count| count.saturating_add(1));
-            self.failures.insert(index, count);
-            if count >= FAILURES {
+            if self.failures.add(index, &before) {
                 faults.push(NodeFault { check: NodeCheck::Tunnel, scope: FaultScope::Peer(index), detail });
             }
         }

@@ -165,7 +165,12 @@ impl Overview {
             services,
             nodes,
         };
-        overview.detail = headline::detail(&overview) + headline::rollbacks(view.store, now).as_str();
+        let is_silent = |node: &&NodeGlance| {
+            let is_stale = view.observed.fleet.stale_at(node.view.node.id).is_some_and(|at| at <= now);
+            is_stale && node.view.state == swarm_model::NodeState::Ready
+        };
+        let silent = overview.nodes.iter().filter(is_silent).count();
+        overview.detail = headline::detail(&overview, silent) + headline::rollbacks(view.store, now).as_str();
         overview
     }
 

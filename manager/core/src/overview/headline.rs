@@ -41,11 +41,11 @@ pub(super) fn verdict(problems: &[Problem]) -> String {
     })
 }
 
-/// What is well.
-pub(super) fn detail(overview: &ClusterOverview) -> String {
+/// What is well. `silent`: the nodes that are not marked down yet, but whose last report is stale.
+pub(super) fn detail(overview: &ClusterOverview, silent: usize) -> String {
     let services = format!("{}{}", services(overview), stopped(overview));
     let nodes = &overview.nodes;
-    let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count();
+    let ready = nodes.iter().filter(|node| node.view.state == NodeState::Ready).count() - silent;
     let managers = nodes.iter().filter_map(|node| node.view.manager);
     let managers: Vec<ManagerStatus> = managers.collect();
     let agree = |status: &&ManagerStatus| matches!(status, ManagerStatus::Leader | ManagerStatus::Reachable);

@@ -522,7 +522,7 @@ fn an_announced_restart_is_a_problem_only_after_ten_seconds() {
     world.run_for(Duration::from_secs(2));
     check(
         &mut world,
-        "One node needs you. All 3 nodes are ready.",
+        "One node needs you. 2 of 3 nodes are ready.",
         &["host-2 + db: silent\nswarmd stopped and has not started again; the state of db.1 is unknown\n\
            $ host-2: systemctl restart swarmd"],
     );
