@@ -76,13 +76,16 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         }
         ClusterCommand::Operator(command) => super::operator::run(client, command).await?,
         ClusterCommand::Info(args) => info(client, &args.format).await?,
-        ClusterCommand::Renew => {
-            let valid_until =
-                client.local("cluster renew")?.renew(v1::RenewRequest {}).await?.into_inner().valid_until;
-            println!("This node has a new certificate, valid until {}.", rfc3339(valid_until));
-        }
+        ClusterCommand::Renew => renew(client).await?,
         ClusterCommand::Doctor(args) => super::doctor::run(client, &args.format).await?,
     }
+    Ok(())
+}
+
+async fn renew(client: &Client) -> Result<()> {
+    let valid_until =
+        client.local("cluster renew")?.renew(v1::RenewRequest {}).await?.into_inner().valid_until;
+    println!("This node has a new certificate, valid until {}.", rfc3339(valid_until));
     Ok(())
 }
 
