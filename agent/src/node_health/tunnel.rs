@@ -7,14 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nix::sys::socket::{getsockopt, sockopt::TcpMaxSeg};
 use swarm_model::{FaultScope, NodeCheck, NodeFault};
 use swarm_network::{NodeNetwork, socket_within};
 use tokio::io::Interest;
-use tokio::net::{TcpSocket, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::{Failures, Rotation};
 use crate::executor::{EncryptedTunnels, Executor};
+use crate::node_to_node::NODE_PORT;
 use crate::questions::Neighbour;
 use crate::reachability::lives;
 
@@ -23,6 +25,9 @@ const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
 const DATAGRAM_LIMIT: Duration = Duration::from_secs(1);
 /// The IPv4 and UDP headers.
 const HEADER_BYTES: u32 = 28;
+/// The IPv4 and TCP headers, and the timestamp option that segments usually have.
+const TCP_HEADER_BYTES: u32 = 40;
+const TIMESTAMP_BYTES: u32 = 12;
 
 pub(super) struct Check {
     rotation: Rotation,
@@ -103,5 +108,17 @@ async fn lost_packet_size(address: Ipv4Addr) -> Option<u32> {
     if reply(mtu.checked_sub(HEADER_BYTES)?).await.is_some() {
         return None;
     }
-    matches!(reply(1).await, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused).then_some(mtu)
+    let (small, segment) = tokio::join!(reply(1), timeout(DATAGRAM_LIMIT, segment_size(address)));
+    small?.err().filter(|error| error.kind() == ErrorKind::ConnectionRefused)?;
+    let packet = segment.ok()?.ok()? + TCP_HEADER_BYTES;
+    if packet + TIMESTAMP_BYTES >= mtu {
+        return Some(mtu);
+    }
+    // The peer's MTU is smaller. TCP respects it, so only packets of that size must pass.
+    reply(packet - HEADER_BYTES).await.is_none().then_some(packet)
+}
+
+/// The maximum segment size that TCP negotiates with the peer.
+async fn segment_size(address: Ipv4Addr) -> io::Result<u32> {
+    Ok(getsockopt(&TcpStream::connect((address, NODE_PORT)).await?, TcpMaxSeg)?)
 }

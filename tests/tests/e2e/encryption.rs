@@ -71,7 +71,9 @@ fn nobody_between_the_hosts_reads_or_forges_what_an_encrypted_network_carries() 
         assert_eq!(frames.iter().any(|frame| holds(frame, b"version=1")), is_read, "{network}");
         let in_tunnel = frames.iter().filter(|frame| network_of(frame) == Some(FIRST_NETWORK + number));
         assert_eq!(in_tunnel.count() > 0, is_read, "{network}");
-        assert_eq!(frames.iter().any(|frame| is_to_port(frame, KEY_PORTS[0])), !is_read, "{network}");
+        // The nodes' health probes and handshakes are smaller than the HTTP responses.
+        let is_payload = |frame: &Vec<u8>| is_to_port(frame, KEY_PORTS[0]) && frame.len() > 200;
+        assert_eq!(frames.iter().any(is_payload), !is_read, "{network}");
 
         // Even a node's own address lets nobody in.
         let node = |task: &str| {
@@ -276,4 +278,49 @@ impl Stream {
         self.ended.store(true, Ordering::Relaxed);
         (self.sender.join().expect("the sender ends"), self.receiver.join().expect("the receiver ends"))
     }
+}
+
+#[test]
+fn encrypted_traffic_passes_with_jumbo_frames() {
+    if !swarm_test_support::require_program("ip") {
+        return;
+    }
+    let cluster = Cluster::with(swarm_tests::e2e::Options { nodes: 2, unformed: true, ..Default::default() });
+    let ip = |node: Option<u16>, arguments: &str| {
+        let mut command = std::process::Command::new("ip");
+        command.args(arguments.split(' ')).stdout(std::process::Stdio::piped());
+        let child = match node {
+            Some(node) => cluster.network().spawn(node, &mut command).unwrap(),
+            None => command.spawn().unwrap(),
+        };
+        let output = swarm_test_support::BoundedChild::output_bounded(child).unwrap();
+        assert!(output.status.success(), "ip {arguments}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()
+    };
+    for node in [1, 2] {
+        let port = ip(Some(node), "-json link show eth0")[0]["link_index"].clone();
+        let links = ip(None, "-json link show");
+        let port = links.as_array().unwrap().iter().find(|link| link["ifindex"] == port).unwrap();
+        ip(None, &format!("link set {} mtu 9000", port["ifname"].as_str().unwrap()));
+        ip(Some(node), "link set eth0 mtu 9000");
+    }
+    cluster.ctl_ok(&["cluster", "init", "--advertise-addr", &cluster.address(1).to_string()]);
+    cluster.join(2, cluster.ctl_ok(&["cluster", "join-token", "-q", "worker"]).trim());
+    let path = swarm_tests::e2e::busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
+    cluster.ctl_ok(&["network", "create", "--opt", "encrypted", "bank"]);
+    for node in [1, 2] {
+        let create = format!(
+            "service create -d --init --name app{node} --network bank --constraint node.hostname==node-{node} busybox:1 \
+             nc -ll -p 80 -e busybox head -c 500000 /dev/zero"
+        );
+        cluster.ctl_ok(&create.split(' ').collect::<Vec<_>>());
+        cluster.wait_running(&format!("app{node}"), 1);
+    }
+    eventually("the download is complete", || {
+        let script = "busybox timeout 10 nc app2 80 < /dev/null | busybox wc -c";
+        let output = cluster.ctl(&["exec", "app1", "sh", "-c", script]);
+        if output.stdout.trim() == "500000" { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+    cluster.finish();
 }

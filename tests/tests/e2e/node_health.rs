@@ -1,6 +1,7 @@
 //! `status` names the faults that the health checks of nodes find, and exits with 0 once they are fixed.
 
 use std::process::Command;
+use std::time::Duration;
 
 use swarm_test_support::{BoundedChild, require_program};
 use swarm_tests::e2e::{Cluster, FuseServer, Options, SmallDisk, busybox_image, eventually};
@@ -53,9 +54,32 @@ fn a_tunnel_that_drops_only_large_or_encrypted_packets_is_reported() {
     ] {
         drop_inbound(&cluster, 2, packets);
         wait_for(&cluster, &["status"], 1, &["tunnel is broken", cause]);
+        wait_for(&cluster, &["network", "doctor"], 1, &[cause]);
         nft(&cluster, 2, "delete table ip cut");
         wait_until_well(&cluster);
     }
+    cluster.finish();
+}
+
+#[test]
+fn nodes_with_different_mtus_are_healthy() {
+    if !require_program("ip") {
+        return;
+    }
+    let cluster = Cluster::with(Options { nodes: 2, unformed: true, ..Options::default() });
+    let mut ip = Command::new("ip");
+    ip.args(["link", "set", "eth0", "mtu", "1400"]);
+    assert!(cluster.network().spawn(2, &mut ip).unwrap().wait_bounded().unwrap().success());
+    cluster.ctl_ok(&["cluster", "init", "--advertise-addr", &cluster.address(1).to_string()]);
+    cluster.join(2, cluster.ctl_ok(&["cluster", "join-token", "-q", "worker"]).trim());
+    cluster.wait_node(2, "Ready");
+    // Long enough for three failed probes.
+    for _ in 0..20 {
+        std::thread::sleep(Duration::from_secs(1));
+        let status = cluster.ctl(&["status"]);
+        assert!(!status.stdout.contains("drops packets"), "{status:?}");
+    }
+    wait_for(&cluster, &["node", "inspect", "--pretty", "node-1"], 0, &["tunnel ok"]);
     cluster.finish();
 }
 

@@ -145,6 +145,10 @@ pub fn routes(socket: &mut Socket) -> Result<Vec<ListedRoute>, NetlinkError> {
 
 fn parse_route(family: IpFamily, body: &[u8]) -> Option<ListedRoute> {
     let attributes = body.get(12..)?;
+    // Dumps include cache entries, e.g. for a path MTU. They are not routes.
+    if u32::from_ne_bytes(body[8..12].try_into().ok()?) & libc::RTM_F_CLONED != 0 {
+        return None;
+    }
     let find = |kind| Attribute::find(attributes, kind);
     let destination = match find(libc::RTA_DST) {
         Some(destination) => IpNet::new(destination.ip()?, body[1]).ok()?,

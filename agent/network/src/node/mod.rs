@@ -122,7 +122,10 @@ impl NodeNetwork {
                 && forwarding::has_ipv6()
                 && forwarding::enable_ipv6_forwarding().inspect(|was_off| was_no_router[1] |= was_off).is_ok()
         });
-        let sealed_mtu = mtu.saturating_sub(TUNNEL_OVERHEAD + tunnels::OVERHEAD);
+        // Any peer may run WireGuard in userspace.
+        let sealed_mtu = mtu
+            .saturating_sub(TUNNEL_OVERHEAD + tunnels::OVERHEAD)
+            .min(tunnels::MAX_USERSPACE_MTU - TUNNEL_OVERHEAD);
         let parameters = Parameters {
             plan,
             index: config.index,
@@ -217,7 +220,7 @@ impl NodeNetwork {
         let underlay = Underlay {
             route: tunnels.socket()?,
             local: Ipv4Addr::UNSPECIFIED,
-            mtu: mtu - TUNNEL_OVERHEAD,
+            mtu: tunnels.mtu() - TUNNEL_OVERHEAD,
             nodes: encrypted.ends.clone(),
         };
         self.overlays.lock().set_encrypted(underlay, is_new)?;

@@ -38,6 +38,9 @@ use key_choice::{Pair, choose};
 /// WireGuard over IPv4 adds a header of IP, one of UDP and its own with a checksum: 20 + 8 + 32 bytes.
 pub const OVERHEAD: u16 = 60;
 
+/// The userspace WireGuard process drops packets that do not fit its 4,096-byte buffers.
+pub const MAX_USERSPACE_MTU: u16 = 4_000;
+
 /// A node has another key after this time.
 const KEY_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 /// The longest that a session lasts (`REJECT_AFTER_TIME` of the protocol): so long packets may come that were sent by an old key.
@@ -159,12 +162,15 @@ pub fn namespace(route: &mut Socket) -> Result<(OwnedFd, bool), TunnelError> {
 
 impl Tunnels {
     /// Goes on with a namespace in which there are devices that encrypt.
-    pub fn open(netns: OwnedFd, place: Place) -> Result<Self, TunnelError> {
+    pub fn open(netns: OwnedFd, mut place: Place) -> Result<Self, TunnelError> {
         let route = netns::within(netns.as_fd(), || Socket::open(Subsystem::Route));
         let mut route = route.map_err(TunnelError::Namespace)??;
         let found = link::list(&mut route)?;
         let mut links = [0; DEVICES.len()];
         let mut devices = Devices::open(&netns)?;
+        if !matches!(devices, Devices::Kernel { .. }) {
+            place.mtu = place.mtu.min(MAX_USERSPACE_MTU);
+        }
         let mut own = Vec::new();
         for (number, name) in DEVICES.iter().enumerate() {
             let link = found.iter().find(|link| link.name == *name).ok_or(TunnelError::Vanished)?;

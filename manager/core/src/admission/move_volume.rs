@@ -32,7 +32,7 @@ pub struct MoveVolume {
 }
 
 impl MoveVolume {
-    /// Chooses between the outdated and the newer copy of a slot's volumes after a cluster restore.
+    /// Chooses the copy of a slot's volumes to use, if the owner's is outdated or the owner was removed.
     fn adopt_slot(
         self,
         admission: &Admission<'_>,
@@ -43,7 +43,11 @@ impl MoveVolume {
         let (to, subject) = (lookup::node(store, &self.node)?, Subject::Volume(name.clone()));
         let is_outdated = admission.volumes.newer_slot_copies(store).contains_key(name);
         let from = match service.data_node(slot) {
-            Some(from) if self.adopt && is_outdated && store.format() >= 13 => from,
+            Some(from)
+                if self.adopt && (is_outdated || store.node(from).is_none()) && store.format() >= 13 =>
+            {
+                from
+            }
             Some(from) if from == to.id => return Ok(Decision::AlreadyDone(subject)),
             _ => {
                 return Err(ApiError::FailedPrecondition(format!(

@@ -394,6 +394,15 @@ fn what_a_node_brings_along_is_named_before_older_copies() {
     let [new, old] = ["host-3", "host-1"].map(|host| db.find(&format!("swarmctl volume move data {host}")));
     assert!(new.is_some() && new < old && db.contains("may differ in age"), "{db}");
     assert!(kv.contains("kv-1, perhaps an older one, is on host-3"), "{kv}");
+    assert!(kv.contains("swarmctl volume move --adopt kv-1 host-3"), "{kv}");
+    let (volume, node) = ("kv-1".to_owned(), "host-3".to_owned());
+    let adopt = MoveVolume { volume, node, max_pause: None, max_rate_bytes: None, force: false, adopt: true };
+    world.command(adopt).unwrap();
+    let mut spec = (*crate::lifecycle::get(&mut world, "kv").service.spec).clone();
+    spec.task.placement.constraints.clear();
+    crate::lifecycle::update(&mut world, "kv", spec.into());
+    world.wait_running("kv", 1);
+    assert_eq!(world.hosts("kv"), [world.agents[3].node].into());
 }
 
 /// So it is for managers that were restored from before a move. An empty volume was sent, and the data deleted to make room for it.

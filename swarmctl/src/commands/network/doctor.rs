@@ -92,7 +92,7 @@ impl Report {
 
     fn take(&mut self, node: &v1::Node, answer: &Answer) {
         let host = hostname(node);
-        // The other network conditions are examined afresh.
+        // From the node's continuous health checks.
         for closed in node_conditions::failing(node).filter(|it| it.check() == v1::NodeCheck::Ports) {
             self.add(
                 host,
@@ -101,6 +101,12 @@ impl Report {
                 closed.message.clone(),
                 "swarmctl status",
             );
+        }
+        // Those checks also find losses of only large or encrypted packets, which the examination below misses.
+        if answer.as_ref().is_ok_and(|report| report.unreached.iter().all(|it| !it.network.is_empty())) {
+            for lossy in node_conditions::failing(node).filter(|it| it.check() == v1::NodeCheck::Tunnel) {
+                self.add(host, (Tunnel, "tunnel"), Failed, lossy.message.clone(), "swarmctl status");
+            }
         }
         let report = match answer {
             Ok(report) => report,

@@ -103,8 +103,12 @@ impl LeaderView<'_> {
         let mut has_holders = false;
         for volume in volumes_of_slot(spec, slot) {
             let hosts = last_joined(self.observed.volumes.holders(&volume).collect());
-            if !hosts.is_empty() {
+            if let Some(host) = hosts.first() {
                 has_holders = true;
+                if self.store.format() >= 13 && self.store.single_volumes(spec).next().is_none() {
+                    let adopt = format!("swarmctl volume move --adopt {volume} {host}");
+                    reason = reason.or_at_a_loss(format!("to use the copy on {host}"), adopt, FROM_A_COPY);
+                }
                 reason.why += &format!(
                     "; a volume {volume}, perhaps an older one, is on {}: relocated while all other nodes are paused, it goes on with that",
                     wording::list(&hosts, hosts.len())
