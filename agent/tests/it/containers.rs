@@ -103,24 +103,37 @@ fn a_restarted_agent_takes_over_its_containers() {
         let agent = host.start(&manager);
         let mut session = open(&mut manager).await;
         let script = "trap 'echo caught; exit 0' INT; echo up; while :; do sleep 0.05; done";
-        let tasks = || vec![task(1, &image, script), task(2, &image, "sleep 0.4; exit 5")];
-        session.assign(tasks()).await;
-        let pid = session.status(id(1), TaskState::Running).await.pid;
-        session.status(id(2), TaskState::Running).await;
+        let exits = "until [ -e /tmp/exit ]; do sleep 0.05; done; exit 5";
+        let mut never_restarted = task(2, &image, exits);
+        Arc::make_mut(&mut never_restarted.spec).restart.condition = swarm_model::RestartCondition::None;
+        let tasks = || vec![task(1, &image, script), never_restarted.clone(), task(3, &image, exits)];
+        let mut pids = Vec::new();
+        for count in 1..=3 {
+            session.assign(tasks()[..count.into()].to_vec()).await;
+            pids.push(session.status(id(count), TaskState::Running).await.pid);
+        }
+        let pid = pids[0];
         agent.stop().await;
-        // The second container ends while nobody looks.
-        tokio::time::sleep(Duration::from_millis(600)).await;
+        // Two containers exit while no agent runs.
+        for (task, pid) in [(id(2), pids[1]), (id(3), pids[2])] {
+            std::fs::write(format!("/proc/{}/root/tmp/exit", pid.unwrap()), "").unwrap();
+            wait_until(|| host.directory().join(format!("containers/{task}/exit.json")).exists()).await;
+        }
 
         let agent = host.start(&manager);
         let mut session = manager.session().await;
         let statuses = session.registration().await.statuses;
         assert_eq!((statuses[0].1.state, statuses[0].1.pid), (TaskState::Running, pid));
         assert_eq!((statuses[1].1.state, statuses[1].1.exit_code), (TaskState::Failed, Some(5)));
+        // The agent may still restart this task, so it reports the exit only after the leader has responded.
+        assert_eq!((statuses[2].1.state, statuses[2].1.exit_code), (TaskState::Starting, None));
         assert!(
             std::time::UNIX_EPOCH.elapsed().unwrap() - Duration::from_micros(statuses[0].1.at.as_micros())
                 < Duration::from_secs(60)
         );
         session.welcome(&[]).await;
+        let held = session.status(id(3), TaskState::Running).await;
+        assert_eq!((held.state, held.exit_code), (TaskState::Failed, Some(5)));
         let mut stopped = tasks();
         stopped[0].desired = DesiredState::Shutdown;
         session.assign(stopped).await;
