@@ -64,33 +64,33 @@ pub struct Admission {
 /// Why a node was not admitted; for its operator. It never repeats the token.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
-    #[error("the operator token is malformed: {0}")]
+    #[error("invalid operator token: {0}")]
     OperatorToken(swarm_pki::ParseOperatorTokenError),
-    #[error("the join token is malformed: {0}")]
+    #[error("invalid join token: {0}")]
     Token(swarm_pki::ParseTokenError),
     #[error(
-        "the join token is not valid here: it was rotated, or is of another cluster; `swarmctl cluster join-token \
-         worker` on a manager prints the current one"
+        "the join token is not valid: it was rotated or belongs to another cluster; run `swarmctl \
+         cluster join-token worker` on a manager to get the current token"
     )]
     Refused,
-    #[error("node {0} is no member of this cluster any more")]
+    #[error("node {0} is no longer a member of this cluster")]
     Stranger(NodeId),
-    #[error("the expired certificate proves no member of this cluster")]
+    #[error("cannot verify cluster membership with the expired certificate")]
     Former(#[source] FormerError),
     #[error(
-        "this node is a manager, and the token is for workers; `swarmctl cluster join-token manager` prints the one it \
-         needs"
+        "this node is a manager and cannot use a worker token; run `swarmctl cluster join-token \
+         manager` to get the manager token"
     )]
     TokenOfWorker,
-    #[error("this manager was demoted, and the others still have to take it out; ask again in a moment")]
+    #[error("this node was demoted but is still a Raft member; retry in a few seconds")]
     Leaving,
-    #[error("{what} {value:?} is not valid")]
+    #[error("invalid {what} {value:?}")]
     Description { what: &'static str, value: String },
-    #[error("the signing request was refused")]
+    #[error("the certificate signing request was rejected")]
     Request(#[source] AuthorityError),
     #[error("the cluster's certificate authority failed")]
     Authority(#[source] AuthorityError),
-    #[error("the cluster's stored join secrets cannot be read")]
+    #[error("cannot read the cluster's stored join tokens")]
     Stored,
     #[error(transparent)]
     Api(#[from] ApiError),
@@ -124,7 +124,7 @@ impl ClusterAuthority {
         };
         let rotate = RotateRoot { base: cluster.version, rotation: Box::new(rotation) };
         let view = self.engine.command(by, rotate).await?;
-        info!("the root certificate is being replaced");
+        info!("root CA rotation started");
         Ok(view)
     }
 
@@ -293,7 +293,7 @@ impl ClusterAuthority {
         let hostname = candidate.hostname;
         let clean = |byte: u8| byte.is_ascii_graphic();
         if hostname.is_empty() || hostname.len() > MAX_HOSTNAME_BYTES || !hostname.bytes().all(clean) {
-            return Err(refuse("host name", &hostname));
+            return Err(refuse("hostname", &hostname));
         }
         let data_address = candidate.data_address.parse();
         let engine = EngineDescription {

@@ -28,20 +28,21 @@ const MAX_BYTES: usize = 4 << 30;
 /// Why nothing can be made of a file. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadBackupError {
-    #[error("the file is no backup that can be restored")]
+    #[error("invalid backup file")]
     File(#[from] BackupError),
-    #[error("the backup is larger than {} GiB", MAX_BYTES >> 30)]
+    #[error("the backup exceeds the limit of {} GiB", MAX_BYTES >> 30)]
     TooLarge,
     #[error(
-        "the backup is encrypted with unlock key {wanted}, {}; that key is needed, also where it was rotated since",
-        given.as_ref().map_or_else(|| "and none was given".to_owned(), |given| format!("the one given is key {given}"))
+        "the backup is encrypted with unlock key {wanted}, {}; the original key is required even if \
+         it has since been rotated",
+        given.as_ref().map_or_else(|| "but no key was given".to_owned(), |given| format!("but key {given} was given"))
     )]
     Key { wanted: String, given: Option<String> },
-    #[error("the backup does not hold what it says")]
+    #[error("the backup is corrupt: its contents cannot be decoded or verified")]
     Content,
-    #[error("the state in the backup cannot be used")]
+    #[error("cannot restore the cluster state from the backup")]
     State(#[from] SalvageError),
-    #[error("cannot store the images of the backup")]
+    #[error("cannot restore the images from the backup")]
     Images(#[from] swarm_image::StoreError),
 }
 

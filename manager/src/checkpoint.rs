@@ -122,11 +122,11 @@ impl CheckpointStore {
 fn tell_of_repair(error: &CheckpointError) {
     match error {
         CheckpointError::Unfinished { .. } => {
-            info!("{error}; it is made anew from the other copy");
+            info!("{error}; recreating it from the other copy");
         }
         error => warn!(
             error = chain(error),
-            "a copy of the manager's checkpoint cannot be read; it is made anew from the other"
+            "cannot read one copy of the manager's checkpoint; recreating it from the other copy"
         ),
     }
 }

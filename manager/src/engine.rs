@@ -50,7 +50,7 @@ const HAND_OVER_AGAIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    #[error("cannot open the manager's log in {path}")]
+    #[error("cannot open the Raft log in {path}")]
     Log {
         path: PathBuf,
         #[source]
@@ -63,13 +63,13 @@ pub enum EngineError {
         source: CheckpointError,
     },
     #[error(
-        "the manager's log {path} is gone, though its state is there: this manager does not start, because it might \
-         forget what it promised to the others. Restore the log from a backup; or, if the cluster has other managers, \
-         run `swarmctl node rm --force` for this node at one of them, move this node's data directory aside, and join \
-         again"
+        "the Raft log {path} is missing, but the manager's state exists. This manager cannot start \
+         because it may have lost votes or acknowledged writes. Restore the log from a backup; or, \
+         if the cluster has other managers, run `swarmctl node rm --force` for this node on one of \
+         them, move this node's data directory aside, and join again"
     )]
     LogGone { path: PathBuf },
-    #[error("what the manager's disk holds in {path} cannot be used")]
+    #[error("cannot recover the manager's state from {path}")]
     Recover {
         path: PathBuf,
         #[source]
@@ -418,7 +418,7 @@ impl Engine {
 }
 
 fn stopped() -> ApiError {
-    ApiError::Unavailable("this manager is stopping; try again, or another manager".to_owned())
+    ApiError::Unavailable("this manager is shutting down; retry, or use another manager".to_owned())
 }
 
 #[cfg(test)]

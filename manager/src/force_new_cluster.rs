@@ -19,19 +19,19 @@ use crate::raft_log::{LogError, LogStore, SegmentLog};
 /// Why a manager cannot become the only one.
 #[derive(Debug, thiserror::Error)]
 pub enum RefoundError {
-    #[error("cannot use the manager's state in {path}", path = path.display())]
+    #[error("cannot access the manager's state in {path}", path = path.display())]
     Checkpoint {
         path: PathBuf,
         #[source]
         source: CheckpointError,
     },
-    #[error("cannot use the manager's log in {path}", path = path.display())]
+    #[error("cannot access the Raft log in {path}", path = path.display())]
     Log {
         path: PathBuf,
         #[source]
         source: LogError,
     },
-    #[error("the cluster cannot go on with this manager")]
+    #[error("cannot recover the cluster from this manager")]
     Salvage(#[from] SalvageError),
 }
 

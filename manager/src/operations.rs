@@ -60,7 +60,7 @@ pub enum OperationError {
     Image(#[from] ImageError),
     #[error(transparent)]
     Authority(#[from] AdmissionError),
-    #[error("the cluster's stored unlock key cannot be read")]
+    #[error("cannot read the cluster's stored unlock key")]
     UnlockKey,
     /// A limit of this manager is reached, or the reader does not keep up.
     #[error("{0}")]

@@ -62,8 +62,9 @@ impl Survey {
         let (reachable, voters) = (self.reachable_voters(), self.voters());
         if let Some(names) = self.names(&Reply::HasLeader) {
             Some(format!(
-                "the cluster has a leader according to {names}, but this manager is cut off from it. Check that the managers \
-                 can connect to each other in both directions, or run commands on {names}"
+                "the cluster has a leader according to {names}, but this manager is not connected \
+                 to it. Check that the managers can connect to each other in both directions, or run \
+                 commands on {names}"
             ))
         } else if let Some(names) = self.names(&Reply::Rejected) {
             Some(format!(
@@ -73,8 +74,9 @@ impl Survey {
         } else {
             (reachable > voters / 2).then(|| {
                 format!(
-                    "the cluster has no leader at the moment, but {reachable} of {voters} managers are reachable, which is \
-                     enough to elect one. Repeat the command; if that does not help, check the managers' logs"
+                    "the cluster has no leader at the moment, but {reachable} of {voters} managers \
+                     are reachable, which is enough to elect one. Retry; if the error persists, \
+                     check the managers' logs"
                 )
             })
         }

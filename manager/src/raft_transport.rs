@@ -117,7 +117,7 @@ struct Peer {
 enum LostError {
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("the stream was ended")]
+    #[error("the Raft stream was closed")]
     Stream(#[source] tonic::Status),
 }
 
@@ -300,7 +300,7 @@ impl Peers {
         self.0.runtime.spawn(async move {
             let end = this.deliver(raft_id, &address, messages).await;
             if let Err(error) = end {
-                debug!(node.id = %address.node, error = chain(&error), "lost a manager");
+                debug!(node.id = %address.node, error = chain(&error), "lost the connection to a manager");
             }
             let _ = this.0.lost.try_send(raft_id);
             tokio::time::sleep(REDIAL_PAUSE).await;
@@ -365,7 +365,7 @@ impl Peers {
             let mut client = RaftClient::new(channel);
             let (sent, ()) = tokio::join!(client.send(ReceiverStream::new(stream)), feed);
             if let Err(status) = sent {
-                debug!(%status, "a large message to a manager was lost");
+                debug!(%status, "cannot send a large Raft message to a manager");
                 let _ = this.0.lost.try_send(raft_id);
             }
         });

@@ -78,11 +78,11 @@ enum FromNode {
 /// Why an agent's call was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    #[error("nobody waits for subscription {0} of this node")]
+    #[error("log subscription {0} not found for this node")]
     Unknown(u64),
-    #[error("the entry is not of a task that was asked for")]
+    #[error("the log entry belongs to a task that was not requested")]
     ForeignTask,
-    #[error("the subscriber is gone")]
+    #[error("the client reading the logs has disconnected")]
     Gone,
 }
 
@@ -102,7 +102,7 @@ impl Logs {
     /// There is no such service or task, or there are too many subscribers.
     pub async fn subscribe(&self, wanted: Wanted) -> Result<mpsc::Receiver<v1::LogEntry>, ApiError> {
         let room = Arc::clone(&self.0.room).try_acquire_owned().map_err(|_| {
-            ApiError::Unavailable("this manager has too many readers of logs; try again".to_owned())
+            ApiError::Unavailable("this manager has too many open log streams; retry later".to_owned())
         })?;
         let (outgoing, entries) = mpsc::channel(MAX_ENTRIES);
         let subscription = Subscription::begin(self.clone(), wanted, outgoing).await?;

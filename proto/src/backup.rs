@@ -22,17 +22,17 @@ const SUM_BYTES: usize = 32;
 /// Why a file is no backup, or not a whole one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    #[error("it is not a backup of a cluster, or one of another version of swarmd")]
+    #[error("the file is not a cluster backup, or was written by an incompatible swarmd version")]
     Magic,
-    #[error("its header cannot be read")]
+    #[error("cannot read the backup header")]
     Header,
-    #[error("it is damaged: a piece of it is longer than any is written")]
+    #[error("the backup is corrupt: a chunk exceeds the maximum size")]
     Piece,
-    #[error("it is not complete: it ends too early")]
+    #[error("the backup is truncated")]
     Truncated,
-    #[error("it is damaged: it does not match its checksum")]
+    #[error("the backup is corrupt: checksum mismatch")]
     Checksum,
-    #[error("it is damaged: something follows its end")]
+    #[error("the backup is corrupt: unexpected trailing data")]
     Surplus,
 }
 

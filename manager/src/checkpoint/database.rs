@@ -89,7 +89,7 @@ impl Database {
         // sled panics on some of what it does not understand.
         let opened = catch_unwind(AssertUnwindSafe(|| Self::try_open(directory, segment_bytes, key)));
         opened.unwrap_or_else(|_| {
-            let what = "sled cannot read it (see the panic above)".to_owned();
+            let what = "the sled database library cannot read it (see the panic above)".to_owned();
             Err(CheckpointError::Damaged { path: directory.to_owned(), what })
         })
     }
@@ -238,7 +238,7 @@ impl Database {
         for item in self.database.iter() {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             if *key == *META_KEY {
-                let sealed = checked(&value).ok_or_else(|| self.damaged("the checkpoint's record"))?;
+                let sealed = checked(&value).ok_or_else(|| self.damaged("checksum mismatch in the checkpoint metadata"))?;
                 if sealed == UNFINISHED {
                     return Err(CheckpointError::Unfinished { path: self.path.clone() });
                 }
@@ -250,9 +250,9 @@ impl Database {
         }
         match meta {
             Some((_, digest)) if digest != self.digest => {
-                Err(self.damaged("its objects do not match the digest in the checkpoint's record"))
+                Err(self.damaged("the stored objects do not match the digest in the checkpoint metadata"))
             }
-            None if self.digest != 0 => Err(self.damaged("objects without a checkpoint's record")),
+            None if self.digest != 0 => Err(self.damaged("the checkpoint metadata is missing")),
             Some((head, _)) => {
                 self.head = Some(head);
                 Ok(())
@@ -268,14 +268,14 @@ impl Database {
         for item in self.database.scan_prefix(b"o") {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             let prefix = key.get(..PREFIX_BYTES).filter(|_| key.len() == PREFIX_BYTES + 4);
-            let prefix = prefix.ok_or_else(|| self.damaged("a key of an unknown form"))?;
+            let prefix = prefix.ok_or_else(|| self.damaged("invalid database key"))?;
             pieces.entry(prefix.to_vec()).or_default().extend_from_slice(&value);
         }
         let objects = pieces.into_iter().map(|(prefix, value)| {
             let value =
-                checked(&value).ok_or_else(|| self.damaged("an object does not match its checksum"))?;
+                checked(&value).ok_or_else(|| self.damaged("checksum mismatch in a stored object"))?;
             let plain = self.key.open(&context(&prefix), value).and_then(split_object);
-            plain.ok_or_else(|| self.damaged("an object was not written here with this manager's data key"))
+            plain.ok_or_else(|| self.damaged("cannot decrypt a stored object with this manager's data key"))
         });
         let mut objects = objects.collect::<Result<Vec<_>, _>>()?;
         objects.sort_unstable_by(|one, other| one.key.cmp(&other.key));

@@ -19,20 +19,20 @@ pub enum CheckpointError {
         #[source]
         source: io::Error,
     },
-    #[error("the checkpoint store {path} was being written when the manager ended")]
+    #[error("the checkpoint store {path} is incomplete: the manager stopped while writing it")]
     Unfinished { path: PathBuf },
-    #[error("the checkpoint store {path} is damaged: {what}")]
+    #[error("the checkpoint store {path} is corrupt: {what}")]
     Damaged { path: PathBuf, what: String },
     #[error(
-        "the checkpoint store {path} is encrypted with another data key than the manager's present one; put the file \
-         data.key that belongs to it back, or start the build of swarmd that wrote it"
+        "the checkpoint store {path} is encrypted with a different data key; restore the matching \
+         data.key file, or start the swarmd version that wrote the store"
     )]
     OtherKey { path: PathBuf },
     #[error(
-        "both copies of the checkpoint store {path} are damaged; this manager does not start. If the cluster has other \
-         managers, run `swarmctl node rm --force` for this node at one of them, move this node's data directory aside, \
-         and join again; if this is the only one, restore it from a backup. What is wrong with the second copy: {second}; \
-         with the first"
+        "both copies of the checkpoint store {path} are corrupt, so this manager cannot start. If \
+         the cluster has other managers, run `swarmctl node rm --force` for this node on one of \
+         them, move this node's data directory aside, and join again; otherwise, restore the cluster \
+         from a backup. Error in the second copy: {second}; error in the first copy"
     )]
     BothDamaged {
         path: PathBuf,

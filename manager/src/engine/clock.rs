@@ -43,8 +43,8 @@ fn plausible(wall: Duration, last: Option<Timestamp>) -> Duration {
     let last = last.map_or(BEFORE, |last| last.since(Timestamp::ZERO).max(BEFORE));
     tracing::warn!(
         clock.seconds = wall.as_secs(),
-        "this host's clock is wrong; the manager goes on from the last time that it knows. Set the clock: systemctl enable \
-         --now systemd-timesyncd"
+        "the system clock is wrong; the manager continues from its last known time. Set the clock: \
+         systemctl enable --now systemd-timesyncd"
     );
     last
 }

@@ -58,7 +58,7 @@ pub fn go_first() {
     const NICE: i32 = -10;
     // On Linux that is the thread, not the process.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        debug!(%error, "the manager's thread has no priority over others");
+        debug!(%error, "cannot raise the priority of the manager thread");
     }
 }
 
@@ -123,7 +123,8 @@ impl Outlet {
                 // Nothing is applied that is not on disk: the others can go on with what they have. Again and again, since
                 // their disks may hang as well and recover earlier.
                 if last_handed_over.is_none() {
-                    warn!("the manager's disk does not answer: another manager is to lead");
+                    warn!("the manager's disk is not responding; transferring leadership to another \
+                         manager");
                 }
                 last_handed_over = Some(now);
                 core.handle(now, Event::StepDown, &mut effects);
@@ -136,7 +137,7 @@ impl Outlet {
                     took.ms = took.as_millis(),
                     events,
                     effects = effects.len(),
-                    "a batch of the core was slow"
+                    "the manager was slow to process a batch of events"
                 );
             }
         }
@@ -173,7 +174,7 @@ impl Outlet {
             Effect::Operators(operators) => drop(self.admits.send(operators)),
             Effect::Happened(event) => drop(self.tells.send(Some(event))),
             Effect::Stop { reason } => {
-                error!(reason, "the manager stops: it must not go on");
+                error!(reason, "the manager is shutting down after a fatal error");
                 let _ = self.fails.send(true);
             }
         }

@@ -73,9 +73,9 @@ impl Space {
         if is_short != seen.is_short {
             let (path, free_bytes) = (self.directory.display(), seen.free_bytes);
             if is_short {
-                warn!(%path, free_bytes, "the manager's disk is nearly full: what needs space is refused");
+                warn!(%path, free_bytes, "the manager's disk is nearly full; rejecting changes that need disk space");
             } else {
-                info!(%path, free_bytes, "the manager's disk has space again");
+                info!(%path, free_bytes, "the manager's disk has enough free space again");
             }
         }
         seen.is_short = is_short;
@@ -83,9 +83,9 @@ impl Space {
 
     fn refusal(&self, free_bytes: u64) -> ApiError {
         ApiError::FailedPrecondition(format!(
-            "nothing was changed: the disk of the leading manager is nearly full ({} MiB free in {}, {} MiB are kept for \
-             what must go on); free some space there and repeat the command; services, nodes and images can still be \
-             removed",
+            "nothing was changed: the leader's disk is nearly full ({} MiB free in {}, {} MiB \
+             reserved for essential writes); free up space on the leader and retry; services, nodes \
+             and images can still be removed",
             free_bytes >> 20,
             self.directory.display(),
             RESERVE_BYTES >> 20,

@@ -42,11 +42,11 @@ enum CheckpointWork {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WriteError {
-    #[error("cannot write the log")]
+    #[error("cannot write the Raft log")]
     Log(#[from] LogError),
     #[error("cannot write a received snapshot")]
     Snapshot(#[from] CheckpointError),
-    #[error("the checkpoint thread is gone")]
+    #[error("the checkpoint thread has exited")]
     Gone,
 }
 
@@ -126,7 +126,7 @@ impl Failure {
             text = format!("{text}: {cause}");
             source = cause.source();
         }
-        error!(error = text, "the manager stops: its disk failed, and nothing more can be acknowledged");
+        error!(error = text, "the manager is shutting down: cannot write to its disk");
         let _ = self.inbox.put(Item::Event(Event::PersistFailed, None));
         let _ = self.fails.send(true);
     }

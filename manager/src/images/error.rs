@@ -10,20 +10,20 @@ use crate::error_text::chain;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    #[error("the image's name was refused")]
+    #[error("invalid image name")]
     Name {
         #[source]
         source: ReferenceError,
     },
     #[error(
-        "{name} is neither in the cluster's image store nor at registry {registry}{}: load it with `swarmctl image \
-         load -i FILE`, or check the name", DidYouMean(.candidates)
+        "image {name} not found in the cluster's image store or in registry {registry}{}: check the \
+         name, or load it with `swarmctl image load -i FILE`", DidYouMean(.candidates)
     )]
     Unknown { name: String, registry: String, candidates: Vec<String> },
     #[error(
-        "{name} is not in the cluster's image store{}, and registry {registry} did not tell what it is, within \
-         bounds: load it with `swarmctl image load -i FILE`, try again, or leave it to the nodes (--no-resolve-image for a \
-         service, --pull never for a stack){}",
+        "{name} is not in the cluster's image store{}, and the lookup in registry {registry} failed \
+         or timed out: load it with `swarmctl image load -i FILE`, retry, or let each node resolve \
+         it (--no-resolve-image for a service, --pull never for a stack){}",
         DidYouMean(.candidates), .source.as_deref().map(|source| WayOut(source).to_string()).unwrap_or_default()
     )]
     Unreachable {
@@ -34,8 +34,9 @@ pub enum ImageError {
         source: Option<Box<RegistryError>>,
     },
     #[error(
-        "{name} is not in the cluster's image store{}, and registry {registry} does not give it: check the name, log in with \
-         `swarmctl registry login {registry}`, or load it with `swarmctl image load -i FILE`", DidYouMean(.candidates)
+        "{name} is not in the cluster's image store{}, and registry {registry} did not return it: check \
+         the name, log in with `swarmctl registry login {registry}`, or load it with `swarmctl image \
+         load -i FILE`", DidYouMean(.candidates)
     )]
     NotGiven {
         name: String,
@@ -44,47 +45,47 @@ pub enum ImageError {
         #[source]
         source: Box<RegistryError>,
     },
-    #[error("{name} cannot be had from registry {registry}{}", WayOut(.source))]
+    #[error("cannot pull {name} from registry {registry}{}", WayOut(.source))]
     Refused {
         name: String,
         registry: String,
         #[source]
         source: Box<RegistryError>,
     },
-    #[error("the archive was refused")]
+    #[error("cannot load the image archive")]
     Import(#[source] ImportError),
-    #[error("the archive's image has no name: give it one before it is saved, as with `docker tag`")]
+    #[error("the image in the archive has no name: tag it before saving it, e.g. with `docker tag`")]
     Nameless,
-    #[error("the archive holds {images} images, and one was expected")]
+    #[error("the archive contains {images} images, expected exactly one")]
     NotOne { images: usize },
-    #[error("{name} is a digest, which follows from the content: name the image by a tag, as web:1")]
+    #[error("cannot name an image {name}: the name must not contain a digest; use a tag, e.g. web:1")]
     NamedByDigest { name: String },
-    #[error("{id} has several names: remove them one by one, or all with --force: {}", .names.join(", "))]
+    #[error("image {id} has several names; remove them one by one, or all with --force: {}", .names.join(", "))]
     SeveralNames { id: String, names: Vec<String> },
-    #[error("{id} has several names, of which one says where it is to go: {}", .names.join(", "))]
+    #[error("image {id} has several names; specify which one to push: {}", .names.join(", "))]
     SeveralToPush { id: String, names: Vec<String> },
-    #[error("{name} stands for {digest} in the cluster's image store, not for that digest")]
+    #[error("digest mismatch: {name} has digest {digest} in the cluster's image store")]
     OtherDigest { name: String, digest: String },
-    #[error("the store has a name without a digest")]
+    #[error("an entry in the image store has an invalid digest")]
     Digest(#[source] DigestError),
-    #[error("no manager has all of the image: build, load or pull it again")]
+    #[error("no manager has a complete copy of the image: build, load or pull it again")]
     NotWhole(#[source] ManifestError),
-    #[error("the image cannot be saved")]
+    #[error("cannot save the image")]
     Save(#[source] SaveError),
-    #[error("{name} was not pushed{}", WayOut(.source))]
+    #[error("cannot push {name}{}", WayOut(.source))]
     NotPushed {
         name: String,
         #[source]
         source: Box<RegistryError>,
     },
-    #[error("nothing was changed")]
+    #[error("the registry check failed, so nothing was changed")]
     NotLoggedIn {
         #[source]
         source: Box<RegistryError>,
     },
     #[error(
-        "nothing was changed; if its certificate is of a CA of your own, pass --ca FILE, and if it speaks without \
-         encryption, --plain-http"
+        "cannot connect to the registry, so nothing was changed; pass --ca FILE if it uses a \
+         private CA, or --plain-http if it does not use TLS"
     )]
     NoWay {
         #[source]
@@ -92,14 +93,14 @@ pub enum ImageError {
     },
     #[error(
         "the image reached only {stored} of {managers} managers, which is not a majority ({}); \
-         check swarmctl status and repeat the command", .failures.join("; ")
+         check `swarmctl status` and retry", .failures.join("; ")
     )]
     NoMajority { stored: usize, managers: usize, failures: Vec<String> },
-    #[error("too many images are brought in or sent out at this moment; try again")]
+    #[error("too many image transfers are in progress; retry later")]
     Busy,
     #[error("reading the image was interrupted")]
     Interrupted,
-    #[error("the image store failed")]
+    #[error("image store error")]
     Store(#[from] StoreError),
     #[error(transparent)]
     Api(#[from] ApiError),
@@ -120,16 +121,16 @@ impl fmt::Display for WayOut<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             RegistryError::Unauthorized { registry, .. } => {
-                write!(f, "; `swarmctl registry login {registry}` logs the cluster in")
+                write!(f, "; log in with `swarmctl registry login {registry}`")
             }
             RegistryError::Unreachable { registry, source } => {
                 let why = chain(source.as_ref());
                 // In the words of rustls, which its errors have in common.
                 if why.contains("InvalidContentType") {
-                    let tell = "if it speaks without encryption, tell the cluster so";
+                    let tell = "if the registry does not use TLS, run";
                     write!(f, "; {tell}: `swarmctl registry update --plain-http {registry}`")
                 } else if why.contains("UnknownIssuer") || why.contains("CaUsedAsEndEntity") {
-                    let tell = "if its certificate is of a CA of your own, tell the cluster";
+                    let tell = "if the registry uses a private CA, run";
                     write!(f, "; {tell}: `swarmctl registry update --ca FILE {registry}`")
                 } else {
                     Ok(())
@@ -165,6 +166,6 @@ mod tests {
         let plain = said("received corrupt message of type InvalidContentType");
         assert!(plain.ends_with("`swarmctl registry update --plain-http lan:5000`"), "{plain}");
         assert!(said("invalid peer certificate: UnknownIssuer").contains("--ca FILE lan:5000"));
-        assert_eq!(said("connection refused"), "lan:5000/web:1 was not pushed");
+        assert_eq!(said("connection refused"), "cannot push lan:5000/web:1");
     }
 }

@@ -32,14 +32,14 @@ const PATIENCE: u32 = 30;
 enum FetchError {
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("manager {node} does not send {digest}")]
+    #[error("cannot download blob {digest} from manager {node}")]
     Refused {
         node: NodeId,
         digest: Digest,
         #[source]
         status: tonic::Status,
     },
-    #[error("cannot keep what manager {node} sent for {digest}")]
+    #[error("cannot store blob {digest} from manager {node}")]
     Ingest {
         node: NodeId,
         digest: Digest,
@@ -132,7 +132,7 @@ impl Images {
             match self.fetch(node, &address, digest).await {
                 Ok(()) => return Some(true),
                 Err(FetchError::Refused { status, .. }) if status.code() == Code::NotFound => {}
-                Err(error) => debug!(error = chain(&error), "image content was not fetched"),
+                Err(error) => debug!(error = chain(&error), "cannot fetch an image blob from another manager"),
             }
         }
         None
@@ -145,7 +145,7 @@ impl Images {
         let chunks = ImagesClient::new(channel).get_blob(request).await.map_err(refused)?;
         let mut chunks = chunks.into_inner();
         let Some(first) = chunks.message().await.map_err(refused)? else {
-            return Err(refused(tonic::Status::data_loss("it sent nothing")));
+            return Err(refused(tonic::Status::data_loss("empty response")));
         };
         let media_type = "application/octet-stream".to_owned();
         let expected = Descriptor { media_type, digest, size: first.total_bytes };

@@ -37,21 +37,23 @@ pub enum KeyError {
         source: io::Error,
     },
     #[error(
-        "the manager's data key {path} is gone, so nothing of its state can be read. Put the file back if there is a copy; \
-         if the cluster has other managers, run `swarmctl node rm --force` for this node at one of them, move this node's \
-         data directory aside, and join again; if this is the only one, restore the cluster from a backup. (State of a \
-         build before encryption has no such file, and is not read by this one.)", path = path.display()
+        "the manager's data key {path} is missing, so its state cannot be decrypted. Restore the \
+         file if you have a copy. Otherwise, if the cluster has other managers, run `swarmctl node \
+         rm --force` for this node on one of them, move this node's data directory aside, and join \
+         again; if this is the only manager, restore the cluster from a backup. (State from swarmd \
+         versions without encryption has no key file and is not supported.)", path = path.display()
     )]
     Gone { path: PathBuf },
-    #[error("the manager's data key {path} is damaged: {what}; put a copy of it back, or go on as if it were lost: if the \
-             cluster has other managers, run `swarmctl node rm --force` for this node at one of them, move this node's data \
-             directory aside, and join again; if this is the only one, restore the cluster from a backup",
+    #[error("the manager's data key {path} is corrupt: {what}. Restore the file if you have a copy. \
+         Otherwise, if the cluster has other managers, run `swarmctl node rm --force` for this node \
+         on one of them, move this node's data directory aside, and join again; if this is the only \
+         manager, restore the cluster from a backup",
             path = path.display())]
     Damaged { path: PathBuf, what: &'static str },
     #[error(
-        "that is not the key that this manager was locked with: it was locked with key {locked_with}, the one given is key \
-         {given}. If the key was rotated while this manager was down, it wants the one before; `swarmctl cluster \
-         unlock-key` on an unlocked manager prints the present one with its number"
+        "wrong unlock key: this manager was locked with key {locked_with}, but key {given} was \
+         given. If the key was rotated while this manager was down, use the previous key; `swarmctl \
+         cluster unlock-key` on an unlocked manager prints the current key and its number"
     )]
     WrongKey { locked_with: String, given: String },
 }
@@ -130,7 +132,7 @@ impl Keyring {
         let content = read(&path)?;
         let damaged = |what| KeyError::Damaged { path: path.clone(), what };
         let bytes = Zeroizing::new(
-            STANDARD.decode(&content.key).map_err(|_| damaged("the key in it is not base64"))?,
+            STANDARD.decode(&content.key).map_err(|_| damaged("the key is not valid base64"))?,
         );
         match content.locked_with {
             Some(locked_with) => {
@@ -138,7 +140,7 @@ impl Keyring {
                 Ok(Opened::Locked(Locked { path, sealed, locked_with, version }))
             }
             None => {
-                let key = bytes.as_slice().try_into().map_err(|_| damaged("the key in it is too short"))?;
+                let key = bytes.as_slice().try_into().map_err(|_| damaged("the key has the wrong length"))?;
                 let lock = Lock { with: None, version: content.version };
                 Ok(Opened::Unlocked(Self::of(path, DataKey::new(key), lock)))
             }
@@ -240,12 +242,12 @@ fn read(path: &Path) -> Result<Content, KeyError> {
     }
     let damaged = |what| KeyError::Damaged { path: path.to_owned(), what };
     let content: Content =
-        serde_json::from_slice(&text).map_err(|_| damaged("it is not what was written"))?;
+        serde_json::from_slice(&text).map_err(|_| damaged("cannot parse the file"))?;
     if content.format != FORMAT {
-        return Err(damaged("it is of another version of swarmd"));
+        return Err(damaged("the file format belongs to a different swarmd version"));
     }
     if content.checksum() != content.crc32 {
-        return Err(damaged("it does not match its checksum"));
+        return Err(damaged("checksum mismatch"));
     }
     Ok(content)
 }

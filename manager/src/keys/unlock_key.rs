@@ -18,10 +18,11 @@ pub struct UnlockKey(Key);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseUnlockKeyError {
     #[error(
-        "that is no unlock key: it begins with SWMKEY-1-; `swarmctl cluster unlock-key` on an unlocked manager prints it"
+        "invalid unlock key: must start with SWMKEY-1-; run `swarmctl cluster unlock-key` on an \
+         unlocked manager to get the key"
     )]
     Prefix,
-    #[error("the unlock key is not complete: after SWMKEY-1- come 43 characters")]
+    #[error("invalid unlock key: expected 43 characters after SWMKEY-1-")]
     Shape,
 }
 

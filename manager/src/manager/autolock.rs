@@ -23,7 +23,7 @@ pub(super) async fn follow_autolock(engine: Engine, keyring: Keyring) {
         if let Ok(Err(error)) = written {
             error!(
                 error = chain(&*error),
-                "the key of this manager's disk cannot be replaced; it is tried again"
+                "cannot apply the autolock change to this manager's data key file; retrying"
             );
             tokio::time::sleep(KEY_RETRY).await;
             autolock.mark_changed();

@@ -17,8 +17,8 @@ use crate::keys::KeyError;
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerError {
     #[error(
-        "this host's clock has lost its time, and the cluster's certificates would expire at once when it is set; set it first: \
-         systemctl enable --now systemd-timesyncd"
+        "the system clock is not set, so the cluster's certificates would expire as soon as it is \
+         corrected; set the clock first: systemctl enable --now systemd-timesyncd"
     )]
     Clock,
     #[error("cannot prepare the manager's directory {path}", path = path.display())]
@@ -27,39 +27,40 @@ pub enum ManagerError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot listen at {address}: is another manager running, or the address of another host?")]
+    #[error("cannot listen on {address}; check that the port is free and that the address belongs to \
+         this host")]
     Listen {
         address: SocketAddrV4,
         #[source]
         source: io::Error,
     },
-    #[error("the operating system gave no randomness")]
+    #[error("cannot get random bytes from the operating system")]
     Randomness(#[source] rand::rngs::SysError),
-    #[error("cannot make the cluster's certificate authority")]
+    #[error("cannot create the cluster's certificate authority")]
     Authority(#[source] AuthorityError),
-    #[error("cannot make the manager's credentials")]
+    #[error("cannot create the manager's key and certificate")]
     Credentials(#[source] CredentialsError),
     #[error(
-        "the manager's log {path} is gone: restore {path} from a backup, or let the node leave its cluster and make a new \
-         one", path = path.display()
+        "the Raft log {path} is missing: restore {path} from a backup, or leave the cluster and \
+         create a new one", path = path.display()
     )]
     NoLog { path: PathBuf },
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
-    #[error("the node's certificate is that of a worker")]
+    #[error("this node has a worker certificate, not a manager certificate")]
     NotAManager,
     #[error("cannot start the manager")]
     Engine(#[source] EngineError),
     #[error("cannot open the image store")]
     Images(#[source] StoreError),
-    #[error("cannot write the state of the backup")]
+    #[error("cannot write the restored cluster state")]
     Restore(#[source] RefoundError),
-    #[error("swarmd stops")]
+    #[error("swarmd is shutting down")]
     Interrupted,
     #[error("cannot create the cluster")]
     Create(#[source] ApiError),
-    #[error("cannot create the cluster: nothing was written within {} s", BOOTSTRAP_TIMEOUT.as_secs())]
+    #[error("cannot create the cluster: timed out after {} s writing the initial state", BOOTSTRAP_TIMEOUT.as_secs())]
     CreateTimeout,
 }

@@ -31,11 +31,11 @@ impl Operations {
         let BuildCall { names, platform, stream, manager } = call;
         // Everybody who may look may ask for this.
         if by.lacking(OperatorRole::Deployer).is_some() {
-            return Err(ApiError::Denied("images are built for operators who may deploy".to_owned()).into());
+            return Err(ApiError::Denied("building images requires the deployer or admin role".to_owned()).into());
         }
         let names = names.iter().map(|name| new_name(name)).collect::<Result<Vec<_>, _>>()?;
         let [name, ..] = names.as_slice() else {
-            return Err(ApiError::FailedPrecondition("the image has no name".to_owned()).into());
+            return Err(ApiError::FailedPrecondition("an image name is required".to_owned()).into());
         };
         let nodes = self.query(ListNodes).await?;
         let builder = choose(&nodes, name, &platform).map_err(ApiError::FailedPrecondition)?;
@@ -46,7 +46,7 @@ impl Operations {
             return Ok(hostname.clone());
         }
         Err(ApiError::FailedPrecondition(format!(
-            "{hostname}, which was to build the image, is not connected: see swarmctl node ls"
+            "build node {hostname} is not connected: see swarmctl node ls"
         ))
         .into())
     }
@@ -60,7 +60,7 @@ fn choose<'a>(nodes: &'a [NodeView], name: &Reference, platform: &str) -> Result
         .filter(|view| view.state == NodeState::Ready && view.node.spec.availability == Availability::Active)
         .collect();
     if ready.is_empty() {
-        return Err("no node is there to build the image; see swarmctl node ls".to_owned());
+        return Err("no node is ready and active to build the image; see swarmctl node ls".to_owned());
     }
     let fits = |view: &&&NodeView| platform.is_empty() || is_platform(&view.node.engine.platform, platform);
     let rank = |view: &&NodeView| {
@@ -71,7 +71,8 @@ fn choose<'a>(nodes: &'a [NodeView], name: &Reference, platform: &str) -> Result
         there.sort();
         there.dedup();
         format!(
-            "images are built on nodes of their own platform: there is none for {platform}, only for {}",
+            "cannot build for {platform}: no available node has that platform, and cross-platform \
+             builds are not supported; available platforms: {}",
             there.join(", ")
         )
     })

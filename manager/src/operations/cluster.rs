@@ -46,7 +46,7 @@ impl Operations {
         let capture = self.query(TakeCapture).await?;
         let unlock = capture.cluster().map(|cluster| unlock_key(&cluster.autolock)).transpose()?.flatten();
         let unlock = key.or(unlock);
-        info!(raft.index = capture.index(), "a backup is taken");
+        info!(raft.index = capture.index(), "creating a cluster backup");
         let (sender, pieces) = mpsc::channel(MAX_BACKUP_PIECES);
         let images = if with_images { Some(self.images.snapshot(&capture).await?) } else { None };
         let runtime = tokio::runtime::Handle::current();
@@ -90,8 +90,8 @@ impl Operations {
     /// Managers are not locked, or the manager cannot write.
     pub async fn replace_unlock_key(&self, by: Principal) -> Result<Option<UnlockKey>, OperationError> {
         if self.unlock_key().await?.is_none() {
-            let text = "the managers are not locked, so there is no unlock key; `swarmctl cluster update \
-                        --autolock=true` makes one";
+            let text = "autolock is disabled, so there is no unlock key; enable it with `swarmctl cluster \
+                 update --autolock=true`";
             return Err(ApiError::FailedPrecondition(text.to_owned()).into());
         }
         self.lock_with(by, Some(UnlockKey::generate())).await
@@ -107,8 +107,8 @@ impl Operations {
         let autolock = self.command(by, set).await?.cluster.autolock.clone();
         let follows = self.keyring.follows(autolock.version);
         if tokio::time::timeout(FOLLOW_TIMEOUT, follows).await.is_err() {
-            let text = "the cluster has taken the change, but the leading manager cannot write the key of its disk yet (its \
-                        log says why); `swarmctl cluster unlock-key` shows the key that counts";
+            let text = "the autolock change was saved, but the leader cannot update its data key file yet \
+                 (see its log); `swarmctl cluster unlock-key` shows the current unlock key";
             return Err(ApiError::Unavailable(text.to_owned()).into());
         }
         unlock_key(&autolock)

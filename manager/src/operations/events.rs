@@ -49,7 +49,7 @@ impl Operations {
             tokio::select! {
                 () = reader.run(page, whole, last, &sender) => {}
                 () = stopping.cancelled() => {
-                    let stops = ApiError::Unavailable("this manager stops".to_owned());
+                    let stops = ApiError::Unavailable("this manager is shutting down".to_owned());
                     let _ = sender.try_send(Err(stops.into()));
                 }
             }

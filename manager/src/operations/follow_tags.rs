@@ -90,7 +90,7 @@ impl Operations {
             warn!(
                 image = image.name,
                 error = chain(&error),
-                "a tag that services follow cannot be looked up"
+                "cannot resolve an image tag for services with --follow-tag"
             );
             None
         });
@@ -106,9 +106,9 @@ impl Operations {
         let update = UpdateService { service: service.id.to_string(), version, spec, at_once: false };
         // Only admins can enable this, or move the tag in the image store, for a service with host access.
         match self.command(Principal::Manager, update).await {
-            Ok(_) => info!(service.name = name, image, "a service follows its tag to another image"),
+            Ok(_) => info!(service.name = name, image, "updating a service because its tag points to a new image"),
             Err(error) => {
-                warn!(service.name = name, image, error = chain(&error), "a service cannot follow its tag")
+                warn!(service.name = name, image, error = chain(&error), "cannot update a service to its tag's new image")
             }
         }
     }

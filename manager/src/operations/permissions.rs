@@ -180,13 +180,13 @@ impl Audience {
 
     fn name(self) -> &'static str {
         match self {
-            Root => "root of the node itself, over its local socket",
-            Readers => "operators",
-            Deployers => "operators with the role deployer or admin",
-            Admins => "operators with the role admin",
-            Managers => "managers of the cluster",
-            Nodes => "members of the cluster",
-            Everyone => "everyone",
+            Root => "requires root on the node's local socket",
+            Readers => "requires operator credentials",
+            Deployers => "requires the deployer or admin role",
+            Admins => "requires the admin role",
+            Managers => "requires a manager certificate",
+            Nodes => "requires a node certificate",
+            Everyone => "requires an identified connection",
         }
     }
 }
@@ -206,8 +206,8 @@ pub fn check(operation: &str, caller: Option<Caller>, actor: Option<&Actor>) -> 
     let audience = match (find(operation), caller) {
         (Some((_, audience, _)), Some(caller)) if audience.includes(caller) => return Ok(()),
         (Some((_, audience, _)), _) => audience.name(),
-        (None, _) => "nobody",
+        (None, _) => "is not a known operation",
     };
     let who = actor.map_or_else(String::new, |actor| format!("you are {actor}; "));
-    Err(format!("{who}{} is for {audience}", operation.replacen('/', ".", 1)))
+    Err(format!("{who}{} {audience}", operation.replacen('/', ".", 1)))
 }

@@ -49,8 +49,8 @@ impl Operations {
         let current = before.service.spec.clone();
         if let Some(part) = unknown_part(&current, knows_format) {
             return Err(ApiError::FailedPrecondition(format!(
-                "service {} has {part}, which this version of the client does not know, and would remove: nothing was changed; \
-                 repeat it with a swarmctl of the managers' version",
+                "service {} uses {part}, which this client version does not support and would \
+                 remove: nothing was changed; upgrade swarmctl to the managers' version and retry",
                 current.name
             ))
             .into());
@@ -89,7 +89,8 @@ impl Operations {
         let may_be_undone = spec.follow_tag && is_pinned(asked) && !has_run;
         if may_be_undone && matches!(self.images.newer(image, AskRegistry::Yes).await, Ok(Some(_))) {
             return Err(ApiError::FailedPrecondition(format!(
-                "service {} follows the tag {}, which means another image, and would return to that: add --follow-tag=false",
+                "cannot pin service {} to this digest: it follows the tag {}, which points to a \
+                 different image; add --follow-tag=false",
                 spec.name, image.name
             )));
         }
@@ -131,15 +132,16 @@ pub(super) fn about_data(spec: &ServiceSpec) -> Vec<String> {
     });
     let folder = folder.filter(|_| spec.on_node_loss.is_none()).map(|source| {
         format!(
-            "{source} is taken for data of the node where a task starts: should that node be lost, the task waits for \
-             it. If it is a network file system that all nodes mount, add --on-node-loss fence, or replace if several tasks \
-             may write to it at the same time"
+            "bind mount {source} is treated as node-local data: if the node goes down, the task is \
+             not rescheduled and waits for the node. If the path is a network file system mounted on \
+             all nodes, add --on-node-loss fence, or --on-node-loss replace if concurrent writes are \
+             safe"
         )
     });
     let start_first = spec.update.order == Some(UpdateOrder::StartFirst);
     let order = start_first.then(|| {
-        "--update-order start-first is not followed: the old and the new task would write the same data. If they may, \
-         add --on-node-loss replace"
+        "--update-order start-first is ignored because the old and new tasks would write to the \
+         same data. If concurrent writes are safe, add --on-node-loss replace"
             .to_owned()
     });
     folder.into_iter().chain(order).collect()
@@ -151,8 +153,9 @@ pub(super) fn about_image(asked: &ImageRef, spec: &ServiceSpec) -> Option<String
     let is_of_registry = !["docker.io/", "localhost/"].iter().any(|own| image.name.starts_with(own));
     (image.source == PullSource::Cluster && is_of_registry && !is_pinned(asked)).then(|| {
             format!(
-                "this is the cluster's copy of {name}, whatever its registry has now: `swarmctl image pull {name}` renews it, \
-                 and after `swarmctl image rm --force {name}` the registry is asked",
+                "using the cluster's copy of {name}, which may differ from the registry's: refresh \
+                 it with `swarmctl image pull {name}`, or run `swarmctl image rm --force {name}` to \
+                 use the registry instead",
                 name = image.name
             )
         })

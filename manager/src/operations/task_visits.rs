@@ -50,7 +50,7 @@ impl Operations {
         if let Some((verb, command)) = noted {
             // Everybody who may look may ask for this. Who may do more was decided where they did, and is again here.
             if by.lacking(OperatorRole::Deployer).is_some() {
-                return Err(ApiError::Denied(format!("{verb} is for operators who may deploy")).into());
+                return Err(ApiError::Denied(format!("{verb} requires the deployer or admin role")).into());
             }
             self.command(by, NoteVisit { task: task.id, verb, command }).await?;
         }
@@ -62,8 +62,8 @@ impl Operations {
             return Ok(node_hostname.to_string());
         }
         Err(ApiError::FailedPrecondition(format!(
-            "{node_hostname} is not connected: swarmd does not run there, or does not reach the managers; see swarmctl \
-             node ls"
+            "{node_hostname} is not connected: swarmd on that node is not running or cannot reach \
+             the managers; see swarmctl node ls"
         ))
         .into())
     }

@@ -45,7 +45,7 @@ impl Operations {
         let VolumeCall { volume, node, visit, staged, place, before, constraints, stream, manager } = call;
         // Everybody who may look may ask for this.
         if by.lacking(OperatorRole::Deployer).is_some() {
-            let text = "the data of volumes is for operators who may deploy";
+            let text = "access to volume data requires the deployer or admin role";
             return Err(ApiError::Denied(text.to_owned()).into());
         }
         if let Some(place) = place {
@@ -68,7 +68,7 @@ impl Operations {
             return Ok(hostname.clone());
         }
         Err(ApiError::FailedPrecondition(format!(
-            "{hostname}, which has the volume, is not connected: see swarmctl node ls"
+            "the volume is on {hostname}, which is not connected: see swarmctl node ls"
         ))
         .into())
     }
@@ -87,12 +87,12 @@ impl Operations {
         match (node, whereabouts) {
             ("", Whereabouts::Node(id)) => self.query(GetNode(id)).await,
             ("", Whereabouts::Several(hosts)) => Err(ApiError::FailedPrecondition(format!(
-                "volume {volume} is on {hosts}, on each with a content of its own: say which, with --node"
+                "volume {volume} has separate data on each of {hosts}: select a node with --node"
             ))
             .into()),
             ("", Whereabouts::Nowhere) => match visit {
                 Some(VolumeVisit::Export | VolumeVisit::BackUp) => {
-                    let text = format!("volume {volume} holds nothing yet: no task has mounted it");
+                    let text = format!("volume {volume} has no data yet: no task has mounted it");
                     Err(ApiError::FailedPrecondition(text).into())
                 }
                 Some(VolumeVisit::Import | VolumeVisit::Restore) | None => {
@@ -122,7 +122,8 @@ impl Operations {
             (None, [only]) => only.clone(),
             (None, several) => {
                 return Err(ApiError::FailedPrecondition(format!(
-                    "{} mount volume {volume}: say in which of them the command is to run, with --in SERVICE",
+                    "services {} mount volume {volume}: select the service that runs the pre-backup \
+                     command with --in SERVICE",
                     several.join(", ")
                 ))
                 .into());
@@ -148,7 +149,7 @@ impl Operations {
         };
         let emptiest = nodes.filter(takes_data).min_by_key(|view| (view.tasks, view.node.id));
         Ok(emptiest.ok_or_else(|| {
-            ApiError::FailedPrecondition("no node that may have it is ready; see swarmctl node ls".to_owned())
+            ApiError::FailedPrecondition("no eligible node is ready to store the volume; see swarmctl node ls".to_owned())
         })?)
     }
 }

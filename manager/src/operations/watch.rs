@@ -55,7 +55,7 @@ impl Operations {
             let outgoing = watch.outgoing.clone();
             let end = tokio::select! {
                 end = watch.run(start) => end,
-                () = stopping.cancelled() => unavailable("this manager stops; watch again"),
+                () = stopping.cancelled() => unavailable("this manager is shutting down; restart the watch"),
                 () = outgoing.closed() => return,
             };
             // The reader is owed the reason, unless it takes nothing.
@@ -92,7 +92,7 @@ impl Watching {
                     let publication = match publication {
                         Ok(publication) => publication,
                         Err(broadcast::error::RecvError::Lagged(_)) => return too_slow(),
-                        Err(broadcast::error::RecvError::Closed) => return unavailable("this manager stops"),
+                        Err(broadcast::error::RecvError::Closed) => return unavailable("this manager is shutting down"),
                     };
                     if publication.sequence <= sequence {
                         continue;
@@ -122,7 +122,7 @@ impl Watching {
                     return too_slow();
                 }
                 _ = leadership.wait_for(|now| matches!(now, Leadership::Follower { .. })) => {
-                    return unavailable("this manager does not lead any more; watch again");
+                    return unavailable("this manager is no longer the leader; restart the watch");
                 }
             }
         }
@@ -130,7 +130,7 @@ impl Watching {
 }
 
 fn too_slow() -> OperationError {
-    OperationError::Exhausted("this watch does not keep up with the changes; watch again")
+    OperationError::Exhausted("the client is reading changes too slowly; restart the watch")
 }
 
 fn unavailable(text: &str) -> OperationError {

@@ -12,20 +12,21 @@ pub enum LogError {
         #[source]
         source: io::Error,
     },
-    #[error("the log cannot be written since an earlier write or sync failed; the manager must be restarted")]
+    #[error("the Raft log is read-only after a failed write or sync; restart the manager")]
     Poisoned,
     #[error(
-        "the log is damaged: {path}, offset {offset}: {what}. Nothing was changed, and this manager does not start: it \
-         might forget what it promised to the others. If the cluster has other managers, run `swarmctl node rm --force` \
-         for this node at one of them, move this node's data directory aside, and join again; if this is the only one, \
-         restore it from a backup. Do not delete the file"
+        "the Raft log is corrupt: {path}, offset {offset}: {what}. Nothing was changed. This \
+         manager cannot start because it may have lost votes or acknowledged writes. If the cluster \
+         has other managers, run `swarmctl node rm --force` for this node on one of them, move this \
+         node's data directory aside, and join again; otherwise, restore the cluster from a backup. \
+         Do not delete the file"
     )]
     Damaged { path: PathBuf, offset: u64, what: String },
     #[error(
-        "the log {path} was written by a build of swarmd that did not encrypt it; start that build, remove this manager \
-         from the cluster, and let it join again with this one"
+        "the Raft log {path} was written by an older swarmd version without encryption; start that \
+         version, remove this manager from the cluster, then join again with this version"
     )]
     OldFormat { path: PathBuf },
-    #[error("an entry of {bytes} bytes is larger than the log takes ({limit} bytes)")]
+    #[error("a Raft log entry of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge { bytes: u64, limit: u64 },
 }

@@ -90,7 +90,7 @@ impl<D: Disk> SegmentLog<D> {
         }
         let hard_state = replay.hard_state.clone();
         let mut spares = Spares::find(&disk, segment_bytes)
-            .map_err(|source| io(&disk, "look for spares in", "", source))?;
+            .map_err(|source| io(&disk, "list preallocated Raft log segments in", "", source))?;
         let current = match current {
             Some(current) => current,
             None => make(&disk, &mut spares, 1, 0, segment_bytes)?,
@@ -278,16 +278,16 @@ fn load<D: Disk>(
         if SegmentHeader::is_of_old_version(&bytes) {
             return Err(LogError::OldFormat { path: disk.path(&name) });
         }
-        return Err(damaged(0, "the segment's header is not valid".to_owned()));
+        return Err(damaged(0, "invalid segment header".to_owned()));
     };
     if header.size != bytes.len() as u64 {
-        let what = format!("the file has {} bytes, and was made with {}", bytes.len(), header.size);
+        let what = format!("the file size is {} bytes, expected {}", bytes.len(), header.size);
         return Err(damaged(bytes.len() as u64, what));
     }
     if let Some((before, end)) = before
         && (before + 1 != number || end != header.previous_end)
     {
-        return Err(damaged(0, format!("segment {} does not end where this one begins", number - 1)));
+        return Err(damaged(0, format!("this segment does not start where segment {} ends", number - 1)));
     }
     let mut end = SEGMENT_HEADER;
     let mut vouched = end;
@@ -297,7 +297,7 @@ fn load<D: Disk>(
         match frame::decode(number, &bytes, end) {
             Found::Frame(found) => {
                 let records = found.records(key, number, end).ok_or_else(|| {
-                    damaged(end, format!("{} was not written here with this manager's data key", after()))
+                    damaged(end, format!("cannot decrypt {} with this manager's data key", after()))
                 })?;
                 if records.is_empty() {
                     vouched = found.end;
@@ -308,7 +308,7 @@ fn load<D: Disk>(
                 end = found.end;
             }
             Found::Unfinished if frame::was_durable(number, &bytes, end) => {
-                return Err(damaged(end, format!("{} was durable, and is lost", after())));
+                return Err(damaged(end, format!("{} was synced to disk but is now missing", after())));
             }
             Found::Unfinished => break,
             Found::Rotten => {
@@ -338,7 +338,7 @@ impl Replay {
                     let keep = index.checked_sub(first).and_then(|keep| usize::try_from(keep).ok());
                     match keep {
                         Some(keep) if keep <= self.entries.len() => self.entries.truncate(keep),
-                        Some(_) => return Err(format!("entry {index} follows a gap")),
+                        Some(_) => return Err(format!("entries are missing before entry {index}")),
                         None => self.entries.clear(),
                     }
                 }
@@ -353,7 +353,7 @@ impl Replay {
     fn position(&self) -> String {
         match self.entries.last() {
             Some(entry) => format!("entry {} of term {}", entry.index, entry.term),
-            None => "the beginning".to_owned(),
+            None => "the start of the log".to_owned(),
         }
     }
 }

@@ -64,7 +64,7 @@ impl CertificateAuthority for Operations {
     ) -> Reply<v1::IssueOperatorCertificateResponse> {
         let v1::IssueOperatorCertificateRequest { csr, token } = request.into_inner();
         let grant = self.authority.enrol_operator(&csr, &token).await?;
-        info!(operator = grant.account.name, role = %grant.account.role, "an operator came");
+        info!(operator = grant.account.name, role = %grant.account.role, "issued an operator certificate");
         Ok(Response::new(granted(grant)))
     }
 
@@ -73,7 +73,7 @@ impl CertificateAuthority for Operations {
         request: Request<v1::RenewOperatorCertificateRequest>,
     ) -> Reply<v1::IssueOperatorCertificateResponse> {
         let Some(Caller::Operator(identity)) = request.extensions().get::<Caller>().copied() else {
-            return Err(Status::permission_denied("only operators with a certificate may renew it"));
+            return Err(Status::permission_denied("renewal requires an existing operator certificate"));
         };
         let grant = self.authority.renew_operator(identity.operator, &request.into_inner().csr).await?;
         Ok(Response::new(granted(grant)))

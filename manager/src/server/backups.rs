@@ -36,7 +36,7 @@ const LIMIT: Duration = Duration::from_secs(48 * 3600);
 pub fn volume_call(what: &What, stream: &str, manager: &str) -> Result<Option<VolumeCall>, Status> {
     let read = |place: &Option<v1::BackupPlace>| -> Result<Option<BackupPlace>, Status> {
         let place =
-            place.as_ref().ok_or_else(|| Status::invalid_argument("the call names no place for backups"))?;
+            place.as_ref().ok_or_else(|| Status::invalid_argument("a backup location is required"))?;
         Ok(Some(place.try_into().map_err(from_convert)?))
     };
     let (volume, node, visit, place, before) = match what {
@@ -142,13 +142,13 @@ impl Operations {
 
     async fn back_up_volume(self, volume: String, schedule: BackupSchedule) {
         let made = tokio::time::timeout(LIMIT, self.make_backup(&volume, &schedule)).await;
-        let too_long = |_| Err(format!("it took longer than {} hours", LIMIT.as_secs() / 3600));
+        let too_long = |_| Err(format!("timed out after {} hours", LIMIT.as_secs() / 3600));
         let failure = made.unwrap_or_else(too_long).err();
         if let Some(reason) = &failure {
-            tracing::warn!(volume, reason, "a volume cannot be backed up; it is tried again");
+            tracing::warn!(volume, reason, "volume backup failed; will retry");
         }
         if let Err(error) = self.command(Principal::Manager, NoteBackup { volume, failure }).await {
-            tracing::warn!(%error, "it is not noted what became of a backup: the next leader makes another one");
+            tracing::warn!(%error, "cannot record the result of a volume backup; the next leader will repeat the backup");
         }
     }
 
@@ -182,7 +182,7 @@ impl Operations {
                 _ => {}
             }
         }
-        Err("its node broke it off".to_owned())
+        Err("the volume's node aborted the backup".to_owned())
     }
 }
 

@@ -96,7 +96,7 @@ async fn note(operations: Operations, by: Principal, names: Vec<String>, failure
     let v1::BuildFailure { line, reason, output: _ } = failure;
     let reason = if line == 0 { reason } else { format!("line {line}: {reason}") };
     if let Err(error) = operations.command(by, NoteFailedBuild { names, reason }).await {
-        tracing::debug!(%error, "a failed build is not in the audit trail");
+        tracing::debug!(%error, "cannot record a failed build in the audit trail");
     }
 }
 
@@ -110,7 +110,7 @@ async fn load(
     let names = names.iter().map(|name| new_name(name)).collect::<Result<Vec<_>, _>>()?;
     let images = operations.load_built_image(by, names, archive, held).await?;
     let image = images.first().map(|image| image.name.as_str());
-    tracing::info!(image, ms = began.elapsed().as_millis(), "took in an image that was built");
+    tracing::info!(image, ms = began.elapsed().as_millis(), "stored a built image");
     Ok(v1::BuiltImage { images: views::images(&images) })
 }
 
@@ -130,7 +130,7 @@ pub async fn find_base(
     };
     let digest = image.digest.as_deref().and_then(|digest| digest.parse().ok());
     if !operations.task_streams.allow_base(build, Base { digest, registry }) {
-        return Err(Status::resource_exhausted("the build has ended, or needs more images than any may"));
+        return Err(Status::resource_exhausted("the build has ended or uses too many base images"));
     }
     Ok(Response::new((&image).into()))
 }
@@ -176,7 +176,7 @@ pub async fn load_finished_layers(
     // None was possible meanwhile, and the build may have ended.
     operations.images.collect_garbage();
     let digest = digest.map_err(OperationError::from)?;
-    let digest = Some(digest.ok_or_else(|| Status::not_found("nobody waits for this build any more"))?);
+    let digest = Some(digest.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))?);
     let name = names.into_iter().next().unwrap_or_default();
     Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }
@@ -185,5 +185,5 @@ pub async fn load_finished_layers(
 fn find_build(operations: &Operations, stream: &str, node: NodeId) -> Result<(Id, Vec<String>), Status> {
     let found =
         stream.parse().ok().and_then(|id| Some((id, operations.task_streams.names_of_build(id, node)?)));
-    found.ok_or_else(|| Status::not_found("nobody waits for this build any more"))
+    found.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))
 }

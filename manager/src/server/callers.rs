@@ -86,8 +86,8 @@ impl Gate {
             },
             Some(Caller::Operator(identity)) => match self.operators.borrow().removal(identity.operator) {
                 Some(record) => Err(Status::permission_denied(format!(
-                    "the operator {} was removed by {}; an admin can make a new token with `swarmctl cluster \
-                     operator-token`",
+                    "the operator {} was removed by {}; an admin can create a new token with \
+                     `swarmctl cluster operator-token`",
                     record.name, record.by
                 ))),
                 None => Ok(()),
@@ -124,7 +124,7 @@ pub fn asked<T>(request: tonic::Request<T>) -> Result<(Principal, T), Status> {
 /// PERMISSION_DENIED if the call has no operator.
 pub fn principal<T>(request: &tonic::Request<T>) -> Result<Principal, Status> {
     let actor = request.extensions().get::<Actor>().cloned();
-    actor.map(Principal::Operator).ok_or_else(|| Status::permission_denied("this call requires an operator"))
+    actor.map(Principal::Operator).ok_or_else(|| Status::permission_denied("this request requires operator credentials"))
 }
 
 impl<S: NamedService> NamedService for Guarded<S> {
@@ -192,7 +192,7 @@ mod tests {
         let refused = check("Services/Create", Some(operator(actor.role)), Some(&actor)).unwrap_err();
         assert_eq!(
             refused,
-            "you are alice (read-only); Services.Create is for operators with the role deployer or admin"
+            "you are alice (read-only); Services.Create requires the deployer or admin role"
         );
     }
 

@@ -69,18 +69,18 @@ pub(super) fn wire(view: &EventView) -> v1::Event {
 
 fn of_node(event: v1::Event, node: &NodeRecord) -> v1::Event {
     let (verb, difference) = match node.absence {
-        None => ("return", "is back"),
+        None => ("return", "is back online"),
         Some(AbsenceCause::Departure(Departure::Restart)) => {
-            ("restart", "its swarmd restarts, its tasks go on")
+            ("restart", "swarmd is restarting; tasks keep running")
         }
         Some(AbsenceCause::Departure(Departure::Shutdown)) => {
-            ("shutdown", "its host goes down, its tasks move away")
+            ("shutdown", "host is shutting down; tasks are being rescheduled")
         }
-        Some(AbsenceCause::Departure(Departure::Leave)) => ("leave", "its tasks move away"),
-        Some(AbsenceCause::Left) => ("leave", "has left"),
-        Some(AbsenceCause::HostSilent) => ("down", "its host does not answer"),
+        Some(AbsenceCause::Departure(Departure::Leave)) => ("leave", "is leaving the cluster; tasks are being rescheduled"),
+        Some(AbsenceCause::Left) => ("leave", "has left the cluster"),
+        Some(AbsenceCause::HostSilent) => ("down", "host is unreachable"),
         Some(AbsenceCause::AgentSilent) => {
-            ("down", "its host answers, but its agent was silent for too long")
+            ("down", "host is reachable, but swarmd is not responding")
         }
     };
     let id = node.node.to_string();
@@ -146,5 +146,5 @@ pub(super) fn wire_kind(kind: ObjectKind) -> v1::ObjectKind {
 
 pub(super) fn model_kind(kind: v1::ObjectKind) -> Result<ObjectKind, Status> {
     let known = ObjectKind::ALL.into_iter().find(|known| wire_kind(*known) == kind);
-    known.ok_or_else(|| Status::invalid_argument("an unknown kind of events was asked for"))
+    known.ok_or_else(|| Status::invalid_argument("unknown event type in the filter"))
 }

@@ -147,7 +147,7 @@ impl Forward {
         let (parts, body) = request.into_parts();
         let limit = max_message_bytes(S::NAME) + FRAME_BYTES;
         let body = Limited::new(body, limit).collect().await;
-        let body = body.map_err(|_| Status::invalid_argument("the request is cut short, or too large"))?;
+        let body = body.map_err(|_| Status::invalid_argument("the request is truncated or too large"))?;
         let body = body.to_bytes();
         let mut leadership = self.engine.leadership();
         loop {
@@ -328,7 +328,8 @@ fn never_connected(error: &tonic::transport::Error) -> bool {
 
 fn broke_off() -> Status {
     Status::unavailable(
-        "the outcome is unknown: the connection to the leading manager broke; look whether it was done, then repeat it",
+        "the outcome is unknown: the connection to the leader was lost; check whether the change \
+         was applied before you retry",
     )
 }
 

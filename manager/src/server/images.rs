@@ -124,7 +124,7 @@ impl Images for ImageCalls {
         self.check_use(node, role, digest).await?;
         let images = &self.operations.images;
         if !own_only && images.bring(digest).await.is_none() {
-            return Err(Status::not_found(format!("no manager has {digest}")));
+            return Err(Status::not_found(format!("blob {digest} not found on any manager")));
         }
         let room = Arc::clone(&self.blobs).acquire_owned().await.expect("the semaphore is never closed");
         let content = images.content().clone();
@@ -149,7 +149,7 @@ impl Images for ImageCalls {
         let digest: Digest = digest.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         self.check_use(node, role, digest).await?;
         let frames = self.operations.images.frames(digest).await;
-        let frames = frames.ok_or_else(|| Status::not_found(format!("no manager has {digest}")))?;
+        let frames = frames.ok_or_else(|| Status::not_found(format!("blob {digest} not found on any manager")))?;
         Ok(Response::new(v1::ListFramesResponse { frames }))
     }
 
@@ -158,7 +158,7 @@ impl Images for ImageCalls {
         let request = request.into_inner();
         let digest = request.digest.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         if request.platform.len() > MAX_PLATFORM_BYTES {
-            return Err(Status::invalid_argument("that is no platform"));
+            return Err(Status::invalid_argument("invalid platform: name is too long"));
         }
         let ask = Ask {
             node,
@@ -178,7 +178,7 @@ impl Images for ImageCalls {
         let key = (digest, request.platform.clone());
         let answer = self.operations.images.share(&key, &ask, is_built_on).await?;
         let Some(answer) = answer else {
-            return Err(Status::not_found(format!("nobody shares {digest} with the calling node")));
+            return Err(Status::not_found(format!("peer-to-peer download of image {digest} is not available to the requesting node")));
         };
         let peers = answer.peers.into_iter();
         let peers = peers.map(|(id, index)| v1::ImagePeer { node_id: id.to_string(), index: index.into() });
@@ -202,7 +202,7 @@ impl ImageCalls {
         if role == NodeRole::Manager || self.operations.images.is_part_of(digest, &roots).await {
             return Ok(());
         }
-        Err(Status::permission_denied(format!("no task or build of the calling node needs {digest}")))
+        Err(Status::permission_denied(format!("permission denied: no task or build on the requesting node uses {digest}")))
     }
 }
 
@@ -210,7 +210,7 @@ impl ImageCalls {
 pub async fn images_of_tasks(operations: &Operations, node: NodeId) -> Result<Vec<Digest>, Status> {
     let images = operations.engine.query(GetNodeImages(node)).await.map_err(|error| match error {
         ApiError::NotFound { .. } => {
-            Status::permission_denied("the calling node is not a member of this cluster")
+            Status::permission_denied("the requesting node is not a member of this cluster")
         }
         error => from_api(&error),
     })?;
@@ -226,7 +226,7 @@ struct Parts {
 impl Parts {
     /// `parts`: offset and length of each; none: all of the file.
     fn new(file: File, total_bytes: u64, parts: &[u64]) -> Result<Self, Status> {
-        let refused = || Status::invalid_argument("the blob has no such parts");
+        let refused = || Status::invalid_argument("invalid byte ranges for this blob");
         let (pairs, rest) = parts.as_chunks::<2>();
         if !rest.is_empty() || pairs.len() > MAX_PARTS {
             return Err(refused());
@@ -292,8 +292,8 @@ pub async fn upload<T>(mut stream: Streaming<T>, data: fn(T) -> Bytes, pieces: m
         let piece = match tokio::time::timeout(UPLOAD_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(request))) => Ok(data(request)),
             Ok(Ok(None)) => return,
-            Ok(Err(_)) => Err("the upload broke off"),
-            Err(_) => Err("nothing more of the upload came in time"),
+            Ok(Err(_)) => Err("the upload was interrupted"),
+            Err(_) => Err("timed out waiting for upload data"),
         };
         let failed = piece.is_err();
         if pieces.send(piece).await.is_err() || failed {

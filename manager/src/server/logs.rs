@@ -23,7 +23,7 @@ impl LogService for Operations {
         let target = match (request.service_id, request.task_id) {
             (service, task) if task.is_empty() && !service.is_empty() => Target::Service(service),
             (service, task) if service.is_empty() && !task.is_empty() => Target::Task(task),
-            _ => return Err(Status::invalid_argument("logs are of one service or of one task")),
+            _ => return Err(Status::invalid_argument("a log request must specify exactly one service or one task")),
         };
         let since_micros = Some(request.since).filter(|since| *since != 0);
         let (follow, tail, checks) = (request.follow, request.tail, request.checks);
@@ -35,7 +35,7 @@ impl LogService for Operations {
             loop {
                 let entry = tokio::select! {
                     entry = entries.recv() => entry.map(Ok),
-                    () = stopping.cancelled() => Some(Err(Status::unavailable("this manager stops"))),
+                    () = stopping.cancelled() => Some(Err(Status::unavailable("this manager is shutting down"))),
                     () = outgoing.closed() => None,
                 };
                 let Some(entry) = entry else { return };
@@ -55,14 +55,14 @@ impl LogService for Operations {
         let node = calling_node(&request)?;
         let mut batches = request.into_inner();
         let Some(first) = batches.message().await? else {
-            return Err(Status::invalid_argument("the call names no subscription"));
+            return Err(Status::invalid_argument("the request has no log subscription ID"));
         };
         let publisher = self.logs.publish(node, first.subscription_id).await?;
         publisher.send(first.entries).await?;
         tokio::select! {
             relayed = relay(&publisher, &mut batches) => relayed?,
             () = publisher.abandoned() => return Err(PublishError::Gone.into()),
-            () = self.stopping.cancelled() => return Err(Status::unavailable("this manager stops")),
+            () = self.stopping.cancelled() => return Err(Status::unavailable("this manager is shutting down")),
         }
         publisher.finish().await;
         Ok(Response::new(v1::PublishLogsResponse {}))

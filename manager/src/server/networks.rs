@@ -44,7 +44,7 @@ pub(super) fn spec(request: v1::CreateNetworkRequest) -> Result<NetworkSpec, Sta
         gateway: parse("gateway", &request.gateway)?,
         mtu: match request.mtu {
             0 => None,
-            mtu => Some(u16::try_from(mtu).map_err(|_| Status::invalid_argument("mtu: too large"))?),
+            mtu => Some(u16::try_from(mtu).map_err(|_| Status::invalid_argument("invalid mtu: value is too large"))?),
         },
         name: request.name,
         labels: request.labels,
@@ -57,7 +57,7 @@ pub(super) fn spec(request: v1::CreateNetworkRequest) -> Result<NetworkSpec, Sta
 /// An empty text stands for "absent".
 fn parse<T: std::str::FromStr>(field: &str, text: &str) -> Result<Option<T>, Status> {
     let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
-    parsed.map_err(|_| Status::invalid_argument(format!("{field}: {text:?} is not valid")))
+    parsed.map_err(|_| Status::invalid_argument(format!("invalid {field} {text:?}")))
 }
 
 fn tables(&TablesView { node, ports, networks }: &TablesView) -> v1::NodeTables {

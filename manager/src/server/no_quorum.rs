@@ -17,7 +17,7 @@ pub async fn no_leader(engine: &Engine, peers: &Peers) -> Status {
     let text = match engine.own_state().await {
         Ok(state) => describe(&Survey::take(&state, peers, PROBE_LIMIT).await),
         Err(ApiError::Unavailable(text)) => text,
-        Err(_) => "the cluster has no leader; repeat the command in a moment".to_owned(),
+        Err(_) => "the cluster has no leader; retry in a few seconds".to_owned(),
     };
     Status::unavailable(text)
 }
@@ -30,16 +30,17 @@ fn describe(survey: &Survey) -> String {
     for manager in &survey.0 {
         let name = &manager.name;
         match &manager.reply {
-            Reply::Own { term } => reached.push(format!("{name} (this one, term {term})")),
+            Reply::Own { term } => reached.push(format!("{name} (this node, term {term})")),
             Reply::HasLeader | Reply::NoLeader | Reply::Rejected => reached.push(name.clone()),
             Reply::Unreachable(reason) => lost.push(format!("{name} {} ({reason})", manager.address)),
         }
     }
     let voters = survey.voters();
     format!(
-        "the cluster has no leader: managers reached: {}; not reached: {}; needs {} of {voters}. Start them again. If their \
-         addresses have changed, run `swarmctl cluster reconnect ADDRESS...` here. Only if they are lost for good, run \
-         `swarmctl cluster recover` on one manager",
+        "the cluster has no leader: reachable managers: {}; unreachable: {}; quorum needs {} of \
+         {voters}. Start the unreachable managers. If their addresses have changed, run `swarmctl \
+         cluster reconnect ADDRESS...` here. Only if they are permanently lost, run `swarmctl \
+         cluster recover` on one manager",
         reached.join(", "),
         lost.join(", "),
         voters / 2 + 1
@@ -64,10 +65,10 @@ mod tests {
 
     #[test]
     fn recovery_is_proposed_only_if_the_quorum_is_lost() {
-        let expect = "the cluster has no leader: managers reached: n1 (this one, term 7); not reached: n2 n2:2377 \
-                      (connection refused), n3 n3:2377 (timed out); needs 2 of 3. Start them again. If their \
-                      addresses have changed, run `swarmctl cluster reconnect ADDRESS...` here. Only if they are lost for \
-                      good, run `swarmctl cluster recover` on one manager";
+        let expect = "the cluster has no leader: reachable managers: n1 (this node, term 7); unreachable: n2 n2:2377 \
+                      (connection refused), n3 n3:2377 (timed out); quorum needs 2 of 3. Start the unreachable managers. If their \
+                      addresses have changed, run `swarmctl cluster reconnect ADDRESS...` here. Only if they are permanently \
+                      lost, run `swarmctl cluster recover` on one manager";
         assert_eq!(describe_peers(Reply::Unreachable("connection refused".to_owned())), expect);
         for (reply, expect) in [
             (Reply::NoLeader, "2 of 3 managers are reachable"),

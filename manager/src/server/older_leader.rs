@@ -58,8 +58,9 @@ impl OlderLeader {
 
 fn upgrade_first(what: &str) -> Status {
     Status::failed_precondition(format!(
-        "{what} needs a version of swarmd on every node that knows it, and at least one node runs an older one, or did a moment \
-         ago. Nothing was changed; upgrade all nodes (`swarmctl node ls` shows them), then repeat the command"
+        "{what} requires a newer swarmd on every node, but at least one node runs an older version \
+         or was only just upgraded. Nothing was changed; upgrade all nodes (see `swarmctl node ls`), \
+         then retry"
     ))
 }
 

@@ -50,14 +50,14 @@ impl Overview for OverviewCalls {
     async fn get(&self, request: Request<v1::GetOverviewRequest>) -> Reply<v1::ClusterOverview> {
         let query = GetOverview { service: service(request.into_inner()), known: None };
         let view = self.operations.query(query).await?;
-        let view = view.ok_or_else(|| Status::unavailable("this manager does not lead any more"))?;
+        let view = view.ok_or_else(|| Status::unavailable("this manager is no longer the leader"))?;
         Ok(Response::new(wire(&view)))
     }
 
     async fn watch(&self, request: Request<v1::GetOverviewRequest>) -> Reply<Self::WatchStream> {
         let service = service(request.into_inner());
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room = room.map_err(|_| Status::resource_exhausted("this manager has too many open views"))?;
+        let room = room.map_err(|_| Status::resource_exhausted("too many clients are watching the cluster status on this manager"))?;
         let operations = self.operations.clone();
         let (sender, views) = mpsc::channel(1);
         // What is wrong with the question is its answer.
@@ -66,7 +66,7 @@ impl Overview for OverviewCalls {
             tokio::select! {
                 () = follow(&operations, service, first, &sender) => {}
                 () = operations.stopping.cancelled() => {
-                    let _ = sender.try_send(Err(Status::unavailable("this manager stops; watch again")));
+                    let _ = sender.try_send(Err(Status::unavailable("this manager is shutting down; restart the watch")));
                 }
                 () = sender.closed() => {}
             }

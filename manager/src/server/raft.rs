@@ -29,7 +29,7 @@ impl Raft for Operations {
         loop {
             let next = tokio::select! {
                 next = messages.message() => next?,
-                () = self.stopping.cancelled() => return Err(Status::unavailable("this manager stops")),
+                () = self.stopping.cancelled() => return Err(Status::unavailable("this manager is shutting down")),
             };
             let Some(next) = next else { return Ok(Response::new(v1::RaftSummary {})) };
             if next.sender_raft_id != 0 {
@@ -50,7 +50,7 @@ fn check_member(engine: &Engine, node: NodeId) -> Result<(), Status> {
     let leads = matches!(*engine.leadership().borrow(), Leadership::Leader { .. });
     let members = engine.members();
     if leads && members.borrow().iter().all(|member| member.node != node) {
-        return Err(Status::permission_denied("the calling node is not a manager of this cluster any more"));
+        return Err(Status::permission_denied("the requesting node is no longer a manager of this cluster"));
     }
     Ok(())
 }
@@ -69,7 +69,7 @@ impl Pieces {
             return Ok(Some((next.message, Bytes::new())));
         }
         if self.message.len() + self.state.len() + next.message.len() + next.state.len() > MAX_RAFT_BYTES {
-            return Err(Status::resource_exhausted("the message is larger than any snapshot may be"));
+            return Err(Status::resource_exhausted("the Raft message exceeds the maximum snapshot size"));
         }
         self.message.extend_from_slice(&next.message);
         self.state.extend_from_slice(&next.state);

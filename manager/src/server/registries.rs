@@ -24,8 +24,8 @@ impl Registries for Operations {
         let decides = plain_http.is_some() || certificates.is_some() || mirrors.is_some();
         if let Some(by) = by.lacking(OperatorRole::Admin).filter(|_| decides) {
             let text = format!(
-                "you are {by}; mirrors, certificates and plain HTTP are for operators with the role admin: who answers for a \
-                 registry decides what runs"
+                "you are {by}; changing a registry's mirrors, certificates or plain HTTP setting \
+                 requires the admin role, because they control where images come from"
             );
             return Err(from_api(&ApiError::Denied(text)));
         }
@@ -47,7 +47,7 @@ impl Registries for Operations {
         let is_needed = needed.contains(&domain) || self.task_streams.readable_by(node).iter().any(is_it);
         if role != NodeRole::Manager && !is_needed {
             return Err(Status::permission_denied(format!(
-                "no task or build of the calling node needs an image from {domain}"
+                "permission denied: no task or build on the requesting node uses an image from {domain}"
             )));
         }
         let access = self.images.access_to(&domain).await?.into_iter().map(|(name, access)| {

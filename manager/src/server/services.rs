@@ -17,7 +17,7 @@ impl Services for Operations {
         let (by, v1::CreateServiceRequest { spec, request_id }) = asked(request)?;
         let request_id = match request_id.as_str() {
             "" => None,
-            id => Some(id.parse().map_err(|_| Status::invalid_argument("the request id is not an id"))?),
+            id => Some(id.parse().map_err(|_| Status::invalid_argument("invalid request ID"))?),
         };
         let (service, warnings) = self.create_service(by, wanted(spec)?, request_id).await?;
         Ok(Response::new(v1::CreateServiceResponse { service: Some(views::service(&service)), warnings }))

@@ -48,7 +48,7 @@ impl Sessions for SessionCalls {
     async fn open(&self, request: Request<Streaming<v1::AgentMessage>>) -> Reply<Self::OpenStream> {
         let node = calling_node(&request)?;
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room = room.map_err(|_| Status::resource_exhausted("this manager has too many sessions"))?;
+        let room = room.map_err(|_| Status::resource_exhausted("this manager has too many agent sessions"))?;
         let mut inbound = request.into_inner();
         let registration = registration(&mut inbound).await?;
         let Operations { engine, peers, stopping, .. } = &self.operations;
@@ -84,11 +84,11 @@ impl Sessions for SessionCalls {
 
 async fn registration(inbound: &mut Streaming<v1::AgentMessage>) -> Result<Registration, Status> {
     let first = tokio::time::timeout(REGISTRATION_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no registration came"))??;
-    let first = first.ok_or_else(|| Status::invalid_argument("the session has no registration"))?;
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to register"))??;
+    let first = first.ok_or_else(|| Status::invalid_argument("the session closed before the agent registered"))?;
     match FromAgent::try_from(first).map_err(from_convert)? {
         FromAgent::Registration(registration) => Ok(registration),
-        FromAgent::Message(_) => Err(Status::invalid_argument("a session begins with a registration")),
+        FromAgent::Message(_) => Err(Status::invalid_argument("the first message of an agent session must be a registration")),
     }
 }
 
@@ -98,14 +98,14 @@ async fn receive(node: NodeId, session: &AgentSession, mut inbound: Streaming<v1
         let message = match inbound.message().await {
             Ok(Some(message)) => message,
             Ok(None) => return,
-            Err(status) => return debug!(node.id = %node, %status, "a session broke"),
+            Err(status) => return debug!(node.id = %node, %status, "lost the connection to an agent"),
         };
         let message = match FromAgent::try_from(message) {
             Ok(FromAgent::Message(message)) => message,
             Ok(FromAgent::Registration(_)) => {
-                return debug!(node.id = %node, "a session was ended: it registered twice");
+                return debug!(node.id = %node, "closed an agent session: duplicate registration");
             }
-            Err(error) => return debug!(node.id = %node, %error, "a session was ended: a bad message"),
+            Err(error) => return debug!(node.id = %node, %error, "closed an agent session: invalid message"),
         };
         if session.send(message).await.is_err() {
             return;
@@ -135,7 +135,7 @@ impl Outbound {
                 Some((Ok((&message).into()), Some(this)))
             }
             Some(Err(reason)) => Some((Err(this.closed(&reason)), None)),
-            None => Some((Err(Status::unavailable("this manager ended the session")), None)),
+            None => Some((Err(Status::unavailable("the manager closed the agent session")), None)),
         }
     }
 
@@ -166,7 +166,7 @@ pub fn calling_member<T>(request: &Request<T>) -> Result<(NodeId, NodeRole), Sta
     match request.extensions().get::<Caller>() {
         Some(Caller::Node(identity)) => Ok((identity.node, identity.role)),
         Some(Caller::Root | Caller::Operator(_) | Caller::Anyone) | None => {
-            Err(Status::permission_denied("only members of the cluster may call this"))
+            Err(Status::permission_denied("this request requires a node certificate"))
         }
     }
 }

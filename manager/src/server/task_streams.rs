@@ -72,13 +72,13 @@ impl TaskStreams for TaskStreamCalls {
                     | What::RestoreVolume(_)
             )
         };
-        let (.., says) = self.open(request, fits, "not everything was copied").await?;
+        let (.., says) = self.open(request, fits, "the copy is incomplete").await?;
         Ok(Response::new(says))
     }
 
     async fn build(&self, request: Request<Streaming<v1::ToTask>>) -> Reply<Self::BuildStream> {
         let by = principal(&request)?;
-        match self.open(request, |what| matches!(what, What::Build(_)), "nothing was built").await? {
+        match self.open(request, |what| matches!(what, What::Build(_)), "the build was aborted").await? {
             (What::Build(wanted), id, says) => {
                 Ok(Response::new(builds::keep(self.operations.clone(), by, (id, wanted.names), says)))
             }
@@ -125,10 +125,10 @@ impl TaskStreams for TaskStreamCalls {
         let (node, _) = calling_member(&request)?;
         let mut agent = request.into_inner();
         let Some(Said::StreamId(id)) = first(&mut agent).await?.message else {
-            return Err(Status::invalid_argument("the call names no stream"));
+            return Err(Status::invalid_argument("the request has no stream ID"));
         };
         let operator = id.parse().ok().and_then(|id| self.operations.task_streams.meet(id, node));
-        let operator = operator.ok_or_else(|| Status::not_found("nobody waits for this stream"))?;
+        let operator = operator.ok_or_else(|| Status::not_found("stream not found: the client may have disconnected"))?;
         let (begin, says) = operator.join(agent);
         let begin = v1::ToTask { message: Some(Heard::Begin(begin)) };
         let stopping = self.operations.stopping.clone().cancelled_owned();
@@ -140,7 +140,7 @@ impl TaskStreams for TaskStreamCalls {
     async fn call(&self, request: Request<v1::CallTaskRequest>) -> Reply<v1::CallTaskResponse> {
         let (by, v1::CallTaskRequest { begin, stream_id, manager }) = asked(request)?;
         let Some(v1::BeginTaskStream { task, what: Some(what) }) = begin else {
-            return Err(Status::invalid_argument("the call does not say what is wanted"));
+            return Err(Status::invalid_argument("the request does not specify an operation"));
         };
         let node_hostname = match (backups::volume_call(&what, &stream_id, &manager)?, what) {
             (Some(call), _) => self.operations.call_volume(by, call).await?,
@@ -170,7 +170,7 @@ impl TaskStreamCalls {
         request: Request<Streaming<v1::ToTask>>,
         fits: fn(&What) -> bool,
     ) -> Reply<Answers<v1::FromTask>> {
-        let (.., says) = self.open(request, fits, "the command was hung up, the task goes on").await?;
+        let (.., says) = self.open(request, fits, "the session was disconnected, but the task keeps running").await?;
         Ok(Response::new(says))
     }
 
@@ -186,14 +186,14 @@ impl TaskStreamCalls {
         let mut says = request.into_inner();
         let (task, mut what) = match first(&mut says).await?.message {
             Some(Heard::Begin(v1::BeginTaskStream { task, what: Some(what) })) if fits(&what) => (task, what),
-            _ => return Err(Status::invalid_argument("the stream begins without saying what is wanted")),
+            _ => return Err(Status::invalid_argument("the first message of the stream must specify a valid operation")),
         };
         let for_leader = for_leader(&what);
         backups::give_access(&self.operations, &mut what).await?;
         let begin = v1::BeginTaskStream { task: task.clone(), what: Some(what.clone()) };
         let waiting = self.operations.task_streams.wait(begin, says);
         let (place, answered) = waiting.ok_or_else(|| {
-            Status::resource_exhausted("this manager has too many such streams; try another")
+            Status::resource_exhausted("this manager has too many open streams (e.g. exec, cp, build); use another manager")
         })?;
         let request = v1::CallTaskRequest {
             begin: Some(v1::BeginTaskStream { task, what: Some(for_leader) }),
@@ -219,8 +219,8 @@ impl TaskStreamCalls {
         match tokio::time::timeout(AGENT_TIMEOUT, answered).await {
             Ok(Ok(agent)) => Ok((what, place.id, self.pass(place, node_hostname, broken, agent))),
             Ok(Err(_)) | Err(_) => Err(Status::unavailable(format!(
-                "{node_hostname} did not answer within {} s: does it reach this manager at {}, and is its swarmd of \
-                 this version?",
+                "{node_hostname} did not respond within {} s: check that it can reach this manager \
+                 at {} and runs the same swarmd version",
                 AGENT_TIMEOUT.as_secs(),
                 self.operations.peers.own_address()
             ))),
@@ -240,13 +240,13 @@ impl TaskStreamCalls {
             let _: &Place = &place;
             message.map_err(|_| {
                 Status::unavailable(format!(
-                    "swarmd on {hostname} was restarted, or is not reached any more; {broken}"
+                    "swarmd on {hostname} was restarted or is unreachable; {broken}"
                 ))
             })
         });
         let stopping = self.operations.stopping.clone();
         let stops = stream::once(async move { stopping.is_cancelled() }).filter_map(move |stops| {
-            let text = format!("swarmd on the manager that this went through stops; {broken}");
+            let text = format!("the manager that relays this connection is shutting down; {broken}");
             std::future::ready(stops.then(|| Err(Status::unavailable(text))))
         });
         says.take_until(self.operations.stopping.clone().cancelled_owned()).chain(stops).boxed()
@@ -293,6 +293,6 @@ fn noted(what: What) -> Option<(&'static str, String)> {
 
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(BEGIN_TIMEOUT, stream.message()).await;
-    let message = message.map_err(|_| Status::deadline_exceeded("the stream does not begin"))??;
-    message.ok_or_else(|| Status::invalid_argument("the stream ended before it began"))
+    let message = message.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message of the stream"))??;
+    message.ok_or_else(|| Status::invalid_argument("the stream closed before its first message"))
 }

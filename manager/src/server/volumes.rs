@@ -101,7 +101,7 @@ pub(super) fn spec(request: v1::CreateVolumeRequest) -> Result<VolumeSpec, Statu
         v1::VolumeScope::Single => VolumeScope::Single,
         v1::VolumeScope::PerNode => VolumeScope::PerNode,
         v1::VolumeScope::Unspecified => {
-            return Err(Status::invalid_argument("the request does not say how often the volume exists"));
+            return Err(Status::invalid_argument("the request has no volume scope (single or per-node)"));
         }
     };
     let v1::CreateVolumeRequest { name, labels, warm_copies, .. } = request;

@@ -168,7 +168,7 @@ impl Subscription {
             return Ok(());
         }
         let (hostname, names) = self.tracked.names(tasks);
-        let notice = format!("{hostname} {why}: the logs of {names} there are missing");
+        let notice = format!("{hostname} {why}: logs of {names} on that node are missing");
         self.send(v1::LogEntry { node_hostname: hostname, notice, ..v1::LogEntry::default() }).await
     }
 
@@ -195,7 +195,7 @@ impl Subscription {
             FromNode::Broken(id) => {
                 let Some(asked) = self.routes.remove(&id) else { return Ok(()) };
                 let tasks = self.tracked.ended(id);
-                self.lose(asked.node, &tasks, "broke off").await?;
+                self.lose(asked.node, &tasks, "disconnected").await?;
             }
         }
         Ok(())
@@ -254,7 +254,7 @@ impl Subscription {
             self.logs.close_route(id);
             self.logs.0.engine.message_node(asked.node, ManagerMessage::CancelLogs(id));
             let tasks = self.tracked.ended(id);
-            self.lose(asked.node, &tasks, "does not answer").await?;
+            self.lose(asked.node, &tasks, "is not responding").await?;
         }
         Ok(())
     }

@@ -87,7 +87,7 @@ async fn an_agent_sends_only_what_it_was_asked_for() {
     let refused = LogsClient::new(agent.channel.clone()).publish(tokio_stream::iter([batch(foreign)])).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
     let notice = next(&mut entries).await.unwrap().notice;
-    assert!(notice.contains("node-2 broke off") && notice.contains("web."), "{notice}");
+    assert!(notice.contains("node-2 disconnected") && notice.contains("web."), "{notice}");
     // It is asked again.
     assert_ne!(asked(&mut agent).await.id, id);
 }

@@ -134,7 +134,7 @@ async fn a_manager_whose_log_was_emptied_does_not_start() {
             .err();
         let error = error.unwrap();
         let cause = std::error::Error::source(&error).unwrap().to_string();
-        assert!(cause.contains("is gone"), "{cause}");
+        assert!(cause.contains("is missing"), "{cause}");
     }
 }
 

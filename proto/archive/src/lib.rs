@@ -43,8 +43,8 @@ impl Place {
         // It would be replaced, not written to. Nor is a link followed: an earlier copy from a task may have laid it.
         if fs::symlink_metadata(target).is_ok_and(|found| !found.is_file()) {
             let what = match fs::read_link(target) {
-                Ok(to) => format!("a link to {}: name the file that is meant", to.display()),
-                Err(_) => "neither a file nor a directory".to_owned(),
+                Ok(to) => format!("a symbolic link to {}: specify the link's target instead", to.display()),
+                Err(_) => "not a regular file or directory".to_owned(),
             };
             return Err(io::Error::other(format!("{} is {what}", target.display())));
         }
@@ -54,7 +54,7 @@ impl Place {
             None => Path::new("/"),
         };
         let missing = |path: &Path| {
-            io::Error::new(io::ErrorKind::NotFound, format!("there is no directory {}", path.display()))
+            io::Error::new(io::ErrorKind::NotFound, format!("no such directory: {}", path.display()))
         };
         if target.as_os_str().as_encoded_bytes().ends_with(b"/") {
             return Err(missing(target));
@@ -235,7 +235,7 @@ fn unpack_entries(input: impl Read, directory: &Path, owners: bool) -> io::Resul
         match entry.header().entry_type() {
             tar::EntryType::GNUSparse => return Err(io::Error::other("sparse files are not supported")),
             tar::EntryType::Directory if directories.len() == DIRECTORIES_LIMIT => {
-                return Err(io::Error::other(format!("it has more than {DIRECTORIES_LIMIT} directories")));
+                return Err(io::Error::other(format!("the archive exceeds the limit of {DIRECTORIES_LIMIT} directories")));
             }
             tar::EntryType::Directory => directories.push(entry),
             _ => drop(entry.unpack_in(directory)?),
@@ -271,7 +271,7 @@ struct Rationed<'a, R> {
 impl<R: Read> Read for Rationed<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.left.get() == 0 {
-            return Err(io::Error::other("a file's name and attributes take too much room"));
+            return Err(io::Error::other("the name and attributes of an archive entry exceed the size limit"));
         }
         let most = usize::try_from(self.left.get()).unwrap_or(usize::MAX).min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;

@@ -51,11 +51,11 @@ fn a_target_is_a_directory_or_a_new_name() {
         |name: Option<&str>| Ok(Place { directory: home.path().to_owned(), name: name.map(str::to_owned) });
     assert_eq!(Place::of(home.path()).map_err(|error| error.to_string()), here(None));
     assert_eq!(place("new"), here(Some("new")));
-    assert!(place("new/").unwrap_err().contains("there is no directory"));
-    assert!(place("no/new").unwrap_err().contains("there is no directory"));
+    assert!(place("new/").unwrap_err().contains("no such directory"));
+    assert!(place("no/new").unwrap_err().contains("no such directory"));
     symlink("/etc/hosts", home.path().join("link")).unwrap();
-    assert!(place("link").unwrap_err().contains("is a link to /etc/hosts"));
-    assert!(place("/dev/null").unwrap_err().contains("neither a file nor a directory"));
+    assert!(place("link").unwrap_err().contains("is a symbolic link to /etc/hosts"));
+    assert!(place("/dev/null").unwrap_err().contains("not a regular file or directory"));
     assert_eq!(name_of(Path::new("/etc/nginx/")), "nginx");
     assert_eq!(["/etc/.", "/", "."].map(|path| name_of(Path::new(path))), [".", ".", "."]);
 }
@@ -106,7 +106,7 @@ fn a_few_bytes_never_become_many() {
     };
     // A name that does not end, and a file that is all holes.
     let name = refused(tar::EntryType::GNULongName, 1 << 40, &mut io::repeat(b'a'));
-    assert!(name.contains("too much room"), "{name}");
+    assert!(name.contains("exceed the size limit"), "{name}");
     let sparse = refused(tar::EntryType::GNUSparse, 0, &mut io::repeat(0).take(1024));
     assert!(sparse.contains("sparse files are not supported"), "{sparse}");
 }

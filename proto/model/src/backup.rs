@@ -43,30 +43,30 @@ impl BackupPlace {
     /// It is no such place; the text is for the operator.
     pub fn parse(to: &str, endpoint: &str, region: &str, secret: &str) -> Result<Self, String> {
         if [to, endpoint, region, secret].iter().map(|text| text.len()).sum::<usize>() > MAX_BYTES {
-            return Err("the place for backups has too long a name".to_owned());
+            return Err("the backup location is too long".to_owned());
         }
         let Some(name) = to.strip_prefix(BUCKET) else {
             if !is_plain(Path::new(to)) {
-                return Err(format!("{to:?} is neither an absolute path of the node nor s3://BUCKET/PREFIX"));
+                return Err(format!("{to:?} must be an absolute path on the node or s3://BUCKET/PREFIX"));
             }
             return match [endpoint, region, secret] {
                 ["", "", ""] => Ok(Self::Directory { path: to.to_owned() }),
-                _ => Err(format!("{to} is a directory, which has no endpoint, region or secret")),
+                _ => Err(format!("{to} is a directory; endpoint, region and secret apply only to s3:// locations")),
             };
         };
         let (bucket, prefix) = name.split_once('/').unwrap_or((name, ""));
         if bucket.is_empty() {
-            return Err(format!("{to} names no bucket: s3://BUCKET/PREFIX"));
+            return Err(format!("{to} has no bucket name: expected s3://BUCKET/PREFIX"));
         }
         if file_name(secret).is_err() {
             return Err(format!(
-                "{to} needs the name of a secret that holds the store's credentials: swarmctl secret create s3 \
-                 ~/.aws/credentials, then --secret s3"
+                "{to} requires a secret with the S3 credentials: run `swarmctl secret create s3 \
+                 ~/.aws/credentials`, then pass --secret s3"
             ));
         }
         if !endpoint.is_empty() && !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme))
         {
-            return Err(format!("the endpoint {endpoint:?} is no URL, as https://s3.example.com"));
+            return Err(format!("invalid endpoint {endpoint:?}: must be a URL, e.g. https://s3.example.com"));
         }
         Ok(Self::Bucket {
             bucket: bucket.to_owned(),
@@ -131,8 +131,9 @@ impl BackupSchedule {
     pub const MAX_KEEP: u32 = 10_000;
 
     /// For operators.
-    pub const PAUSED: &str = "its backups are paused since its data was given up, so that those with the data stay. volume restore \
-        brings the newest one back; volume backup --every lets them go on";
+    pub const PAUSED: &str = "backups are paused to preserve the existing ones, because the volume's data was abandoned. \
+         Restore the latest with `swarmctl volume restore`, or resume with `swarmctl volume backup \
+         --every`";
 
     /// For how long it should have been made again; `None`: it is not due. What was noted by a clock that was ahead says nothing.
     pub fn due_for(&self, now: Timestamp) -> Option<Duration> {
@@ -160,16 +161,16 @@ mod tests {
             assert!(said.contains(expect), "{said}");
         };
         check(["/mnt/nas", "", "", ""], "/mnt/nas Directory");
-        check(["/mnt/../etc", "", "", ""], "neither an absolute path");
-        check(["/mnt/nas", "", "", "s3"], "is a directory, which has no");
+        check(["/mnt/../etc", "", "", ""], "must be an absolute path");
+        check(["/mnt/nas", "", "", "s3"], "is a directory; endpoint");
         check(
             ["s3://b/a/b/", "", "", "s3"],
             "s3://b/a/b Bucket { bucket: \"b\", prefix: \"a/b\", endpoint: None, region: \"us-east-1\"",
         );
         check(["s3://b", "https://minio", "eu", "s3"], "endpoint: Some(\"https://minio\"), region: \"eu\"");
-        check(["s3://b", "minio:9000", "", "s3"], "is no URL");
+        check(["s3://b", "minio:9000", "", "s3"], "must be a URL");
         check(["s3://b", "", "", ""], "secret create s3");
-        check(["s3:///x", "", "", "s3"], "names no bucket");
+        check(["s3:///x", "", "", "s3"], "has no bucket name");
     }
 
     #[test]

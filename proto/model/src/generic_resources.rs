@@ -54,16 +54,17 @@ impl GenericSupply {
         let mut given: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for text in texts.into_iter().flat_map(|text| text.split(',')) {
             let (kind, value) =
-                text.split_once('=').ok_or_else(|| format!("{text:?} is not KIND=NUMBER or KIND=NAME"))?;
+                text.split_once('=').ok_or_else(|| format!("invalid resource {text:?}: must be KIND=NUMBER or KIND=NAME"))?;
             if !is_kind(kind) || !is_name(value) {
-                return Err(format!("{text:?}: kind and name are up to 128 letters, digits and - _ . : /"));
+                return Err(format!("invalid resource {text:?}: kind and name must be 1 to 128 letters, digits or - \
+                     _ . : /"));
             }
             if !given.entry(kind).or_default().insert(value) {
-                return Err(format!("{text:?} is there twice"));
+                return Err(format!("resource {text:?} is specified twice"));
             }
         }
         if given.values().map(BTreeSet::len).sum::<usize>() > Self::MAX_ENTRIES {
-            return Err(format!("more than {} resources", Self::MAX_ENTRIES));
+            return Err(format!("the number of generic resources exceeds the limit of {}", Self::MAX_ENTRIES));
         }
         let supply = |names: &BTreeSet<&str>| match names.first().map(|name| name.parse()) {
             Some(Ok(count)) if names.len() == 1 => Self::Count(count),
@@ -95,7 +96,7 @@ pub(crate) fn check_reserved(resources: &BTreeMap<String, Demand>) -> Result<(),
     }
     match resources.iter().find(|(kind, amount)| !is_kind(kind) || amount.0 == 0) {
         Some((kind, amount)) => {
-            let reason = format!("{kind:?}={} is not a kind and a number above 0: write gpu=1", amount.0);
+            let reason = format!("invalid resource {kind:?}={}: must be KIND=NUMBER with a number above 0, e.g. gpu=1", amount.0);
             Err(SpecError::Invalid { field, reason })
         }
         None => Ok(()),
@@ -119,7 +120,7 @@ mod tests {
         check("gpu=2", r#"{"gpu": Count(2)}"#);
         check("gpu=GPU-1,gpu=GPU-2,ssd=0", r#"{"gpu": Names({"GPU-1", "GPU-2"}), "ssd": Count(0)}"#);
         check("gpu=0,gpu=1", r#"{"gpu": Names({"0", "1"})}"#);
-        check("gpu", "is not KIND=NUMBER");
+        check("gpu", "must be KIND=NUMBER or");
         check("gpu=", "kind and name");
         check("g pu=1", "kind and name");
         check("gpu=a,gpu=a", "twice");

@@ -18,7 +18,7 @@ pub struct Id(u128);
 
 /// The text is not the id of anything: 25 characters of `0-9a-z` that fit 128 bits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an id (25 characters of 0-9 and a-z)")]
+#[error("invalid ID {0:?}: must be 25 characters of 0-9 and a-z")]
 pub struct ParseIdError(pub String);
 
 impl Id {

@@ -24,7 +24,7 @@ pub enum NameError {
         "name {0:?} is not valid: use 1 to 100 letters, digits, '.', '-' and '_', and begin with a letter or a digit"
     )]
     Volume(String),
-    #[error("name {0:?} is not valid: nodes call their own copies of volumes so; leave out {1:?}")]
+    #[error("name {0:?} is not valid: {1:?} is reserved for internal copies of volumes")]
     CopyOfVolume(String, &'static str),
 }
 

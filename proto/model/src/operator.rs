@@ -21,7 +21,7 @@ pub enum OperatorRole {
 
 /// The text is no role.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a role: admin, deployer or read-only")]
+#[error("invalid role {0:?}: must be admin, deployer or read-only")]
 pub struct ParseRoleError(pub String);
 
 /// An operator as the managers know it.

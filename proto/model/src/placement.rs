@@ -68,23 +68,23 @@ pub enum ConstraintKey {
 /// Why a constraint or a preference was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    #[error("constraint {0:?} has no operator: write KEY==VALUE or KEY!=VALUE")]
+    #[error("constraint {0:?} has no operator: expected KEY==VALUE or KEY!=VALUE")]
     NoOperator(String),
     #[error(
         "constraint {text:?}: unknown key {key:?}; known keys are node.id, node.hostname, node.ip, node.role, \
          node.platform.os, node.platform.arch, node.labels.KEY and engine.labels.KEY"
     )]
     UnknownKey { text: String, key: String },
-    #[error("constraint {text:?}: value {value:?} is empty or has characters that no node value can have")]
+    #[error("constraint {text:?}: value {value:?} is empty or contains invalid characters")]
     BadValue { text: String, value: String },
-    #[error("constraint {text:?}: {value:?} is neither an address nor a CIDR block")]
+    #[error("constraint {text:?}: {value:?} is neither an IP address nor a CIDR block")]
     BadAddress { text: String, value: String },
-    #[error("constraint {text:?}: a role is manager or worker, not {value:?}")]
+    #[error("constraint {text:?}: role must be manager or worker, not {value:?}")]
     BadRole { text: String, value: String },
-    #[error("a constraint is longer than 512 bytes")]
+    #[error("a constraint exceeds the limit of 512 bytes")]
     TooLong,
     #[error(
-        "placement preference {0:?} is not of the form spread=node.labels.KEY or spread=engine.labels.KEY"
+        "invalid placement preference {0:?}: must be spread=node.labels.KEY or spread=engine.labels.KEY"
     )]
     BadPreference(String),
 }
@@ -274,7 +274,7 @@ mod tests {
             "constraint \"node.rol==manager\": unknown key \"node.rol\"; known keys are",
         );
         check("node.labels.==x", "constraint \"node.labels.==x\": unknown key");
-        check("node.role==boss", "constraint \"node.role==boss\": a role is manager or worker");
+        check("node.role==boss", "constraint \"node.role==boss\": role must be manager or worker");
         check("node.ip==ten", "constraint \"node.ip==ten\": \"ten\" is neither");
         check("node.id==", "constraint \"node.id==\": value \"\"");
     }

@@ -267,9 +267,9 @@ pub struct Ulimit {
 /// Why a spec was refused. The text goes to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    #[error("the name was refused")]
+    #[error("invalid name")]
     Name(#[source] NameError),
-    #[error("the placement was refused")]
+    #[error("invalid placement")]
     Constraint(#[source] ConstraintError),
     #[error("{field} is required")]
     Missing { field: &'static str },
@@ -279,6 +279,6 @@ pub enum SpecError {
     TooMany { field: &'static str, count: usize, limit: usize },
     #[error("{field} is {bytes} bytes long, at most {limit} are allowed")]
     TooLong { field: &'static str, bytes: usize, limit: usize },
-    #[error("{0} cannot be done by this version yet")]
+    #[error("{0} is not supported by this version")]
     NotSupported(&'static str),
 }

@@ -46,7 +46,7 @@ pub type Lookup = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 pub enum TemplateError {
     #[error("template {text:?}: {reason}")]
     Syntax { text: String, reason: String },
-    #[error("there is no field .{field}; there are {}", known.join(", "))]
+    #[error("unknown field .{field}; known fields: {}", known.join(", "))]
     Unknown { field: String, known: Vec<String> },
     #[error("template: {0}")]
     Failed(String),
@@ -77,11 +77,11 @@ impl Template {
             text.split("{{").skip(1).map(|action| action.trim_start_matches(['-', ' ', '\t', '\r', '\n']));
         // The engine parses each of them inside of the one before.
         if actions.clone().filter(|action| action.starts_with("else")).count() > MAX_BRANCHES {
-            return Err(refused(&format!("it has more than {MAX_BRANCHES} branches")));
+            return Err(refused(&format!("exceeds the limit of {MAX_BRANCHES} else branches")));
         }
         // A few that name each other twice go on for ever.
         if actions.clone().any(|action| action.starts_with("template") || action.starts_with("block")) {
-            return Err(refused("templates within templates are not supported"));
+            return Err(refused("nested templates (the template and block actions) are not supported"));
         }
         let budget = Budget::default();
         let rounds = MAX_ROUNDS.min(MAX_STEPS / (actions.count() as u64 + 1));
@@ -114,7 +114,7 @@ impl Template {
             }
             // The only one that is written to is `Filled`.
             Err(gotmpl::TemplateError::Write) => {
-                Err(TemplateError::Failed(format!("it gives more than {MAX_FILLED_BYTES} bytes")))
+                Err(TemplateError::Failed(format!("the output exceeds the limit of {MAX_FILLED_BYTES} bytes")))
             }
             Err(error) => Err(TemplateError::Failed(error.to_string())),
         }
@@ -274,7 +274,7 @@ impl<'a> TaskFacts<'a> {
             [("secret", by_name(FileKind::Secret)), ("config", by_name(FileKind::Config)), ("env", env)];
         let fill = |content: &Content| {
             let text = std::str::from_utf8(&content.0);
-            let text = text.map_err(|_| TemplateError::Failed("it is no text".to_owned()))?;
+            let text = text.map_err(|_| TemplateError::Failed("the content is not valid UTF-8".to_owned()))?;
             Ok(Content(self.fill_with(text, lookups.clone())?.into()))
         };
         let filled = container.files.iter().zip(&files).map(|(usage, (content, is_template))| {
@@ -297,7 +297,7 @@ impl<'a> TaskFacts<'a> {
         let path = Path::new(&filled);
         if text.contains("{{") && !(is_plain(path) && path.starts_with(fixed_part(text))) {
             let shown: String = filled.chars().take(MAX_SHOWN).collect();
-            return Err(TemplateError::Failed(format!("{shown:?} leads out of {:?}", fixed_part(text))));
+            return Err(TemplateError::Failed(format!("expanded path {shown:?} must stay inside {:?}", fixed_part(text))));
         }
         Ok(filled)
     }

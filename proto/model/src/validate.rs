@@ -71,7 +71,7 @@ impl ServiceSpec {
                     let filled =
                         facts.fill_path(subpath).map_err(|error| invalid("mount", error.to_string()))?;
                     if filled.starts_with('/') || filled.split('/').any(|part| part == "..") {
-                        let reason = format!("volume-subpath {subpath:?} is no path below the volume");
+                        let reason = format!("volume-subpath {subpath:?} must be a relative path inside the volume");
                         return Err(invalid("mount", reason));
                     }
                 }
@@ -85,7 +85,7 @@ impl ServiceSpec {
                     strings("mount", [options])?;
                 }
                 MountKind::Tmpfs { mode: Some(0o10000..), .. } => {
-                    return Err(invalid("mount", "tmpfs-mode has at most four digits".to_owned()));
+                    return Err(invalid("mount", "tmpfs-mode must have at most four octal digits".to_owned()));
                 }
                 MountKind::Anonymous { .. } | MountKind::Tmpfs { .. } => {}
             }
@@ -100,10 +100,11 @@ impl ServiceSpec {
             .filter(|other| other.target == relay || other.target != target && other.backend_port() == relay);
         let reason = match others.next() {
             _ if port.protocol != crate::Protocol::Tcp => {
-                format!("proxy-protocol is for TCP, and port {target} is not")
+                format!("proxy-protocol requires TCP, but port {target} is not a TCP port")
             }
             Some(other) => format!(
-                "with proxy-protocol, port {target} takes {relay} of each task, which port {} needs: choose another target",
+                "proxy-protocol on port {target} reserves port {relay} in each task, which \
+                 conflicts with target port {}: choose another target port",
                 other.target
             ),
             None => return Ok(()),
@@ -118,10 +119,11 @@ impl ServiceSpec {
         let mut seen = BTreeSet::new();
         for port in &self.ports {
             if port.target == 0 {
-                return Err(invalid("publish", "target port 0 does not exist".to_owned()));
+                return Err(invalid("publish", "invalid target port 0: must be between 1 and 65535".to_owned()));
             }
             if port.mode == PortMode::Host && port.traffic != Traffic::Cluster {
-                let reason = format!("port {} with mode=host always leads to its own node", port.target);
+                let reason = format!("port {} cannot use the traffic option with mode=host, which always routes to \
+                     the local node", port.target);
                 return Err(invalid("publish", reason));
             }
             check_host_ips(port)?;
@@ -167,10 +169,10 @@ impl TaskSpec {
             limits.memory_bytes.unwrap_or(0),
         )?;
         if limits.memory_bytes.is_some_and(|limit| limit < self.reservations.memory_bytes) {
-            return Err(invalid("limit-memory", "is lower than reserve-memory".to_owned()));
+            return Err(invalid("limit-memory", "must not be lower than reserve-memory".to_owned()));
         }
         if limits.cpu_nanos.is_some_and(|limit| limit < self.reservations.cpu_nanos) {
-            return Err(invalid("limit-cpu", "is lower than reserve-cpu".to_owned()));
+            return Err(invalid("limit-cpu", "must not be lower than reserve-cpu".to_owned()));
         }
         count("constraint", self.placement.constraints.len())?;
         count("placement-pref", self.placement.preferences.len())?;
@@ -217,24 +219,24 @@ impl ContainerSpec {
                 FileKind::Secret => "secret",
                 FileKind::Config => "config",
                 FileKind::Registry => {
-                    return Err(invalid("secret", "a login to a registry is for no container".to_owned()));
+                    return Err(invalid("secret", "registry credentials cannot be passed to a container".to_owned()));
                 }
             };
             file_name(&file.name).map_err(SpecError::Name)?;
             let place = match target {
                 FileTarget::Env { name } if name.is_empty() || name.contains(['=', '\0']) => {
-                    return Err(invalid(field, format!("{name:?} is no name of an environment variable")));
+                    return Err(invalid(field, format!("invalid environment variable name {name:?}")));
                 }
                 FileTarget::Path { path, mode, .. } => {
                     let is_plain = |part: &str| !matches!(part, "" | "." | "..");
                     let parts = path.strip_prefix('/').filter(|_| path.len() <= MAX_PATH_BYTES);
                     if parts.is_none_or(|parts| !parts.split('/').all(is_plain)) || path.contains('\0') {
-                        return Err(invalid(field, format!("target {path:?} is no path of a file")));
+                        return Err(invalid(field, format!("target {path:?} is not a valid file path")));
                     }
                     if *mode > 0o777 {
                         return Err(invalid(
                             field,
-                            format!("{mode:o} is no mode of a file: write it as 0440"),
+                            format!("invalid file mode {mode:o}: must be octal and at most 0777, e.g. 0440"),
                         ));
                     }
                     path
@@ -242,7 +244,7 @@ impl ContainerSpec {
                 FileTarget::Env { name } => name,
             };
             if !seen.insert(place) {
-                return Err(invalid(field, format!("target {place} is taken twice")));
+                return Err(invalid(field, format!("target {place} is used more than once")));
             }
         }
         Ok(())
@@ -265,10 +267,10 @@ impl ContainerSpec {
 
 fn check_update(field: &'static str, policy: &UpdatePolicy) -> Result<(), SpecError> {
     if policy.max_failure_ratio_millionths > 1_000_000 {
-        return Err(invalid(field, "the failure ratio is a number from 0 to 1".to_owned()));
+        return Err(invalid(field, "the failure ratio must be between 0 and 1".to_owned()));
     }
     if field == "rollback" && policy.failure_action == crate::FailureAction::Rollback {
-        return Err(invalid(field, "the failure action of a rollback is pause or continue".to_owned()));
+        return Err(invalid(field, "the failure action must be pause or continue".to_owned()));
     }
     Ok(())
 }
@@ -280,10 +282,10 @@ fn check_amounts(
     memory: u64,
 ) -> Result<(), SpecError> {
     if cpu != 0 && cpu < Resources::MIN_CPU_NANOS {
-        return Err(invalid(cpu_field, "is less than 0.001 of a core".to_owned()));
+        return Err(invalid(cpu_field, "must be at least 0.001 CPUs".to_owned()));
     }
     if memory != 0 && memory < Resources::MIN_MEMORY_BYTES {
-        return Err(invalid(memory_field, "is less than 4 MiB".to_owned()));
+        return Err(invalid(memory_field, "must be at least 4 MiB".to_owned()));
     }
     Ok(())
 }
@@ -296,7 +298,7 @@ fn strings<'a>(field: &'static str, values: impl IntoIterator<Item = &'a String>
             return Err(SpecError::TooLong { field, bytes: value.len(), limit: MAX_STRING_BYTES });
         }
         if value.contains('\0') {
-            return Err(invalid(field, "has a NUL character".to_owned()));
+            return Err(invalid(field, "must not contain a NUL character".to_owned()));
         }
     }
     // Maps hand in keys and values.
@@ -315,8 +317,8 @@ fn check_host_ips(port: &crate::PortSpec) -> Result<(), SpecError> {
     }
     for address in &port.host_ips {
         let reason = match address {
-            _ if address.is_unspecified() || address.is_multicast() => "is not the address of a host",
-            IpAddr::V4(ip) if ip.is_broadcast() => "is not the address of a host",
+            _ if address.is_unspecified() || address.is_multicast() => "is not a unicast address",
+            IpAddr::V4(ip) if ip.is_broadcast() => "is not a unicast address",
             IpAddr::V6(ip) if ip.is_unicast_link_local() => {
                 "is not supported: link-local traffic is not routed"
             }

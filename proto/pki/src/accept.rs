@@ -94,8 +94,8 @@ pub fn accept_tls(
                 .await
                 {
                     Ok(Ok(connection)) => drop(sender.send(connection).await),
-                    Ok(Err(error)) => debug!(%from, %error, "connection refused"),
-                    Err(_) => debug!(%from, "connection refused: no handshake in time"),
+                    Ok(Err(error)) => debug!(%from, %error, "rejected an incoming connection"),
+                    Err(_) => debug!(%from, "rejected an incoming connection: TLS handshake timed out"),
                 }
                 drop(permit);
             });
@@ -115,7 +115,7 @@ async fn shake_hands(
     let stream = acceptor.accept(stream).await?;
     let passing = |stream, caller| {
         let place = anonymous.try_acquire_owned();
-        let place = place.map_err(|_| io::Error::other("too many callers without a certificate"))?;
+        let place = place.map_err(|_| io::Error::other("too many connections without a client certificate"))?;
         Ok(Connection::passing(stream, caller, ANONYMOUS_LIFE, place))
     };
     let Some(certificate) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
@@ -129,7 +129,7 @@ async fn shake_hands(
         }
     };
     if of != cluster {
-        return Err(io::Error::other(format!("a member of another cluster, {of}")));
+        return Err(io::Error::other(format!("the client certificate belongs to another cluster ({of})")));
     }
     match expelled.enter(id) {
         Some(cut) => Ok(Connection::of_member(stream, caller, cut)),
@@ -156,8 +156,8 @@ pub fn accept_local(listener: UnixListener) -> LocalConnections {
                         return;
                     }
                 }
-                Ok(peer) => debug!(uid = peer.uid(), "local connection refused: not root"),
-                Err(error) => debug!(%error, "local connection refused: no credentials"),
+                Ok(peer) => debug!(uid = peer.uid(), "rejected a local connection: the client is not root"),
+                Err(error) => debug!(%error, "rejected a local connection: cannot read the peer credentials"),
             }
         }
     });

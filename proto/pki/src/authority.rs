@@ -45,13 +45,13 @@ pub struct SigningRequest(CertificateSigningRequestParams);
 /// Why nothing was signed.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("cannot make the root certificate")]
+    #[error("cannot create the root CA certificate")]
     Make(#[source] rcgen::Error),
-    #[error("the root certificate and its key cannot be read")]
+    #[error("cannot read the root CA certificate and key")]
     Load(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("the signing request is {0} bytes long, at most {MAX_REQUEST_BYTES} are allowed")]
     RequestTooLong(usize),
-    #[error("the signing request is not valid")]
+    #[error("invalid certificate signing request")]
     Request(#[source] rcgen::Error),
     #[error("the signing request's key is not ECDSA P-256")]
     KeyKind,
@@ -244,21 +244,21 @@ pub fn former_member(
 /// Why a certificate does not prove a former member.
 #[derive(Debug, thiserror::Error)]
 pub enum FormerError {
-    #[error("it is {0} bytes long, at most {MAX_CHAIN_BYTES} are allowed")]
+    #[error("the certificate chain of {0} bytes exceeds the limit of {MAX_CHAIN_BYTES} bytes")]
     TooLong(usize),
-    #[error("it is not PEM")]
+    #[error("the certificate is not valid PEM")]
     Pem(#[source] rustls::pki_types::pem::Error),
-    #[error("there is none")]
+    #[error("no certificate was provided")]
     Empty,
-    #[error("the cluster's roots cannot be used")]
+    #[error("cannot load the cluster's root CA certificates")]
     Roots(#[source] crate::tls::TlsError),
-    #[error("the cluster's roots cannot be used")]
+    #[error("cannot load the cluster's root CA certificates")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    #[error("the cluster's root did not issue it")]
+    #[error("the certificate was not issued by the cluster's root CA")]
     Unknown(#[source] rustls::Error),
-    #[error("it is not of the key that signed the request")]
+    #[error("the certificate does not match the key that signed the request")]
     OtherKey,
-    #[error("it names no member of a cluster")]
+    #[error("the certificate has no valid node identity")]
     Identity(#[source] crate::identity::IdentityError),
 }
 

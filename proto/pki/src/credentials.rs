@@ -37,7 +37,7 @@ pub struct Credentials {
 /// Why a node's credentials cannot be used or kept.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    #[error("cannot make a key")]
+    #[error("cannot generate a private key")]
     Key(#[source] rcgen::Error),
     #[error("cannot {what} {}", path.display())]
     File {
@@ -46,17 +46,17 @@ pub enum CredentialsError {
         #[source]
         source: io::Error,
     },
-    #[error("{} is not a credentials file: {problem}", path.display())]
+    #[error("invalid credentials file {}: {problem}", path.display())]
     Content { path: PathBuf, problem: &'static str },
-    #[error("it is not the text of credentials: {0}")]
+    #[error("invalid credentials: {0}")]
     Text(&'static str),
-    #[error("the certificate is not an operator's")]
+    #[error("the certificate is not an operator certificate")]
     NoOperator,
-    #[error("there is no certificate in the PEM text")]
+    #[error("no certificate found in the PEM data")]
     NoCertificate(#[source] rustls::pki_types::pem::Error),
-    #[error("{0} root certificates were given; a cluster has one, or two while they are rotated")]
+    #[error("found {0} root CA certificates; expected one, or two during a CA rotation")]
     Roots(usize),
-    #[error("the certificate names no member of a cluster")]
+    #[error("the certificate has no valid cluster identity")]
     Identity(#[source] IdentityError),
 }
 
@@ -248,12 +248,12 @@ impl Credentials {
         let (key, chain, roots) = split(&text).map_err(content)?;
         let key = match key.trim().strip_prefix(BEGIN_WRAPPED).and_then(|key| key.strip_suffix(END_WRAPPED)) {
             Some(wrapped) => unwrap(wrapped.trim()).ok_or_else(|| {
-                content("its private key is wrapped with a key that this node does not have")
+                content("the private key is encrypted with a key that this node does not have")
             })?,
             None => key.to_owned(),
         };
         if !key.contains("PRIVATE KEY") {
-            return Err(content("it holds no private key"));
+            return Err(content("no private key found"));
         }
         Self::new(key, chain.to_owned(), roots.to_owned()).map(Some)
     }
@@ -284,14 +284,14 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
 
 /// Key, chain and root.
 pub(crate) fn split(text: &str) -> Result<(&str, &str, &str), &'static str> {
-    let chain_at = text.find(BEGIN_CERTIFICATE).ok_or("it holds no certificate")?;
+    let chain_at = text.find(BEGIN_CERTIFICATE).ok_or("no certificate found")?;
     let (key, rest) = text.split_at(chain_at);
     let (chain, roots) = match rest.split_once(ROOTS) {
         Some(parts) => parts,
         None => rest.split_at(rest.rfind(BEGIN_CERTIFICATE).unwrap_or(0)),
     };
     if chain.is_empty() || !roots.starts_with(BEGIN_CERTIFICATE) {
-        return Err("it holds no root certificate");
+        return Err("no root CA certificate found");
     }
     Ok((key, chain, roots))
 }

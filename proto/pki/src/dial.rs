@@ -40,7 +40,7 @@ pub struct Dialler {
 /// Why a manager was not reached.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    #[error("{0:?} is not an address of the form host:port")]
+    #[error("invalid address {0:?}: must be HOST:PORT")]
     Address(String),
     #[error("cannot reach a manager at {address}")]
     Connect {
@@ -105,7 +105,7 @@ async fn handshake(
         stream.set_nodelay(true)?;
         TlsConnector::from(config).connect(name, stream).await.map(Coalesced::new)
     };
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
     tokio::time::timeout(CONNECT_TIMEOUT, handshake).await.map_err(late)?
 }
 

@@ -21,11 +21,11 @@ pub struct NodeIdentity {
 /// Why a certificate names no member.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("the certificate cannot be parsed")]
+    #[error("cannot parse the certificate")]
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("the certificate has no single {0}")]
+    #[error("the certificate subject must have exactly one {0}")]
     Missing(&'static str),
-    #[error("the certificate's {what} is {value:?}")]
+    #[error("invalid {what} {value:?} in the certificate")]
     Invalid { what: &'static str, value: String },
 }
 

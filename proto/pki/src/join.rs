@@ -40,7 +40,7 @@ pub struct JoinRequest {
 /// Why a node did not become a member. Nothing was kept.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("no manager was named")]
+    #[error("no manager address was specified")]
     NoManagers,
     #[error(transparent)]
     Named(#[from] ManagerAddressError),
@@ -48,33 +48,33 @@ pub enum JoinError {
     #[error("no manager could be reached: {}", causes(.0))]
     Unreachable(Vec<(String, String)>),
     #[error(
-        "the manager at {address} shows a root certificate that the token does not pin: the token is of another \
-         cluster, the cluster's root was replaced, or somebody is in between; fetch a fresh token with `swarmctl \
-         cluster join-token`"
+        "the root CA of the manager at {address} does not match the token: the token belongs to \
+         another cluster, the CA was rotated, or the connection is being intercepted; get a new \
+         token with `swarmctl cluster join-token`"
     )]
     WrongRoot { address: String },
-    #[error("the manager at {address} refused: {message}")]
+    #[error("the manager at {address} rejected the request: {message}")]
     Refused { address: String, message: String, code: Code },
-    #[error("the manager at {address} answered with a certificate that cannot be used")]
+    #[error("the manager at {address} returned an invalid certificate")]
     Answer {
         address: String,
         #[source]
         source: AnswerError,
     },
-    #[error("cannot make a key and its signing request")]
+    #[error("cannot generate a private key and certificate signing request")]
     Key(#[source] CredentialsError),
 }
 
 /// What is wrong with an answer.
 #[derive(Debug, thiserror::Error)]
 pub enum AnswerError {
-    #[error("the root certificate is not PEM")]
+    #[error("the root CA certificate is not valid PEM")]
     Root(#[source] rustls::pki_types::pem::Error),
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("the certificate names another node or role than the answer")]
+    #[error("the node ID or role in the certificate does not match the manager's response")]
     Names,
 }
 
@@ -285,7 +285,7 @@ pub(crate) fn refused(address: &str, status: &tonic::Status) -> Attempt {
             Attempt::Unreachable(status.message().to_owned())
         }
         Code::Unimplemented => {
-            Attempt::Unreachable("something else answers there, as Docker Swarm does at port 2377".to_owned())
+            Attempt::Unreachable("the server is not a swarmd manager (it may be Docker Swarm, which uses port 2377)".to_owned())
         }
         code => Attempt::Ended(JoinError::Refused {
             address: address.to_owned(),

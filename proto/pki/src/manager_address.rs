@@ -9,7 +9,7 @@ const MAX_BYTES: usize = 261;
 
 /// A manager was named in another way than `HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not of the form HOST[:PORT]")]
+#[error("invalid manager address {0:?}: must be HOST[:PORT]")]
 pub struct ManagerAddressError(String);
 
 /// `host:port` of every place to try, in order. Without a port that is the usual one, then that of clusters from before: its host may

@@ -75,7 +75,7 @@ impl Peers {
     /// # Errors
     /// Nothing answers there in time, or it is another node.
     pub async fn connect(&self, node: NodeId, address: SocketAddr) -> io::Result<PeerStream> {
-        let mut refused = io::Error::other("no name");
+        let mut refused = io::Error::other("no valid TLS server name for the node");
         // A certificate names its node's role, which may have changed just now.
         for name in names_of(node) {
             let name = ServerName::try_from(name).expect("node ids are DNS labels");
@@ -88,7 +88,7 @@ impl Peers {
             match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => refused = error,
                 Ok(result) => return result,
-                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
+                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
             }
         }
         Err(refused)

@@ -18,13 +18,13 @@ const HTTP2: &[u8] = b"h2";
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the node's credentials cannot be used")]
+    #[error("cannot load the node's TLS credentials")]
     Credentials(#[from] CredentialsError),
-    #[error("the cluster's root certificate cannot be trusted")]
+    #[error("cannot load the cluster's root CA certificate")]
     Root(#[source] rustls::Error),
-    #[error("nobody can be verified against the cluster's root certificate")]
+    #[error("cannot set up certificate verification with the cluster's root CA")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    #[error("the node's key and certificate do not fit together")]
+    #[error("the node's private key does not match its certificate")]
     Certificate(#[source] rustls::Error),
     #[error("TLS 1.3 is not available")]
     Protocol(#[source] rustls::Error),

@@ -34,10 +34,12 @@ pub struct JoinToken {
 /// Why a text is no join token. It never repeats the text, which may hold a valid secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
-    #[error("it does not begin with SWMTKN-1-; `swarmctl cluster join-token worker` on a manager prints it")]
+    #[error("the token must start with SWMTKN-1-; get it with `swarmctl cluster join-token worker` on a \
+         manager")]
     Prefix,
     #[error(
-        "it is not complete: after SWMTKN-1- come 50 characters, a hyphen and 25 characters of 0-9 and a-z"
+        "the token is incomplete or malformed: expected SWMTKN-1- followed by 50 characters, a \
+         hyphen and 25 characters (0-9, a-z)"
     )]
     Shape,
 }

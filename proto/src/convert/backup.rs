@@ -14,7 +14,7 @@ impl TryFrom<&wire::BackupPlace> for model::BackupPlace {
     fn try_from(place: &wire::BackupPlace) -> Result<Self, ConvertError> {
         let wire::BackupPlace { to, endpoint, region, secret, .. } = place;
         Self::parse(to, endpoint, region, secret)
-            .map_err(|reason| SpecError::Invalid { field: "the place for backups", reason }.into())
+            .map_err(|reason| SpecError::Invalid { field: "backup location", reason }.into())
     }
 }
 
@@ -56,7 +56,7 @@ impl TryFrom<wire::BackupSchedule> for model::BackupSchedule {
 
     fn try_from(schedule: wire::BackupSchedule) -> Result<Self, ConvertError> {
         Ok(Self {
-            place: (&required("place for backups", schedule.place)?).try_into()?,
+            place: (&required("backup location", schedule.place)?).try_into()?,
             every: Duration::from_millis(schedule.every_ms),
             keep: schedule.keep,
             before: schedule.before.map(TryInto::try_into).transpose()?,

@@ -13,10 +13,10 @@ impl wire::FileKind {
     /// It is neither a secret nor a config.
     pub fn model(self) -> Result<model::FileKind, ConvertError> {
         match self {
-            Self::Unspecified => Err(ConvertError::Missing("kind of file")),
+            Self::Unspecified => Err(ConvertError::Missing("file kind (secret or config)")),
             Self::Secret => Ok(model::FileKind::Secret),
             Self::Config => Ok(model::FileKind::Config),
-            Self::Registry => Err(invalid("kind of file", "registry")),
+            Self::Registry => Err(invalid("file kind (secret or config)", "registry")),
         }
     }
 }
@@ -32,7 +32,7 @@ impl From<model::FileKind> for wire::FileKind {
 }
 
 fn kind(number: i32) -> Result<model::FileKind, ConvertError> {
-    wire::FileKind::try_from(number).map_err(|_| invalid("kind of file", number))?.model()
+    wire::FileKind::try_from(number).map_err(|_| invalid("file kind (secret or config)", number))?.model()
 }
 
 impl TryFrom<wire::FileUse> for model::FileUse {

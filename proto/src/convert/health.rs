@@ -87,7 +87,7 @@ impl TryFrom<wire::Hook> for model::Hook {
 
     fn try_from(hook: wire::Hook) -> Result<Self, ConvertError> {
         Ok(Self {
-            command: required("hook's command", hook.command)?.try_into()?,
+            command: required("hook command", hook.command)?.try_into()?,
             timeout: nonzero(hook.timeout_micros).map_or(Self::DEFAULT_TIMEOUT, Duration::from_micros),
         })
     }

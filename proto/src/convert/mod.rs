@@ -24,9 +24,9 @@ pub use session::FromAgent;
 /// A message that no honest peer of this version sends, or a spec that was refused. The text goes to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
-    #[error("the message has no {0}")]
+    #[error("missing required field: {0}")]
     Missing(&'static str),
-    #[error("{field}: {value:?} is not valid")]
+    #[error("invalid {field} {value:?}")]
     Invalid { field: &'static str, value: String },
     #[error(transparent)]
     Spec(#[from] SpecError),

@@ -52,7 +52,7 @@ pub(super) fn dependencies(
     let mut dependencies = BTreeMap::new();
     for wire::Dependency { service, condition, restart, required } in wire {
         let condition = match Condition::try_from(condition)
-            .map_err(|_| invalid("condition of a dependency", condition))?
+            .map_err(|_| invalid("dependency condition", condition))?
         {
             Condition::Started => model::Condition::Started,
             Condition::Healthy => model::Condition::Healthy,
@@ -60,7 +60,7 @@ pub(super) fn dependencies(
         };
         let dependency = model::Dependency { condition, restart, required };
         if dependencies.insert(service.clone(), dependency).is_some() {
-            return Err(invalid("depends-on, twice", service));
+            return Err(invalid("duplicate depends-on entry", service));
         }
     }
     Ok(dependencies)
@@ -87,7 +87,7 @@ impl TryFrom<wire::Schedule> for model::Schedule {
     fn try_from(schedule: wire::Schedule) -> Result<Self, ConvertError> {
         use wire::schedule::Overlap;
         let wire::Schedule { cron, time_zone, overlap } = schedule;
-        let overlap = match Overlap::try_from(overlap).map_err(|_| invalid("overlap of runs", overlap))? {
+        let overlap = match Overlap::try_from(overlap).map_err(|_| invalid("schedule overlap policy", overlap))? {
             Overlap::Skip => model::Overlap::Skip,
             Overlap::Queue => model::Overlap::Queue,
         };

@@ -114,7 +114,7 @@ impl TryFrom<wire::NetworkChange> for model::NetworkChange {
         let Some(facts) = change.whole else { return Ok(Self::Rows { endpoints, services }) };
         let mut table = model::NetworkTable {
             name: facts.name,
-            number: port("number of a network", facts.number)?,
+            number: port("network number", facts.number)?,
             subnet: parse("subnet", &facts.subnet)?,
             gateway: parse("gateway", &facts.gateway)?,
             mtu: Some(port("MTU", facts.mtu)?).filter(|mtu| *mtu != 0),

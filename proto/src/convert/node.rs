@@ -115,7 +115,7 @@ fn devices(names: Vec<String>) -> Result<BTreeSet<String>, ConvertError> {
         return Err(invalid("number of devices", names.len()));
     }
     match names.iter().find(|name| model::device_name(name).is_none()) {
-        Some(wrong) => Err(invalid("length of a device's name", wrong.len())),
+        Some(wrong) => Err(invalid("device name of length", wrong.len())),
         None => Ok(names.into_iter().collect()),
     }
 }
@@ -126,12 +126,12 @@ fn generic_supplies(
 ) -> Result<BTreeMap<String, model::GenericSupply>, ConvertError> {
     let entries = list.iter().map(|resource| resource.names.len().max(1)).sum::<usize>();
     if entries > model::GenericSupply::MAX_ENTRIES {
-        return Err(invalid("generic resources", entries));
+        return Err(invalid("number of generic resources", entries));
     }
     let texts = list.iter().flat_map(|resource| resource.names.iter().chain([&resource.kind]));
     let longest = texts.map(String::len).max().unwrap_or(0);
     if longest > model::GenericSupply::MAX_BYTES {
-        return Err(invalid("length of a generic resource", longest));
+        return Err(invalid("generic resource name length", longest));
     }
     let supply = |wire::GenericResource { kind, amount, names }| match names.is_empty() {
         true => (kind, model::GenericSupply::Count(amount)),

@@ -73,7 +73,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::Heartbeat(beat) => Self::Message(match beat.listening {
                 Some(listening) => model::AgentMessage::Listening(programs(listening)?),
                 None if beat.disk_shortage.len() > MAX_SHORTAGE_BYTES => {
-                    return Err(invalid("disk shortage", beat.disk_shortage.len()));
+                    return Err(invalid("disk space warning length", beat.disk_shortage.len()));
                 }
                 None => model::AgentMessage::Heartbeat {
                     disk_shortage: nonempty(beat.disk_shortage),
@@ -94,7 +94,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
             Message::Certified(certified) => {
                 if certified.root_digest.len() > MAX_DIGEST_BYTES {
-                    return Err(invalid("root digest", certified.root_digest.len()));
+                    return Err(invalid("root CA digest length", certified.root_digest.len()));
                 }
                 Self::Message(model::AgentMessage::Certified(model::Certificate {
                     root: certified.root_digest,
@@ -133,7 +133,7 @@ fn wire_epochs(volumes: &BTreeMap<String, u64>) -> Vec<wire::VolumeEpoch> {
 }
 
 fn volume_name(name: String) -> Result<String, ConvertError> {
-    model::volume_or_aside_name(&name).map_err(|_| invalid("name of a volume", name.len()))?;
+    model::volume_or_aside_name(&name).map_err(|_| invalid("volume name of length", name.len()))?;
     Ok(name)
 }
 
@@ -247,15 +247,15 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
 
 fn programs(listening: wire::ListeningPrograms) -> Result<BTreeMap<model::HostPort, String>, ConvertError> {
     if listening.programs.len() > model::AgentMessage::MAX_PROGRAMS {
-        return Err(invalid("listening programs", listening.programs.len()));
+        return Err(invalid("number of listening programs", listening.programs.len()));
     }
     let program = |program: wire::ListeningProgram| {
         if program.name.len() > MAX_PROGRAM_BYTES {
-            return Err(invalid("name of a program", program.name.len()));
+            return Err(invalid("program name length", program.name.len()));
         }
         let number = model::HostPort {
             protocol: protocol(program.protocol)?,
-            published: port("port of a program", program.port)?,
+            published: port("listening port", program.port)?,
         };
         Ok((number, program.name))
     };

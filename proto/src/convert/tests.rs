@@ -83,7 +83,7 @@ fn modes_dependencies_and_schedules_survive_a_round_trip() {
 fn a_bad_spec_is_refused_by_name() {
     let starts = |text: String, expect: &str| assert!(text.contains(expect), "{text:?} lacks {expect:?}");
     starts(refusal(|spec| spec.name = "-x".to_owned()), "\"-x\" is not valid");
-    starts(refusal(|spec| spec.task = None), "no task");
+    starts(refusal(|spec| spec.task = None), "missing required field: task");
     starts(
         refusal(|spec| placement(spec).constraints.push("node.rol==x".to_owned())),
         "unknown key \"node.rol\"",
@@ -92,16 +92,16 @@ fn a_bad_spec_is_refused_by_name() {
     starts(refusal(|spec| spec.ports[0].target = 70_000), "target port");
     starts(
         refusal(|spec| spec.schedule = Some(wire::Schedule::default())),
-        "schedule: a service that goes on",
+        "schedule: only jobs can run on a schedule",
     );
     let itself = wire::Dependency { service: "web".to_owned(), ..Default::default() };
-    starts(refusal(|spec| spec.depends_on = vec![itself]), "web cannot wait for itself");
+    starts(refusal(|spec| spec.depends_on = vec![itself]), "web cannot depend on itself");
     let container = |spec: &mut wire::ServiceSpec, change: fn(&mut wire::ContainerSpec)| {
         change(spec.task.as_mut().and_then(|task| task.container.as_mut()).expect("it has one"));
     };
     starts(
         refusal(|spec| container(spec, |it| it.env.push("WHO={{.Task.Slut}}".to_owned()))),
-        "env: there is no field .Slut; there are .Service.ID",
+        "env: unknown field .Slut; known fields: .Service.ID",
     );
     starts(refusal(|spec| container(spec, |it| it.hostname = "{{.Task".to_owned())), "hostname: template");
     starts(
@@ -140,18 +140,18 @@ fn health_checks_and_hooks_survive_a_round_trip_or_are_refused_by_name() {
 
     let refused = |test, change| refusal(|spec| *spec = with(test, change));
     let check = |text: String, expect: &str| assert!(text.contains(expect), "{text:?} lacks {expect:?}");
-    check(refused(http(0, "healthz"), |_| {}), "health-http: \"healthz\" is no path");
+    check(refused(http(0, "healthz"), |_| {}), "health-http: invalid URL path \"healthz\"");
     check(refused(http(0, "/a b"), |_| {}), "health-http");
     check(refused(Test::TcpPort(70_000), |_| {}), "health-tcp");
     let short = |container: &mut wire::ContainerSpec| {
         container.health.get_or_insert_default().timeout_micros = 1;
     };
-    check(refused(Test::TcpPort(80), short), "health-timeout: is less than 1ms");
+    check(refused(Test::TcpPort(80), short), "health-timeout: must be at least 1ms");
     let mut two = with(http(0, "/"), |_| {});
     two.ports.push(wire::PortSpec { target: 81, published: 8081, ..Default::default() });
     check(
         refusal(|spec| *spec = two),
-        "which port? The service does not publish exactly one over TCP: write 8080/",
+        "a port is required unless the service publishes exactly one TCP port, e.g. 8080/",
     );
 }
 
@@ -335,7 +335,7 @@ fn secrets_and_configs_are_found_where_docker_puts_them() {
     check(wire::FileKind::Config, "", "/app.conf");
     check(wire::FileKind::Config, "/etc/app/conf", "/etc/app/conf");
     let refused = |usage| refusal(|spec| *spec = with(usage));
-    assert!(refused(usage(wire::FileKind::Config, "../etc/x")).contains("no path of a file"));
+    assert!(refused(usage(wire::FileKind::Config, "../etc/x")).contains("not a valid file path"));
     let env = wire::FileUse { env: "A=B".to_owned(), ..usage(wire::FileKind::Secret, "") };
-    assert!(refused(env).contains("no name of an environment variable"));
+    assert!(refused(env).contains("invalid environment variable name"));
 }

@@ -78,7 +78,7 @@ pub fn nothing_runs(called: &str, newest: Option<&TaskView>) -> ApiError {
             format!("{}.{} is {state}{why}", task.service_name, task.task.slot)
         },
     );
-    ApiError::FailedPrecondition(format!("nothing of {called:?} runs: {state}"))
+    ApiError::FailedPrecondition(format!("{called:?} is not running: {state}"))
 }
 
 fn newer(one: Option<TaskView>, other: TaskView) -> Option<TaskView> {
@@ -97,7 +97,7 @@ fn name_all(called: &str, running: &BTreeMap<u32, TaskView>) -> String {
     if running.len() > MAX_NAMED {
         names.push("…".to_owned());
     }
-    format!("{called:?} has {} tasks, name one of them: {}", running.len(), names.join(", "))
+    format!("{called:?} has {} tasks; specify one of: {}", running.len(), names.join(", "))
 }
 
 #[cfg(test)]
@@ -175,8 +175,8 @@ mod tests {
     fn the_only_task_that_runs_is_meant() {
         check(&["1 failed 1", "1 running 2", "1 preparing 3"], Ok(2));
         check(&["1 running 1", "1 starting 2"], Ok(2));
-        check(&[], Err("nothing of \"web\" runs: it has no tasks"));
-        check(&["1 failed 1", "1 preparing 2"], Err("nothing of \"web\" runs: web.1 is preparing"));
+        check(&[], Err("\"web\" is not running: it has no tasks"));
+        check(&["1 failed 1", "1 preparing 2"], Err("\"web\" is not running: web.1 is preparing"));
     }
 
     #[test]
@@ -194,7 +194,7 @@ mod tests {
     fn where_several_run_they_are_named() {
         check(
             &["2 running 1", "1 running 2", "3 failed 1"],
-            Err("\"web\" has 2 tasks, name one of them: web.1 on node-1, web.2 on node-1"),
+            Err("\"web\" has 2 tasks; specify one of: web.1 on node-1, web.2 on node-1"),
         );
     }
 }

@@ -81,7 +81,7 @@ impl Budget {
 
     fn spend(&self, bytes: usize) -> Result<()> {
         let left = self.0.load(Ordering::Relaxed).checked_sub(bytes);
-        let left = left.ok_or_else(|| TemplateError::Exec("it makes too much text".to_owned()))?;
+        let left = left.ok_or_else(|| TemplateError::Exec("the template output exceeds the size limit".to_owned()))?;
         self.0.store(left, Ordering::Relaxed);
         Ok(())
     }
@@ -92,7 +92,7 @@ impl Budget {
         template.func(name, move |args| {
             let [Value::String(wanted)] = args else { return Err(misused(&format!("{name} NAME"))) };
             let found = lookup(wanted)
-                .ok_or_else(|| TemplateError::Exec(format!("there is no {name} {wanted:?}")))?;
+                .ok_or_else(|| TemplateError::Exec(format!("{name} {wanted:?} not found")))?;
             budget.spend(found.len())?;
             Ok(found.into())
         })
@@ -142,7 +142,7 @@ fn of_go(name: &str, args: &[Value]) -> Result<Value> {
 }
 
 fn misused(form: &str) -> TemplateError {
-    TemplateError::Exec(format!("the function's form is: {form}"))
+    TemplateError::Exec(format!("invalid function arguments; usage: {form}"))
 }
 
 fn change(args: &[Value], form: &str, to: impl Fn(&str) -> String) -> Result<Value> {

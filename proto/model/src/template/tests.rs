@@ -45,7 +45,7 @@ fn templates_are_go_templates_with_dockers_functions() {
 
 #[test]
 fn wrong_templates_say_what_is_wrong() {
-    assert_eq!(filled("{{.Nope}}"), "there is no field .Nope; there are Labels, Name, Ports, Replicas");
+    assert_eq!(filled("{{.Nope}}"), "unknown field .Nope; known fields: Labels, Name, Ports, Replicas");
     assert!(filled("{{.Name").starts_with("template \"{{.Name\": "));
     assert!(filled("{{split .Name}}").contains("split TEXT SEPARATOR"));
 }
@@ -81,7 +81,7 @@ fn a_task_is_told_about_itself() {
     assert_eq!(facts.fill("{{if eq .Task.Slot \"3\"}}last{{end}}").unwrap(), "last");
     assert_eq!(facts.fill("{{.Task.Name}}").unwrap(), format!("web.3.{}", facts.task));
     let error = facts.fill("{{.Task.Slut}}").unwrap_err().to_string();
-    assert!(error.starts_with("there is no field .Slut; there are .Service.ID, .Service.Name"), "{error}");
+    assert!(error.starts_with("unknown field .Slut; known fields: .Service.ID, .Service.Name"), "{error}");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn files_name_other_files_and_variables() {
         assert_eq!(fill(&format!("pw={{{{secret \"{name}\"}}}}")).unwrap(), "pw={{x}}");
     }
     let error = fill("{{config \"other\"}}").unwrap_err();
-    assert!(error.starts_with("config conf: ") && error.contains("there is no config \"other\""), "{error}");
+    assert!(error.starts_with("config conf: ") && error.contains("config \"other\" not found"), "{error}");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_placeholder_leads_nowhere_out_of_its_directory() {
         BTreeMap::from([("up".to_owned(), "../../etc".to_owned()), ("down".to_owned(), "a/b".to_owned())]);
     let path = |text: &str| facts(&labels).fill_path(text);
     assert_eq!(path("/srv/{{.Service.Labels.down}}").unwrap(), "/srv/a/b");
-    assert!(path("/srv/{{.Service.Labels.up}}").unwrap_err().to_string().contains("leads out of \"/srv/\""));
+    assert!(path("/srv/{{.Service.Labels.up}}").unwrap_err().to_string().contains("must stay inside \"/srv/\""));
     assert!(path("{{.Service.Name}}").is_err());
 }
 
@@ -128,5 +128,5 @@ fn lookups_give_texts_by_name() {
         Template::parse_with(text, [("secret", secret.clone())])?.fill(&BTreeMap::<String, String>::new())
     };
     assert_eq!(fill("pw={{secret \"password\"}}").unwrap(), "pw=s3cret");
-    assert!(fill("{{secret \"other\"}}").unwrap_err().to_string().contains("there is no secret \"other\""));
+    assert!(fill("{{secret \"other\"}}").unwrap_err().to_string().contains("secret \"other\" not found"));
 }

@@ -103,13 +103,13 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
     spec.devices.iter().try_for_each(device)?;
     count("device", spec.named_devices.len())?;
     if let Some(bad) = spec.named_devices.iter().find(|name| device_name(name).is_none()) {
-        return Err(invalid("device", format!("{bad:?} is no name of a device: write nvidia.com/gpu=0")));
+        return Err(invalid("device", format!("invalid CDI device name {bad:?}: must be VENDOR/CLASS=NAME, e.g. nvidia.com/gpu=0")));
     }
     addresses("dns", &spec.dns)?;
     let hosts = spec.hosts.iter().map(|(_, address)| address);
     addresses("host", hosts.filter(|address| *address != ContainerSpec::HOST_GATEWAY))?;
     if spec.new_privileges && spec.no_new_privileges {
-        return Err(invalid("security-opt", "no-new-privileges is both true and false".to_owned()));
+        return Err(invalid("security-opt", "no-new-privileges cannot be both true and false".to_owned()));
     }
     if spec.dns.len() > MAX_NAME_SERVERS {
         return Err(SpecError::TooMany { field: "dns", count: spec.dns.len(), limit: MAX_NAME_SERVERS });
@@ -149,7 +149,7 @@ fn private_users(spec: &ContainerSpec) -> Result<(), SpecError> {
     let without = spec.cap_add.iter().find(|name| !has_effect(name));
     let without = without.map(|name| format!("--cap-add {name}"));
     match without.or_else(|| spec.privileged.then(|| "--privileged".to_owned())) {
-        Some(option) => Err(invalid("userns", format!("private users and {option} exclude each other"))),
+        Some(option) => Err(invalid("userns", format!("--userns private cannot be used with {option}"))),
         None => Ok(()),
     }
 }
@@ -158,25 +158,26 @@ fn private_users(spec: &ContainerSpec) -> Result<(), SpecError> {
 pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.task.container.host_network && !spec.ports.is_empty() {
         let reason =
-            "a container on the node's network publishes nothing: its ports are the node's".to_owned();
+            "ports cannot be published with --network host: the container uses the node's ports \
+             directly".to_owned();
         return Err(invalid("publish", reason));
     }
     let container = &spec.task.container;
     let networks = &container.networks;
     if container.no_network && !spec.ports.is_empty() {
-        return Err(invalid("publish", "a container without a network publishes nothing".to_owned()));
+        return Err(invalid("publish", "ports cannot be published with --network none".to_owned()));
     }
     if container.no_network && (container.host_network || !networks.is_empty()) {
         return Err(invalid(
             "network",
-            "none excludes every other network: leave it out, or them".to_owned(),
+            "--network none cannot be combined with other networks".to_owned(),
         ));
     }
     if container.host_network && !networks.is_empty() {
-        return Err(invalid("network", "host and networks of the cluster exclude each other".to_owned()));
+        return Err(invalid("network", "--network host cannot be combined with other networks".to_owned()));
     }
     if let Some(name) = container.chosen_addresses.keys().find(|name| !networks.contains_key(*name)) {
-        return Err(invalid("network", format!("it has an address in {name}, but is not on it")));
+        return Err(invalid("network", format!("the service has a static IP address on network {name} but is not attached to that network")));
     }
     if let Some(name) = container.primary_network.as_ref().filter(|name| !networks.contains_key(*name)) {
         return Err(invalid(
@@ -195,7 +196,7 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
     for aliases in networks.values() {
         count("alias", aliases.len())?;
         if let Some(alias) = aliases.iter().find(|alias| !is_name(alias)) {
-            return Err(invalid("alias", format!("{alias:?} is no name of a host")));
+            return Err(invalid("alias", format!("{alias:?} is not a valid hostname")));
         }
     }
     Ok(())
@@ -204,10 +205,10 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
 pub(super) fn check_swap(spec: &ContainerSpec, memory_bytes: Option<u64>) -> Result<(), SpecError> {
     match (spec.memory_swap_bytes, memory_bytes) {
         (None, _) => Ok(()),
-        (Some(_), None) => Err(invalid("memory-swap", "needs limit-memory, which it includes".to_owned())),
+        (Some(_), None) => Err(invalid("memory-swap", "requires limit-memory, because it limits memory plus swap".to_owned())),
         (Some(both), Some(memory)) if both < memory => Err(invalid(
             "memory-swap",
-            "is memory and swap together, so not lower than limit-memory".to_owned(),
+            "must not be lower than limit-memory, because it limits memory plus swap".to_owned(),
         )),
         (Some(_), Some(_)) => Ok(()),
     }
@@ -217,7 +218,7 @@ fn capabilities(field: &'static str, names: &[String]) -> Result<(), SpecError> 
     count(field, names.len())?;
     let known = |name: &str| name == "ALL" || CAPABILITIES.contains(&name);
     match names.iter().find(|name| !known(&plain(name))) {
-        Some(name) => Err(invalid(field, format!("{name:?} is no capability: write NET_ADMIN, or ALL"))),
+        Some(name) => Err(invalid(field, format!("{name:?} is not a known capability: use e.g. NET_ADMIN, or ALL"))),
         None => Ok(()),
     }
 }
@@ -225,13 +226,14 @@ fn capabilities(field: &'static str, names: &[String]) -> Result<(), SpecError> 
 fn sysctl(spec: &ContainerSpec, name: &str) -> Result<(), SpecError> {
     let of_network = name.starts_with("net.");
     if of_network && spec.host_network {
-        return Err(invalid("sysctl", format!("{name} would change the node's network")));
+        return Err(invalid("sysctl", format!("{name} cannot be set with --network host: it would change the node's network settings")));
     }
     let own = OWN_SYSCTLS.iter().any(|own| name == *own || own.ends_with('.') && name.starts_with(own));
     let dotted = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if !(of_network || own) || !dotted || name.contains("..") {
         let reason = format!(
-            "{name:?} is the whole node's; a container has net.*, fs.mqueue.* and kernel.msg*, sem and shm* for itself"
+            "{name:?} is not a namespaced sysctl; a container can set only net.*, fs.mqueue.*, \
+             kernel.msg*, kernel.sem and kernel.shm*"
         );
         return Err(invalid("sysctl", reason));
     }
@@ -241,10 +243,10 @@ fn sysctl(spec: &ContainerSpec, name: &str) -> Result<(), SpecError> {
 fn ulimit(limit: &Ulimit) -> Result<(), SpecError> {
     let Ulimit { name, soft, hard } = limit;
     if !ULIMITS.contains(&name.as_str()) {
-        return Err(invalid("ulimit", format!("{name:?} is not known; there are {}", ULIMITS.join(", "))));
+        return Err(invalid("ulimit", format!("unknown limit {name:?}: must be one of {}", ULIMITS.join(", "))));
     }
     if soft > hard {
-        return Err(invalid("ulimit", format!("the soft limit of {name} is above the hard one")));
+        return Err(invalid("ulimit", format!("the soft limit of {name} must not exceed the hard limit")));
     }
     Ok(())
 }
@@ -254,13 +256,14 @@ fn device(device: &Device) -> Result<(), SpecError> {
     for path in [path_on_host, path_in_container] {
         strings("device", [path])?;
         if !is_plain(Path::new(path)) || !Path::new(path).starts_with("/dev") {
-            return Err(invalid("device", format!("{path:?} is no path below /dev")));
+            return Err(invalid("device", format!("{path:?} must be a path under /dev")));
         }
     }
     if permissions.is_empty() || !permissions.chars().all(|one| "rwm".contains(one)) {
         return Err(invalid(
             "device",
-            format!("{permissions:?} is not made of r (read), w (write) and m (mknod)"),
+            format!("permissions {permissions:?} must be a combination of r (read), w (write) \
+                 and m (mknod)"),
         ));
     }
     Ok(())
@@ -268,7 +271,7 @@ fn device(device: &Device) -> Result<(), SpecError> {
 
 fn addresses<'a>(field: &'static str, list: impl IntoIterator<Item = &'a String>) -> Result<(), SpecError> {
     match list.into_iter().find(|address| address.parse::<IpAddr>().is_err()) {
-        Some(bad) => Err(invalid(field, format!("{bad:?} is no IP address"))),
+        Some(bad) => Err(invalid(field, format!("invalid IP address {bad:?}"))),
         None => Ok(()),
     }
 }
@@ -281,7 +284,7 @@ fn cpuset(field: &'static str, set: Option<&String>) -> Result<(), SpecError> {
     };
     match set {
         Some(set) if !set.split(',').all(range) => {
-            Err(invalid(field, format!("{set:?} is no set: write 0-3,5")))
+            Err(invalid(field, format!("invalid value {set:?}: must be a list of numbers or ranges, e.g. 0-3,5")))
         }
         Some(_) | None => Ok(()),
     }
@@ -294,7 +297,7 @@ fn within<T: PartialOrd + std::fmt::Display>(
 ) -> Result<(), SpecError> {
     match value {
         Some(value) if !range.contains(&value) => {
-            Err(invalid(field, format!("{value} is not from {} to {}", range.start(), range.end())))
+            Err(invalid(field, format!("invalid value {value}: must be between {} and {}", range.start(), range.end())))
         }
         Some(_) | None => Ok(()),
     }
@@ -333,15 +336,15 @@ mod tests {
         };
         check_says(|spec| spec.devices = vec![device("/dev/fuse", "rw")], "");
         check_says(|spec| spec.devices = vec![device("/dev/../etc", "rw")], "device: \"/dev/../etc\"");
-        check_says(|spec| spec.devices = vec![device("/dev/fuse", "rx")], "device: \"rx\"");
+        check_says(|spec| spec.devices = vec![device("/dev/fuse", "rx")], "device: permissions \"rx\"");
         check_says(|spec| spec.named_devices = list(&["nvidia.com/gpu=0"]), "");
-        check_says(|spec| spec.named_devices = list(&["gpu=0"]), "device: \"gpu=0\" is no name");
-        check_says(|spec| spec.dns = list(&["ns1"]), "dns: \"ns1\" is no IP address");
+        check_says(|spec| spec.named_devices = list(&["gpu=0"]), "device: invalid CDI device name \"gpu=0\"");
+        check_says(|spec| spec.dns = list(&["ns1"]), "dns: invalid IP address \"ns1\"");
         for (set, expect) in
             [("0-3,5", ""), ("3-0", "cpuset-cpus"), ("", "cpuset-cpus"), ("0,", "cpuset-cpus")]
         {
             check_says(|spec| spec.cpuset_cpus = Some(set.to_owned()), expect);
         }
-        check_says(|spec| spec.blkio_weight = Some(5), "blkio-weight: 5 is not from 10 to 1000");
+        check_says(|spec| spec.blkio_weight = Some(5), "blkio-weight: invalid value 5: must be between 10 and 1000");
     }
 }

@@ -8,7 +8,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     let Some(carrier) = &container.network_of else { return Ok(()) };
     service_name(carrier).map_err(SpecError::Name)?;
     if *carrier == spec.name {
-        return Err(invalid("network", format!("{carrier} cannot be in its own network")));
+        return Err(invalid("network", format!("service {carrier} cannot share a network namespace with itself")));
     }
     let placement = &spec.task.placement;
     let contradictions = [
@@ -30,8 +30,9 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
         Some((field, _, option)) => Err(invalid(
             field,
             format!(
-                "{} shares the network of service {carrier}, and is where that is: leave it out here, and say it of that one: \
-                 swarmctl service update {option} {carrier}",
+                "cannot be set on sidecar {}, which shares the network and placement of service \
+                 {carrier}; set it on that service instead: swarmctl service update {option} \
+                 {carrier}",
                 spec.name
             ),
         )),

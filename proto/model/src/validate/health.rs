@@ -23,7 +23,7 @@ pub(super) fn check_port(spec: &ServiceSpec) -> Result<(), SpecError> {
         && only_tcp_port(&spec.ports).is_none()
     {
         let reason =
-            format!("which port? The service does not publish exactly one over TCP: write 8080{path}");
+            format!("a port is required unless the service publishes exactly one TCP port, e.g. 8080{path}");
         return Err(invalid("health-http", reason));
     }
     Ok(())
@@ -40,15 +40,15 @@ fn check_health(check: &HealthCheck) -> Result<(), SpecError> {
         Some(HealthTest::Http { port, path }) => {
             let printable = path.bytes().all(|byte| byte.is_ascii_graphic());
             if *port == Some(0) {
-                return Err(invalid("health-http", "port 0 does not exist".to_owned()));
+                return Err(invalid("health-http", "invalid port 0: must be between 1 and 65535".to_owned()));
             }
             if !path.starts_with('/') || !printable || path.len() > MAX_PATH_BYTES {
                 let shown: String = path.chars().take(80).collect();
-                return Err(invalid("health-http", format!("{shown:?} is no path: write /healthz")));
+                return Err(invalid("health-http", format!("invalid URL path {shown:?}: expected e.g. /healthz")));
             }
             Ok(())
         }
-        Some(HealthTest::Tcp { port: 0 }) => Err(invalid("health-tcp", "port 0 does not exist".to_owned())),
+        Some(HealthTest::Tcp { port: 0 }) => Err(invalid("health-tcp", "invalid port 0: must be between 1 and 65535".to_owned())),
         Some(HealthTest::Tcp { .. }) => Ok(()),
     }
 }
@@ -78,8 +78,8 @@ fn check_command(field: &'static str, command: &Command) -> Result<(), SpecError
 
 fn check_time(field: &'static str, time: Option<Duration>) -> Result<(), SpecError> {
     match time {
-        Some(time) if time < HealthCheck::MIN_TIME => Err(invalid(field, "is less than 1ms".to_owned())),
-        Some(time) if time > MAX_TIME => Err(invalid(field, "is more than 24h".to_owned())),
+        Some(time) if time < HealthCheck::MIN_TIME => Err(invalid(field, "must be at least 1ms".to_owned())),
+        Some(time) if time > MAX_TIME => Err(invalid(field, "must be at most 24h".to_owned())),
         Some(_) | None => Ok(()),
     }
 }

@@ -6,12 +6,12 @@ use crate::{RestartCondition, ServiceSpec, SpecError, service_name};
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     let mode = spec.mode;
     if let Some(replicas) = mode.slots().filter(|replicas| *replicas > MAX_REPLICAS) {
-        return Err(invalid("replicas", format!("{replicas} is more than {MAX_REPLICAS}")));
+        return Err(invalid("replicas", format!("{replicas} exceeds the limit of {MAX_REPLICAS}")));
     }
     if mode.is_global() && spec.task.placement.max_replicas_per_node.is_some() {
         return Err(invalid(
             "replicas-max-per-node",
-            "a global service has one task on each node".to_owned(),
+            "cannot be used with a global service, which runs one task per node".to_owned(),
         ));
     }
     if mode.is_global() && spec.on_node_loss.is_some() {
@@ -25,7 +25,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     if let Some(schedule) = &spec.schedule {
         if !mode.is_job() {
             let reason =
-                "a service that goes on has none: make it a job, with --mode replicated-job".to_owned();
+                "only jobs can run on a schedule; use --mode replicated-job".to_owned();
             return Err(invalid("schedule", reason));
         }
         strings("schedule", [&schedule.cron, &schedule.time_zone])?;
@@ -38,7 +38,7 @@ fn check_dependencies(spec: &ServiceSpec) -> Result<(), SpecError> {
     for name in spec.depends_on.keys() {
         service_name(name).map_err(SpecError::Name)?;
         if *name == spec.name {
-            return Err(invalid("depends-on", format!("{name} cannot wait for itself")));
+            return Err(invalid("depends-on", format!("{name} cannot depend on itself")));
         }
     }
     Ok(())

@@ -103,7 +103,7 @@ impl OperatorDialler {
                 }
                 Ok(Err(error)) => tried.push((address, error.to_string())),
                 Err(_) => {
-                    tried.push((address, format!("no answer within {} s", ADDRESS_TIMEOUT.as_secs())));
+                    tried.push((address, format!("timed out after {} s", ADDRESS_TIMEOUT.as_secs())));
                 }
             }
         }

@@ -24,17 +24,17 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
     #[error(
-        "the manager at {address} shows a root certificate that the token does not pin: the token is of another \
-         cluster, the cluster's root was replaced, or somebody is in between"
+        "the root CA of the manager at {address} does not match the token: the token belongs to \
+         another cluster, the CA was rotated, or the connection is being intercepted"
     )]
     WrongRoot { address: String },
     #[error(transparent)]
     Manager(#[from] JoinError),
-    #[error("cannot make a key and its signing request")]
+    #[error("cannot generate a private key and certificate signing request")]
     Key(#[source] CredentialsError),
-    #[error("the certificate that was issued cannot be used")]
+    #[error("the manager returned an invalid certificate")]
     Answer(#[source] AnswerError),
-    #[error("the manager refused: {}", .0.message())]
+    #[error("the manager rejected the request: {}", .0.message())]
     Refused(Box<Status>),
 }
 

@@ -17,12 +17,15 @@ pub struct OperatorToken {
 /// Why a text is no operator token. It never repeats the text, which may hold a valid secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseOperatorTokenError {
-    #[error("it does not begin with {PREFIX}; `swarmctl cluster operator-token` on a manager makes one")]
+    #[error("the token must start with {PREFIX}; create one with `swarmctl cluster operator-token` on a \
+         manager")]
     Prefix,
-    #[error("it is for nodes; `swarmctl cluster operator-token` on a manager makes one for operators")]
+    #[error("this is a join token for nodes; create an operator token with `swarmctl cluster \
+         operator-token` on a manager")]
     ForNodes,
     #[error(
-        "it is not complete: after {PREFIX} come 50 characters, a hyphen and 25 characters of 0-9 and a-z"
+        "the token is incomplete or malformed: expected {PREFIX} followed by 50 characters, a \
+         hyphen and 25 characters (0-9, a-z)"
     )]
     Shape,
 }

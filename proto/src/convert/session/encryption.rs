@@ -9,14 +9,14 @@ use crate::v1 as wire;
 
 pub(super) fn tunnel_keys(keys: Vec<wire::TunnelKey>) -> Result<Vec<model::TunnelKey>, ConvertError> {
     if keys.len() > model::TunnelKey::PLACES.into() {
-        return Err(invalid("number of keys", keys.len()));
+        return Err(invalid("number of WireGuard keys", keys.len()));
     }
     let key = |wire::TunnelKey { key, place }| {
-        let place = port("place of a key", place)?;
+        let place = port("WireGuard key index", place)?;
         if place >= model::TunnelKey::PLACES {
-            return Err(invalid("place of a key", place));
+            return Err(invalid("WireGuard key index", place));
         }
-        let key = key[..].try_into().map_err(|_| invalid("length of a key", key.len()))?;
+        let key = key[..].try_into().map_err(|_| invalid("WireGuard key length", key.len()))?;
         Ok(model::TunnelKey { place, key })
     };
     keys.into_iter().map(key).collect()
@@ -31,7 +31,7 @@ pub(super) fn encryption_report(
 ) -> Result<model::EncryptionReport, ConvertError> {
     let wire::EncryptionReport { failure, is_starting, in_clear } = report;
     if failure.len() > model::EncryptionReport::MAX_REASON_BYTES {
-        return Err(invalid("length of a reason", failure.len()));
+        return Err(invalid("error message length", failure.len()));
     }
     if in_clear.len() > model::EncryptionReport::MAX_NODES {
         return Err(invalid("number of nodes", in_clear.len()));
@@ -54,7 +54,7 @@ pub(super) fn cluster_encryption(number: i32) -> Result<model::ClusterEncryption
         Ok(wire::ClusterEncryption::Off) => Ok(model::ClusterEncryption::Off),
         Ok(wire::ClusterEncryption::Starting) => Ok(model::ClusterEncryption::Starting),
         Ok(wire::ClusterEncryption::On) => Ok(model::ClusterEncryption::On),
-        Err(_) => Err(invalid("encryption of everything", number)),
+        Err(_) => Err(invalid("cluster encryption mode", number)),
     }
 }
 

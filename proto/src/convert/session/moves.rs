@@ -29,7 +29,7 @@ pub(super) fn orders(orders: Vec<wire::MoveOrder>) -> Result<BTreeMap<MoveKey, M
                     Stage::Copy => SendStage::Copy,
                     Stage::GoOn => SendStage::GoOn,
                     Stage::Finish => SendStage::Finish,
-                    Stage::Unspecified => return Err(invalid("stage of a move", send.stage)),
+                    Stage::Unspecified => return Err(invalid("volume move stage", send.stage)),
                 },
             },
             Order::Hold(Hold { from_id }) => MoveOrder::Hold { from: parse("node id", &from_id)? },
@@ -83,7 +83,7 @@ pub(super) fn wire_orders(orders: &BTreeMap<MoveKey, MoveOrder>) -> Vec<wire::Mo
 pub(super) fn reports(report: wire::MovesReport) -> Result<BTreeMap<MoveKey, MoveState>, ConvertError> {
     check_volume_count(report.moves.len())?;
     let state = |it: wire::MoveReport| {
-        let state = match required("state of a move", it.state)? {
+        let state = match required("volume move state", it.state)? {
             State::Receiving(Empty {}) => MoveState::Receiving,
             State::Copying(progress) => MoveState::Copying(CopyProgress {
                 round: progress.round,
