@@ -30,17 +30,17 @@ impl Default for Budget {
 
 impl Budget {
     pub fn file(&self) -> Result<(), Error> {
-        spend(&self.files, 1).ok_or_else(|| Error::new(format!("more than {MAX_FILES} files belong to it")))
+        spend(&self.files, 1).ok_or_else(|| Error::new(format!("exceeds the limit of {MAX_FILES} files per project")))
     }
 
     pub fn nodes(&self, count: usize) -> Result<(), Error> {
         spend(&self.nodes, count).ok_or_else(|| {
-            Error::new(format!("is too large: more than {MAX_NODES} values, with what its aliases repeat"))
+            Error::new(format!("exceeds the limit of {MAX_NODES} values after YAML aliases are expanded"))
         })
     }
 
     pub fn text(&self, bytes: usize) -> Result<(), Error> {
-        spend(&self.text, bytes).ok_or_else(|| Error::new("its variables make it too large"))
+        spend(&self.text, bytes).ok_or_else(|| Error::new("exceeds the size limit after variables are expanded"))
     }
 }
 

@@ -91,6 +91,15 @@ pub struct Note {
     /// `services.web.container_name`, or a path beside the files.
     pub key: String,
     pub text: String,
+    pub subject: NoteSubject,
+}
+
+/// What a note is about, which decides when a deployment repeats it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NoteSubject {
+    /// A section of the Compose file, e.g. `services.web`, or `services` if several services are involved.
+    Section(String),
+    DataLoss,
 }
 
 /// What lies at a path where the command is typed, and what it is for a cluster.
@@ -207,8 +216,8 @@ impl Stack {
             for (step, job) in pre_start::steps(name, node, &mut member) {
                 if project.entries("services").any(|(other, _)| *other == step) {
                     let error =
-                        node.error(format!("has a pre_start that is called {step}, as another service is"));
-                    return Err(within(error.advice("give that service another name")));
+                        node.error(format!("has a pre_start job whose name conflicts with the service {step}"));
+                    return Err(within(error.advice("rename the conflicting service")));
                 }
                 stack.services.insert(step, job);
             }
@@ -228,7 +237,7 @@ impl Stack {
                 let source =
                     std::error::Error::source(&error).map(|source| format!(": {source}")).unwrap_or_default();
                 let error =
-                    node.error(format!("cannot be: {error}{source}")).advice("change that part of it");
+                    node.error(format!("is invalid: {error}{source}")).advice("fix that setting in the Compose file");
                 error.within(service).within("services")
             };
             member.spec.validate().map_err(refused)?;

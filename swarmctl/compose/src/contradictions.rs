@@ -20,8 +20,8 @@ pub fn check(project: &mut Project) -> Result<(), Error> {
         if !container.is_empty()
             && let Some(other) = containers.insert(container.to_owned(), name.clone())
         {
-            let error = service.error(format!("has the container_name {container:?}, as {other} has"));
-            return Err(within(error.advice("leave container_name out")));
+            let error = service.error(format!("has the container_name {container:?}, which service {other} already uses"));
+            return Err(within(error.advice("remove `container_name`")));
         }
     }
     for (kind, sources) in
@@ -38,8 +38,8 @@ pub fn check(project: &mut Project) -> Result<(), Error> {
             .flatten()
             .find(|(key, _)| !["name", "external"].contains(&key.as_str()) && !key.starts_with("x-"));
         if let Some((key, node)) = other {
-            let error = node.error(format!("is external, so it has no {key}"));
-            return Err(error.advice(format!("leave {key} out")).within(name).within("volumes"));
+            let error = node.error(format!("is external, so it cannot set `{key}`"));
+            return Err(error.advice(format!("remove `{key}`")).within(name).within("volumes"));
         }
     }
     Ok(())
@@ -50,13 +50,13 @@ fn source(service: &Node) -> Result<(), Error> {
     if has("build") || has("provider") || !service.text_of("image").is_empty() {
         return Ok(());
     }
-    Err(service.error("has neither an image nor a build").advice("write image: NAME"))
+    Err(service.error("must set `image` or `build`").advice("add `image: NAME`"))
 }
 
 fn build(service: &Node) -> Result<(), Error> {
     let Some(build) = service.get("build") else { return Ok(()) };
     if !build.text_of("dockerfile").is_empty() && !build.text_of("dockerfile_inline").is_empty() {
-        return Err(build.error("has both dockerfile and dockerfile_inline").advice("leave one of them out"));
+        return Err(build.error("cannot set both dockerfile and dockerfile_inline").advice("remove one of them"));
     }
     let platform = service.text_of("platform");
     let mut platforms = build.texts_of("platforms").peekable();
@@ -64,8 +64,8 @@ fn build(service: &Node) -> Result<(), Error> {
         return Ok(());
     }
     Err(build
-        .error(format!("is not for {platform}, on which the service runs"))
-        .advice(format!("add {platform} to its platforms")))
+        .error(format!("is not built for the service's platform {platform}"))
+        .advice(format!("add {platform} to `build.platforms`")))
 }
 
 fn network_mode(service: &Node) -> Result<(), Error> {
@@ -74,8 +74,8 @@ fn network_mode(service: &Node) -> Result<(), Error> {
         return Ok(());
     }
     Err(service
-        .error(format!("has both networks and the network_mode {mode}"))
-        .advice("leave one of them out"))
+        .error(format!("cannot set both `networks` and `network_mode: {mode}`"))
+        .advice("remove one of them"))
 }
 
 fn health_check(service: &Node) -> Result<(), Error> {
@@ -83,8 +83,8 @@ fn health_check(service: &Node) -> Result<(), Error> {
     match check.texts_of("test").next() {
         None | Some("CMD" | "CMD-SHELL" | "NONE") => Ok(()),
         Some(first) => Err(check
-            .error(format!("has a test that begins with {first:?}"))
-            .advice("put CMD, CMD-SHELL or NONE in front of it")
+            .error(format!("has an invalid test that starts with {first:?}"))
+            .advice("start the test list with CMD, CMD-SHELL or NONE")
             .within("healthcheck")),
     }
 }
@@ -94,16 +94,16 @@ fn replicas(service: &Node) -> Result<(), Error> {
     let scale = service.get("scale");
     let both = scale.zip(replicas);
     if let Some((scale, _)) = both.filter(|(scale, replicas)| scale != replicas) {
-        return Err(scale.error("differs from deploy.replicas").advice("leave scale out").within("scale"));
+        return Err(scale.error("conflicts with deploy.replicas").advice("remove `scale`").within("scale"));
     }
     let Some(number) = scale.or(replicas) else { return Ok(()) };
     let count = number.int().unwrap_or(0);
     if count < 0 {
-        return Err(number.error(format!("has {count} replicas")).advice("write 0 or more"));
+        return Err(number.error(format!("has the invalid replica count {count}")).advice("use a non-negative integer"));
     }
     if count > 1 && !service.text_of("container_name").is_empty() {
-        let error = number.error(format!("has {count} replicas and one container_name"));
-        return Err(error.advice("leave container_name out"));
+        let error = number.error(format!("cannot set container_name with {count} replicas"));
+        return Err(error.advice("remove `container_name`"));
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ fn watch(service: &Node) -> Result<(), Error> {
     match rules.iter().find(lacks) {
         None => Ok(()),
         Some(rule) => {
-            Err(rule.error("has no target to copy files to").advice("write target: PATH").within("develop"))
+            Err(rule.error("has a watch rule that syncs files but has no target").advice("add `target: PATH`").within("develop"))
         }
     }
 }
@@ -128,8 +128,8 @@ fn mounts(service: &Node) -> Result<(), Error> {
         .map(|node| (node.text().and_then(|line| line.split(':').next()).unwrap_or_default(), node));
     for (target, node) in tmpfs.chain(list("volumes").map(|node| (node.text_of("target"), node))) {
         if !targets.insert(target) {
-            let error = node.error(format!("mounts something at {target}, where something else is mounted"));
-            return Err(error.advice("leave one of them out"));
+            let error = node.error(format!("has more than one mount at {target}"));
+            return Err(error.advice("remove one of them"));
         }
     }
     Ok(())
@@ -150,8 +150,8 @@ fn limits(service: &Node) -> Result<(), Error> {
             continue;
         };
         if there.get(name) != Some(here) {
-            let error = here.error(format!("differs from deploy.resources.{part}.{name}"));
-            return Err(error.advice(format!("leave {key} out, and write it there")).within(key));
+            let error = here.error(format!("conflicts with deploy.resources.{part}.{name}"));
+            return Err(error.advice(format!("remove `{key}`, and set the value only under deploy.resources")).within(key));
         }
     }
     Ok(())
@@ -174,9 +174,9 @@ fn content(file: &Node, sources: &[&str]) -> Result<(), Error> {
             Ok(())
         }
         0 if file.is_true("external") => Ok(()),
-        0 | 1 => Err(file.error("has no content").advice(format!("write {}: …", sources[0]))),
+        0 | 1 => Err(file.error("has no content").advice(format!("add `{}: …`", sources[0]))),
         _ => Err(file
-            .error(format!("has more than one of {}", sources.join(", ")))
-            .advice("leave all but one out")),
+            .error(format!("must set only one of {}", sources.join(", ")))
+            .advice("remove all but one of these keys")),
     }
 }

@@ -59,7 +59,7 @@ fn assignment<'t>(
     }
     let is_part = |part: char| part.is_alphanumeric() || "_.-[]".contains(part);
     if !name.chars().all(is_part) {
-        return Err(Error::new(format!("{name:?} is no name of a variable")).advice("write NAME=VALUE"));
+        return Err(Error::new(format!("{name:?} is not a valid variable name")).advice("use the format NAME=VALUE"));
     }
     let after = text.get(end + 1..).unwrap_or_default();
     if matches!(text.as_bytes().get(end), None | Some(b'\n')) {
@@ -105,7 +105,7 @@ fn value(text: &str) -> Result<(String, bool, &str), Error> {
             _ => value.push(character),
         }
     }
-    Err(Error::new(format!("has no closing {quote}")).advice("close it, or leave the quotes out"))
+    Err(Error::new(format!("has a quoted value with no closing {quote}")).advice("add the closing quote, or remove the opening quote"))
 }
 
 /// What a backslash means between double quotes. A dollar sign with one stands for itself.
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn what_is_no_variable_is_refused_with_its_line() {
-        check("A=1\n\nB C=2", "f:3:1: \"B C\" is no name of a variable");
-        check("A=1\nB=\"x", "f:2:1: has no closing \"");
+        check("A=1\n\nB C=2", "f:3:1: \"B C\" is not a valid variable name");
+        check("A=1\nB=\"x", "f:2:1: has a quoted value with no closing \"");
     }
 }

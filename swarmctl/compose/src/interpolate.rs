@@ -28,7 +28,7 @@ impl Filler<'_> {
 
     fn fill_within(&self, text: &str, depth: usize) -> Result<String, Error> {
         if depth > MAX_DEPTH {
-            return Err(Error::new(format!("has more than {MAX_DEPTH} variables within each other")));
+            return Err(Error::new(format!("has variables nested more than {MAX_DEPTH} levels deep")));
         }
         let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
         while let Some(at) = rest.find('$') {
@@ -78,8 +78,8 @@ impl Filler<'_> {
         let word = operator.filter(|_| !name.is_empty()).and_then(|_| word(&after[1..]));
         let (Some(operator), Some((word, rest))) = (operator, word) else {
             let shown: String = text.chars().take(40).collect();
-            let error = Error::new(format!("has \"${{{shown}\", which is no variable"));
-            return Err(error.advice("write ${NAME}; a dollar sign that means itself is $$"));
+            let error = Error::new(format!("has the invalid variable reference \"${{{shown}\""));
+            return Err(error.advice("use ${NAME}, or $$ for a literal dollar sign"));
         };
         let word = self.fill_within(word, depth + 1)?;
         let value = (self.lookup)(name);
@@ -89,8 +89,8 @@ impl Filler<'_> {
             '-' if !is_given => word,
             '?' if !is_given => {
                 let why = if word.is_empty() { String::new() } else { format!(": {word}") };
-                let error = Error::new(format!("needs the variable {name}{why}"));
-                return Err(error.advice(format!("write {name}=… in .env, or in front of the command")));
+                let error = Error::new(format!("requires a value for the variable {name}{why}"));
+                return Err(error.advice(format!("set {name} in .env or in the environment")));
             }
             _ => value.unwrap_or_default(),
         };
@@ -146,17 +146,17 @@ mod tests {
         check("${SET:+a}${EMPTY:+b}${EMPTY+c}${NONE+d}", "ac");
         check("${NONE:-${SET}-{x}} ${NONE:-a:b-c?d}", "set-{x} a:b-c?d");
         check("${NONE:-{}}", "{}");
-        check("${NONE:-{}} ${SET}", "error: has \"${SET\", which is no variable");
+        check("${NONE:-{}} ${SET}", "error: has the invalid variable reference \"${SET\"");
     }
 
     #[test]
     fn what_is_missing_or_no_variable_is_said() {
-        check("${NONE:?say it}", "error: needs the variable NONE: say it");
-        check("${EMPTY?}${EMPTY:?}", "error: needs the variable EMPTY");
-        check("${SET", "error: has \"${SET\", which is no variable");
-        check("${a.b}", "error: has \"${a.b}\", which is no variable");
-        check("${SET:-a\nb}", "error: has \"${SET:-a\nb}\", which is no variable");
+        check("${NONE:?say it}", "error: requires a value for the variable NONE: say it");
+        check("${EMPTY?}${EMPTY:?}", "error: requires a value for the variable EMPTY");
+        check("${SET", "error: has the invalid variable reference \"${SET\"");
+        check("${a.b}", "error: has the invalid variable reference \"${a.b}\"");
+        check("${SET:-a\nb}", "error: has the invalid variable reference \"${SET:-a\nb}\"");
         let deep = "${N:-".repeat(100) + &"}".repeat(100);
-        check(&deep, "error: has more than 50 variables within each other");
+        check(&deep, "error: has variables nested more than 50 levels deep");
     }
 }

@@ -59,7 +59,7 @@ impl<'a> Loader<'a> {
 
     fn unreadable(&self, path: &str, error: &io::Error) -> Error {
         let missing = error.kind() == io::ErrorKind::NotFound;
-        let why = if missing { "there is no such file".to_owned() } else { error.to_string() };
+        let why = if missing { "file not found".to_owned() } else { error.to_string() };
         Error::new(format!("cannot read {}: {why}", self.shown(path)))
     }
 
@@ -95,8 +95,8 @@ impl<'a> Loader<'a> {
         }
         let mut whole = whole.ok_or_else(|| {
             let names: Vec<_> = files.iter().map(|file| self.shown(&file.path)).collect();
-            Error::new(format!("there is nothing in {}", names.join(", ")))
-                .advice("write services: and what is to run")
+            Error::new(format!("empty Compose file: {}", names.join(", ")))
+                .advice("define at least one service under `services:`")
         })?;
         settle(&mut whole);
         default_contexts(&mut whole, &scope.directory);
@@ -140,7 +140,7 @@ impl<'a> Loader<'a> {
             if including.contains(&path) {
                 let chain: Vec<_> = including.iter().chain([&path]).map(|path| self.shown(path)).collect();
                 return Err(includes
-                    .error(format!("closes a circle: {}", chain.join(" includes ")))
+                    .error(format!("forms a cycle: {}", chain.join(" includes ")))
                     .within("include"));
             }
             if including.len() == MAX_CHAIN {
@@ -187,7 +187,7 @@ impl<'a> Loader<'a> {
         if chain.contains(&link) {
             let chain: Vec<_> = chain.iter().chain([&link]).map(|(_, name)| name.as_str()).collect();
             return Err(extends
-                .error(format!("closes a circle: {}", chain.join(" extends ")))
+                .error(format!("forms a cycle: {}", chain.join(" extends ")))
                 .within("extends")
                 .within(name));
         }
@@ -268,14 +268,14 @@ fn fill(node: &mut Node, filler: &Filler<'_>) -> Result<(), Error> {
 }
 
 fn too_deep(link: &Node) -> Error {
-    link.error(format!("is nested more than {MAX_CHAIN} levels deep")).advice("shorten the chain")
+    link.error(format!("is nested more than {MAX_CHAIN} levels deep")).advice("use fewer levels of `extends` or `include`")
 }
 
 /// Compose would fetch what lies elsewhere.
 fn local(scope: &Scope<'_>, path: &str) -> Result<String, Error> {
     if path.contains("://") || path.starts_with("git@") {
-        let error = Error::new(format!("{path} is not on this machine"));
-        return Err(error.advice("fetch it, and name the file"));
+        let error = Error::new(format!("{path} is a remote file, which is not supported"));
+        return Err(error.advice("download the file and use its local path"));
     }
     Ok(scope.path(path))
 }
@@ -307,9 +307,10 @@ fn import(map: &mut Map, mut included: Node, include: &Node) -> Result<(), Error
             if let Some(own) =
                 target.get(&name).filter(|own| **own != node || own.replaces != Replaces::Nothing)
             {
-                let error = own.error(format!("is also in {}, which is included", node.place.file));
+                let error = own.error(format!("is also defined in the included file {}", node.place.file));
                 return Err(error.within(&name).within(kind).advice(
-                    "call it something else, or change it in a file of its own, given with a further -f",
+                    "rename one of them, or put the override in a separate file and pass that file \
+                     with another -f",
                 ));
             }
             target.insert(name, node);

@@ -190,8 +190,8 @@ fn search(directory: &str, loader: &Loader<'_>) -> Result<Vec<String>, Error> {
             return Ok([Some(file), find(OVERRIDES)].into_iter().flatten().collect());
         }
         if place == "/" {
-            let reason = format!("there is no {} in {directory}, nor above it", NAMES[0]);
-            return Err(Error::new(reason).advice("go to where it is, or name it with -f FILE"));
+            let reason = format!("{} not found in {directory} or any parent directory", NAMES[0]);
+            return Err(Error::new(reason).advice("change to the project directory, or pass -f FILE"));
         }
         place = paths::parent(place);
     }
@@ -207,12 +207,12 @@ fn name(
     let of_variable = scope.variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
     if let Some(given) = request.project_name.as_ref().or(of_variable) {
         let advice =
-            "write lower-case letters, digits, dashes and underscores, beginning with a letter or a digit";
+            "use lowercase letters, digits, dashes and underscores, starting with a letter or digit";
         let is_plain = !given.is_empty() && plain_name(given) == *given;
         return if is_plain {
             Ok((given.clone(), true))
         } else {
-            Err(Error::new(format!("{given:?} is no name of a project")).advice(advice))
+            Err(Error::new(format!("invalid project name {given:?}")).advice(advice))
         };
     }
     let mut named = None;
@@ -228,7 +228,7 @@ fn name(
     let name = plain_name(named.as_deref().unwrap_or_else(|| paths::name(&scope.directory)));
     if name.is_empty() {
         return Err(Error::new("the project has no name")
-            .advice("write name: in the file, or say --project-name NAME"));
+            .advice("set `name:` in the Compose file, or pass --project-name NAME"));
     }
     Ok((name, named.is_some()))
 }

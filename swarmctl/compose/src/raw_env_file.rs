@@ -38,11 +38,11 @@ fn variable(line: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Result<Optio
         None => (line, None),
     };
     if name.is_empty() {
-        return Err(Error::new("the variable name is empty").advice("write NAME=VALUE"));
+        return Err(Error::new("the variable name is empty").advice("use the format NAME=VALUE"));
     }
     if name.contains(char::is_whitespace) {
         return Err(Error::new(format!("the variable name {name:?} contains whitespace"))
-            .advice("write NAME=VALUE, without \"export\" and without spaces before \"=\""));
+            .advice("use the format NAME=VALUE, without \"export\" and without spaces before \"=\""));
     }
     Ok(value.or_else(|| lookup(name)).map(|value| (name.to_owned(), value)))
 }

@@ -24,8 +24,8 @@ fn resources(project: &Project, service: &Node) -> Result<(), Error> {
     let secrets = secrets.map(|(name, node)| ("secrets", name, node));
     for (kind, name, node) in networks.chain(models).chain(volumes).chain(configs).chain(secrets) {
         if project.application.get(kind).and_then(|known| known.get(name)).is_none() {
-            let error = node.error(format!("uses {name:?}, which is not among the {kind}"));
-            return Err(error.advice(format!("write {name}: under {kind}: at the end of the file")));
+            let error = node.error(format!("uses {name:?}, which is not defined in the top-level {kind}"));
+            return Err(error.advice(format!("add `{name}:` under the top-level `{kind}:` key")));
         }
     }
     Ok(())
@@ -39,16 +39,16 @@ fn others(project: &Project, service: &Node) -> Result<(), Error> {
         if known(name).is_some() || is_optional {
             continue;
         }
-        let error = dependency.error(format!("depends on {name:?}, which is no service"));
+        let error = dependency.error(format!("depends on the undefined service {name:?}"));
         let profiles = project
             .disabled
             .get(name)
             .map(|service| service.texts_of("profiles").collect::<Vec<_>>().join(", "));
         return Err(match profiles {
             Some(profiles) => dependency
-                .error(format!("depends on {name:?}, which belongs to the profile {profiles}"))
-                .advice("say --profile NAME, or write required: false there"),
-            None => error.advice("write the name of a service, or leave it out"),
+                .error(format!("depends on {name:?}, which belongs to the inactive profile {profiles}"))
+                .advice("pass --profile NAME, or set `required: false` on the dependency"),
+            None => error.advice("fix the service name, or remove the dependency"),
         });
     }
     for (name, context) in
@@ -59,7 +59,8 @@ fn others(project: &Project, service: &Node) -> Result<(), Error> {
         };
         if known(target).is_none_or(|target| target.get("build").is_none()) {
             return Err(context
-                .error(format!("has {target:?} as context {name:?}, which is no service that is built")));
+                .error(format!("uses {target:?} as the build context {name:?}, but no service with that name \
+                     has a `build` key")));
         }
     }
     Ok(())
@@ -79,8 +80,8 @@ fn circle(project: &Project) -> Result<(), Error> {
                 if let (Some(begin), Some(node)) = (begin, node) {
                     let names: Vec<_> = way[begin..].iter().map(|(name, _)| *name).chain([name]).collect();
                     let error: Error =
-                        Node::error(node, format!("closes a circle: {}", names.join(" waits for ")));
-                    return Err(error.advice("leave one of these dependencies out"));
+                        Node::error(node, format!("dependency cycle: {}", names.join(" depends on ")));
+                    return Err(error.advice("remove one of these dependencies"));
                 }
                 let service = services.and_then(|services| services.get(name));
                 if let Some(service) = service.filter(|_| !done.contains(name)) {

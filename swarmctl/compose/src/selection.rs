@@ -44,7 +44,7 @@ impl Project {
                 let known =
                     services.keys().chain(self.disabled.keys()).cloned().collect::<Vec<_>>().join(", ");
                 return Err(
-                    Error::new(format!("there is no service {name:?}")).advice(format!("there are: {known}"))
+                    Error::new(format!("service {name:?} not found in the Compose files")).advice(format!("available services: {known}"))
                 );
             };
             if selected.insert(name) {

@@ -18,7 +18,7 @@ const BYTES_OF_NODE: usize = 64;
 
 pub fn documents(text: &str, file: &Arc<str>, budget: &Budget) -> Result<Vec<Node>, Error> {
     if text.len() > MAX_FILE {
-        return Err(Error::new(format!("{file} has more than {MAX_FILE} bytes")));
+        return Err(Error::new(format!("{file} exceeds the limit of {MAX_FILE} bytes")));
     }
     let text = separate_comments(text, budget);
     let mut reader = Reader { events: parser(&text), text: &text, file, budget, anchors: BTreeMap::new() };
@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
             Some(Err(error)) => {
                 let place = self.place(error.marker());
                 let hint = no_break_space(self.text, error.marker().line()).unwrap_or_default();
-                Err(Error::new(format!("is no YAML: {}{hint}", error.kind())).at(&place))
+                Err(Error::new(format!("invalid YAML: {}{hint}", error.kind())).at(&place))
             }
             None => Ok((Event::StreamEnd, Place { file: self.file.clone(), line: 0, column: 0 })),
         }
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
             Event::SequenceStart(_, anchor, tag) => (Value::List(self.list(depth + 1)?), anchor, tag),
             Event::MappingStart(_, anchor, tag) => (Value::Map(self.map(depth + 1)?), anchor, tag),
             Event::Alias(anchor) => return self.alias(anchor, &place, depth),
-            _ => return Err(Error::new("is no YAML: something is missing here").at(&place)),
+            _ => return Err(Error::new("invalid YAML: expected a value").at(&place)),
         };
         let mut node = Node::new(value, &place);
         self.budget.nodes(own_size(&node)).map_err(|error| error.at(&place))?;
@@ -142,7 +142,7 @@ impl<'a> Reader<'a> {
 
     fn alias(&self, anchor: usize, place: &Place, depth: usize) -> Result<Node, Error> {
         let Some(anchored) = self.anchors.get(&anchor) else {
-            return Err(Error::new("is part of what it stands for").at(place));
+            return Err(Error::new("a YAML alias cannot be used inside its own anchor").at(place));
         };
         if depth + anchored.height > MAX_DEPTH {
             return Err(too_deep(place));
@@ -178,13 +178,13 @@ impl<'a> Reader<'a> {
             let mut value = self.node(event, place, depth)?;
             value.place = key.place.clone();
             let Value::Text(name) = key.value else {
-                let advice = format!("put it in quotes: \"{}\"", key.shown().unwrap_or_default());
-                return Err(key.error("is a key, but no text").advice(advice));
+                let advice = format!("quote the key: \"{}\"", key.shown().unwrap_or_default());
+                return Err(key.error("a mapping key must be a string").advice(advice));
             };
             let earlier = if merges { merged.replace(value) } else { map.insert(name.clone(), value) };
             if let Some(earlier) = earlier {
-                let reason = format!("{name:?} is given twice, first in line {}", earlier.place.line);
-                return Err(Error::new(reason).at(&key.place).advice("leave one of them out"));
+                let reason = format!("duplicate key {name:?}, first defined on line {}", earlier.place.line);
+                return Err(Error::new(reason).at(&key.place).advice("remove the duplicate"));
             }
         }
         if let Some(merged) = merged {
@@ -203,7 +203,7 @@ fn merge(map: &mut Map, merged: Node) -> Result<(), Error> {
     };
     for source in sources {
         let Value::Map(source) = source else {
-            return Err(Error::new("<< takes a mapping or a list of mappings").at(&place));
+            return Err(Error::new("the merge key << requires a mapping or a list of mappings").at(&place));
         };
         for (key, value) in source {
             match map.entry(key) {
@@ -242,7 +242,7 @@ fn measure(node: &Node) -> (usize, usize) {
 }
 
 fn too_deep(place: &Place) -> Error {
-    Error::new(format!("more than {MAX_DEPTH} mappings and lists are within each other")).at(place)
+    Error::new(format!("mappings and lists are nested more than {MAX_DEPTH} levels deep")).at(place)
 }
 
 #[cfg(test)]
@@ -281,17 +281,17 @@ mod tests {
         check("a: &a {b: 1}\nc: *a", "{a: {b: 1}, c: {b: 1}}");
         check("a: &a {b: 1, c: 1}\nd: {<<: *a, b: 2}", "{a: {b: 1, c: 1}, d: {b: 2, c: 1}}");
         check("a: {<<: [{b: 1}, {b: 2, c: 3}]}", "{a: {b: 1, c: 3}}");
-        check("a: {<<: 1}", "f:1:5: << takes a mapping or a list of mappings");
-        check("a: &a\n  b: *a", "f:2:6: is part of what it stands for");
+        check("a: {<<: 1}", "f:1:5: the merge key << requires a mapping or a list of mappings");
+        check("a: &a\n  b: *a", "f:2:6: a YAML alias cannot be used inside its own anchor");
         check("a: {<<: {b: 1}, b: !reset 2}", "{a: {b: =1}}");
         check("a: !reset\nb: !override [1]\nc: [1, !reset 2]", "{a: -, b: =[1], c: [1]}");
     }
 
     #[test]
     fn what_is_no_mapping_of_texts_is_refused_with_its_place() {
-        check("a: 1\nb:\n  1: 2", "f:3:3: is a key, but no text");
-        check("a: 1\nb: 1\na: 2", "f:3:1: \"a\" is given twice, first in line 1");
-        check("a: [", "f:1:4: is no YAML: unclosed bracket '['");
+        check("a: 1\nb:\n  1: 2", "f:3:3: a mapping key must be a string");
+        check("a: 1\nb: 1\na: 2", "f:3:1: duplicate key \"a\", first defined on line 1");
+        check("a: [", "f:1:4: invalid YAML: unclosed bracket '['");
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         let budget = Budget::default();
         budget.text(usize::MAX).unwrap_err();
         let error = documents("a: 'b'# why", &Arc::from("f"), &budget).unwrap_err();
-        assert!(error.to_string().starts_with("f:1:7: is no YAML: comments must be separated"), "{error}");
+        assert!(error.to_string().starts_with("f:1:7: invalid YAML: comments must be separated"), "{error}");
     }
 
     #[test]
@@ -323,11 +323,11 @@ mod tests {
             let below = vec![format!("*a{}", level - 1); 10].join(", ");
             bomb += &format!("a{level}: &a{level} [{below}]\n");
         }
-        check(&bomb, "f:6:45: is too large: more than 1000000 values, with what its aliases repeat");
+        check(&bomb, "f:6:45: exceeds the limit of 1000000 values after YAML aliases are expanded");
         let deep: String = (1..200).map(|level| format!("a{level}: &a{level} [*a{}]\n", level - 1)).collect();
         check(
             &format!("a0: &a0 [x]\n{deep}"),
-            "f:100:12: more than 100 mappings and lists are within each other",
+            "f:100:12: mappings and lists are nested more than 100 levels deep",
         );
     }
 }

@@ -136,7 +136,7 @@ impl Node {
     /// As what it is written, for a reader who expects something else.
     pub fn is_what(&self) -> String {
         match &self.value {
-            Value::Null => "nothing".to_owned(),
+            Value::Null => "empty".to_owned(),
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a mapping".to_owned(),
             Value::Text(text) => format!("{text:?}"),

@@ -9,6 +9,7 @@ mod images;
 mod list_rollback_remove;
 mod local_files;
 mod name_clash;
+mod note_filter;
 mod one_off;
 mod print_changes;
 mod progress;

@@ -6,6 +6,7 @@ mod bad_input;
 mod builds;
 mod chaos;
 mod compose_names;
+mod compose_notes;
 mod container_processes;
 mod crashes;
 mod dev;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{Mount, MountKind, OnNodeLoss, ServiceMode, ServiceSpec, UpdateOrder};
 
 use super::local_files::{fnv1a, is_within};
-use super::{Member, Note, Stack, Volume, volumes_from};
+use super::{Member, Note, NoteSubject, Stack, Volume, volumes_from};
 use crate::error::Error;
 
 /// Marks a volume that stands for an anonymous volume. The value is the service's name. Managers read it too.
@@ -45,6 +45,7 @@ impl Stack {
                     self.note(
                         &name,
                         format!("anonymous volumes are deleted with each task, because {reason}"),
+                        NoteSubject::DataLoss,
                     );
                 }
             }
@@ -99,7 +100,9 @@ impl Stack {
             _ => None,
         });
         spec.task.container.mounts = mounts;
-        notes.into_iter().for_each(|text| self.note(name, text));
+        for text in notes {
+            self.note(name, text, NoteSubject::Section(format!("services.{name}")));
+        }
     }
 
     fn share_mounts_with_pre_start(&mut self) {
@@ -115,12 +118,13 @@ impl Stack {
         }
     }
 
-    fn note(&mut self, service: &str, text: String) {
+    fn note(&mut self, service: &str, text: String, subject: NoteSubject) {
         if let Some(mounts) = self.mount_sources.get(service) {
             self.notes.push(Note {
                 place: mounts.node.place.clone(),
                 key: format!("services.{service}"),
                 text,
+                subject,
             });
         }
     }

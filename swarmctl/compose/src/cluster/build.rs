@@ -44,26 +44,26 @@ pub static LINES: &[Line<Build>] = &[
     honoured("target", |it, node| { it.target = text(node); Ok(()) }),
     honoured("labels", |it, node| { it.labels = pairs(node); Ok(()) }),
     honoured("tags", |it, node| { it.tags = texts(node); Ok(()) }),
-    but("a directory, a repository or docker-image://NAME", honoured("additional_contexts", contexts)),
+    but("a context can be a directory, a git repository or docker-image://NAME", honoured("additional_contexts", contexts)),
     honoured("secrets", |it, node| { it.wanted_secrets = node.list().iter().map(secret).collect(); Ok(()) }),
     honoured("ssh", |it, node| { it.ssh = texts(node).iter().map(|text| ssh_agent(text)).collect(); Ok(()) }),
     honoured("no_cache", |it, node| { it.no_cache = node.value == Value::Bool(true); Ok(()) }),
-    but("one", honoured("platforms", |it, node| match &texts(node)[..] {
+    but("only one platform", honoured("platforms", |it, node| match &texts(node)[..] {
         [] => Ok(()),
         [only] => { it.platform.clone_from(only); Ok(()) }
-        _ => Err(node.error("are several").advice("write the one that the nodes have")),
+        _ => Err(node.error("lists several platforms, but multi-platform builds are not supported").advice("list only the platform of the nodes")),
     })),
-    near("no_cache_filter", "steps that did not change are kept, or none with no_cache", |_, _| Ok(true)),
-    near("cache_from", "the node that builds keeps the steps that did not change", |_, _| Ok(true)),
-    near("cache_to", "the node that builds keeps the steps that did not change", |_, _| Ok(true)),
-    near("pull", "base images are looked up once for each build", |_, _| Ok(true)),
-    near("provenance", "nothing is attested", |_, _| Ok(true)),
-    near("sbom", "nothing is attested", |_, _| Ok(true)),
-    near("shm_size", "steps have what they ask for", |_, _| Ok(true)),
-    near("ulimits", "steps have those of the node", |_, _| Ok(true)),
-    refused("extra_hosts", "steps ask the node's name servers", "write the address in the Dockerfile"),
-    refused("entitlements", "a build has no more rights than a task", "leave it out"),
-    refused("privileged", "a build has no more rights than a task", "leave it out"),
+    near("no_cache_filter", "ignored; use no_cache to disable the build cache for all stages", |_, _| Ok(true)),
+    near("cache_from", "ignored; builds use the local cache of the build node", |_, _| Ok(true)),
+    near("cache_to", "ignored; builds use the local cache of the build node", |_, _| Ok(true)),
+    near("pull", "ignored; base image tags are resolved once per build", |_, _| Ok(true)),
+    near("provenance", "ignored; build attestations are not generated", |_, _| Ok(true)),
+    near("sbom", "ignored; build attestations are not generated", |_, _| Ok(true)),
+    near("shm_size", "ignored; the size of /dev/shm cannot be set for builds", |_, _| Ok(true)),
+    near("ulimits", "ignored; build steps use the node's ulimits", |_, _| Ok(true)),
+    refused("extra_hosts", "build steps use the node's DNS servers", "use the IP address in the Dockerfile"),
+    refused("entitlements", "builds cannot run with extra privileges", "remove this key"),
+    refused("privileged", "builds cannot run with extra privileges", "remove this key"),
     values("network", &["default"], |_, _| Ok(())),
     values("isolation", &["default"], |_, _| Ok(())),
 ];
@@ -75,8 +75,8 @@ pub fn read(node: &Node, key: &str, shared: &Shared, stack: &mut Stack) -> Resul
     for (id, source) in std::mem::take(&mut build.wanted_secrets) {
         let name = shared.secrets.get(&source).cloned().unwrap_or_default();
         let Some(file) = stack.files.get(&(FileKind::Secret, name)) else {
-            let error = node.error(format!("needs the secret {source}, which only the cluster has"));
-            return Err(error.within("secrets").advice("give it file: or environment:"));
+            let error = node.error(format!("uses the external secret {source}, which builds cannot read"));
+            return Err(error.within("secrets").advice("define the secret with `file:` or `environment:`"));
         };
         build.secrets.insert(id, file.content.clone());
     }
@@ -87,8 +87,8 @@ fn contexts(it: &mut Build, node: &Node) -> Result<(), Error> {
     it.contexts = pairs(node);
     match it.contexts.iter().find(|(_, place)| place.starts_with("service:")) {
         Some((name, _)) => {
-            let error = node.error(format!("{name} is the image of another service"));
-            Err(error.advice("write docker-image:// and the image that it is built as"))
+            let error = node.error(format!("uses another service as the context {name}, which is not supported"));
+            Err(error.advice("use docker-image://IMAGE with the image name of that service"))
         }
         None => Ok(()),
     }

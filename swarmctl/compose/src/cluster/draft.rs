@@ -96,8 +96,8 @@ impl Draft {
             ServiceMode::ReplicatedJob { completions, .. } => *completions = number(node)?,
             ServiceMode::Global | ServiceMode::GlobalJob => {
                 let error =
-                    node.error(format!("is for no {} service, which has one task on each node", mode.name()));
-                return Err(error.advice("leave it out"));
+                    node.error(format!("cannot be set for a {} service, which runs one task per eligible node", mode.name()));
+                return Err(error.advice("remove this key"));
             }
         }
         Ok(())
@@ -110,7 +110,7 @@ impl Draft {
         }
         let has_image = !node.text_of("image").is_empty();
         if !has_image && self.member.build.is_none() {
-            return Err(node.error("has no image").advice("write image: NAME"));
+            return Err(node.error("has no image").advice("add `image: NAME`"));
         }
         Ok(self.member)
     }
@@ -161,7 +161,7 @@ pub fn pairs(node: &Node) -> BTreeMap<String, String> {
 pub fn number<T: TryFrom<i128>>(node: &Node) -> Result<T, Error> {
     let number = node.int().and_then(|number| T::try_from(number).ok());
     number
-        .ok_or_else(|| node.error(format!("cannot be {}", node.is_what())).advice("write a number from 0 on"))
+        .ok_or_else(|| node.error(format!("has an invalid or out-of-range value: {}", node.is_what())).advice("use a non-negative integer"))
 }
 
 pub fn duration(node: &Node) -> Duration {

@@ -1,6 +1,6 @@
 //! What becomes of a key on a cluster.
 
-use super::Note;
+use super::{Note, NoteSubject};
 use crate::error::Error;
 use crate::yaml_node::{Node, Value};
 
@@ -77,11 +77,12 @@ pub fn apply<T>(
                     one_of(found, values).and_then(|()| set(target, found)).map_err(within)?;
                 }
                 Meaning::Near(how, set) if says_something(found) && set(target, found).map_err(within)? => {
+                    let subject = NoteSubject::Section(key.to_owned());
                     let key = format!("{key}.{path}");
-                    notes.push(Note { place: found.place.clone(), key, text: (*how).to_owned() });
+                    notes.push(Note { place: found.place.clone(), key, text: (*how).to_owned(), subject });
                 }
                 Meaning::Refused(why, instead) if says_something(found) => {
-                    return Err(found.error(format!("cannot be: {why}")).advice(*instead).within(&path));
+                    return Err(found.error(format!("is not supported: {why}")).advice(*instead).within(&path));
                 }
                 Meaning::Near(..) | Meaning::Refused(..) => {}
             }
@@ -115,13 +116,13 @@ fn one_of(node: &Node, known: &[&str]) -> Result<(), Error> {
         return Ok(());
     }
     let why = match word.split(':').next() {
-        Some("service") => "is not there yet",
-        Some("container") => "names a container of one machine",
-        _ => "is nothing that a cluster can do",
+        Some("service") => "is not supported: this namespace cannot be shared with another service",
+        Some("container") => "is not supported: this namespace cannot be shared with another container",
+        _ => "is not supported",
     };
     let advice = match known {
-        [] => "leave it out".to_owned(),
-        known => format!("leave it out, or write {}", known.join(" or ")),
+        [] => "remove this key".to_owned(),
+        known => format!("remove this key, or use {}", known.join(" or ")),
     };
     Err(node.error(format!("{word:?} {why}")).advice(advice))
 }

@@ -8,17 +8,17 @@ use swarm_model::{FileKey, FileKind, FileTarget, FileUse, Mount, MountKind, volu
 
 use super::draft::{Draft, LocalMount};
 use super::local_tree::{Entry, LocalTree};
-use super::{Content, File, Local, Note, Permissions, Stack, volumes_from};
+use super::{Content, File, Local, Note, NoteSubject, Permissions, Stack, volumes_from};
 use crate::paths;
 use crate::project::Project;
 
 /// Of secrets, configs and volumes.
 const MAX_NAME: usize = 63;
-const SENT: &str = "sent along with each deployment: changes come with the next one";
+const SENT: &str = "uploaded with each deployment; local edits take effect at the next deployment";
 const WRITABLE: &str = "uploaded with each deployment; a task's changes to it are lost when the task is replaced: to keep them, mount its directory";
 const WRITABLE_SECRET: &str = "uploaded as a secret, because only its owner can read it; a task's changes to it are lost when the container restarts: to keep them, mount its directory";
-const TRACKED: &str = "tracked by git, so sent along with each deployment, and read-only: for a service that writes there, put a file \
-                       .gitkeep into it";
+const TRACKED: &str = "uploaded with each deployment and mounted read-only, because git tracks this directory; to \
+     make it a writable volume, add a .gitkeep file";
 const SEPARATE: &str =
     "stored separately from the mounted directory that contains it: writes to one do not appear in the other";
 
@@ -77,7 +77,12 @@ pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &Loc
             }
         };
         for text in [text].into_iter().chain(entry.is_separate.then(|| SEPARATE.to_owned())) {
-            stack.notes.push(Note { place: local.place.clone(), key: shown(&entry.path), text });
+            let subject = match text.as_str() {
+                WRITABLE | WRITABLE_SECRET => NoteSubject::DataLoss,
+                SEPARATE => NoteSubject::Section("services".to_owned()),
+                _ => NoteSubject::Section(format!("services.{}", draft.name)),
+            };
+            stack.notes.push(Note { place: local.place.clone(), key: shown(&entry.path), text, subject });
         }
     }
     uploaded
@@ -131,14 +136,14 @@ fn volume(
         }
         (Local::Data { why }, None) => {
             volume.begins_with = Some(source.to_owned());
-            (String::new(), format!("the volume {name} from now on, which begins with what is in it{why}"))
+            (String::new(), format!("stored in the volume {name}, which starts as a copy of this directory{why}"))
         }
         (Local::DataFile { why }, None) => {
             volume.begins_with = Some(source.to_owned());
-            (paths::name(source).to_owned(), format!("{why}: it is in the volume {name} from now on"))
+            (paths::name(source).to_owned(), format!("stored in the volume {name}, because the file is {why}"))
         }
         (Local::Nothing | Local::File(_) | Local::Files(_), None) => {
-            (String::new(), format!("not there: it is the volume {name}"))
+            (String::new(), format!("not found locally, so the volume {name} is mounted instead"))
         }
     };
     // A reader's image must not fill a directory of another service.

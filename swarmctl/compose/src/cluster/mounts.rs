@@ -26,7 +26,7 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
                 MountKind::Volume { name, no_copy, subpath }
             }
             Some(kind) => kind,
-            None => return Err(node.error(format!("mounts {source:?}, which is no volume"))),
+            None => return Err(node.error(format!("mounts the undefined volume {source:?}"))),
         },
         "tmpfs" => {
             let tmpfs = node.get("tmpfs");
@@ -35,8 +35,8 @@ pub fn add(it: &mut Draft, node: &Node) -> Result<(), Error> {
             MountKind::Tmpfs { size_bytes, mode: part("mode").map(number).transpose()? }
         }
         other => {
-            let error = node.error(format!("has the type {other}, which no node mounts"));
-            return Err(error.advice("write bind, volume or tmpfs"));
+            let error = node.error(format!("has the unsupported mount type {other}"));
+            return Err(error.advice("use bind, volume or tmpfs"));
         }
     };
     it.container().mounts.push(Mount { kind, target, read_only });
@@ -64,8 +64,8 @@ pub fn add_tmpfs(it: &mut Draft, node: &Node) -> Result<(), Error> {
             ("ro", _) => read_only = true,
             ("" | "rw" | "exec" | "noexec" | "suid" | "nosuid" | "dev" | "nodev", _) => {}
             (other, _) => {
-                let error = node.error(format!("has the option {other:?}"));
-                return Err(error.advice("there are size and mode"));
+                let error = node.error(format!("has the unsupported tmpfs option {other:?}"));
+                return Err(error.advice("remove the option; size and mode are supported"));
             }
         }
     }

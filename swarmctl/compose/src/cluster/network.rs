@@ -58,7 +58,7 @@ fn address(network: &Node) -> Result<Option<ChosenAddress>, Error> {
 fn read_address<T: FromStr>(network: &Node, key: &str) -> Result<Option<T>, Error> {
     let Some(node) = network.get(key) else { return Ok(None) };
     let wrong =
-        || node.error("is no such address").advice("write one of the network's subnet, or leave it out");
+        || node.error("has an invalid IP address").advice("use an address in the network's subnet, or remove the address");
     text(node).parse().map(Some).map_err(|_| wrong())
 }
 
@@ -69,8 +69,8 @@ pub fn mode(it: &mut Draft, node: &Node) -> Result<(), Error> {
         Some(("container", name)) if !name.is_empty() => match it.shared.containers.get(name) {
             Some(service) => Some(service.as_str()),
             None => {
-                let error = node.error(format!("{mode:?} names a container of one machine"));
-                return Err(error.advice("write service:NAME, of a service in the same files"));
+                let error = node.error(format!("{mode:?} refers to a container that is not defined in this project"));
+                return Err(error.advice("use service:NAME with a service of this project"));
             }
         },
         None if mode == "bridge" => None,
@@ -83,8 +83,8 @@ pub fn mode(it: &mut Draft, node: &Node) -> Result<(), Error> {
             None
         }
         _ => {
-            let error = node.error(format!("{mode:?} is nothing that a cluster can do"));
-            return Err(error.advice("leave it out, or write host, bridge, none or service:NAME"));
+            let error = node.error(format!("{mode:?} is not supported"));
+            return Err(error.advice("remove this key, or use host, bridge, none or service:NAME"));
         }
     };
     let carrier = carrier.map(|name| format!("{}_{name}", it.shared.project));
@@ -131,7 +131,7 @@ pub fn hosts(node: &Node) -> Result<Vec<(String, String)>, Error> {
         let (name, address) = line.split_once('=').unwrap_or((&line, ""));
         if address != ContainerSpec::HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
             let error = entry.error(format!("has the invalid address {address:?} for {name}"));
-            return Err(error.advice("write an IP address or host-gateway"));
+            return Err(error.advice("use an IP address or host-gateway"));
         }
         Ok((name.to_owned(), address.to_owned()))
     });

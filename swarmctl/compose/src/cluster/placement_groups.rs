@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{Mount, MountKind};
 
-use super::Note;
+use super::{Note, NoteSubject};
 use super::draft::texts;
 use super::local_files::{fnv1a, is_within};
 use super::local_tree::LocalTree;
@@ -62,6 +62,7 @@ pub fn find(
                 place: members[0].node.place.clone(),
                 key: format!("services.{}.volumes", members[0].name),
                 text,
+                subject: NoteSubject::Section("services".to_owned()),
             });
             continue;
         }

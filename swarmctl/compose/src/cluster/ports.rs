@@ -33,7 +33,8 @@ pub fn publish(it: &mut Draft, list: &Node) -> Result<(), Error> {
                     format!("publishes {published}/{} twice with different targets or modes", port.protocol);
                 return Err(node
                     .error(reason)
-                    .advice("a port has one target at all its addresses, so publish another port"));
+                    .advice("use a different published port; a port must have the same target on all \
+                         host IPs"));
             }
         }
     }
@@ -47,7 +48,7 @@ fn port(node: &Node) -> Result<PortSpec, Error> {
         protocol: match node.text_of("protocol") {
             "udp" => Protocol::Udp,
             "tcp" => Protocol::Tcp,
-            other => return Err(node.error(format!("has the protocol {other}")).advice("write tcp or udp")),
+            other => return Err(node.error(format!("has the unsupported protocol {other}")).advice("use tcp or udp")),
         },
         mode: if node.text_of("mode") == "host" { PortMode::Host } else { PortMode::Ingress },
         target: number(node.get("target").unwrap_or(node))?,
@@ -68,6 +69,6 @@ fn published(node: &Node) -> Result<(u16, u16), Error> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     first.parse().ok().zip(last.parse().ok()).ok_or_else(|| {
         node.error(format!("has the invalid published port {text:?}"))
-            .advice("write a port or a range, e.g. 8000-8010")
+            .advice("use a port or a range, e.g. 8000-8010")
     })
 }

@@ -10,57 +10,40 @@ use crate::value_kind::Kind;
 const HEAD: &str = "\
 # Compose files
 
-`swarmctl up` runs the application of the Compose file here, or above, on the cluster. It reads what `docker compose config` reads, in the same way:
-`.env`, several files, `extends`, `include`, profiles. `swarmctl stack plan` shows what would change (it builds, and moves no tag), `swarmctl stack config` what the files come to.
+This page lists how `swarmctl up` handles each Compose key. [Deploying Compose files](stacks.md) explains the differences
+from Docker Compose, including [local files](stacks.md#local-files-and-directories),
+[services with one replica](stacks.md#services-with-one-replica) and [rollbacks](stacks.md#failures-and-rollback).
 
-What is different from one machine:
+| Support | Meaning |
+| --- | --- |
+| supported | The key works, within any limits given under Details. |
+| approximated | The key has a different effect or is ignored. `swarmctl stack plan` prints a [note](stacks.md#notes). |
+| rejected | The key causes an error that gives the line number and a fix. |
 
-- **Files beside the Compose file.** Nodes do not have them. What services only read is sent along with each deployment, and a change of it replaces the tasks that
-  have it: text files (`./nginx.conf:/etc/nginx/nginx.conf`), and directories of up to 200 files and 2 MiB that are mounted `:ro` everywhere or tracked by git. Of these,
-  a single file is writable unless it is mounted `:ro`, and a directory is read-only. What only its owner may read (a private key) is a secret, all else a config, which operators who may only look see, too. The rest is data
-  (`./postgres_data`): a volume of the cluster, which begins with all that is in the directory when it is made, and keeps what
-  services write. So is a tracked directory that looks as if it were written to (it has a `.gitkeep`, `.gitignore`, `.env`, an SQLite file, an empty directory or something
-  that git ignores), a submodule, and one that has become a volume before. What a service has as content at the moment becomes data only with a `.gitkeep`. `up` copies later edits of such a
-  directory to the volume, or fails if a service changed the same file. Larger code belongs into the image (`build:`).
-  An absolute path is the node's.
-- **Names.** Without `name:` at the top of a file, or `-p NAME`, an application is called like its directory. Such a stack belongs to the file and the machine that it was
-  first deployed from: another one of that name is refused, so that no application gets the data of another. Where several people or machines deploy one, write `name:`.
-- **Images** with `build:` are built by the cluster, and steps that did not change cost nothing.
-- **A service with one replica** gets [the defaults of a Compose container](stacks.md#services-with-one-replica).
-- **A service without `restart:`** is started again if it fails, and not if it has done its work.
-- **If a service fails**, the whole application goes back to what ran before; with `--keep-failed` only that service does. A job of both
-  versions that has ended well, or is at its first try, stays as it is. Where the newer version's failed, or it had none, the older one runs again: write migrations that can.
-- **Services that the files do not have any more** are removed, volumes never, and services of profiles that are not active stay as they are. `swarmctl down --volumes` removes those that the files name; what took the place of a
-  directory only `swarmctl volume rm` does.
-- **Sidecars** (`network_mode: service:web`) share the network of a task of that service: `127.0.0.1` is the same for both, and `ports:` belong to the service. Its tasks
-  are on the same node, one beside each, and are replaced with it.
-- **`pre_start`** steps are jobs of their own (`web-pre-start-1`), which run once before the service's tasks start, and again when what they are made of changes.
-  If one fails, the deployment does, with its last lines.
-- **What failed for good** (`restart: \"no\"`) is tried again by the next `up`.
+A row also covers nested keys that have no row of their own. `*` means every entry of a list or mapping.
 
-What is approximated is told when it is used. What is refused is refused with its line, and with what to write instead. Nothing is ignored in silence.
-A key stands for all below it that have no line of their own; a `*` is every entry of a list or mapping. `x-…` is for whoever wants it,
-but for `x-swarm` of a service, which says what Compose has no key for:
+Extension keys (`x-…`) are ignored, except for a service's `x-swarm`, which holds options that Compose has no key for:
 
 ```yaml
 x-swarm:
-  # Of a job (deploy.mode: replicated-job or global-job): when it runs. Minute, hour, day of the month, month, day of the week, in UTC.
+  # Cron schedule of a job (deploy.mode: replicated-job or global-job), in UTC.
   schedule: \"0 3 * * *\"
-  # Or, with a time zone, and what becomes of a run that is due while the one before goes on: skip it, or queue it.
+  # Long form. overlap (skip or queue) applies if the previous run has not finished.
   schedule: {cron: \"0 3 * * *\", time_zone: Europe/Berlin, overlap: skip}
-  # Of published ports, by the container's port and protocol: as `--publish …,traffic=…,proxy-protocol=…`.
+  # Options for published ports, by container port and protocol. Same as `--publish …,traffic=…,proxy-protocol=…`.
   ports:
     80/tcp: {traffic: local-only, proxy_protocol: v2}
-  # Connections of one client go to the same task.
+  # Send all connections from one client address to the same task.
   session_affinity: client-ip
   # Report a failing health check instead of replacing the task.
   keep_unhealthy: true
+  # Restart an exited container instead of replacing the task.
   restart_in_place: true
-  # replace, wait, fence or warm; see volumes.md.
+  # What to do if the task's node goes down: replace, wait, fence or warm. See volumes.md.
   on_node_loss: wait
 ```
 
-This page is written from the code (`swarmctl/compose/src/cluster`), by `RENEW=1 cargo test -p swarm-compose reference`.
+This page is generated from `swarmctl/compose/src/cluster` by `RENEW=1 cargo test -p swarm-compose reference`.
 ";
 
 /// The page.
@@ -76,18 +59,18 @@ pub fn reference() -> String {
 }
 
 fn table<T>(page: &mut String, title: &str, kind: &Kind, lines: &[Line<T>]) {
-    let _ = write!(page, "\n## {title}\n\n| Key | On a cluster | How, or why not |\n| --- | --- | --- |\n");
+    let _ = write!(page, "\n## {title}\n\n| Key | Support | Details |\n| --- | --- | --- |\n");
     let mut rows: Vec<_> = lines.iter().filter(|line| kind.has(line.path)).collect();
     rows.sort_by_key(|line| line.path);
     for Line { path, meaning, remark } in rows {
-        let path = path.replace("#local", "source, if it is relative");
+        let path = path.replace("#local", "source (relative path)");
         let (what, how) = match meaning {
-            Meaning::Honoured(_) => ("honoured", String::new()),
+            Meaning::Honoured(_) => ("supported", String::new()),
             Meaning::Values(values, _) => {
-                ("honoured", format!("{}; anything else is refused", values.join(", ")))
+                ("supported", format!("allowed values: {}", values.join(", ")))
             }
             Meaning::Near(how, _) => ("approximated", (*how).to_owned()),
-            Meaning::Refused(why, instead) => ("refused", format!("{why}: {instead}")),
+            Meaning::Refused(why, instead) => ("rejected", format!("{why}; {instead}")),
         };
         let between = if how.is_empty() || remark.is_empty() { "" } else { "; " };
         let _ = writeln!(page, "| `{path}` | {what} | {how}{between}{remark} |");

@@ -11,9 +11,9 @@ use super::{mounts, network, ports};
 use crate::error::Error;
 use crate::yaml_node::{Node, Value};
 
-const WINDOWS: &str = "only Windows has it";
-const DISKS: &str = "nodes have different disks";
-const LEAVE_OUT: &str = "leave it out";
+const WINDOWS: &str = "this option applies only to Windows containers";
+const DISKS: &str = "block devices differ between nodes";
+const LEAVE_OUT: &str = "remove this key";
 
 #[rustfmt::skip]
 pub static LINES: &[Line<Draft>] = &[
@@ -23,13 +23,13 @@ pub static LINES: &[Line<Draft>] = &[
     nothing_to_do("label_file"),
     // What runs.
     nothing_to_do("image"),
-    but("see below", nothing_to_do("build")),
-    near("pull_policy", "the image is looked up once for each deployment, and all nodes have that one", |_, _| Ok(true)),
-    near("pull_refresh_after", "the image is looked up once for each deployment", |_, _| Ok(true)),
+    but("see the `services.*.build` table", nothing_to_do("build")),
+    near("pull_policy", "ignored; tags are resolved at deployment (see --pull), so all nodes run the same image", |_, _| Ok(true)),
+    near("pull_refresh_after", "ignored; tags are resolved at deployment (see --pull)", |_, _| Ok(true)),
     honoured("platform", |it, node| { it.task().placement.platforms = vec![platform(node)?]; Ok(()) }),
     honoured("entrypoint", |it, node| { it.container().entrypoint = texts(node); Ok(()) }),
     honoured("command", |it, node| { it.container().args = texts(node); Ok(()) }),
-    but("{{.Node.Hostname}} and what else Docker Swarm knows of node, service and task is filled in", honoured("environment", |it, node| { it.container().env = environment(node); Ok(()) })),
+    but("Docker Swarm's node, service and task templates are expanded, e.g. {{.Node.Hostname}}", honoured("environment", |it, node| { it.container().env = environment(node); Ok(()) })),
     honoured("working_dir", |it, node| { it.container().workdir = Some(text(node)); Ok(()) }),
     honoured("user", |it, node| { it.container().user = Some(text(node)); Ok(()) }),
     honoured("group_add", |it, node| { it.container().groups = texts(node); Ok(()) }),
@@ -37,10 +37,10 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("tty", |it, node| { it.container().tty = node.value == Value::Bool(true); Ok(()) }),
     honoured("stdin_open", |it, node| { it.container().open_stdin = node.value == Value::Bool(true); Ok(()) }),
     honoured("labels", |it, node| { it.container().labels.extend(pairs(node)); Ok(()) }),
-    near("annotations", "they are labels of its containers", |it, node| { it.container().labels.extend(pairs(node)); Ok(true) }),
-    refused("provider", "programs of one machine provide nothing to a cluster", "run what it provides as a service"),
-    refused("models", "no node runs language models by itself", "run a server for them as a service"),
-    refused("use_api_socket", "nodes have no Docker", LEAVE_OUT),
+    near("annotations", "applied as container labels", |it, node| { it.container().labels.extend(pairs(node)); Ok(true) }),
+    refused("provider", "provider plugins cannot run on a cluster", "run the dependency as a regular service"),
+    refused("models", "nodes have no built-in model runner", "run a model server as a service"),
+    refused("use_api_socket", "nodes do not provide the Docker API", LEAVE_OUT),
     refused("credential_spec", WINDOWS, LEAVE_OUT),
     // From its start to its end.
     honoured("depends_on", |it, node| {
@@ -48,17 +48,18 @@ pub static LINES: &[Line<Draft>] = &[
         it.member.spec.depends_on = all.map(|(name, node)| (format!("{}_{name}", it.shared.project), dependency(node))).collect();
         Ok(())
     }),
-    but("without it, what fails is started again, and what has done its work is not", honoured("restart", restart)),
+    but("by default, a container is restarted if it fails, but not if it exits with code 0", honoured("restart", restart)),
     honoured("healthcheck", |it, node| { it.container().health = Some(health(node)?); Ok(()) }),
-    refused("pre_start.*.per_replica", "it runs once for the service", "leave it out, and put what each task needs for itself into its entrypoint"),
-    but("each step is a job, NAME-pre-start-1 and so on, which runs before the service begins, and again when what it has changes", nothing_to_do("pre_start")),
+    refused("pre_start.*.per_replica", "a pre_start step runs once for the whole service", "remove this key, and move per-replica setup to the entrypoint"),
+    but("each step becomes a job, e.g. NAME-pre-start-1, which runs before the service starts and \
+         again when its definition changes", nothing_to_do("pre_start")),
     honoured("post_start", |it, node| { it.container().post_start = hook(node)?; Ok(()) }),
     honoured("pre_stop", |it, node| { it.container().pre_stop = hook(node)?; Ok(()) }),
     honoured("stop_signal", |it, node| { it.container().stop_signal = Some(text(node)); Ok(()) }),
     honoured("stop_grace_period", |it, node| { it.container().stop_grace_period = duration(node); Ok(()) }),
-    near("attach", "swarmctl service logs shows what it writes", |_, _| Ok(true)),
-    near("develop", "swarmctl image build --deploy SERVICE --watch follows changes", |_, _| Ok(true)),
-    near("logging", "its node keeps what it writes, for swarmctl service logs", |_, _| Ok(true)),
+    near("attach", "ignored; view the output with `swarmctl service logs`", |_, _| Ok(true)),
+    near("develop", "ignored; to redeploy when files change, run `swarmctl image build --deploy SERVICE --watch`", |_, _| Ok(true)),
+    near("logging", "ignored; logs are stored on the task's node and shown by `swarmctl service logs`", |_, _| Ok(true)),
     // What it may use.
     honoured("cpus", |it, node| { it.task().limits.cpu_nanos = Some(cpus(node)).filter(|cpus| *cpus > 0); Ok(()) }),
     honoured("cpu_period", |it, node| { it.cpu_period = number::<u32>(node)?.max(1).into(); Ok(()) }),
@@ -69,10 +70,10 @@ pub static LINES: &[Line<Draft>] = &[
     }),
     honoured("cpu_shares", |it, node| { it.container().cpu_shares = Some(number(node)?).filter(|shares| *shares > 0); Ok(()) }),
     honoured("cpuset", |it, node| { it.container().cpuset_cpus = Some(text(node)); Ok(()) }),
-    refused("cpu_count", WINDOWS, "write cpus"),
-    refused("cpu_percent", WINDOWS, "write cpus"),
-    refused("cpu_rt_period", "nodes have no time set aside for it", LEAVE_OUT),
-    refused("cpu_rt_runtime", "nodes have no time set aside for it", LEAVE_OUT),
+    refused("cpu_count", WINDOWS, "use `cpus` instead"),
+    refused("cpu_percent", WINDOWS, "use `cpus` instead"),
+    refused("cpu_rt_period", "real-time CPU scheduling is unavailable", LEAVE_OUT),
+    refused("cpu_rt_runtime", "real-time CPU scheduling is unavailable", LEAVE_OUT),
     honoured("mem_limit", |it, node| { it.task().limits.memory_bytes = Some(number(node)?).filter(|bytes| *bytes > 0); Ok(()) }),
     honoured("mem_reservation", |it, node| { it.task().reservations.memory_bytes = number(node)?; Ok(()) }),
     honoured("memswap_limit", |it, node| {
@@ -80,21 +81,22 @@ pub static LINES: &[Line<Draft>] = &[
         it.container().memory_swap_bytes = Some(bytes).filter(|bytes| *bytes > 0);
         Ok(())
     }),
-    refused("mem_swappiness", "newer kernels have it no more", LEAVE_OUT),
-    refused("oom_kill_disable", "a node without memory would stand still", "reserve the memory that it needs"),
+    refused("mem_swappiness", "cgroup v2 has no per-container swappiness", LEAVE_OUT),
+    refused("oom_kill_disable", "a node could hang when it runs out of memory", "reserve memory for the service instead"),
     honoured("oom_score_adj", |it, node| { it.container().oom_score_adj = i32::try_from(node.int().unwrap_or(0)).unwrap_or(0); Ok(()) }),
     honoured("pids_limit", |it, node| {
         it.task().limits.pids = if node.int() == Some(-1) { None } else { Some(number(node)?).filter(|pids| *pids > 0) };
         Ok(())
     }),
     honoured("shm_size", |it, node| { it.container().shm_bytes = Some(number(node)?).filter(|bytes| *bytes > 0); Ok(()) }),
-    near("storage_opt", "its size is watched, and whoever exceeds it is ended", |it, node| {
+    near("storage_opt", "size is not a filesystem quota; disk usage is monitored, and a task that exceeds the size \
+         is stopped", |it, node| {
         let size = crate::units::size(node.text_of("size")).and_then(|bytes| u64::try_from(bytes).ok());
-        it.task().limits.disk_bytes = Some(size.ok_or_else(|| node.error("has no size").advice("write size: 1g"))?);
+        it.task().limits.disk_bytes = Some(size.ok_or_else(|| node.error("has no valid size").advice("set a size, e.g. `size: 1g`"))?);
         Ok(true)
     }),
     honoured("blkio_config.weight", |it, node| { it.container().blkio_weight = Some(number(node)?).filter(|weight| *weight > 0); Ok(()) }),
-    refused("blkio_config.weight_device", DISKS, "write weight alone"),
+    refused("blkio_config.weight_device", DISKS, "use `blkio_config.weight` instead"),
     refused("blkio_config.device_read_bps", DISKS, LEAVE_OUT),
     refused("blkio_config.device_read_iops", DISKS, LEAVE_OUT),
     refused("blkio_config.device_write_bps", DISKS, LEAVE_OUT),
@@ -103,56 +105,61 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("sysctls", |it, node| { it.container().sysctls = pairs(node); Ok(()) }),
     honoured("gpus", gpus),
     honoured("devices", |it, node| { node.list().iter().for_each(|device| add_device(it, device)); Ok(()) }),
-    refused("device_cgroup_rules", "a rule is for no certain device", "name the devices under devices"),
+    refused("device_cgroup_rules", "access can be granted only to specific devices", "list the devices under `devices`"),
     // Its rights.
     honoured("cap_add", |it, node| { it.container().cap_add = texts(node); Ok(()) }),
     honoured("cap_drop", |it, node| { it.container().cap_drop = texts(node); Ok(()) }),
     honoured("privileged", |it, node| { it.container().privileged = node.value == Value::Bool(true); Ok(()) }),
-    but("no-new-privileges and seccomp=unconfined; profiles are refused", honoured("security_opt", |it, node| node.list().iter().try_for_each(|option| security(it, option)))),
+    but("no-new-privileges and seccomp=unconfined are supported; custom profiles are rejected", honoured("security_opt", |it, node| node.list().iter().try_for_each(|option| security(it, option)))),
     values("userns_mode", &["host"], |_, _| Ok(())),
     values("pid", &["host"], |it, node| { it.container().host_pid = node.text() == Some("host"); Ok(()) }),
     values("ipc", &["private", "shareable"], |_, _| Ok(())),
-    refused("uts", "a node keeps its name", "leave it out, or write hostname"),
+    refused("uts", "containers cannot share the node's UTS namespace", "remove this key, or set `hostname` instead"),
     values("cgroup", &["private"], |_, _| Ok(())),
-    refused("cgroup_parent", "nodes have an order of their own", LEAVE_OUT),
+    refused("cgroup_parent", "swarmd manages the cgroup hierarchy", LEAVE_OUT),
     values("runtime", &["runc"], |_, _| Ok(())),
     values("isolation", &["default"], |_, _| Ok(())),
     // Its files.
     honoured("read_only", |it, node| { it.container().read_only = node.value == Value::Bool(true); Ok(()) }),
-    near("volumes.*.consistency", "files are always the same everywhere", |_, _| Ok(true)),
-    near("volumes.*.bind.selinux", "nodes label no files", |_, _| Ok(true)),
-    refused("volumes.*.bind.propagation", "mounts of a container stay there", LEAVE_OUT),
-    near("volumes.*.#local", "text files, and directories that are only mounted :ro, are uploaded with each deployment, and changes to such a file stay in its task; all else is a volume that begins with what is there", |_, _| Ok(false)),
-    but("an absolute path is on the node; a missing directory is created unless it existed there before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
-    near("volumes.*", "Docker's socket is there only on nodes that run Docker, too, and who asks it finds nothing of what a cluster runs", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
+    near("volumes.*.consistency", "ignored; mounts are always consistent on Linux", |_, _| Ok(true)),
+    near("volumes.*.bind.selinux", "ignored; files are not relabelled for SELinux", |_, _| Ok(true)),
+    refused("volumes.*.bind.propagation", "a container's mounts do not propagate to the node", LEAVE_OUT),
+    near("volumes.*.#local", "text files and small directories that are read-only or tracked by git are uploaded with \
+         each deployment; other paths are copied to a volume", |_, _| Ok(false)),
+    but("an absolute path refers to the node; a missing directory is created unless it existed on \
+         that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
+    near("volumes.*", "docker.sock exists only on nodes that also run Docker, and the Docker API does not show \
+         this cluster's containers", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
     but("services that share a volume run on one node", honoured("volumes_from", |_, _| Ok(()))),
     honoured("configs", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Config, file)); Ok(()) }),
     honoured("secrets", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Secret, file)); Ok(()) }),
     // Its networks.
-    but("host, bridge, none, service:NAME, and container:NAME of a service here, whose tasks it is beside then; anything else is refused", honoured("network_mode", network::mode)),
+    but("allowed values: host, bridge, none, service:NAME, container:NAME; the last two make the \
+         service a sidecar of another service in the project", honoured("network_mode", network::mode)),
     honoured("hostname", |it, node| { it.container().hostname = Some(text(node)); it.names.extend(Some(text(node)).filter(|name| network::is_dns_name(name))); Ok(()) }),
-    near("domainname", "it is part of the host name", |it, node| {
+    near("domainname", "appended to the container's hostname", |it, node| {
         let host = it.container().hostname.take().unwrap_or_else(|| it.name.clone());
         it.container().hostname = Some(format!("{host}.{}", text(node)));
         Ok(true)
     }),
-    near("container_name", "it is a further name on its networks", |it, node| { it.names.insert(text(node)); Ok(it.member.spec.carrier().is_none()) }),
-    but("for a service with one replica; its task stops before the next one starts", honoured("networks.*.ipv4_address", |_, _| Ok(()))),
-    but("it ends with the IPv4 address here: `fd00::a09:5` goes with `10.9.0.5`", honoured("networks.*.ipv6_address", |_, _| Ok(()))),
-    refused("networks.*.link_local_ips", "the cluster chooses addresses", LEAVE_OUT),
-    refused("networks.*.mac_address", "the cluster chooses addresses", LEAVE_OUT),
-    refused("networks.*.interface_name", "devices are eth0, eth1 and so on", LEAVE_OUT),
-    near("networks.*.driver_opts", "there is one driver, without options", |_, _| Ok(true)),
+    near("container_name", "used as a network alias, not as the container's name", |it, node| { it.names.insert(text(node)); Ok(it.member.spec.carrier().is_none()) }),
+    but("requires a service with one replica; the old task stops before the new task starts", honoured("networks.*.ipv4_address", |_, _| Ok(()))),
+    but("must end with the task's IPv4 address on the network, e.g. `fd00::a09:5` for `10.9.0.5`", honoured("networks.*.ipv6_address", |_, _| Ok(()))),
+    refused("networks.*.link_local_ips", "the cluster assigns these addresses automatically", LEAVE_OUT),
+    refused("networks.*.mac_address", "the cluster assigns these addresses automatically", LEAVE_OUT),
+    refused("networks.*.interface_name", "interfaces are always named eth0, eth1 and so on", LEAVE_OUT),
+    near("networks.*.driver_opts", "ignored; the network driver has no per-service options", |_, _| Ok(true)),
     but("chooses the primary network if `gw_priority` does not", honoured("networks.*.priority", |_, _| Ok(()))),
     but("chooses the primary network, which is `eth0`", honoured("networks.*.gw_priority", |_, _| Ok(()))),
     honoured("networks", network::join),
-    refused("mac_address", "the cluster chooses addresses", LEAVE_OUT),
-    near("links", "they are further names of the other service, for all on its networks", |_, _| Ok(true)),
-    refused("external_links", "containers of other programs are on no network of a cluster", "run it as a service, or write its address under extra_hosts"),
+    refused("mac_address", "the cluster assigns these addresses automatically", LEAVE_OUT),
+    near("links", "link names become network aliases of the linked service, visible to all services on its \
+         networks", |_, _| Ok(true)),
+    refused("external_links", "containers outside the cluster cannot join its networks", "run the container as a service, or add its address to `extra_hosts`"),
     nothing_to_do("expose"),
     honoured("ports", ports::publish),
-    near("ports.*", "with the host's network, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
+    near("ports.*", "with `network_mode: host`, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
     but("`host-gateway` is the node that runs the task, and requires the admin role", honoured("extra_hosts", |it, node| { it.container().hosts = network::hosts(node)?; Ok(()) })),
     honoured("dns", |it, node| { it.container().dns = texts(node); Ok(()) }),
     honoured("dns_search", |it, node| { it.container().dns_search = texts(node); Ok(()) }),
@@ -241,7 +248,7 @@ fn platform(node: &Node) -> Result<Platform, Error> {
         (Some(os), Some(arch)) => {
             Ok(Platform { os: os.to_owned(), arch: Platform::canonical_arch(arch).to_owned() })
         }
-        _ => Err(node.error(format!("{platform:?} is no platform")).advice("write linux/amd64")),
+        _ => Err(node.error(format!("{platform:?} is not a valid platform")).advice("use OS/ARCH, e.g. linux/amd64")),
     }
 }
 
@@ -253,12 +260,12 @@ fn restart(it: &mut Draft, node: &Node) -> Result<(), Error> {
         "no" | "false" => RestartCondition::None,
         "always" | "unless-stopped" => RestartCondition::Any,
         _ => {
-            return Err(node.error(format!("cannot be {policy:?}")).advice("write always, on-failure or no"));
+            return Err(node.error(format!("has the invalid value {policy:?}")).advice("use always, unless-stopped, on-failure or no"));
         }
     };
     let attempts = attempts
         .parse()
-        .map_err(|_| node.error(format!("cannot be {policy:?}")).advice("write on-failure:3"))?;
+        .map_err(|_| node.error(format!("has the invalid value {policy:?}")).advice("use a number for the maximum retries, e.g. on-failure:3"))?;
     it.task().restart.max_attempts = attempts;
     Ok(())
 }
@@ -291,15 +298,15 @@ fn hook(node: &Node) -> Result<Option<Hook>, Error> {
         return match node.list() {
             [] => Ok(None),
             _ => Err(node
-                .error("has more than one command")
-                .advice("put them into one: [\"sh\", \"-c\", \"…\"]")),
+                .error("has several commands, but only one is supported")
+                .advice("combine the commands: [\"sh\", \"-c\", \"…\"]")),
         };
     };
     if let Some(key) =
         ["user", "privileged", "working_dir", "environment"].iter().find(|key| hook.get(key).is_some())
     {
-        let error = hook.error(format!("has a {key} of its own"));
-        return Err(error.advice("leave that out: it runs as the container does"));
+        let error = hook.error(format!("sets `{key}`, which is not supported for hooks"));
+        return Err(error.advice("remove that key; hooks run with the container's settings"));
     }
     let command = hook.get("command").and_then(command);
     Ok(command.map(|command| Hook { command, timeout: Hook::DEFAULT_TIMEOUT }))
@@ -337,8 +344,8 @@ fn gpus(it: &mut Draft, node: &Node) -> Result<(), Error> {
         });
         if let Some(other) = other {
             return Err(request
-                .error(format!("needs {other:?}, which no node offers"))
-                .advice("write the device under devices"));
+                .error(format!("requests the unsupported device capability {other:?}"))
+                .advice("list the device under the service's `devices` key"));
         }
         let ids: Vec<_> = request.texts_of("device_ids").map(|id| format!("nvidia.com/gpu={id}")).collect();
         let demand = match request.get("count").and_then(Node::int) {
@@ -366,8 +373,8 @@ fn security(it: &mut Draft, node: &Node) -> Result<(), Error> {
         // Nothing of it confines a container here.
         "apparmor=unconfined" | "label=disable" | "systempaths=unconfined" => {}
         other => {
-            let advice = "there are no-new-privileges and seccomp=unconfined";
-            return Err(node.error(format!("{other:?} is not known")).advice(advice));
+            let advice = "supported options: no-new-privileges, seccomp=unconfined";
+            return Err(node.error(format!("{other:?} is not supported")).advice(advice));
         }
     }
     Ok(())

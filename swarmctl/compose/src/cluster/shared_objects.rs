@@ -31,8 +31,8 @@ const ENCRYPTED: &str = "encrypted";
 pub static NETWORK: &[Line<NetworkSpec>] = &[
     honoured("name", |it, node| { it.name = text(node); Ok(()) }),
     nothing_to_do("external"),
-    but("there is one kind of network, which spans all nodes", values("driver", &["overlay", "bridge"], |_, _| Ok(()))),
-    near("driver_opts", "of a driver's options there are the largest packet and encryption", |it, node| {
+    but("both create an overlay network that spans all nodes", values("driver", &["overlay", "bridge"], |_, _| Ok(()))),
+    near("driver_opts", "only the MTU and encryption options are applied; other options are ignored", |it, node| {
         it.mtu = node.text_of(MTU).parse().ok();
         // Docker's own is on as soon as it is named.
         it.encrypted = node.get(ENCRYPTED).is_some() && node.text_of(ENCRYPTED) != "false";
@@ -44,10 +44,10 @@ pub static NETWORK: &[Line<NetworkSpec>] = &[
     nothing_to_do("enable_ipv4"),
     honoured("enable_ipv6", |it, node| { it.ipv6 = node.value == Value::Bool(true); Ok(()) }),
     nothing_to_do("ipam.driver"),
-    refused("ipam.options", "there is one way to give addresses, without options", "leave it out"),
-    near("ipam.config.*.ip_range", "automatic addresses come from the whole subnet, but skip fixed addresses", |_, _| Ok(true)),
-    refused("ipam.config.*.aux_addresses", "the cluster chooses addresses", "leave it out"),
-    but("one subnet of IPv4 and one of IPv6", honoured("ipam.config", |it, node| node.list().iter().try_for_each(|pool| add_pool(it, pool)))),
+    refused("ipam.options", "the built-in IPAM driver has no options", "remove this key"),
+    near("ipam.config.*.ip_range", "ignored; addresses are assigned from the whole subnet, excluding static addresses", |_, _| Ok(true)),
+    refused("ipam.config.*.aux_addresses", "the cluster assigns addresses automatically", "remove this key"),
+    but("at most one IPv4 subnet and one IPv6 subnet", honoured("ipam.config", |it, node| node.list().iter().try_for_each(|pool| add_pool(it, pool)))),
 ];
 
 #[rustfmt::skip]
@@ -56,7 +56,7 @@ pub static VOLUME: &[Line<Kept>] = &[
     nothing_to_do("external"),
     honoured("labels", |it, node| { it.volume.labels = pairs(node); Ok(()) }),
     values("driver", &["local"], |_, _| Ok(())),
-    but("NFS, and directories of the nodes", honoured("driver_opts", |it, node| { it.kind = options(node)?; Ok(()) })),
+    but("NFS mounts and bind mounts of node directories", honoured("driver_opts", |it, node| { it.kind = options(node)?; Ok(()) })),
 ];
 
 #[rustfmt::skip]
@@ -68,8 +68,8 @@ pub static FILE: &[Line<File>] = &[
     nothing_to_do("environment"),
     honoured("labels", |it, node| { it.labels = pairs(node); Ok(()) }),
     values("template_driver", &["golang"], |it, node| { it.is_template = node.text() == Some("golang"); Ok(()) }),
-    refused("driver", "nodes ask no other programs for secrets", "write file: or environment:"),
-    refused("driver_opts", "nodes ask no other programs for secrets", "write file: or environment:"),
+    refused("driver", "external secret drivers are unavailable", "use `file:` or `environment:` instead"),
+    refused("driver_opts", "external secret drivers are unavailable", "use `file:` or `environment:` instead"),
 ];
 
 /// A volume, and how it is mounted where it is none of the cluster's.
@@ -127,9 +127,9 @@ fn files(
         apply(FILE, node, &mut file, &format!("{key}.{name}"), &mut stack.notes).map_err(within)?;
         if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
             let variable = text(variable);
-            let error = node.error(format!("needs the variable {variable}"));
+            let error = node.error(format!("requires a value for the variable {variable}"));
             return Err(within(
-                error.advice(format!("write {variable}=… in .env, or in front of the command")),
+                error.advice(format!("set {variable} in .env or in the environment")),
             ));
         }
         let real = node.text_of("name").to_owned();
@@ -145,7 +145,7 @@ fn add_pool(network: &mut NetworkSpec, pool: &Node) -> Result<(), Error> {
     let is_ipv6 = pool.text_of("subnet").contains(':');
     let is_taken = if is_ipv6 { network.ipv6_subnet.is_some() } else { network.subnet.is_some() };
     if is_taken {
-        return Err(pool.error("is one subnet too many").advice("leave one of IPv4, and one of IPv6"));
+        return Err(pool.error("has too many subnets").advice("use at most one IPv4 subnet and one IPv6 subnet"));
     }
     if !is_ipv6 {
         network.subnet = address(pool, "subnet", "10.9.0.0/16")?;
@@ -154,8 +154,8 @@ fn add_pool(network: &mut NetworkSpec, pool: &Node) -> Result<(), Error> {
     }
     if !pool.text_of("gateway").is_empty() {
         return Err(pool
-            .error("has a gateway, which the cluster chooses for IPv6")
-            .advice("leave gateway out"));
+            .error("sets an IPv6 gateway, which the cluster assigns automatically")
+            .advice("remove `gateway`"));
     }
     network.ipv6 = true;
     network.ipv6_subnet = address(pool, "subnet", "fd12:3456:789a:1::/64")?;
@@ -166,7 +166,7 @@ fn address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Result<Option<T
     match pool.text_of(key) {
         "" => Ok(None),
         given => given.parse().map(Some).map_err(|_| {
-            let error = pool.error(format!("{given:?} is no {key}")).advice(format!("write {example}"));
+            let error = pool.error(format!("{given:?} is not a valid {key}")).advice(format!("use a value such as {example}"));
             error.within(key)
         }),
     }
@@ -189,8 +189,8 @@ fn options(node: &Node) -> Result<Option<MountKind>, Error> {
         }
         "" if device.is_empty() => Ok(None),
         other => {
-            let error = node.error(format!("has the type {other:?}, which nodes do not mount"));
-            Err(error.advice("write type: nfs, or leave driver_opts out"))
+            let error = node.error(format!("has the unsupported mount type {other:?}"));
+            Err(error.advice("use `type: nfs`, or remove `driver_opts`"))
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::yaml_node::{Node, Value};
 
 pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
     let Value::Map(keys) = &ours.value else {
-        return Err(ours.error("has no keys").advice("write schedule: \"0 3 * * *\" below it"));
+        return Err(ours.error("must be a mapping").advice("add an option under x-swarm, e.g. schedule: \"0 3 * * *\""));
     };
     for (key, node) in keys {
         let set = match key.as_str() {
@@ -30,8 +30,9 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node
-                .error("is not known")
-                .advice("there are schedule, ports, session_affinity, on_node_loss, keep_unhealthy and restart_in_place")),
+                .error("is an unknown key")
+                .advice("valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, \
+                     restart_in_place")),
         };
         set.map_err(|error| error.within(key))?;
     }
@@ -55,22 +56,22 @@ fn schedule(node: &Node) -> Result<Schedule, Error> {
         "" | "skip" => Overlap::Skip,
         "queue" => Overlap::Queue,
         other => {
-            return Err(node.error(format!("has the overlap {other:?}")).advice("write skip or queue"));
+            return Err(node.error(format!("has the invalid overlap value {other:?}")).advice("use skip or queue"));
         }
     };
     let known = ["cron", "time_zone", "overlap"];
     if let Some((key, node)) =
         node.map().into_iter().flatten().find(|(key, _)| !known.contains(&key.as_str()))
     {
-        return Err(node.error("is not known").advice("there are cron, time_zone and overlap").within(key));
+        return Err(node.error("is an unknown key").advice("valid keys: cron, time_zone, overlap").within(key));
     }
     Ok(Schedule { time_zone: node.text_of("time_zone").to_owned(), overlap, ..of(node.text_of("cron")) })
 }
 
 /// Options of published ports, by the container's port and protocol.
 fn ports(node: &Node, published: &mut [PortSpec]) -> Result<(), Error> {
-    let example = "write 80/tcp: {traffic: local-only, proxy_protocol: v2} below it";
-    for (target, options) in node.map().ok_or_else(|| node.error("has no keys").advice(example))? {
+    let example = "add an entry per port, e.g. 80/tcp: {traffic: local-only, proxy_protocol: v2}";
+    for (target, options) in node.map().ok_or_else(|| node.error("must be a mapping").advice(example))? {
         let mut meant = published
             .iter_mut()
             .filter(|port| format!("{}/{}", port.target, port.protocol) == *target)
@@ -79,7 +80,7 @@ fn ports(node: &Node, published: &mut [PortSpec]) -> Result<(), Error> {
             Some(_) => meant.try_for_each(|port| port_options(options, port)),
             None => Err(options
                 .error("is not published")
-                .advice("name the container's side of one of ports, as 80/tcp")),
+                .advice("use the container port and protocol of an entry in `ports`, e.g. 80/tcp")),
         };
         set.map_err(|error| error.within(target))?;
     }
@@ -92,14 +93,14 @@ fn port_options(options: &Node, port: &mut PortSpec) -> Result<(), Error> {
         ("prefer-local", Traffic::PreferLocal),
         ("local-only", Traffic::LocalOnly),
     ];
-    let known = "there are traffic and proxy_protocol";
-    for (key, node) in options.map().ok_or_else(|| options.error("has no keys").advice(known))? {
+    let known = "valid keys: traffic, proxy_protocol";
+    for (key, node) in options.map().ok_or_else(|| options.error("must be a mapping").advice(known))? {
         let set = match key.as_str() {
             "traffic" => one_of(node, &TRAFFIC).map(|traffic| port.traffic = traffic),
             "proxy_protocol" => {
                 one_of(node, &[("v2", true), ("none", false)]).map(|is_on| port.proxy_protocol = is_on)
             }
-            _ => Err(node.error("is not known").advice(known)),
+            _ => Err(node.error("is an unknown key").advice(known)),
         };
         set.map_err(|error| error.within(key))?;
     }
@@ -110,6 +111,6 @@ fn one_of<T: Copy>(node: &Node, choices: &[(&str, T)]) -> Result<T, Error> {
     let chosen = choices.iter().find(|(word, _)| node.text() == Some(word));
     chosen.map(|(_, value)| *value).ok_or_else(|| {
         let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        node.error("has a value that is not known").advice(format!("write {}", words.join(" or ")))
+        node.error("has an invalid value").advice(format!("use {}", words.join(" or ")))
     })
 }

@@ -41,8 +41,8 @@ impl Kind {
                 Value::Map(over),
             ) => Value::Map(self.merge_maps(base, over)?),
             (Self::Any, Value::List(_) | Value::Map(_), _) => {
-                let error = Error::new("is of another kind than in an earlier file").at(&over.place);
-                return Err(error.advice("put !override in front of it to replace what stands there"));
+                let error = Error::new("cannot be merged with a value of a different type from an earlier file").at(&over.place);
+                return Err(error.advice("tag the value with !override to replace the earlier value"));
             }
             (_, _, over) => over,
         };
@@ -98,8 +98,8 @@ impl Same {
                     unified.push(node);
                 }
                 Entry::Occupied(entry) if matches!(self, Self::Refused) => {
-                    let error = node.error(format!("has {:?} twice", entry.key()));
-                    return Err(error.advice("leave one of them out"));
+                    let error = node.error(format!("has the duplicate entry {:?}", entry.key()));
+                    return Err(error.advice("remove one of them"));
                 }
                 Entry::Occupied(entry) => unified[*entry.get()] = node,
             }

@@ -49,7 +49,7 @@ impl Kind {
                 let Value::Map(map) = node.value else { return Err(self.mismatch(&node)) };
                 let map = object(keys, map, scope)?;
                 if let Some(missing) = keys.iter().find(|key| key.is_needed && !map.contains_key(key.name)) {
-                    let reason = format!("has no {}", missing.name);
+                    let reason = format!("is missing the required key `{}`", missing.name);
                     return Err(Error::new(reason).at(&node.place).advice(missing.advice()));
                 }
                 Value::Map(map)
@@ -112,7 +112,7 @@ impl Kind {
                 Self::Text | Self::Checked(_) | Self::Path(_),
                 Value::Int(_) | Value::Float(_) | Value::Bool(_),
             ) => {
-                format!("put it in quotes: \"{}\"", node.shown().unwrap_or_default())
+                format!("quote the value: \"{}\"", node.shown().unwrap_or_default())
             }
             _ => example,
         };
@@ -123,28 +123,28 @@ impl Kind {
     fn described(&self) -> (String, String) {
         let (expected, example) = match self {
             Self::Word(words) => {
-                return (format!("one of {}", words.join(", ")), format!("write {}", words[0]));
+                return (format!("one of {}", words.join(", ")), format!("use one of these values, e.g. {}", words[0]));
             }
             Self::Int { least, most } if *least != i64::MIN && *most != i64::MAX => {
-                return (format!("a number from {least} to {most}"), format!("write {least}"));
+                return (format!("a number from {least} to {most}"), format!("use a number in that range, e.g. {least}"));
             }
             Self::Optional(kind) | Self::Whole(kind) | Self::Short(_, kind) => return kind.described(),
-            Self::Any | Self::Text | Self::Checked(_) => ("a text", "write a text"),
-            Self::Path(_) => ("a path", "write a path, such as ./data"),
-            Self::Label => ("a text or a number", "write a text"),
-            Self::Bool => ("true or false", "write true or false"),
-            Self::Int { .. } => ("a whole number", "write a number, such as 2"),
-            Self::Fraction => ("a number", "write a number, such as 0.5"),
-            Self::Size => ("a size", "write a size, such as 512m"),
-            Self::Duration => ("a duration", "write a duration, such as 1m30s"),
-            Self::Mode => ("the mode of a file", "write a mode, such as 0440"),
-            Self::Command => ("a command", "write one line, or a list of words: [\"sh\", \"-c\", \"…\"]"),
+            Self::Any | Self::Text | Self::Checked(_) => ("a string", "use a string"),
+            Self::Path(_) => ("a path", "use a path, e.g. ./data"),
+            Self::Label => ("a string or a number", "use a string"),
+            Self::Bool => ("true or false", "use true or false"),
+            Self::Int { .. } => ("an integer", "use an integer, e.g. 2"),
+            Self::Fraction => ("a number", "use a number, e.g. 0.5"),
+            Self::Size => ("a size", "use a size, e.g. 512m"),
+            Self::Duration => ("a duration", "use a duration, e.g. 1m30s"),
+            Self::Mode => ("a file mode", "use an octal mode, e.g. 0440"),
+            Self::Command => ("a command", "use a string or a list of arguments, e.g. [\"sh\", \"-c\", \"…\"]"),
             Self::Pairs(Pairs::Options) | Self::Table(_) | Self::Object(_) | Self::Driven(_) => {
-                ("a mapping", "write KEY: VALUE below it, or leave it out")
+                ("a mapping", "use KEY: VALUE entries, or remove the key")
             }
-            Self::Pairs(_) => ("a mapping or a list", "write KEY: VALUE below it, or leave it out"),
+            Self::Pairs(_) => ("a mapping or a list", "use KEY: VALUE entries, or remove the key"),
             Self::List(..) => {
-                ("a list", "write each entry on a line that begins with a dash, or leave it out")
+                ("a list", "start each entry on a new line with a dash, or remove the key")
             }
         };
         (expected.to_owned(), example.to_owned())
@@ -179,8 +179,8 @@ fn table(kind: &Kind, map: Map, scope: &Scope<'_>) -> Result<Map, Error> {
     for (name, node) in map {
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_part) {
-            let error = node.error(format!("{name:?} is no name"));
-            return Err(error.advice("names have letters, digits, dots, dashes and underscores"));
+            let error = node.error(format!("{name:?} is not a valid name"));
+            return Err(error.advice("use only letters, digits, dots, dashes and underscores"));
         }
         let node = kind.read(node, scope).map_err(|error| error.within(&name))?;
         read.insert(name, node);
@@ -206,14 +206,14 @@ fn unknown(keys: &'static [Key], name: &str, node: &Node) -> Error {
     let near = keys.iter().map(|key| (strsim::damerau_levenshtein(key.name, name), key.name)).min();
     let advice = match near {
         Some((1..=2, near)) => format!("did you mean {near}?"),
-        _ => format!("leave it out, or call it x-{name} if it is for another program"),
+        _ => format!("remove the key, or rename it to x-{name} if another tool reads it"),
     };
-    node.error(format!("has no key {name:?}")).advice(advice)
+    node.error(format!("has the unknown key {name:?}")).advice(advice)
 }
 
 impl Key {
     fn advice(&self) -> String {
-        format!("write {}: …", self.name)
+        format!("add `{}: …`", self.name)
     }
 }
 
@@ -256,8 +256,8 @@ impl Pairs {
             _ => match node.shown() {
                 Some(text) => Value::Text(text),
                 None => {
-                    let error = node.error(format!("must be a text, but is {}", node.is_what()));
-                    return Err(error.advice("put it in quotes, or behind a |").within(key));
+                    let error = node.error(format!("must be a string, but is {}", node.is_what()));
+                    return Err(error.advice("quote the value, or use a YAML block scalar (|)").within(key));
                 }
             },
         };
@@ -274,9 +274,9 @@ impl Pairs {
             None => (entry, Value::Null),
         };
         if key.ends_with(char::is_whitespace) {
-            let error = node.error(format!("has a space behind {:?}", key.trim_end()));
+            let error = node.error(format!("has whitespace after the name {:?}", key.trim_end()));
             return Err(error.advice(format!(
-                "write {}={}",
+                "remove the whitespace: {}={}",
                 key.trim_end(),
                 entry[key.len()..].trim_start_matches('=')
             )));
@@ -294,8 +294,8 @@ fn command(node: &Node) -> Option<Result<Value, Error>> {
                 Ok(Value::List(words.into_iter().map(|word| node.with(Value::Text(word))).collect()))
             }
             None => Err(node
-                .error("is no command: a quote or a bracket is open")
-                .advice("write it as a list of words: [\"sh\", \"-c\", \"…\"]")),
+                .error("is not a valid command: unclosed quote or bracket")
+                .advice("use a list of arguments, e.g. [\"sh\", \"-c\", \"…\"]")),
         }),
         Value::List(list) if list.iter().all(|word| word.text().is_some()) => Some(Ok(node.value.clone())),
         _ => None,

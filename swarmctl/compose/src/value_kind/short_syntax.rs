@@ -108,10 +108,10 @@ fn named(node: Node, value: impl Fn(&Node) -> Value) -> Read {
     let mut map = Map::new();
     for entry in list {
         let name = entry.text().ok_or_else(|| {
-            entry.error(format!("must be a name, but is {}", entry.is_what())).advice("put it in quotes")
+            entry.error(format!("must be a name, but is {}", entry.is_what())).advice("quote the value")
         })?;
         if map.insert(name.to_owned(), entry.with(value(entry))).is_some() {
-            return Err(entry.error(format!("has {name:?} twice")).advice("leave one of them out"));
+            return Err(entry.error(format!("has the duplicate entry {name:?}")).advice("remove one of them"));
         }
     }
     Ok(node.with(Value::Map(map)))
@@ -144,7 +144,7 @@ pub fn device_request(mut node: Node, _: &Scope<'_>) -> Read {
         if !map.contains_key("device_ids") {
             default(map, "count", &place, text("all"));
         } else if map.contains_key("count") {
-            return Err(place.error("has both count and device_ids").advice("leave one of them out"));
+            return Err(place.error("cannot set both count and device_ids").advice("remove one of them"));
         }
     }
     Ok(node)
@@ -154,7 +154,7 @@ pub fn device_request(mut node: Node, _: &Scope<'_>) -> Read {
 pub fn gpus(node: Node, _: &Scope<'_>) -> Read {
     match node.text() {
         Some("all") => Ok(node.with(Value::List(vec![node.with(map(&node, [("count", text("all"))]))]))),
-        Some(_) => Err(node.error("must be all or a list").advice("write all")),
+        Some(_) => Err(node.error("must be `all` or a list").advice("use `gpus: all`")),
         None => Ok(node),
     }
 }
@@ -187,7 +187,7 @@ pub fn hosts(node: Node, _: &Scope<'_>) -> Read {
                 let line = entry.text().unwrap_or_default();
                 let Some((host, addresses)) = line.split_once('=').or_else(|| line.split_once(':')) else {
                     let error = entry.error(format!("has no address for {}", entry.is_what()));
-                    return Err(error.advice("write NAME=ADDRESS"));
+                    return Err(error.advice("use the format NAME=ADDRESS"));
                 };
                 hosts.extend(addresses.split(',').map(|address| (host, Some(address), entry)));
             }
@@ -197,8 +197,8 @@ pub fn hosts(node: Node, _: &Scope<'_>) -> Read {
     let hosts = hosts.into_iter().map(|(host, address, place)| {
         let Some(address) = address.filter(|_| !host.is_empty() && !host.contains([':', '='])) else {
             return Err(place
-                .error(format!("{host:?} is no name with an address"))
-                .advice("write NAME=ADDRESS"));
+                .error(format!("has an invalid hostname or a missing address in the entry {host:?}"))
+                .advice("use the format NAME=ADDRESS"));
         };
         let plain = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
         Ok(place.with(text(format!("{host}={}", plain.unwrap_or(address)))))
@@ -212,7 +212,7 @@ pub fn ssh(node: Node, scope: &Scope<'_>) -> Read {
     let keys = keys?.into_iter().map(|(id, path)| match path.text() {
         Some(file) => Ok(path.with(text(format!("{id}: {}", scope.path(file))))),
         None if id == "default" || node.map().is_some() => Ok(path.with(text(id))),
-        None => Err(path.error(format!("{id:?} has no path")).advice(format!("write {id}=PATH"))),
+        None => Err(path.error(format!("{id:?} has no path")).advice(format!("use the format {id}=PATH"))),
     });
     Ok(node.with(Value::List(keys.collect::<Result<_, _>>()?)))
 }
@@ -227,8 +227,8 @@ pub fn contexts(node: Node, scope: &Scope<'_>) -> Read {
     let contexts = contexts?.into_iter().map(|(name, context)| {
         let Some(path) = context.text() else {
             return Err(context
-                .error(format!("{name:?} has no context"))
-                .advice(format!("write {name}=PATH")));
+                .error(format!("{name:?} has no build context path"))
+                .advice(format!("use the format {name}=PATH")));
         };
         let path = Path::Context.read(path, scope);
         Ok((name, context.with(text(path))))
@@ -245,7 +245,7 @@ pub fn resource(mut node: Node, scope: &Scope<'_>) -> Read {
         let name = Node::new(name, &place.place).get("name").cloned();
         match (name, map.get("name")) {
             (Some(name), Some(other)) if name != *other => {
-                return Err(other.error("has two names").advice("leave external.name out"));
+                return Err(other.error("has conflicting values for `name` and `external.name`").advice("remove `external.name`"));
             }
             (Some(name), None) => drop(map.insert("name".to_owned(), name)),
             _ => {}

@@ -173,7 +173,7 @@ fn the_primary_network_is_chosen_by_priority_and_then_by_name() {
 fn extra_hosts_take_addresses_and_host_gateway() {
     check("extra_hosts: {a: host-gateway}", &[("/task/container/hosts", r#"[["a", "host-gateway"]]"#)]);
     let error = stack("extra_hosts: ['a:gateway']").map(drop).unwrap_err();
-    assert!(error.ends_with("write an IP address or host-gateway"), "{error}");
+    assert!(error.ends_with("use an IP address or host-gateway"), "{error}");
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn a_sidecar_is_beside_the_service_whose_network_it_shares() {
     );
     check_refused(
         "network_mode: 'service:db', ports: ['80:80']",
-        "compose.yaml:2:3: services.web cannot be: publish: app_web shares the network of service app_db, and is where that is: \
-         leave it out here, and say it of that one: swarmctl service update --publish-add PORT app_db: change that part of it",
+        "compose.yaml:2:3: services.web is invalid: publish: app_web shares the network of service app_db, and is where that is: \
+         leave it out here, and say it of that one: swarmctl service update --publish-add PORT app_db: fix that setting in the Compose file",
     );
 }
 
@@ -230,8 +230,8 @@ fn what_comes_before_its_start_is_a_job_with_its_files() {
     assert!(stack.services["web-pre-start-1"].spec.mode.is_job());
     check_refused(
         "pre_start: [{command: x, per_replica: true}]",
-        "compose.yaml:2:46: services.web.pre_start.per_replica cannot be: it runs once for the service: leave it out, and put what each \
-         task needs for itself into its entrypoint",
+        "compose.yaml:2:46: services.web.pre_start.per_replica is not supported: a pre_start step runs once for the \
+         whole service: remove this key, and move per-replica setup to the entrypoint",
     );
 }
 
@@ -264,10 +264,10 @@ fn it_finds_its_files_wherever_it_runs() {
     assert_eq!(
         notes,
         [
-            "./site: the volume app.site from now on, which begins with what is in it",
+            "./site: stored in the volume app.site, which starts as a copy of this directory",
             "./web.conf: uploaded with each deployment; a task's changes to it are lost when the task is replaced: to keep them, mount its directory",
-            "./new: not there: it is the volume app.new",
-            "~/db: not there: it is the volume app.f4763218-db",
+            "./new: not found locally, so the volume app.new is mounted instead",
+            "~/db: not found locally, so the volume app.f4763218-db is mounted instead",
         ]
     );
 }
@@ -318,7 +318,7 @@ fn an_image_is_built_as_its_keys_say() {
     assert_eq!(agents, [("default".to_owned(), None), ("git".to_owned(), Some("/app/key".to_owned()))]);
     let refused = build("privileged: true").unwrap_err();
     assert!(
-        refused.contains("services.web.build.privileged cannot be: a build has no more rights"),
+        refused.contains("services.web.build.privileged is not supported: builds cannot run with extra privileges"),
         "{refused}"
     );
 }
@@ -327,31 +327,31 @@ fn an_image_is_built_as_its_keys_say() {
 fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     check_refused(
         "network_mode: 'container:x'",
-        "compose.yaml:2:21: services.web.network_mode \"container:x\" names a container of one machine: write service:NAME, of a service in the same files",
+        "compose.yaml:2:21: services.web.network_mode \"container:x\" refers to a container that is not defined in this project: use service:NAME with a service of this project",
     );
     check_refused(
         "networks: {front: {mac_address: '02:42:ac:11:65:43'}}",
-        "compose.yaml:2:40: services.web.networks.front.mac_address cannot be: the cluster chooses addresses: leave it out",
+        "compose.yaml:2:40: services.web.networks.front.mac_address is not supported: the cluster assigns these addresses automatically: remove this key",
     );
     check_refused(
         "ports: ['10.0.0.1:80:80', '10.0.0.2:80:81']",
-        "compose.yaml:2:47: services.web.ports publishes 80/tcp twice with different targets or modes: a port has one target at all its addresses, so publish another port",
+        "compose.yaml:2:47: services.web.ports publishes 80/tcp twice with different targets or modes: use a different published port; a port must have the same target on all host IPs",
     );
     check_refused(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is not known: there are schedule, ports, session_affinity, on_node_loss, keep_unhealthy and restart_in_place",
+        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, restart_in_place",
     );
     check_refused(
         "x-swarm: {ports: {80/tcp: {}}}",
-        "compose.yaml:2:39: services.web.x-swarm.ports.80/tcp is not published: name the container's side of one of ports, as 80/tcp",
+        "compose.yaml:2:39: services.web.x-swarm.ports.80/tcp is not published: use the container port and protocol of an entry in `ports`, e.g. 80/tcp",
     );
     check_refused(
         "ports: [80], x-swarm: {ports: {80/tcp: {proxy_protocol: v1}}}",
-        "compose.yaml:2:61: services.web.x-swarm.ports.80/tcp.proxy_protocol has a value that is not known: write v2 or none",
+        "compose.yaml:2:61: services.web.x-swarm.ports.80/tcp.proxy_protocol has an invalid value: use v2 or none",
     );
     check_refused(
         "mem_limit: 1k",
-        "compose.yaml:2:3: services.web cannot be: limit-memory: is less than 4 MiB: change that part of it",
+        "compose.yaml:2:3: services.web is invalid: limit-memory: is less than 4 MiB: fix that setting in the Compose file",
     );
 }
 

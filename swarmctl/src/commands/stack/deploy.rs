@@ -10,7 +10,7 @@ use super::images::Purpose;
 use super::progress::{Rollout, Until};
 use super::seed_volumes::edits::{self, Edits};
 use super::seed_volumes::{self, Beginning};
-use super::{deploy_request, images, local_files, name_clash, print_changes, progress, project};
+use super::{deploy_request, images, local_files, name_clash, note_filter, print_changes, progress, project};
 use crate::cli::{DeployArgs, Pull, WaitArgs, WishArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -54,12 +54,14 @@ pub async fn plan(
         print_changes::print_json(changes, format)?;
     } else if is_same {
         println!("stack {name}: nothing would change");
+        // Scripts may compare stdout with the line above.
+        print_changes::notes(notes).iter().for_each(|line| eprintln!("{line}"));
     } else {
         println!("{}", heading(name, current.as_ref()));
         let services = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
         print_changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
         for Beginning { volume, path, survey, .. } in beginnings {
-            println!("  + {} is filled from {}", volume.name, seed_volumes::amount(path, survey));
+            println!("  + volume {} would be initialized from {}", volume.name, seed_volumes::amount(path, survey));
         }
         edits.iter().for_each(|line| println!("{line}"));
         print_changes::notes(notes).iter().for_each(|line| println!("{line}"));
@@ -70,7 +72,7 @@ pub async fn plan(
 pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], until: Until) -> Result<()> {
     let DeployArgs { wish, keep_failed, wait, _wait } = args;
     let began = Instant::now();
-    let Prepared { mut request, current, changes, beginnings, edits, notes, monitored } =
+    let Prepared { mut request, current, changes, beginnings, edits, mut notes, monitored } =
         prepare(client, wish, services, Purpose::Deployment, wait.quiet).await?;
     let spec = request.spec.clone().unwrap_or_default();
     let is_same = changes.is_empty() && beginnings.is_empty();
@@ -81,10 +83,14 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], unt
     current.iter().filter_map(earlier_failure).for_each(|warning| eprintln!("warning: {warning}"));
     if !wait.quiet && !is_same {
         eprintln!("{}", heading(&spec.name, current.as_ref()));
-        let lines =
-            print_changes::brief(&spec.name, &changes).into_iter().chain(print_changes::notes(&notes));
-        lines.for_each(|line| eprintln!("{line}"));
+        print_changes::brief(&spec.name, &changes).iter().for_each(|line| eprintln!("{line}"));
     }
+    if wait.quiet {
+        notes.retain(|note| note.subject == cluster::NoteSubject::DataLoss);
+    } else if current.is_some() {
+        notes.retain(|note| note_filter::should_print(note, &spec.name, &changes));
+    }
+    print_changes::notes(&notes).iter().for_each(|line| eprintln!("{line}"));
     crate::published_ports::warn_of_unknown_addresses(client, &spec.services).await;
     seed_volumes::fill(client, &spec, beginnings, wait.quiet).await?;
     for edits in edits {

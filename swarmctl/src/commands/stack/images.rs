@@ -99,7 +99,7 @@ async fn build_in_order(
         if ready.is_empty() {
             let names: Vec<&str> = later.iter().map(|(_, (name, _))| name.as_str()).collect();
             return Err(Failure::failed(format!(
-                "the images of {} are built from each other",
+                "cannot build the images of {}: their base images form a dependency cycle",
                 names.join(", ")
             )));
         }

@@ -64,7 +64,7 @@ pub async fn roll_back(
     let request = v1::RollbackStackRequest { name, to_revision, dry_run, ..Default::default() };
     let answer = client.stacks().rollback(request).await?.into_inner();
     answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let stack = answer.stack.ok_or_else(|| Failure::failed("the manager answered without a stack"))?;
+    let stack = answer.stack.ok_or_else(|| Failure::failed("the manager's response contains no stack"))?;
     if dry_run {
         print_changes::full(&stack.name, &answer.changes, &[]).iter().for_each(|line| println!("{line}"));
         return Ok(if answer.changes.is_empty() { ExitCode::SUCCESS } else { super::deploy::PENDING.into() });
@@ -95,7 +95,7 @@ pub async fn remove(client: &Client, name: &str, volumes: bool, wait: &WaitArgs)
     let kept: Vec<&str> = kept.iter().filter(is_kept).map(|volume| volume.name.as_str()).collect();
     if !kept.is_empty() && !wait.quiet {
         eprintln!(
-            "its volumes stay: {}   delete them: swarmctl volume rm {}",
+            "volumes kept: {}   to delete them: swarmctl volume rm {}",
             kept.join(", "),
             kept.join(" ")
         );

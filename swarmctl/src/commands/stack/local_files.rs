@@ -76,15 +76,15 @@ fn tracked(path: &str) -> Result<Local, String> {
             || is_database(&Path::new(path).join(file))
     };
     if let Some(sign) = files.iter().map(|(file, _)| file).find(is_sign) {
-        return Err(format!("it has {sign}"));
+        return Err(format!("the directory contains {sign}, which suggests that a service writes to it"));
     }
     if git_files(path, &["--cached"])?.is_empty() {
-        return Err("git tracks nothing in it".to_owned());
+        return Err("the directory contains no files tracked by git".to_owned());
     }
     let ignored = git_files(path, &["--others", "--ignored", "--exclude-standard"])?;
     match (ignored.iter().find(|file| !has(file, &LITTER)), empty) {
-        (Some(file), _) => Err(format!("it has {file}, which git ignores")),
-        (None, Some(empty)) => Err(format!("it has the empty directory {empty}")),
+        (Some(file), _) => Err(format!("the directory contains {file}, which git ignores")),
+        (None, Some(empty)) => Err(format!("the directory contains the empty directory {empty}")),
         (None, None) => Ok(Local::Files(files)),
     }
 }
@@ -99,10 +99,10 @@ fn git_files(directory: &str, which: &[&str]) -> Result<Vec<String>, String> {
     // A repository's own settings may name a program to be asked.
     let list = ["-C", directory, "-c", "core.fsmonitor=false", "ls-files", "-z"];
     let output = Command::new("git").args(list).args(which).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("git cannot be asked: {error}"))?;
+    let output = output.map_err(|error| format!("cannot run git: {error}"))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("git says: {}", said.lines().next().unwrap_or_default()));
+        return Err(format!("git ls-files failed: {}", said.lines().next().unwrap_or_default()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).split_terminator('\0').map(str::to_owned).collect())
 }
@@ -125,13 +125,13 @@ fn look(path: &str, is_written: bool) -> Local {
         let private: Vec<&str> =
             PRIVATE.into_iter().filter(|name| Path::new(path).join(name).exists()).collect();
         let why =
-            if private.is_empty() { String::new() } else { format!(", also {}", private.join(" and ")) };
+            if private.is_empty() { String::new() } else { format!(", including {}", private.join(" and ")) };
         return Local::Data { why };
     }
     let mut content = Content::default();
     match content.add_all(Path::new(path), "") {
         Ok(()) => Local::Files(content.files),
-        Err(why) => Local::Data { why: format!(": {why}") },
+        Err(why) => Local::Data { why: format!("; it is not uploaded with each deployment: {why}") },
     }
 }
 
@@ -150,13 +150,13 @@ impl Content {
             .and_then(|entries| {
                 entries.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<Vec<_>, _>>()
             })
-            .map_err(|error| format!("{below} cannot be read: {error}"))?;
+            .map_err(|error| format!("cannot read directory {below}: {error}"))?;
         names.sort();
         if names.is_empty() {
             self.empty = Some(below.to_owned());
         }
         for name in names {
-            let name = name.to_str().ok_or("a name in it is no text")?;
+            let name = name.to_str().ok_or("the directory contains a file name that is not valid UTF-8")?;
             let path = if below.is_empty() { name.to_owned() } else { format!("{below}/{name}") };
             // A link to a directory may lead anywhere, also back here.
             let is_directory = fs::symlink_metadata(root.join(&path)).is_ok_and(|found| found.is_dir());
@@ -169,14 +169,14 @@ impl Content {
         // It may come and go, and a link may lead nowhere.
         let Ok(found) = fs::metadata(root.join(path)) else { return Ok(()) };
         if !found.is_file() {
-            return Err(format!("{path} is no file"));
+            return Err(format!("{path} is not a regular file"));
         }
         self.bytes += found.len();
         if found.len() > max_bytes(&found) || self.bytes > MAX_BYTES {
-            return Err(format!("{path} is too large, or all of it has more than {} MiB", MAX_BYTES >> 20));
+            return Err(format!("{path} is too large to upload, or the directory exceeds the limit of {} MiB", MAX_BYTES >> 20));
         }
         if self.files.len() == MAX_FILES {
-            return Err(format!("it has more than {MAX_FILES} files"));
+            return Err(format!("the directory exceeds the limit of {MAX_FILES} files"));
         }
         self.files.push((path.to_owned(), permissions(&found)));
         Ok(())
@@ -195,11 +195,11 @@ fn max_bytes(found: &Metadata) -> u64 {
 /// Of a file.
 fn why_data(path: &str, found: &Metadata, is_written: bool) -> Option<&'static str> {
     if found.len() > max_bytes(found) {
-        Some("too large to be sent each time")
+        Some("too large to upload with each deployment")
     } else if is_written && found.len() == 0 {
-        Some("empty, and may be written")
+        Some("empty and mounted read-write")
     } else if is_written && !permissions(found).is_program() && !is_text(path) {
-        Some("no text, and may be written")
+        Some("binary and mounted read-write")
     } else {
         None
     }
@@ -231,7 +231,7 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let path = |name: &str| home.path().join(name).display().to_string();
         let write = |name: &str, text: &str| {
-            fs::create_dir_all(home.path().join(name).parent().expect("it has one")).expect("made");
+            fs::create_dir_all(home.path().join(name).parent().expect("the directory contains one")).expect("made");
             fs::write(path(name), text).expect("written");
         };
         let git = |arguments: &[&str]| {
@@ -253,11 +253,11 @@ mod tests {
         let Ok(Local::Files(files)) = tracked(&path("html")) else { panic!("it is content") };
         assert_eq!(files.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["index", "new"]);
         for (data, why) in [
-            ("uploads", "it has .gitkeep"),
-            ("app", "it has state.db, which git ignores"),
-            ("postgres", "git tracks nothing in it"),
-            ("seeded", "it has app.sqlite"),
-            ("site", "it has the empty directory logs"),
+            ("uploads", "the directory contains .gitkeep, which suggests that a service writes to it"),
+            ("app", "the directory contains state.db, which git ignores"),
+            ("postgres", "the directory contains no files tracked by git"),
+            ("seeded", "the directory contains app.sqlite, which suggests that a service writes to it"),
+            ("site", "the directory contains the empty directory logs"),
         ] {
             assert_eq!(tracked(&path(data)), Err(why.to_owned()));
             assert_eq!(why_data_unasked(&path(data)).is_none(), data == "uploads");
@@ -309,12 +309,12 @@ mod tests {
         assert_eq!(look(&path("conf/b"), true), Local::File(program));
         assert_eq!(look(&path("conf/more/a"), true), Local::File(none));
         for (name, why) in
-            [("acme.json", "empty, and may be written"), ("db.sqlite", "no text, and may be written")]
+            [("acme.json", "empty and mounted read-write"), ("db.sqlite", "binary and mounted read-write")]
         {
             assert_eq!(look(&path(name), true), Local::DataFile { why });
             assert_eq!(look(&path(name), false), Local::File(none));
         }
         rustix::fs::mkfifoat(rustix::fs::CWD, path("conf/pipe"), rustix::fs::Mode::RUSR).expect("made");
-        assert_eq!(look(&path("conf"), false), data(": pipe is no file"));
+        assert_eq!(look(&path("conf"), false), data("; it is not uploaded with each deployment: pipe is not a regular file"));
     }
 }

@@ -34,12 +34,14 @@ fn check(name: &str, is_named: bool, known: Option<&String>, here: String) -> Re
     match known {
         Some(known) if *known != here && !is_named => {
             let why = format!(
-                "it was deployed from {known}, this is {here}, and only their directories give both that name"
+                "the stack was deployed from {known}, not from {here}; both projects get the same \
+                 default name from their directories"
             );
             let next = format!(
-                "if this is another application, give it a name: swarmctl up -p NAME; if it is the same one, write `name: {name}` at the top of its file"
+                "for a different application, choose another name: swarmctl up -p NAME; for the \
+                 same application, add `name: {name}` at the top of the Compose file"
             );
-            Err(Failure::failed(format!("stack {name}, or what is left of it, belongs to other files"))
+            Err(Failure::failed(format!("stack {name} or its remaining volumes belong to another Compose project"))
                 .why(why)
                 .next(next))
         }
@@ -61,6 +63,6 @@ mod tests {
         assert_eq!(check(false, Some(&known), &known), Ok(known.clone()));
         assert_eq!(check(true, Some(&known), "b:/docker/compose.yaml"), Ok(known.clone()));
         let refused = check(false, Some(&known), "a:/srv/docker/other.yaml").expect_err("it is another one");
-        assert!(refused.contains("write `name: docker`"), "{refused}");
+        assert!(refused.contains("add `name: docker`"), "{refused}");
     }
 }

@@ -97,7 +97,7 @@ fn tasks(change: &v1::Change) -> String {
 }
 
 /// Without the stack's name in front.
-fn short<'a>(stack: &str, name: &'a str) -> &'a str {
+pub fn short<'a>(stack: &str, name: &'a str) -> &'a str {
     name.strip_prefix(stack).and_then(|name| name.strip_prefix('_')).unwrap_or(name)
 }
 

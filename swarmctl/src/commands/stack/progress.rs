@@ -64,7 +64,7 @@ pub async fn follow(
     let (count, seconds) = (stack.services.len(), began.elapsed().as_secs_f64());
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
     if rollout.changes.is_empty() {
-        eprintln!("{name} runs as its files say: {services}   {seconds:.1} s");
+        eprintln!("{name} is up to date: {services}   {seconds:.1} s");
         return Ok(());
     }
     let undo = if stack.revisions.len() > 1 {
@@ -72,9 +72,9 @@ pub async fn follow(
     } else {
         format!("swarmctl stack rm {name}")
     };
-    eprintln!("{name} runs: {services}   {seconds:.1} s   undo: {undo}");
+    eprintln!("{name} is running: {services}   {seconds:.1} s   undo: {undo}");
     if stack.state() == State::Deploying {
-        eprintln!("the new tasks are still monitored; if they fail, swarmctl stack ls shows it");
+        eprintln!("the new tasks are still monitored for failures; check the result with: swarmctl stack ls");
     }
     Ok(())
 }
@@ -181,19 +181,19 @@ async fn settle(
                 }
             }
             State::Failed => {
-                let failure = Failure::failed(format!("{name} does not get there")).why(why());
+                let failure = Failure::failed(format!("deployment of stack {name} failed")).why(why());
                 return Err(
                     failure.next(format!("swarmctl explain stack {name}   or: swarmctl stack logs {name}"))
                 );
             }
             State::RolledBack => {
-                let what = format!("{name} failed, and went back to what it was");
+                let what = format!("stack {name} failed to deploy and was rolled back");
                 let failure = Failure::new(Code::RolledBack, what).why(why());
                 return Err(
                     failure.next(format!("swarmctl stack logs {name}   or: swarmctl stack ps {name}"))
                 );
             }
-            State::Removing => return Err(Failure::failed(format!("somebody has removed {name} meanwhile"))),
+            State::Removing => return Err(Failure::failed(format!("stack {name} was removed during this deployment"))),
         }
         has_settled = false;
         while !has_settled && asked.elapsed() < ASK_EVERY {
@@ -292,7 +292,7 @@ async fn show_addresses(client: &Client, stack: &v1::Stack, services: &[v1::Serv
 fn address(node: &str, range: &PortRange<'_>) -> String {
     let port = range.first;
     let place = match port.mode {
-        PortMode::Host => "where its tasks run",
+        PortMode::Host => "on the nodes that run its tasks",
         PortMode::Ingress if port.host_ips.is_empty() => "on any node",
         PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => "locally on any node",
         PortMode::Ingress => "on the nodes with that address",
@@ -344,6 +344,6 @@ mod tests {
         assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
         assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");
         assert_eq!(shown("5433:5432"), "10.0.0.1:5433   (on any node)");
-        assert_eq!(shown("published=53,target=53,protocol=udp,mode=host"), "port 53, where its tasks run");
+        assert_eq!(shown("published=53,target=53,protocol=udp,mode=host"), "port 53, on the nodes that run its tasks");
     }
 }

@@ -27,7 +27,7 @@ pub fn config(args: &ConfigArgs) -> Result<()> {
 /// The application that is meant. Variables that nobody has set are told of.
 pub fn open(args: &ProjectArgs) -> Result<Project> {
     let directory = std::env::current_dir()?;
-    let directory = directory.to_str().ok_or_else(|| Failure::failed("the directory's name is no text"))?;
+    let directory = directory.to_str().ok_or_else(|| Failure::failed("the path of the current directory is not valid UTF-8"))?;
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
@@ -42,7 +42,7 @@ pub fn open(args: &ProjectArgs) -> Result<Project> {
     };
     let project = swarm_compose::open(&request, &Disk).map_err(failure)?;
     for name in &project.unset {
-        eprintln!("warning: the variable {name} is not set, and empty therefore");
+        eprintln!("warning: the variable {name} is not set; using an empty string");
     }
     Ok(project)
 }

@@ -67,9 +67,9 @@ pub fn check_external(stack: &cluster::Stack, there: &Volumes) -> Result<()> {
     let mounted = stack.services.values().flat_map(|member| member.spec.task.container.volumes());
     let missing = |name: &&str| !stack.volumes.contains_key(*name) && !there.contains_key(*name);
     match mounted.into_iter().find(missing) {
-        Some(name) => Err(Failure::failed(format!("there is no volume {name}"))
-            .why("the files say that it is external: that it is there already")
-            .next(format!("swarmctl volume ls   or, for an empty one: swarmctl volume create {name}"))),
+        Some(name) => Err(Failure::failed(format!("volume {name} not found"))
+            .why("the Compose file declares the volume as external, so it must already exist")
+            .next(format!("swarmctl volume ls   or create an empty volume: swarmctl volume create {name}"))),
         None => Ok(()),
     }
 }
@@ -140,10 +140,10 @@ pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there:
         {
             let path = shown(&path);
             return Err(Failure::failed(format!(
-                "{path} was sent along so far, and would become a volume that no later change reaches"
+                "{path} can no longer be uploaded with each deployment, and would become a volume"
             ))
             .why(why)
-            .next(format!("undo that; or, if services are to write there: touch {path}/.gitkeep")));
+            .next(format!("undo that change to the directory, or make it a writable volume: touch {path}/.gitkeep")));
         }
     }
     Ok(())
@@ -169,9 +169,10 @@ pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes)
             if survey.files == 0 {
                 continue;
             }
-            let what = format!("{} cannot be on all nodes", shown(&path));
-            return Err(Failure::failed(what).why("each node has a volume of its own there").next(
-                "copy it into the image (build:); up to 200 files and 2 MiB, :ro behind the mount is enough",
+            let what = format!("cannot copy {} to all nodes", shown(&path));
+            return Err(Failure::failed(what).why("only global services mount this path, so each node gets a separate volume").next(
+                "copy the files into the image with `build:`, or add :ro to the mount (up to 200 \
+                 files and 2 MiB)",
             ));
         }
         beginnings.push(Beginning { volume: volume.clone(), path, survey, missing_directories });
@@ -189,8 +190,10 @@ pub fn unseen_changes(stack: &cluster::Stack, there: &Volumes, beginnings: &[Beg
         let file = Path::new(path);
         if file.is_file() && digest(file).is_ok_and(|now| now.is_some_and(|now| now != *began)) {
             unseen.push(format!(
-                "{} has changed since volume {name} was made for it, and services see only what is in the volume. If they only read \
-                 there, write :ro behind the mount; to begin anew, without what services wrote: swarmctl down, swarmctl volume rm {name}, swarmctl up",
+                "{} has changed since it was copied to volume {name}, and services still see the \
+                 volume's copy. If they only read the file, add :ro to the mount. To discard the \
+                 volume's data and copy the file again: swarmctl down && swarmctl volume rm {name} \
+                 && swarmctl up",
                 shown(path)
             ));
         }
@@ -244,8 +247,9 @@ pub async fn fill(
                 let made = client.volumes().create(volume).await?.into_inner();
                 if !made.owner_id.is_empty() {
                     eprintln!(
-                        "warning: a node has data of volume {name} already, as after a cluster restore: services go on with that, not with {}. \
-                         Which node: swarmctl volume inspect {name}",
+                        "warning: a node already has data for volume {name}, e.g. after a cluster \
+                         restore; services will use that data instead of {}. To find the node: \
+                         swarmctl volume inspect {name}",
                         shown(&path)
                     );
                     continue;
@@ -260,7 +264,7 @@ pub async fn fill(
         let node = home.filter(|node| !node.is_empty()).min().cloned().unwrap_or_default();
         let import = v1::ImportVolume { name: name.clone(), node, constraints, ..Default::default() };
         if !quiet {
-            eprintln!("{name}: filling it from {}", amount(&path, &survey));
+            eprintln!("{name}: initializing volume from {}", amount(&path, &survey));
         }
         let told = Told {
             name: name.clone(),
@@ -274,7 +278,7 @@ pub async fn fill(
         .await;
         filled.map_err(|failure| failure.about(&format!("volume {name}")))?;
         if !quiet {
-            eprintln!("{name}: filled in {:.1} s", began.elapsed().as_secs_f64());
+            eprintln!("{name}: volume initialized in {:.1} s", began.elapsed().as_secs_f64());
         }
     }
     Ok(())
@@ -334,7 +338,8 @@ fn pack(
     }
     let path = path.display();
     Err(io::Error::other(format!(
-        "something has written to {path} while it was copied: end that first (docker compose down)"
+        "{path} was modified while it was being copied; stop the program that writes to it (e.g. \
+         docker compose down) and retry"
     )))
 }
 
@@ -358,7 +363,7 @@ impl Write for Telling {
         let Told { name, sent, all, next } = &mut self.told;
         *sent += written as u64;
         if next.is_some_and(|next| next <= Instant::now()) {
-            eprintln!("{name}: {} of {}", size(*sent), size(*all));
+            eprintln!("{name}: copied {} of {}", size(*sent), size(*all));
             *next = Some(Instant::now() + TELL_EVERY);
         }
         Ok(written)
@@ -370,10 +375,11 @@ impl Write for Telling {
 }
 
 fn unreadable(path: &str, error: &io::Error) -> Failure {
-    let failure = Failure::failed(format!("cannot read all of {}", shown(path))).why(error.to_string());
+    let failure = Failure::failed(format!("cannot read some of the files in {}", shown(path))).why(error.to_string());
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            failure.next("end what uses it on this machine (docker compose down), then: sudo -E swarmctl up")
+            failure.next("stop local containers that use the files (docker compose down), then run: sudo -E \
+                 swarmctl up")
         }
         _ => failure,
     }

@@ -11,7 +11,7 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> Read {
         Some(line) => {
             let volume = short_volume(line, &node).map_err(|reason| {
                 let error = node.error(format!("{line:?} {reason}"));
-                error.advice("write SOURCE:TARGET, such as ./data:/var/lib/data")
+                error.advice("use the format SOURCE:TARGET, e.g. ./data:/var/lib/data")
             })?;
             node.with(volume)
         }
@@ -19,7 +19,7 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> Read {
     };
     let is_bind = node.text_of("type") == "bind";
     if is_bind && node.get("source").is_none() {
-        return Err(node.error("has no source").advice("write source: ./data"));
+        return Err(node.error("has a bind mount without a source").advice("add a source, e.g. `source: ./data`"));
     }
     let is_local = is_bind && !node.text_of("source").starts_with('/');
     let is_home = is_bind && node.text_of("source").starts_with('~');
@@ -49,7 +49,7 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> Read {
 fn short_volume(line: &str, place: &Node) -> Result<Value, String> {
     let (source, target, options) = match &sections(line)[..] {
         [] | [""] => return Err("is empty".to_owned()),
-        sections if sections.contains(&"") => return Err("has an empty part between its colons".to_owned()),
+        sections if sections.contains(&"") => return Err("has an empty field before or after a colon".to_owned()),
         [target] if target.len() < 3 => {
             return Ok(map(place, [("type", text("volume")), ("target", text(*target))]));
         }
@@ -123,7 +123,7 @@ pub fn device(node: Node, _: &Scope<'_>) -> Read {
     let permissions = parts.next().unwrap_or("rwm");
     if parts.next().is_some() {
         let error = node.error(format!("{line:?} has too many colons"));
-        return Err(error.advice("write source: and target: on lines of their own"));
+        return Err(error.advice("use the long syntax with `source:` and `target:`"));
     }
     let device = [("source", text(source)), ("target", text(target)), ("permissions", text(permissions))];
     Ok(node.with(map(&node, device)))

@@ -21,13 +21,13 @@ pub fn ports(node: Node, scope: &Scope<'_>) -> Read {
                 let wrong = |reason: String| {
                     entry
                         .error(format!("{line:?} {reason}"))
-                        .advice("write PUBLISHED:TARGET, such as \"8080:80\"")
+                        .advice("use the format PUBLISHED:TARGET, e.g. \"8080:80\"")
                 };
                 ports.extend(short(&line, entry, scope).map_err(wrong)?);
             }
             _ => {
                 let error = entry.error(format!("must be a port, but is {}", entry.is_what()));
-                return Err(error.advice("write PUBLISHED:TARGET, such as \"8080:80\""));
+                return Err(error.advice("use the format PUBLISHED:TARGET, e.g. \"8080:80\""));
             }
         }
     }
@@ -49,8 +49,8 @@ fn long(mut node: Node) -> Result<Node, Error> {
         && address.text().is_some_and(|address| address.parse::<IpAddr>().is_err())
     {
         return Err(address
-            .error(format!("{} is no address", address.is_what()))
-            .advice("write one, such as 127.0.0.1"));
+            .error(format!("{} is not a valid IP address", address.is_what()))
+            .advice("use an IP address, e.g. 127.0.0.1"));
     }
     if let Some(map) = node.map_mut() {
         default(map, "protocol", &place, text("tcp"));
@@ -69,21 +69,21 @@ fn short(line: &str, place: &Node, scope: &Scope<'_>) -> Result<Vec<Node>, Strin
     );
     let (target, protocol) = target.split_once('/').unwrap_or((target, ""));
     if target.is_empty() {
-        return Err("has no port".to_owned());
+        return Err("has no container port".to_owned());
     }
     let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_lowercase() };
     if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-        return Err("has a protocol that is not tcp, udp or sctp".to_owned());
+        return Err("has an invalid protocol: must be tcp, udp or sctp".to_owned());
     }
     let address = address.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(address);
     if !address.is_empty() && address.parse::<IpAddr>().is_err() {
-        return Err(format!("begins with {address:?}, which is no address"));
+        return Err(format!("has the invalid host IP {address:?}"));
     }
-    let no_port = || "has something that is no port".to_owned();
+    let no_port = || "has an invalid port number".to_owned();
     let targets = range(target).filter(|targets| *targets.start() > 0).ok_or_else(no_port)?;
     let hosts = if published.is_empty() { None } else { Some(range(published).ok_or_else(no_port)?) };
     if hosts.as_ref().is_some_and(|hosts| targets.len() != 1 && hosts.len() != targets.len()) {
-        return Err("has ranges of different lengths".to_owned());
+        return Err("has published and target port ranges of different lengths".to_owned());
     }
     scope.budget.nodes(targets.len() * NODES_OF_PORT).map_err(|error| error.reason)?;
     let mut ports: Vec<(String, Node)> = Vec::new();

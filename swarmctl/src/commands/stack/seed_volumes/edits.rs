@@ -63,7 +63,7 @@ pub async fn find(
             Ok(Some(local)) => local,
             Ok(None) => {
                 let limit =
-                    format!("it exceeds {MAX_COMPARED_FILES} entries or {} MiB", MAX_COMPARED_BYTES >> 20);
+                    format!("the directory exceeds {MAX_COMPARED_FILES} entries or {} MiB", MAX_COMPARED_BYTES >> 20);
                 warn_not_copied(directory, name, &limit);
                 continue;
             }
@@ -146,14 +146,14 @@ async fn compare(
         }
     }
     if !conflicts.is_empty() {
-        let cause = format!("changed both here and in the volume: {}", list(&conflicts));
+        let cause = format!("files changed both locally and in the volume: {}", list(&conflicts));
         return Err(refusal(
             cause,
             "copy the version to keep with `swarmctl cp`, then run `swarmctl up` again. ",
         ));
     }
     if !deleted.is_empty() {
-        let cause = format!("deleted here, and `up` deletes nothing in a volume: {}", list(&deleted));
+        let cause = format!("files were deleted locally, but `up` never deletes files from a volume: {}", list(&deleted));
         return Err(refusal(
             cause,
             "delete the files with `swarmctl exec SERVICE rm PATH`, then run `swarmctl up` again. ",
