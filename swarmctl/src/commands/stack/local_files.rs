@@ -304,7 +304,7 @@ mod tests {
         let data = |why: &str| Local::Data { why: why.to_owned() };
         assert_eq!(look(&path("conf"), false), Local::Files(files));
         assert_eq!(look(&path("conf"), true), data(""));
-        assert_eq!(look(&path("src"), true), data(", also .env"));
+        assert_eq!(look(&path("src"), true), data(", including .env"));
         assert_eq!(look(&path("nothing"), true), Local::Nothing);
         assert_eq!(look(&path("conf/b"), true), Local::File(program));
         assert_eq!(look(&path("conf/more/a"), true), Local::File(none));
