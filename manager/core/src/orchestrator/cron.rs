@@ -12,11 +12,11 @@ use swarm_model::{Schedule, Timestamp};
 /// What is wrong with it, for the operator.
 pub(crate) fn next_after(schedule: &Schedule, after: Timestamp) -> Result<Timestamp, String> {
     let Schedule { cron, time_zone, overlap: _ } = schedule;
-    let refused = |why: String| format!("{cron:?} {why}; every night at three is \"0 3 * * *\"");
+    let refused = |why: String| format!("{cron:?} {why}; e.g. \"0 3 * * *\" runs daily at 03:00");
     let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-    let times: Cron = parser.parse(cron).map_err(|error| refused(format!("says no time: {error}")))?;
-    let after = zoned(after, zone(time_zone)?).ok_or_else(|| refused("is too far away".to_owned()))?;
-    let next = times.find_next_occurrence(&after, false).map_err(|_| refused("never comes".to_owned()))?;
+    let times: Cron = parser.parse(cron).map_err(|error| refused(format!("is not a valid cron expression: {error}")))?;
+    let after = zoned(after, zone(time_zone)?).ok_or_else(|| refused("cannot be evaluated: the date is out of range".to_owned()))?;
+    let next = times.find_next_occurrence(&after, false).map_err(|_| refused("matches no future date".to_owned()))?;
     let micros = u64::try_from(next.timestamp().as_microsecond()).unwrap_or(0);
     Ok(Timestamp::from_micros(micros))
 }
@@ -32,7 +32,7 @@ fn zone(name: &str) -> Result<TimeZone, String> {
         return Ok(TimeZone::UTC);
     }
     let known = TimeZoneDatabase::bundled().get(name);
-    known.map_err(|_| format!("{name:?} is no time zone: write one as Europe/Berlin, or UTC"))
+    known.map_err(|_| format!("unknown time zone {name:?}: use an IANA name, e.g. Europe/Berlin or UTC"))
 }
 
 fn zoned(at: Timestamp, zone: TimeZone) -> Option<Zoned> {
@@ -70,15 +70,15 @@ mod tests {
     #[test]
     fn what_never_comes_is_refused() {
         let after = "2026-12-24T03:00:00Z";
-        let refused = |why: &str| format!("{why}; every night at three is \"0 3 * * *\"");
-        check("0 0 30 2 *", "", after, &refused("\"0 0 30 2 *\" never comes"));
+        let refused = |why: &str| format!("{why}; e.g. \"0 3 * * *\" runs daily at 03:00");
+        check("0 0 30 2 *", "", after, &refused("\"0 0 30 2 *\" matches no future date"));
         check(
             "0 3 * * *",
             "Mars/Base",
             after,
-            "\"Mars/Base\" is no time zone: write one as Europe/Berlin, or UTC",
+            "unknown time zone \"Mars/Base\": use an IANA name, e.g. Europe/Berlin or UTC",
         );
-        let error = "says no time: Invalid pattern: ";
+        let error = "is not a valid cron expression: Invalid pattern: ";
         let schedule =
             Schedule { cron: "daily".to_owned(), time_zone: String::new(), overlap: Overlap::Skip };
         assert!(next_after(&schedule, Timestamp::ZERO).unwrap_err().contains(error));

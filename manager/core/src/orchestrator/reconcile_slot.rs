@@ -159,7 +159,7 @@ pub(super) fn start_prepared(slot: &mut Slot<'_>, target: &Target<'_>, builder: 
             builder.remark(Remark::WaitsForOther { slot: number, other });
         } else if matches!(attempt.carrier, Carrier::Comes | Carrier::Ending) {
             let carrier = target.service.spec.carrier().unwrap_or("another service");
-            let reason = "the task whose network it shares does not run there yet".to_owned();
+            let reason = "the primary service's task is not running on this sidecar's node yet".to_owned();
             let other = Unmet { service: carrier.to_owned(), reason };
             builder.remark(Remark::WaitsForOther { slot: number, other });
         } else if attempt.condition != NodeCondition::Unknown {

@@ -54,7 +54,7 @@ pub enum Remark {
 }
 
 const NO_ROOM_BESIDE_DATA: &str =
-    "goes on as it is: its data is on this node, which has no room now for what is to replace it";
+    "old task keeps running: its data is on this node, which currently cannot fit the replacement task";
 
 impl Remark {
     /// The slot that it is about; `None`: the service.
@@ -88,47 +88,49 @@ impl Remark {
     pub fn text(&self) -> String {
         match self {
             Self::RestartsExhausted { restarts, .. } => {
-                format!("restart attempts exhausted after {restarts}")
+                format!("restart attempts exhausted (restarts: {restarts})")
             }
-            Self::Ended { .. } => "ended, and its restart condition wants no other".to_owned(),
+            Self::Ended { .. } => "task exited; its restart condition does not allow a restart".to_owned(),
             Self::Stopped { .. } => "the service is stopped".to_owned(),
             Self::RestartDelayed { restarts, .. } => {
-                format!("restart {restarts} in a row waits for its delay")
+                format!("task keeps exiting: restart {restarts} waits for its delay")
             }
-            Self::RetryDelayed { .. } => "was refused by its node, the next try waits".to_owned(),
-            Self::WaitsForStop { task, .. } => format!("waits until {task} has stopped"),
+            Self::RetryDelayed { .. } => "the node rejected the task; retrying after a delay".to_owned(),
+            Self::WaitsForStop { task, .. } => format!("waiting for task {task} to stop"),
             Self::WaitsForOther { other, .. } => format!("waits for {}: {}", other.service, other.reason),
-            Self::NodeUnknown { .. } => "its node was not heard of yet".to_owned(),
+            Self::NodeUnknown { .. } => "the task's node has not reported to the new leader yet".to_owned(),
             Self::NoRoomBesideData { .. } => NO_ROOM_BESIDE_DATA.to_owned(),
             Self::NoRoomForSuccessor { .. } => {
-                "keeps running: the new version fits on no node; check its constraints and reservations"
+                "old task keeps running: no suitable node for the new version; check its \
+                 constraints and reservations"
                     .to_owned()
             }
             Self::DataOnLostNode { .. } => {
-                "its data is on a node that is down, so nothing starts elsewhere".to_owned()
+                "the task is not rescheduled because its data is on a node that is down".to_owned()
             }
-            Self::NodeDown { .. } => "its node is down".to_owned(),
+            Self::NodeDown { .. } => "the task's node is down".to_owned(),
             Self::TakesOver { .. } => {
-                "its node is down: another task starts once this one cannot write any more".to_owned()
+                "the task's node is down; a replacement starts once the old task can no longer \
+                 write to shared storage".to_owned()
             }
             Self::ScaleDownWaits { surplus } => {
-                format!("{} too many: waits until all nodes were heard of", count(*surplus))
+                format!("{} will be removed once all nodes have reported to the new leader", count(*surplus))
             }
             Self::CreationWaits { slots } => {
-                format!("{} to create when removed tasks cannot write any more", count(*slots))
+                format!("{} will be created once the removed tasks can no longer write to shared storage", count(*slots))
             }
             Self::EvictionQueued { slots } => {
-                format!("{} to leave a node when those before have", count(*slots))
+                format!("{} queued to move to another node", count(*slots))
             }
             Self::UpdateWaits { slots, in_progress } => {
-                format!("update: {} to go, {in_progress} in progress", count(*slots))
+                format!("update: {} remaining, {in_progress} in progress", count(*slots))
             }
             Self::UpdateWaitsForOther { slots, other } => {
-                format!("update: {} to go, waits for {}: {}", count(*slots), other.service, other.reason)
+                format!("update: {} remaining, waits for {}: {}", count(*slots), other.service, other.reason)
             }
             Self::UpdatePaused { slots } => format!("update paused: {} not replaced", count(*slots)),
-            Self::NextRun { at } => format!("runs next at {at}"),
-            Self::CreationContinues { slots } => format!("{} to create with the next plan", count(*slots)),
+            Self::NextRun { at } => format!("next run at {at}"),
+            Self::CreationContinues { slots } => format!("{} will be created in the next batch", count(*slots)),
         }
     }
 }

@@ -60,10 +60,10 @@ fn reported(attempt: &Attempt<'_>) -> Option<Outcome> {
         TaskState::Failed | TaskState::Rejected
             if attempt.desired <= DesiredState::Running && attempt.carrier == Carrier::Gone =>
         {
-            (TaskState::Orphaned, "the task whose network it shared is gone".to_owned())
+            (TaskState::Orphaned, "the primary service's task, whose network this sidecar shared, has stopped".to_owned())
         }
         TaskState::Shutdown if attempt.condition == NodeCondition::Mismatch => {
-            (TaskState::Rejected, "moved away: its node no longer fits it".to_owned())
+            (TaskState::Rejected, "evicted: the node no longer meets the task's placement requirements".to_owned())
         }
         state => (state, reason(observed.status)),
     };
@@ -80,7 +80,7 @@ fn reported(attempt: &Attempt<'_>) -> Option<Outcome> {
 fn reason(status: &TaskStatus) -> String {
     let mut text = match status.state {
         TaskState::Failed => failure(status),
-        TaskState::Rejected if status.error.is_empty() => "its node could not prepare it".to_owned(),
+        TaskState::Rejected if status.error.is_empty() => "the node could not prepare the task".to_owned(),
         TaskState::New
         | TaskState::Pending
         | TaskState::Assigned
@@ -126,9 +126,9 @@ fn failure(status: &TaskStatus) -> String {
 /// What a shell's exit code above 128 stands for.
 fn signal(exit_code: i32) -> Option<&'static str> {
     Some(match exit_code {
-        129 => "ended by SIGHUP",
-        130 => "ended by SIGINT",
-        131 => "ended by SIGQUIT",
+        129 => "terminated by SIGHUP",
+        130 => "terminated by SIGINT",
+        131 => "terminated by SIGQUIT",
         132 => "illegal instruction (SIGILL)",
         134 => "aborted (SIGABRT)",
         135 => "bus error (SIGBUS)",
@@ -136,7 +136,7 @@ fn signal(exit_code: i32) -> Option<&'static str> {
         137 => "killed (SIGKILL)",
         139 => "segmentation fault (SIGSEGV)",
         141 => "broken pipe (SIGPIPE)",
-        143 => "ended by SIGTERM",
+        143 => "terminated by SIGTERM",
         _ => return None,
     })
 }
@@ -175,7 +175,7 @@ mod tests {
         check(Failed, Some(137), true, "", "exit code 137: killed by the kernel: out of memory");
         check(Failed, None, false, "", "failed for an unknown reason");
         check(Failed, None, false, "cannot start /bin/x: not found", "cannot start /bin/x: not found");
-        check(Rejected, None, false, "", "its node could not prepare it");
+        check(Rejected, None, false, "", "the node could not prepare the task");
         check(Rejected, None, false, "image web:2: not found", "image web:2: not found");
         let long = "é".repeat(600);
         check(Rejected, None, false, &long, &format!("{}…", "é".repeat(512)));

@@ -63,7 +63,9 @@ fn shared_ports(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let problem = |((service, port), programs): ((ServiceId, HostPort), Vec<String>)| {
         let subject = Subject::service(service, &view.store.service(service)?.spec.name);
         let cause = format!(
-            "port {port} is also that of {}: there it leads to the program if that had it first, and not to the service. End the program, or publish another port",
+            "published port {port} is also used by {}; if that program bound the port first, it \
+             receives that node's traffic instead of the service. Stop the program, or publish \
+             another port",
             wording::list(&programs, programs.len())
         );
         Some(warning(&format!("port {port}"), subject, "shares a port", now, cause))
@@ -110,8 +112,9 @@ fn subnets(view: &LeaderView<'_>) -> Vec<Problem> {
         let (name, subnet) = (&network.spec.name, network.subnet);
         let (address, node) = hosts.range(subnet.network()..=subnet.broadcast()).next()?;
         let cause = format!(
-            "network {name} has {subnet}, and {} has the address {address}: tasks on that network answer nobody in there; \
-             move them to one with another --subnet",
+            "subnet {subnet} of network {name} contains the address of node {} ({address}), so \
+             tasks on the network cannot reply to hosts in that range; move the services to a \
+             network with a different --subnet",
             wording::node_name(node)
         );
         let remedies = vec![Remedy::anywhere(format!("swarmctl network inspect {name}"))];
@@ -128,9 +131,9 @@ fn unknown(view: &LeaderView<'_>) -> Option<Problem> {
     let names: Vec<String> = nodes.map(|node| wording::node_name(node)).collect();
     let is_one = names.len() == 1;
     let cause = format!(
-        "{} {} not heard of yet since another manager leads",
+        "{} {} not reported to the new leader yet",
         wording::list(&names, names.len()),
-        if is_one { "was" } else { "were" }
+        if is_one { "has" } else { "have" }
     );
     (!names.is_empty()).then(|| Problem {
         is_warning: false,
@@ -150,7 +153,7 @@ fn managers(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         || "swarmctl cluster join-token manager".to_owned(),
         |node| format!("swarmctl node promote {}", wording::node_name(node)),
     );
-    let cause = "if either of them is lost, nothing can be changed; a third one would help".to_owned();
+    let cause = "losing either manager loses quorum, which blocks all changes; add a third manager".to_owned();
     (managers == 2).then(|| Problem {
         remedies: vec![Remedy::anywhere(third)],
         ..warning("cluster managers", whole(view), "two managers", now, cause)
@@ -163,7 +166,7 @@ fn rotation(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let waiting = rotation.waiting.iter().map(|it| format!("{} ({})", it.hostname, it.reason));
     let waiting: Vec<String> = waiting.collect();
     let cause = format!(
-        "the root certificate is replaced on {} of {} nodes, and waits for {}",
+        "root CA rotation is complete on {} of {} nodes; waiting for {}",
         rotation.done,
         rotation.nodes,
         wording::list(&waiting, (rotation.nodes - rotation.done) as usize)
@@ -183,7 +186,8 @@ fn versions(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
     let (version, behind) = versions.iter().min_by_key(|(_, nodes)| nodes.len())?;
     let names: Vec<String> = behind.iter().map(|node| wording::node_name(node)).collect();
     let cause = format!(
-        "{} {} swarmd {version}, others another one; what is new works once all have the newest",
+        "{} {} swarmd {version}, but other nodes run a different version; new features are \
+         available once all nodes are upgraded",
         wording::list(&names, names.len()),
         if names.len() == 1 { "runs" } else { "run" }
     );
@@ -226,13 +230,13 @@ fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
     let schedule = volume.backups.as_ref()?;
     let (since, cause) = match &schedule.failure {
         _ if schedule.is_paused => (schedule.made_at, swarm_model::BackupSchedule::PAUSED.to_owned()),
-        Some(failure) => (failure.at, format!("its backup fails: {}", failure.reason)),
+        Some(failure) => (failure.at, format!("the scheduled backup failed: {}", failure.reason)),
         None if now.since(schedule.made_at) > schedule.every * 2 => {
-            (schedule.made_at + schedule.every, "its backup is overdue".to_owned())
+            (schedule.made_at + schedule.every, "the scheduled backup is overdue".to_owned())
         }
         None => return None,
     };
-    let cause = format!("{cause}; the last whole one is {} old", wording::span(now.since(schedule.made_at)));
+    let cause = format!("{cause}; the last complete backup is {} old", wording::span(now.since(schedule.made_at)));
     let verb = if schedule.is_paused { "backups" } else { "backup" };
     let remedies = vec![Remedy::anywhere(format!("swarmctl volume {verb} {}", volume.name))];
     let id = format!("backup {}", volume.name);
@@ -248,9 +252,9 @@ fn warm_copy(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> Option<P
     let (since, cause) = match (late, missing) {
         (Some((at, copy)), _) => {
             let why = if copy.problem.is_empty() { String::new() } else { format!(": {}", copy.problem) };
-            (at, format!("its copy on {} does not follow{why}", copy.hostname))
+            (at, format!("the warm copy on {} is out of date{why}", copy.hostname))
         }
-        (None, Some(why)) => (now, format!("it has too few warm copies: {why}")),
+        (None, Some(why)) => (now, format!("the volume has too few warm copies: {why}")),
         (None, None) => return None,
     };
     let remedies = vec![Remedy::anywhere(format!("swarmctl volume inspect {}", volume.name))];
@@ -294,7 +298,7 @@ pub(super) fn moves(view: &LeaderView<'_>, now: Timestamp) -> impl Iterator<Item
         });
         Some(UnderWay {
             subject: subject_of(volume),
-            what: format!("moves to {}", of.hostname),
+            what: format!("is moving to {}", of.hostname),
             since: now,
             progress: progress.into_iter().collect(),
             expected_end: None,

@@ -40,7 +40,8 @@ fn find<'a>(store: &'a Store, query: &str, kind: Option<ObjectKind>) -> Result<O
         Some(ObjectKind::Stack) => return lookup::stack(store, query).map(Object::Stack),
         Some(other) => {
             let text =
-                format!("a {} has no story: it is told of services, tasks, nodes and stacks", other.name());
+                format!("cannot explain objects of type {}: only services, tasks, nodes and stacks are \
+                     supported", other.name());
             return Err(ApiError::FailedPrecondition(text));
         }
         None => {}
@@ -81,7 +82,7 @@ impl Overview {
         let object = find(view.store, query, kind)?;
         let overview = self.shown.as_ref().map(|shown| &*shown.overview);
         let overview =
-            overview.ok_or_else(|| ApiError::Unavailable("nothing is known yet; repeat it".to_owned()))?;
+            overview.ok_or_else(|| ApiError::Unavailable("the cluster status is not available yet; retry in a moment".to_owned()))?;
         Ok(match object {
             Object::Service(service) => self.service(view, overview, service),
             Object::Task(task) => self.task(view, overview, task),
@@ -112,11 +113,11 @@ impl Overview {
                 format!("state unknown, {} of {} last reported running", summary.running, summary.desired)
             }
             (_, Some(Glance { summary, under_way: Some(way), .. })) => {
-                format!("{}, {} of {} run", way.what, summary.running, summary.desired)
+                format!("{}, {} of {} running", way.what, summary.running, summary.desired)
             }
             (_, Some(Glance { summary, .. })) if summary.is_stopped => "stopped".to_owned(),
             (_, Some(Glance { summary, .. })) if !summary.job.is_empty() => summary.job.clone(),
-            (_, Some(Glance { summary, .. })) => format!("{} of {} run", summary.running, summary.desired),
+            (_, Some(Glance { summary, .. })) => format!("{} of {} running", summary.running, summary.desired),
             (_, None) => "new".to_owned(),
         };
         let waiting = tasks.iter().find(|task| task.is_live() && task.node.is_none());
@@ -186,7 +187,7 @@ impl Overview {
         let verdict = match (problems.first(), seen.state) {
             (Some(problem), _) if problem.subject == subject => problem.state.clone(),
             (_, NodeState::Ready) => "ready".to_owned(),
-            (_, NodeState::Unknown) => "not heard of yet".to_owned(),
+            (_, NodeState::Unknown) => "has not reported to the leader yet".to_owned(),
             (_, NodeState::Down) => "away".to_owned(),
         };
         let Resources { cpu_nanos, memory_bytes } = node.engine.resources;
@@ -228,13 +229,13 @@ fn stack_story(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<St
         StackState::Deploying => "is being deployed",
         StackState::Done => state_of_deployed(&services),
         StackState::Failed => "deployment failed",
-        StackState::RollingBack => "is on its way back",
-        StackState::RolledBack => "went back to what it was",
+        StackState::RollingBack => "is rolling back",
+        StackState::RolledBack => "was rolled back",
         StackState::Removing => "is being removed",
     };
     let of_service = |service: &&super::ServiceGlance| {
         let summary = &service.summary;
-        let run = format!("{} of {} run, {}", summary.running, summary.desired, summary.version);
+        let run = format!("{} of {} running, {}", summary.running, summary.desired, summary.version);
         Fact::new(&summary.name, run)
     };
     let message = Some(Fact::new("says", stack.status.message.clone())).filter(|fact| !fact.is_empty());
@@ -265,7 +266,7 @@ fn state_of_deployed(services: &[&super::ServiceGlance]) -> &'static str {
     } else if summaries().any(|it| it.is_stopped) {
         if summaries().all(|it| it.is_stopped) { "stopped" } else { "partly stopped" }
     } else {
-        "runs as deployed"
+        "deployed and running"
     }
 }
 
@@ -279,9 +280,9 @@ fn facts_of_service(view: &LeaderView<'_>, service: &Service, glance: Option<&Gl
     let Resources { cpu_nanos, memory_bytes } = task.reservations;
     let reserves = match (cpu_nanos, memory_bytes) {
         (0, 0) => String::new(),
-        (cpu, 0) => format!("{:.2} CPU for each task", cpus(cpu)),
-        (0, memory) => format!("{} for each task", size(memory)),
-        (cpu, memory) => format!("{:.2} CPU and {} for each task", cpus(cpu), size(memory)),
+        (cpu, 0) => format!("{:.2} CPU per task", cpus(cpu)),
+        (0, memory) => format!("{} per task", size(memory)),
+        (cpu, memory) => format!("{:.2} CPU and {} per task", cpus(cpu), size(memory)),
     };
     let limit = task.limits.memory_bytes.map_or_else(String::new, size);
     let constraints = task.placement.constraints.iter().map(ToString::to_string);

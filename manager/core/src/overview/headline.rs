@@ -35,9 +35,9 @@ pub(super) fn verdict(problems: &[Problem]) -> String {
     };
     let is_one = subjects.len() == 1 && (kinds.len() == 1 || kinds[0] == ObjectKind::Cluster);
     sentence(&match (warned, is_one) {
-        (false, true) => format!("{all} needs you"),
-        (false, false) => format!("{all} need you"),
-        (true, _) => format!("{all} will soon need you"),
+        (false, true) => format!("{all} needs attention"),
+        (false, false) => format!("{all} need attention"),
+        (true, _) => format!("{all} will soon need attention"),
     })
 }
 
@@ -57,7 +57,7 @@ pub(super) fn detail(overview: &ClusterOverview, silent: usize) -> String {
     };
     let verb = if nodes.len() == 1 { "is" } else { "are" };
     let ready = format!("{} {verb} ready{}", of(ready, nodes.len(), "node"), closed(overview));
-    let agree = (managers.len() > 1).then(|| format!(", {} agree", of(agree, managers.len(), "manager")));
+    let agree = (managers.len() > 1).then(|| format!(", {} are reachable", of(agree, managers.len(), "manager")));
     format!("{services} {}{}.", sentence(&ready), agree.unwrap_or_default()).trim_start().to_owned()
 }
 
@@ -83,18 +83,18 @@ fn services(overview: &ClusterOverview) -> String {
     let well = overview.services.iter().filter(|it| is_well(it) && !it.summary.is_stopped).count() - moving;
     let changing = match moving {
         0 => String::new(),
-        1 => ", one is on its way".to_owned(),
-        moving => format!(", {moving} are on their way"),
+        1 => ", one is starting or updating".to_owned(),
+        moving => format!(", {moving} are starting or updating"),
     };
     match (total, bad, well) {
-        (0, _, _) => "There is no service yet.".to_owned(),
-        (_, _, 0) if moving > 0 => format!("{} on the way.", sentence(&count(moving, "service"))),
+        (0, _, _) => "No services yet.".to_owned(),
+        (_, _, 0) if moving > 0 => format!("{} starting or updating.", sentence(&count(moving, "service"))),
         (_, _, 0) => String::new(),
-        (_, 0, 1) => format!("One service runs as asked{changing}."),
-        (_, 0, well) if well == total => format!("All {well} services run as asked."),
-        (_, 0, well) => format!("{well} services run as asked{changing}."),
-        (_, _, 1) => format!("One other service runs as asked{changing}."),
-        (_, _, well) => format!("The other {well} services run as asked{changing}."),
+        (_, 0, 1) => format!("One service is running normally{changing}."),
+        (_, 0, well) if well == total => format!("All {well} services are running normally."),
+        (_, 0, well) => format!("{well} services are running normally{changing}."),
+        (_, _, 1) => format!("One other service is running normally{changing}."),
+        (_, _, well) => format!("The other {well} services are running normally{changing}."),
     }
 }
 

@@ -56,11 +56,11 @@ pub(super) fn problem(
         NodeState::Down => {
             let has_left = fleet.absence(node.id) == Some(Some(AbsenceCause::Left));
             let force = if is_manager || !has_left && has_data() { "--force " } else { "" };
-            let caution = if has_data() { "gives up the data that is on it" } else { "" };
+            let caution = if has_data() { "abandons the data on that node" } else { "" };
             let remove = Remedy::anywhere(format!("swarmctl node rm {force}{name}")).with_caution(caution);
             let cause = match (has_left, is_manager) {
-                (true, _) => "it left the cluster".to_owned(),
-                (false, true) => format!("{message}; it is a manager"),
+                (true, _) => "the node left the cluster".to_owned(),
+                (false, true) => format!("{message}; the node is a manager"),
                 (false, false) => message,
             };
             let remedies = if has_left { vec![remove] } else { vec![start(), remove] };
@@ -71,8 +71,8 @@ pub(super) fn problem(
         }
         NodeState::Ready if glance.view.manager == Some(ManagerStatus::Unreachable) => {
             let cause = format!(
-                "it does not respond to the leader, so it does not count towards the quorum; check that the other managers \
-                 can connect to {}",
+                "this manager is not responding to the leader, so it does not count towards the \
+                 quorum; check that the other managers can connect to {}",
                 node.manager_address.as_deref().unwrap_or("it")
             );
             Some(new("manager lost", now, cause, vec![start()]))
@@ -88,7 +88,7 @@ pub(super) fn problem(
         }
         NodeState::Ready => {
             let left = view.observed.certificate_ends(node.id, now)?;
-            let cause = format!("its certificate ends in {}, and it does not renew it", wording::span(left));
+            let cause = format!("the node's certificate expires in {} and has not been renewed", wording::span(left));
             let renew = vec![Remedy::on(&name, "swarmctl cluster renew")];
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }
@@ -99,7 +99,7 @@ pub(super) fn problem(
 pub(super) fn shut_down(glance: &NodeGlance, is_awaited: bool, now: Timestamp) -> Option<Problem> {
     let NodeView { node, state, since, away, manager, .. } = &glance.view;
     let is_off = away.is_some() && *state == NodeState::Down && now.since(*since) >= SHUTDOWN_GRACE;
-    let role = if manager.is_some() { ", and it is a manager" } else { "" };
+    let role = if manager.is_some() { "; the node is a manager" } else { "" };
     (is_off && (is_awaited || manager.is_some())).then(|| Problem {
         id: format!("node {}", node.id),
         subject: subject(node),
@@ -107,7 +107,7 @@ pub(super) fn shut_down(glance: &NodeGlance, is_awaited: bool, now: Timestamp) -
         is_warning: false,
         state: "shut down".to_owned(),
         since: *since,
-        cause: format!("its host was shut down and is not back yet{role}"),
+        cause: format!("the host was shut down and is still offline{role}"),
         change: String::new(),
         remedies: vec![Remedy::on(&wording::node_name(node), "systemctl start swarmd")],
     })
@@ -149,7 +149,7 @@ pub(super) fn under_way(glance: &NodeGlance, changes: &Changes<'_>, now: Timesta
     };
     if let Some(away) = glance.view.away {
         return (!glance.has_problem)
-            .then(|| new("is away".to_owned(), away, glance.view.message.clone(), None));
+            .then(|| new("is temporarily offline".to_owned(), away, glance.view.message.clone(), None));
     }
     match node.spec.availability {
         Availability::Drain | Availability::DrainWithData if glance.view.tasks > 0 => {

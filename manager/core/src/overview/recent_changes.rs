@@ -82,13 +82,13 @@ impl<'a> Changes<'a> {
 }
 
 fn describe((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -> String {
-    let who = change.by.as_ref().map_or("the cluster itself", |by| &by.name);
+    let who = change.by.as_ref().map_or("the cluster", |by| &by.name);
     let what = match change.verb.as_str() {
-        "rollback" => "rolled it back".to_owned(),
-        "relocate" => "left its data behind".to_owned(),
+        "rollback" => "started a rollback".to_owned(),
+        "relocate" => "relocated the service away from its data".to_owned(),
         _ => format!("changed {}", difference(&change.difference)),
     };
-    format!("{who} {what} {} before", wording::span(since.since(at)))
+    format!("{who} {what} {} earlier", wording::span(since.since(at)))
 }
 
 /// Of an image that moved from one tag to another, the tags are enough.
@@ -108,7 +108,7 @@ fn difference(text: &str) -> String {
         text.push('…');
     }
     match (text.is_empty(), begins_with_image) {
-        (true, _) => "it".to_owned(),
+        (true, _) => "the spec".to_owned(),
         (false, true) => format!("the {text}"),
         (false, false) => text,
     }
@@ -124,6 +124,6 @@ mod tests {
         check("image shop/worker:5.2.0 -> shop/worker:5.3.0", "the image 5.2.0 → 5.3.0");
         check("image a:1 -> b:2, replicas 3 -> 5", "the image a:1 → b:2, replicas 3 → 5");
         check("env ~A, limits", "env ~A, limits");
-        check("", "it");
+        check("", "the spec");
     }
 }

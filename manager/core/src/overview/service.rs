@@ -100,9 +100,9 @@ impl Glance {
         let again = (!troubles.is_empty()).then(|| now + super::LOOK);
         let recovering = judge.recovering.filter(|_| troubles.is_empty()).map(|found| UnderWay {
             subject: Subject::service(service.id, &service.spec.name),
-            what: "runs again after repeated failures".to_owned(),
+            what: "is running again after repeated failures".to_owned(),
             since: found.since,
-            progress: vec![format!("{} of {} run", counts.served, counts.wanted)],
+            progress: vec![format!("{} of {} running", counts.served, counts.wanted)],
             expected_end: None,
             undo: None,
         });
@@ -192,7 +192,7 @@ fn not_created(
         return None;
     }
     let remarks = view.plan.remarks(service.id).iter().filter(|remark| remark.slot().is_none());
-    let why = remarks.map(Remark::text).next().unwrap_or_else(|| "the managers have not begun".to_owned());
+    let why = remarks.map(Remark::text).next().unwrap_or_else(|| "the managers have not created the tasks yet".to_owned());
     Some(whole(Why::Late(why), service.updated_at, missing as usize))
 }
 
@@ -271,9 +271,9 @@ fn answers_on(ports: &[PortSpec]) -> String {
                 range.endpoints("").into_iter().map(move |endpoint| endpoint + protocol)
             });
         let ports: Vec<String> = ports.collect();
-        (!ports.is_empty()).then(|| format!("{} of {place}", ports.join(" ")))
+        (!ports.is_empty()).then(|| format!("{} on {place}", ports.join(" ")))
     };
-    let places = [of(PortMode::Ingress, "every node"), of(PortMode::Host, "its nodes")];
+    let places = [of(PortMode::Ingress, "every node"), of(PortMode::Host, "nodes with a task")];
     places.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
@@ -307,10 +307,10 @@ fn under_way(
         let is_trouble = troubles.iter().any(|trouble| !matches!(trouble.found.why, Why::Awaits { .. }));
         return (missing > 0 && counts.waiting + counts.wanted > counts.known && !is_trouble).then(|| {
             let what = match troubles.first().map(|trouble| &trouble.found.why) {
-                Some(Why::Awaits { other, reason }) => format!("waits for {other}: {reason}"),
+                Some(Why::Awaits { other, reason }) => format!("is waiting for {other}: {reason}"),
                 _ => "is starting".to_owned(),
             };
-            let progress = vec![format!("{} of {} run", counts.served, counts.wanted)];
+            let progress = vec![format!("{} of {} running", counts.served, counts.wanted)];
             let since = service.updated_at;
             UnderWay { subject, what, since, progress, expected_end: None, undo: None }
         });
@@ -319,8 +319,8 @@ fn under_way(
     let version = wording::version(&service.spec);
     let before = service.revisions.get(&update.from_revision).map(|spec| wording::version(spec));
     let what = match (is_back, before.is_some_and(|before| before != version)) {
-        (true, _) => format!("back to {version}"),
-        (false, true) => format!("to {version}"),
+        (true, _) => format!("rolling back to {version}"),
+        (false, true) => format!("updating to {version}"),
         (false, false) => "is being updated".to_owned(),
     };
     let undo = (!is_back).then(|| Remedy::anywhere(format!("swarmctl service rollback {name}")));
@@ -338,7 +338,7 @@ fn progress(
     let done = counts.updated;
     let mut parts = vec![format!("{done} of {} done", counts.wanted)];
     if counts.watched > 0 {
-        parts.push(format!("{} watched", counts.watched));
+        parts.push(format!("{} being monitored", counts.watched));
     }
     let tasks = || view.store.tasks_of_service(service.id).filter(|it| it.revision == service.revision);
     let failed = tasks().filter(|it| it.outcome.as_ref().is_some_and(|end| end.state == TaskState::Failed));
@@ -348,7 +348,7 @@ fn progress(
     }
     match tasks().filter(|it| it.is_live() && it.node.is_none()).count() {
         0 => {}
-        waiting => parts.push(format!("{waiting} without a node")),
+        waiting => parts.push(format!("{waiting} waiting for a node")),
     }
     let runs = tasks().filter_map(|task| view.observed.tasks.get(task.id)?.running_since);
     let last = runs.max().map(|last| last.since(update.started_at));

@@ -236,7 +236,7 @@ impl<'a> Judge<'a> {
             Some(found) => (SlotState::Bad, Some(Found { given_up, ..found })),
             None if outcome.state == TaskState::Complete => (SlotState::Done, None),
             // It is about to be replaced.
-            None => self.on_its_way(outcome.at, || "it ended, and no other was begun".to_owned()),
+            None => self.on_its_way(outcome.at, || "the task ended and has not been replaced".to_owned()),
         }
     }
 
@@ -289,7 +289,7 @@ impl<'a> Judge<'a> {
             false => self.refusal.get_or_insert_with(|| view.plan.refusal_of(task, store)).clone(),
         });
         let Some(reason) = reason.filter(|reason| !reason.passes) else {
-            return self.on_its_way(task.created_at, || "it has no node yet".to_owned());
+            return self.on_its_way(task.created_at, || "the task is not assigned to a node yet".to_owned());
         };
         let owner = store.data_node(self.service, task.revision, task.slot);
         let before = tasks.iter().filter(|it| it.outcome.as_ref().is_some_and(is_lost));
@@ -337,8 +337,8 @@ impl<'a> Judge<'a> {
         let since = observed.map_or(task.desired_since, |observed| observed.since.max(task.desired_since));
         self.on_its_way(since, || match observed {
             Some(observed) if !observed.status.message.is_empty() => wording::brief(&observed.status.message),
-            Some(observed) => format!("it is {}", observed.status.state),
-            None => "its node says nothing of it".to_owned(),
+            Some(observed) => format!("the task is in state {}", observed.status.state),
+            None => "the node has not reported the task's status".to_owned(),
         })
     }
 

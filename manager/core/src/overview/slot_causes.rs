@@ -15,7 +15,7 @@ use crate::views::wording;
 pub(super) const SOON: Duration = Duration::from_secs(60 * 60);
 /// Commands for one problem.
 pub(super) const MAX_REMEDIES: usize = 4;
-const TRIES_AGAIN: &str = "tries the version that failed once more";
+const TRIES_AGAIN: &str = "retries the failed version";
 const GIB: u64 = 1 << 30;
 
 impl Trouble {
@@ -28,31 +28,31 @@ impl Trouble {
             _ => (wording::list(&names, self.count), self.count == 1),
         };
         let form = |one: &str, many: &str| if is_one { one.to_owned() } else { many.to_owned() };
-        let again = if *again { " again and again" } else { "" };
+        let again = if *again { " repeatedly" } else { "" };
         let end = match (given_up, on_probation) {
-            (true, _) => ", and no further try is made",
-            (false, true) => "; another try runs, and counts once it has lasted",
+            (true, _) => "; the restart policy allows no more restarts",
+            (false, true) => "; restarted, but not yet running long enough to count as stable",
             (false, false) => "",
         };
         match why {
             Why::OutOfMemory { limit } => {
                 let limit = limit.map_or_else(
-                    || "the node's; the service has no limit".to_owned(),
+                    || "on the node; the service has no memory limit".to_owned(),
                     |limit| format!("limit {}", size(limit)),
                 );
-                format!("{who} {} killed{again}: out of memory ({limit}){end}", form("is", "are"))
+                format!("{who} {} killed{again}: out of memory ({limit}){end}", form("was", "were"))
             }
-            Why::Failed(reason) => format!("{who} {}{again}: {reason}{end}", form("fails", "fail")),
+            Why::Failed(reason) => format!("{who} failed{again}: {reason}{end}"),
             Why::Unhealthy(reason) => format!("{who} {} running but unhealthy: {reason}", form("is", "are")),
             Why::Refused { reason, .. } => format!("{who} cannot start: {reason}{end}"),
-            Why::NoPlace(reason) => format!("{who} {} not run: {}", form("does", "do"), reason.why),
-            Why::NodeDown => format!("{who} {} with it", form("is missing", "are missing")),
+            Why::NoPlace(reason) => format!("{who} {} not running: {}", form("is", "are"), reason.why),
+            Why::NodeDown => format!("{who} {} unavailable because the node is down", form("is", "are")),
             Why::Unknown => format!("the state of {who} is unknown"),
-            Why::Awaits { other, reason } => format!("{who} {} for {other}: {reason}", form("waits", "wait")),
-            Why::Late(doing) => format!("{who} {} not come up: {doing}", form("does", "do")),
+            Why::Awaits { other, reason } => format!("{who} {} waiting for {other}: {reason}", form("is", "are")),
+            Why::Late(doing) => format!("{who} {} not started: {doing}", form("has", "have")),
             Why::Interrupted => format!("{who} is down during its update: no new task is running yet"),
-            Why::Paused(message) if service.spec.mode.is_job() => format!("its last run failed: {message}"),
-            Why::Paused(message) => format!("the update stopped half way: {message}"),
+            Why::Paused(message) if service.spec.mode.is_job() => format!("the job's last run failed: {message}"),
+            Why::Paused(message) => format!("the update is paused: {message}"),
         }
     }
 

@@ -94,7 +94,7 @@ impl<'a> Destinations<'a> {
         let arrival = self.check_arrival(volumes, &self.needs(volumes, from), to, &self.load(to.id), force);
         match (self.check_rest(volumes, force), arrival) {
             // Who is told to force the one must know that this deletes data.
-            (Err(rest), Err(arrival)) => Err(format!("{rest}. Besides, {arrival}")),
+            (Err(rest), Err(arrival)) => Err(format!("{rest}. In addition, {arrival}")),
             (rest, arrival) => rest.and(arrival),
         }
     }
@@ -110,17 +110,18 @@ impl<'a> Destinations<'a> {
         if let Some(service) = self.store.unsettled_user(volumes) {
             let name = &service.spec.name;
             return Err(format!(
-                "service {name} is being updated, and may yet mount other volumes: repeat it then"
+                "service {name} is being updated, so its volumes may change; retry after the update"
             ));
         }
         if self.store.volumes().filter(|volume| volume.moving.is_some()).count() + volumes.len() > MAX_MOVES {
             return Err(format!(
-                "{MAX_MOVES} volumes are on their way already: repeat it when some have arrived"
+                "at most {MAX_MOVES} volumes can move at the same time; retry when some moves have \
+                 finished"
             ));
         }
         let elsewhere = |it: &&Arc<Volume>| it.owner.node.is_some_and(|node| node != from);
         if let Some(other) = self.known(volumes).find(elsewhere) {
-            return Err(format!("volume {} belongs with it, and is on another node", other.name));
+            return Err(format!("volume {} must move together with this volume, but is on a different node", other.name));
         }
         self.check_is_there(from)?;
         self.check_has_said(from)?;
@@ -133,13 +134,15 @@ impl<'a> Destinations<'a> {
         let keeps = |node: &NodeId| self.volumes.has(*node, name) && !leftovers.contains(node);
         let way_out = match self.volumes.holders(name).find(keeps) {
             Some(other) => format!(
-                "If what {0} has is the data, as after a cluster restore, go on with that: swarmctl volume move --adopt {name} {0}",
+                "If {0} has the correct data, e.g. after a cluster restore, use that copy: swarmctl \
+                 volume move --adopt {name} {0}",
                 self.hostname(other)
             ),
-            None => "To begin elsewhere with an empty one: swarmctl service relocate SERVICE".to_owned(),
+            None => "To start on another node with an empty volume: swarmctl service relocate SERVICE".to_owned(),
         };
         Err(format!(
-            "{} has nothing of volume {name}, so nothing can be copied. If a disk is missing there, mount it. {way_out}",
+            "cannot copy volume {name}: its data was not found on {}. If a disk is not mounted \
+             there, mount it. {way_out}",
             self.hostname(from)
         ))
     }
@@ -150,8 +153,9 @@ impl<'a> Destinations<'a> {
             let mounts = &service.spec.task.container.mounts;
             if let Some(mount) = mounts.iter().find(|mount| !force && self.stays_behind(mount)) {
                 return Err(format!(
-                    "service {} also has data at {}, which would stay behind: mount it read-only if it is only read, or \
-                     move it with --force",
+                    "service {} also has data at {}, which would stay behind: make that mount \
+                     read-only if the service only reads it, or use --force to move without that \
+                     data",
                     service.spec.name, mount.target
                 ));
             }
@@ -172,26 +176,27 @@ impl<'a> Destinations<'a> {
         self.check_is_there(to.id)?;
         if to.spec.availability != Availability::Active {
             return Err(format!(
-                "{hostname} takes no tasks; first: swarmctl node update --availability active {hostname}"
+                "{hostname} is paused or drained; activate it first: swarmctl node update \
+                 --availability active {hostname}"
             ));
         }
         let services = self.services(volumes);
         for service in &services {
             let (name, placement) = (&service.spec.name, &service.spec.task.placement);
             if let Some(constraint) = placement.constraints.iter().find(|it| !it.matches(to)) {
-                return Err(format!("service {name} may not run on {hostname}: {constraint}"));
+                return Err(format!("service {name} cannot run on {hostname}: constraint {constraint} is not met"));
             }
             if let Some(device) = placement.devices.iter().find(|it| !to.engine.devices.contains(*it)) {
-                return Err(format!("service {name} may not run on {hostname}: it has no device {device}"));
+                return Err(format!("service {name} cannot run on {hostname}: the node has no device {device}"));
             }
             if !runs_on(&placement.platforms, &to.engine.platform) {
                 return Err(format!(
-                    "the image of service {name} does not exist for the platform of {hostname}"
+                    "the image of service {name} does not support the platform of {hostname}"
                 ));
             }
         }
         if let Some(port) = needs.host_ports.intersection(&load.host_ports).next() {
-            return Err(format!("port {port} of {hostname} is taken"));
+            return Err(format!("port {port} is already in use on {hostname}"));
         }
         for (kind, demand) in &needs.generic_resources {
             let supply = to.engine.generic_resources.get(kind).map_or(0, GenericSupply::amount);
@@ -204,7 +209,8 @@ impl<'a> Destinations<'a> {
         if !services.is_empty()
             && !needs.resources.saturating_add(load.resources).fits_in(to.engine.resources)
         {
-            return Err(format!("{hostname} has no room for what the services that mount it reserve"));
+            return Err(format!("{hostname} has insufficient CPU or memory for the reservations of the services \
+                 that mount the volume"));
         }
         let free = self.volumes.free_bytes(to.id).map(|free| free.saturating_sub(load.disk_bytes));
         if let Some(free) = free.filter(|free| *free < needs.disk_bytes) {
@@ -225,8 +231,10 @@ impl<'a> Destinations<'a> {
         };
         match self.known(volumes).find(is_old).map(|volume| &volume.name) {
             Some(name) => Err(format!(
-                "{hostname} still has a volume {name} of its own, from before it was given up or the cluster restored; to keep that: \
-                 swarmctl volume export {name} --node {hostname}; to go on with it: --adopt; to delete it, move the volume with --force"
+                "{hostname} still has its own copy of volume {name}, from before that copy was \
+                 abandoned or the cluster was restored; to save the copy: swarmctl volume export \
+                 {name} --node {hostname}; to use it, move the volume with --adopt; to delete it, \
+                 move the volume with --force"
             )),
             None => Ok(()),
         }
@@ -236,7 +244,7 @@ impl<'a> Destinations<'a> {
         match (self.node_state)(node) {
             NodeState::Ready => Ok(()),
             NodeState::Unknown | NodeState::Down => {
-                Err(format!("{} is not there: see swarmctl node ls", self.hostname(node)))
+                Err(format!("{} is down or unreachable; see swarmctl node ls", self.hostname(node)))
             }
         }
     }
@@ -245,11 +253,11 @@ impl<'a> Destinations<'a> {
         if self.volumes.has_said(node) {
             return Ok(());
         }
-        Err(format!("{} has not said yet which volumes it has: repeat it in a moment", self.hostname(node)))
+        Err(format!("{} has not reported its volumes yet; retry in a moment", self.hostname(node)))
     }
 
     fn hostname(&self, node: NodeId) -> &str {
-        self.store.node(node).map_or("its node", |node| &node.engine.hostname)
+        self.store.node(node).map_or("the volume's node", |node| &node.engine.hostname)
     }
 
     fn known<'b>(&'b self, names: &'b BTreeSet<String>) -> impl Iterator<Item = &'a Arc<Volume>> + 'b {
@@ -327,7 +335,7 @@ impl<'a> Destinations<'a> {
         loads: &mut BTreeMap<NodeId, Load>,
     ) -> Result<NodeId, String> {
         if let Some(reason) = self.known(volumes).find_map(|volume| volume.move_failure.as_ref()) {
-            return Err(format!("its last move was given up: {reason}"));
+            return Err(format!("the volume's last move was aborted: {reason}"));
         }
         self.check_departure(volumes, from)?;
         self.check_rest(volumes, false)?;
@@ -396,7 +404,7 @@ impl<'a> Destinations<'a> {
                 services: vec![format!("{}.{slot}", service.spec.name)],
                 bytes: 0,
                 prospect: Prospect::Stays(format!(
-                    "its data at {target} is in no volume that exists once, so it cannot move"
+                    "the data at {target} cannot move: only volumes with scope single can be moved"
                 )),
             })
         })

@@ -66,5 +66,5 @@ pub(crate) fn host_ports(service: &Service, revision: u64) -> Vec<HostPort> {
 }
 
 pub(crate) fn no_address_in(network: &Network) -> String {
-    format!("network {} has no free address; a new one with a larger --subnet has more", network.spec.name)
+    format!("network {} has no free IP address; create a network with a larger --subnet", network.spec.name)
 }

@@ -96,7 +96,7 @@ pub(super) fn lacks_of(host: &Host, here: Here, request: &PlacementRequest<'_>) 
     }
     lacks.extend(host.pressure.clone().map(Cause::Pressure));
     if host.is_full && (request.is_global || request.only != Some(host.id)) {
-        lacks.push(Cause::Pressure("short of disk space".to_owned()));
+        lacks.push(Cause::Pressure("low on disk space".to_owned()));
     }
     let free = host.free();
     let of_cpu = reservations.cpu_nanos > free.cpu_nanos;

@@ -68,7 +68,7 @@ impl Refused {
             Self::ByNodes(refusal) => {
                 let reason = Reason { passes: refusal.passes(), ..Reason::of(refusal.to_string()) };
                 let fixes = refusal.fixes.iter().map(|fix| fix.command(service));
-                fixes.fold(reason, |reason, command| reason.or("to make it fit", command))
+                fixes.fold(reason, |reason, command| reason.or("to fix", command))
             }
         }
     }

@@ -121,7 +121,7 @@ impl fmt::Display for Refusal {
         }
         match self.excluded.get(MAX_CAUSES_SHOWN..).unwrap_or_default() {
             [] => Ok(()),
-            rest => write!(f, ", {} for other causes", rest.iter().map(|other| other.nodes).sum::<usize>()),
+            rest => write!(f, ", {} excluded for other reasons", rest.iter().map(|other| other.nodes).sum::<usize>()),
         }
     }
 }
@@ -149,11 +149,11 @@ impl Exclusion {
             return String::new();
         };
         let cpu =
-            of_cpu.then(|| format!("{} of {} CPU", Cpu::floor(free.cpu_nanos), Cpu::ceil(need.cpu_nanos)));
+            of_cpu.then(|| format!("{} CPU free, {} needed", Cpu::floor(free.cpu_nanos), Cpu::ceil(need.cpu_nanos)));
         let memory = of_memory
-            .then(|| format!("{} of {}", Memory::floor(free.memory_bytes), Memory::ceil(need.memory_bytes)));
+            .then(|| format!("{} free, {} needed", Memory::floor(free.memory_bytes), Memory::ceil(need.memory_bytes)));
         let amounts: Vec<String> = cpu.into_iter().chain(memory).collect();
-        format!("{name}: {} free", amounts.join(", "))
+        format!("{name}: {}", amounts.join("; "))
     }
 }
 
@@ -171,10 +171,10 @@ impl fmt::Display for Cause {
             Self::Short { of_cpu: false, .. } => f.write_str("short of memory"),
             Self::Short { of_cpu: true, of_memory: true } => f.write_str("short of CPU and memory"),
             Self::ShortOf { kind, free: 0, need: 1 } => write!(f, "without a free {kind}"),
-            Self::ShortOf { kind, free, need } => write!(f, "with {free} of {need} {kind} free"),
+            Self::ShortOf { kind, free, need } => write!(f, "with {free} {kind} free ({need} needed)"),
             Self::Constraint(constraint) => write!(f, "excluded by constraint {constraint}"),
             Self::Platform(platforms) => {
-                f.write_str("of another platform than ")?;
+                f.write_str("on a platform other than ")?;
                 for (index, Platform { os, arch }) in platforms.iter().take(MAX_CAUSES_SHOWN).enumerate() {
                     write!(f, "{}{os}/{arch}", if index == 0 { "" } else { " or " })?;
                 }
@@ -182,7 +182,7 @@ impl fmt::Display for Cause {
             }
             Self::Device(name) => write!(f, "without the device {name}"),
             Self::HostPort(port) => write!(f, "with host port {port} in use"),
-            Self::OutOfAddresses => f.write_str("without an address for another task"),
+            Self::OutOfAddresses => f.write_str("without a free IP address for another task"),
             Self::Starting => f.write_str("busy starting tasks"),
             Self::MaxReplicas(1) => f.write_str("at the limit of 1 replica per node"),
             Self::MaxReplicas(limit) => write!(f, "at the limit of {limit} replicas per node"),

@@ -25,41 +25,41 @@ pub enum Kind {
 /// says that the outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    #[error("no {kind} is called {query:?}{}", did_you_mean(.candidates, .kind))]
+    #[error("{kind} {query:?} not found{}", did_you_mean(.candidates, .kind))]
     NotFound { kind: Kind, query: String, candidates: Vec<String> },
-    #[error("{query:?} fits more than one {kind}: {}; write more of the id", .matches.join(", "))]
+    #[error("{query:?} matches more than one {kind}: {}; use a longer ID prefix", .matches.join(", "))]
     Ambiguous { kind: Kind, query: String, matches: Vec<String> },
     /// Of whatever kind.
     #[error(
-        "nothing is called {query:?}{}",
+        "service, task, node or stack {query:?} not found{}",
         if .candidates.is_empty() { String::new() } else { format!("; did you mean {}?", .candidates.join(" or ")) }
     )]
     Unknown { query: String, candidates: Vec<String> },
-    #[error("{query:?} is a {}; say which: swarmctl explain {} {query}", several(.kinds), .kinds[0])]
+    #[error("{query:?} matches a {}; specify the type, e.g. swarmctl explain {} {query}", several(.kinds), .kinds[0])]
     SeveralKinds { query: String, kinds: Vec<Kind> },
-    #[error("{what} is taken by {holder}; {advice}")]
+    #[error("{what} is already in use by {holder}; {advice}")]
     AlreadyExists { what: String, holder: String, advice: &'static str },
-    #[error("the spec was refused")]
+    #[error("invalid spec")]
     Invalid(#[source] SpecError),
     #[error(
-        "update out of sequence: the {kind} is at version {current}, the update was made for version {given}; read it \
-         again and repeat the change"
+        "update out of sequence: the {kind} is at version {current}, but the update is based on \
+         version {given}; fetch the current version and retry"
     )]
     OutOfSequence { kind: Kind, given: u64, current: u64 },
     #[error("{0}")]
     FailedPrecondition(String),
-    #[error("{what} is {size}, at most {limit} is allowed")]
+    #[error("{what} is {size}, which exceeds the limit of {limit}")]
     TooLarge { what: &'static str, size: u64, limit: u64 },
     /// `leader` is its Raft id.
-    #[error("this manager does not lead the cluster; {}", match .leader {
-        Some(_) => "ask the leader",
-        None => "there is no leader at the moment: repeat the command",
+    #[error("this manager is not the leader; {}", match .leader {
+        Some(_) => "send the request to the leader",
+        None => "there is no leader at the moment; retry the command",
     })]
     NotLeader { leader: Option<u64> },
     /// Something was asked for that is not kept any more.
     #[error(
-        "events up to index {oldest} are not all kept any more; begin behind them, with --since {oldest}, or with what there \
-         is, without --since"
+        "some events up to index {oldest} are no longer stored; use --since {oldest} to start after \
+         them, or omit --since"
     )]
     EventsGone { oldest: u64 },
     /// The caller may not.
@@ -81,8 +81,8 @@ impl ApiError {
     /// The answer to everything that was proposed and then lost sight of when leadership changed.
     pub(crate) fn outcome_unknown() -> Self {
         Self::Unavailable(
-            "the outcome is unknown: leadership changed while the request was written; look whether it was done, then \
-             repeat it"
+            "the outcome is unknown: the leader changed during the request; check whether the \
+             change was applied before you retry"
                 .to_owned(),
         )
     }
@@ -108,7 +108,7 @@ fn did_you_mean(candidates: &[String], kind: &Kind) -> String {
             | Kind::Network
             | Kind::Stack => &kind.to_string(),
         };
-        format!("; `swarmctl {noun} ls` shows all")
+        format!("; run `swarmctl {noun} ls` to list them")
     } else {
         format!("; did you mean {}?", candidates.join(" or "))
     }

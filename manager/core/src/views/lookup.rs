@@ -210,7 +210,8 @@ pub(crate) fn similar<'a>(
 
 pub(crate) fn no_cluster() -> ApiError {
     ApiError::FailedPrecondition(
-        "this node is not part of a cluster; `swarmctl cluster init` makes one, `swarmctl cluster join` enters one"
+        "this node is not part of a cluster; run `swarmctl cluster init` to create one, or \
+         `swarmctl cluster join` to join one"
             .to_owned(),
     )
 }

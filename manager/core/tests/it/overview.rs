@@ -89,10 +89,10 @@ fn slots_that_a_scale_down_keeps_count_whatever_their_numbers_are() {
 #[test]
 fn nothing_is_wrong_with_a_new_cluster_and_a_service_that_starts() {
     let mut world = World::with_agents(1, 1, 3);
-    check(&mut world, "All is well. There is no service yet. All 3 nodes are ready.", &[]);
+    check(&mut world, "All is well. No services yet. All 3 nodes are ready.", &[]);
     create(&mut world, &specs::service("web", 3));
     world.wait_running("web", 3);
-    check(&mut world, "All is well. One service runs as asked. All 3 nodes are ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. All 3 nodes are ready.", &[]);
 }
 
 #[test]
@@ -108,9 +108,9 @@ fn a_task_that_runs_out_of_memory_gets_more_or_its_old_image() {
     let by = |name: &str| Principal::Operator(Actor { name: name.to_owned(), role: OperatorRole::Admin });
     check(
         &mut world,
-        "One service needs you. All 3 nodes are ready.",
+        "One service needs attention. All 3 nodes are ready.",
         &[
-            "web: 1 of 2 run\nweb.1 is killed: out of memory (limit 2 GiB)\n$ swarmctl service update --limit-memory 3G web",
+            "web: 1 of 2 run\nweb.1 was killed: out of memory (limit 2 GiB)\n$ swarmctl service update --limit-memory 3G web",
         ],
     );
     world.by = by("ops-2");
@@ -124,9 +124,9 @@ fn a_task_that_runs_out_of_memory_gets_more_or_its_old_image() {
     world.run_for(Duration::from_secs(1));
     check(
         &mut world,
-        "One service needs you. All 3 nodes are ready.",
-        &["web: 1 of 2 run\nweb.1 is killed: out of memory (limit 2 GiB)\n\
-           ops-2 changed the image 1 → 2 six minutes before\n\
+        "One service needs attention. All 3 nodes are ready.",
+        &["web: 1 of 2 run\nweb.1 was killed: out of memory (limit 2 GiB)\n\
+           ops-2 changed the image 1 → 2 six minutes earlier\n\
            $ swarmctl service rollback web\n$ swarmctl service update --limit-memory 3G web"],
     );
 }
@@ -140,9 +140,9 @@ fn what_fits_nowhere_names_the_command_that_makes_it_fit() {
     world.run_for(Duration::from_secs(1));
     check(
         &mut world,
-        "One service needs you. All 3 nodes are ready.",
+        "One service needs attention. All 3 nodes are ready.",
         &[
-            "db: 0 of 2 run\ndb.1 and db.2 do not run: no suitable node: 3 short of memory (closest host-0: 8 GiB of 9 GiB free)\n\
+            "db: 0 of 2 run\ndb.1 and db.2 are not running: no suitable node: 3 short of memory (closest host-0: 8 GiB free, 9 GiB needed)\n\
            $ swarmctl service update --reserve-memory 8G db",
         ],
     );
@@ -163,15 +163,15 @@ fn services_that_miss_tasks_because_of_a_lost_node_are_part_of_its_problem() {
     world.run_for(Duration::from_secs(10));
     check(
         &mut world,
-        "One node needs you. One other service runs as asked. 2 of 3 nodes are ready.",
-        &["host-0 + db: down\nit was given up after 3 s of silence; it is a manager; \
-           db.1 does not run: its data is on host-0, which is down: it waits\n\
+        "One node needs attention. One other service is running normally. 2 of 3 nodes are ready.",
+        &["host-0 + db: down\nit was given up after 3 s of silence; the node is a manager; \
+           db.1 is not running: its data is on host-0, which is down; waiting for that node\n\
            $ host-0: systemctl restart swarmd\n$ swarmctl service relocate db --slot 1 # starts WITHOUT its data\n\
-           $ swarmctl node rm --force host-0 # gives up the data that is on it"],
+           $ swarmctl node rm --force host-0 # abandons the data on that node"],
     );
     world.revive(agent);
     world.run_for(Duration::from_secs(5));
-    check(&mut world, "All is well. All 2 services run as asked. All 3 nodes are ready.", &[]);
+    check(&mut world, "All is well. All 2 services are running normally. All 3 nodes are ready.", &[]);
 }
 
 /// All that was proposed was to start without the data, and without a word of that.
@@ -191,9 +191,9 @@ fn data_on_a_drained_node_is_reached_by_making_the_node_active() {
     world.run_for(Duration::from_secs(10));
     check(
         &mut world,
-        "One node needs you. All 3 nodes are ready (1 drained).",
-        &["host-0 + db: drained\ndb.1 does not run: its data is on host-0, which is drained: it waits\n\
-           host-0: the cluster itself changed availability active → drain one second before\n\
+        "One node needs attention. All 3 nodes are ready (1 drained).",
+        &["host-0 + db: drained\ndb.1 is not running: its data is on host-0, which is drained; waiting for that node\n\
+           host-0: the cluster changed availability active → drain one second earlier\n\
            $ swarmctl node update --availability active host-0\n\
            $ swarmctl node update --availability drain --move-data host-0\n\
            $ swarmctl service relocate db --slot 1 # starts WITHOUT its data"],
@@ -204,7 +204,7 @@ fn data_on_a_drained_node_is_reached_by_making_the_node_active() {
     assert!(story.history.iter().any(is_drain), "{:?}", story.history);
     set_availability(&mut world, home, Availability::Active);
     world.run_for(Duration::from_secs(5));
-    check(&mut world, "All is well. One service runs as asked. All 3 nodes are ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. All 3 nodes are ready.", &[]);
 }
 
 /// All was well until the task ended; then another node was proposed, which could not help.
@@ -220,18 +220,18 @@ fn a_constraint_that_excludes_the_node_with_the_data_is_told_before_it_is_an_out
     let why = "its data is on host-0, which the constraint node.hostname==host-2 excludes";
     let ways = "$ swarmctl service update --constraint-rm node.hostname==host-2 db\n$ swarmctl volume move data host-2";
     let soon = format!(
-        "soon db: would not start again\ndb.1: {why}: it goes on, but can neither be updated nor start again\n{ways}"
+        "soon db: would not start again\ndb.1: {why}: the task keeps running, but cannot be updated or restarted\n{ways}"
     );
     check(
         &mut world,
-        "One service will soon need you. One service runs as asked. All 3 nodes are ready.",
+        "One service will soon need attention. One service is running normally. All 3 nodes are ready.",
         &[&soon],
     );
     let (agent, task) = one_of(&mut world, "db");
     world.agents[agent].end(task, 1);
     world.run_for(Duration::from_secs(10));
     let now = told(&overview(&mut world).problems[0]);
-    assert!(now.contains(&format!("{why}: it waits")) && now.contains(ways), "{now}");
+    assert!(now.contains(&format!("{why}: the task stays pending")) && now.contains(ways), "{now}");
 }
 
 #[test]
@@ -270,15 +270,15 @@ fn a_published_port_that_a_program_has_too_is_a_warning_until_that_ends() {
     world.run_for(Duration::from_secs(10));
     check(
         &mut world,
-        "One service will soon need you. One service runs as asked. All 2 nodes are ready.",
+        "One service will soon need attention. One service is running normally. All 2 nodes are ready.",
         &[
-            "soon web: shares a port\nport 22/tcp is also that of sshd on host-1: there it leads to the program if that had it \
-           first, and not to the service. End the program, or publish another port",
+            "soon web: shares a port\npublished port 22/tcp is also used by sshd on host-1; if that program bound the port \
+           first, it receives that node's traffic instead of the service. Stop the program, or publish another port",
         ],
     );
     world.say(1, AgentMessage::Listening([].into()));
     world.run_for(Duration::from_secs(10));
-    check(&mut world, "All is well. One service runs as asked. All 2 nodes are ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. All 2 nodes are ready.", &[]);
 }
 
 #[test]
@@ -291,11 +291,11 @@ fn a_limit_of_replicas_that_a_node_with_their_data_is_beyond_is_told_too() {
     spec.task.placement.max_replicas_per_node = Some(1);
     update(&mut world, "db", Arc::new(spec));
     world.run_for(Duration::from_secs(10));
-    let soon = "soon db: would not start again\ndb.1: its data is on host-0, which has 2 of its replicas and may have 1: \
-                it goes on, but can neither be updated nor start again\n$ swarmctl service update --replicas-max-per-node 2 db";
+    let soon = "soon db: would not start again\ndb.1: its data is on host-0, where 2 replicas exceed the limit of 1 per node: \
+                the task keeps running, but cannot be updated or restarted\n$ swarmctl service update --replicas-max-per-node 2 db";
     check(
         &mut world,
-        "One service will soon need you. One service runs as asked. The node is ready.",
+        "One service will soon need attention. One service is running normally. The node is ready.",
         &[soon],
     );
 }
@@ -313,7 +313,7 @@ fn an_image_that_is_not_there_and_a_service_that_waits_for_it_are_one_problem() 
     world.run_for(Duration::from_secs(2));
     check(
         &mut world,
-        "One service needs you. The node is ready.",
+        "One service needs attention. The node is ready.",
         &[
             "db + web: 0 of 1 run\ndb.1 cannot start: image web:1: web:1 does not exist in the registry docker.io: check its name and tag\n\
            $ swarmctl explain service db",
@@ -341,16 +341,16 @@ fn an_update_that_paused_and_a_task_that_fails_again_and_again() {
     world.agents.iter_mut().for_each(|agent| agent.fails = Some("no such file"));
     update(&mut world, "web", specs::with_image(&spec, "2"));
     world.run_for(Duration::from_secs(5));
-    let paused = "web: update paused\nthe update stopped half way: slot 1: exit code 1: no such file (1 of 2 slots failed)\n\
-                  the cluster itself changed the image 1 → 2 one second before\n\
-                  $ swarmctl service rollback web\n$ swarmctl service update --force web # tries the version that failed once more";
-    check(&mut world, "One service needs you. All 2 nodes are ready.", &[paused]);
+    let paused = "web: update paused\nthe update is paused: slot 1: exit code 1: no such file (1 of 2 slots failed)\n\
+                  the cluster changed the image 1 → 2 one second earlier\n\
+                  $ swarmctl service rollback web\n$ swarmctl service update --force web # retries the failed version";
+    check(&mut world, "One service needs attention. All 2 nodes are ready.", &[paused]);
     let mut spec = specs::service("api", 1);
     spec.task.restart.condition = RestartCondition::Any;
     create(&mut world, &spec);
     world.run_for(Duration::from_secs(5));
-    let fails = "api: 0 of 1 run\napi.1 fails again and again: no such file\n$ swarmctl explain service api";
-    check(&mut world, "Two services need you. All 2 nodes are ready.", &[paused, fails]);
+    let fails = "api: 0 of 1 run\napi.1 failed repeatedly: no such file\n$ swarmctl explain service api";
+    check(&mut world, "Two services need attention. All 2 nodes are ready.", &[paused, fails]);
 }
 
 /// A worker that ended twice while its database was away was said not to run, for ten minutes in which it ran.
@@ -368,11 +368,11 @@ fn a_task_that_runs_again_is_believed_once_it_outlasts_those_that_were_restarted
         });
     }
     let problems = overview(&mut world).problems.clone();
-    assert!(problems[0].cause.ends_with("; another try runs, and counts once it has lasted"), "{problems:?}");
+    assert!(problems[0].cause.ends_with("; restarted, but not yet running long enough to count as stable"), "{problems:?}");
     assert_eq!(problems[0].state, "not stable");
     assert_eq!(overview(&mut world).services[0].summary.running, 1);
     world.run_for(Duration::from_secs(11));
-    check(&mut world, "All is well. One service runs as asked. The node is ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. The node is ready.", &[]);
 }
 
 #[test]
@@ -388,11 +388,11 @@ fn what_will_go_wrong_is_told_before() {
     world.run_for(Duration::from_secs(5));
     check(
         &mut world,
-        "One node and the cluster will soon need you. There is no service yet. All 3 nodes are ready, all 2 managers agree.",
+        "One node and the cluster will soon need attention. No services yet. All 3 nodes are ready, all 2 managers are reachable.",
         &[
-            "soon the cluster: two managers\nif either of them is lost, nothing can be changed; a third one would help\n\
+            "soon the cluster: two managers\nlosing either manager loses quorum, which blocks all changes; add a third manager\n\
              $ swarmctl node promote host-2",
-            "soon host-2: certificate ends\nits certificate ends in four days, and it does not renew it\n\
+            "soon host-2: certificate ends\nthe node's certificate expires in four days and has not been renewed\n\
              $ host-2: swarmctl cluster renew",
         ],
     );
@@ -420,7 +420,7 @@ fn an_answer_that_is_known_is_not_given_again_and_one_object_is_told_whole() {
     );
     assert_eq!(world.query(explain("host-1")).unwrap().tasks.len(), 1);
     let unknown = world.query(explain("wbe")).unwrap_err();
-    assert_eq!(unknown.to_string(), "nothing is called \"wbe\"; did you mean web?");
+    assert_eq!(unknown.to_string(), "service, task, node or stack \"wbe\" not found; did you mean web?");
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn a_drain_is_one_problem_and_moving_the_data_fixes_it() {
         assert_eq!(world.hosts(name), [world.agents[1].node].into());
     }
     world.run_for(Duration::from_secs(5));
-    check(&mut world, "All is well. All 3 services run as asked. All 2 nodes are ready (1 drained).", &[]);
+    check(&mut world, "All is well. All 3 services are running normally. All 2 nodes are ready (1 drained).", &[]);
 }
 
 #[test]
@@ -466,14 +466,14 @@ fn a_follower_that_sends_but_receives_nothing_does_not_count_as_agreeing() {
     for _ in 0..50 {
         world.run_for(Duration::from_millis(100));
         let overview = overview(&mut world);
-        assert!(overview.detail.ends_with("2 of 3 managers agree."), "{}", overview.detail);
+        assert!(overview.detail.ends_with("2 of 3 managers are reachable."), "{}", overview.detail);
         assert_eq!(overview.problems[0].subject.name, format!("host-{follower}"));
     }
     world.managers[follower].drops_inbound = false;
     world.run_for(Duration::from_secs(1));
     check(
         &mut world,
-        "All is well. There is no service yet. All 3 nodes are ready, all 3 managers agree.",
+        "All is well. No services yet. All 3 nodes are ready, all 3 managers are reachable.",
         &[],
     );
 }
@@ -499,19 +499,19 @@ fn tasks_of_a_silent_agent_are_unknown() {
         let [problem] = &overview.problems[..] else { panic!("{overview:?}") };
         assert!(told(problem).starts_with(&format!("host-2 + db: {state}")), "{problem:?}");
         assert!(problem.cause.ends_with("the state of db.1 is unknown"), "{problem:?}");
-        assert!(!overview.detail.contains("as asked"), "{}", overview.detail);
+        assert!(!overview.detail.contains("running normally"), "{}", overview.detail);
         let story = world.query(Explain { object: "db".to_owned(), kind: None }).unwrap();
         assert_eq!(story.verdict, "state unknown, 1 of 1 last reported running");
     }
     world.restart_agent(2);
     world.run_for(Duration::from_secs(2));
-    check(&mut world, "All is well. One service runs as asked. All 3 nodes are ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. All 3 nodes are ready.", &[]);
 }
 
 #[test]
 fn an_announced_restart_is_a_problem_only_after_ten_seconds() {
     let mut world = database_on_worker();
-    let well = "All is well. One service runs as asked. All 3 nodes are ready.";
+    let well = "All is well. One service is running normally. All 3 nodes are ready.";
     world.depart(2, Some(Departure::Restart));
     world.run_until("it is noted", |world| crate::departures::may_go(world, 2));
     world.stop_agent(2);
@@ -522,7 +522,7 @@ fn an_announced_restart_is_a_problem_only_after_ten_seconds() {
     world.run_for(Duration::from_secs(2));
     check(
         &mut world,
-        "One node needs you. 2 of 3 nodes are ready.",
+        "One node needs attention. 2 of 3 nodes are ready.",
         &["host-2 + db: silent\nswarmd stopped and has not started again; the state of db.1 is unknown\n\
            $ host-2: systemctl restart swarmd"],
     );
@@ -547,7 +547,7 @@ fn a_task_that_serves_again_after_long_runs_is_no_problem_but_is_listed() {
     world.run_for(Duration::from_secs(11));
     let shown = overview(&mut world);
     assert_eq!((shown.problems.len(), shown.services[0].summary.running), (0, 1));
-    assert_eq!(shown.under_way[0].what, "runs again after repeated failures");
+    assert_eq!(shown.under_way[0].what, "is running again after repeated failures");
     world.run_for(Duration::from_secs(120));
-    check(&mut world, "All is well. One service runs as asked. The node is ready.", &[]);
+    check(&mut world, "All is well. One service is running normally. The node is ready.", &[]);
 }

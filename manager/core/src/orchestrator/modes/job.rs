@@ -31,7 +31,7 @@ pub(in crate::orchestrator) fn reconcile(
     } else if let Some(update) = service.update.as_ref().filter(|it| it.state == UpdateState::Updating)
         && !slots.iter().any(|slot| slot.live().next().is_some())
     {
-        let message = "ended; the next run is of a newer version".to_owned();
+        let message = "run ended; the next run uses the updated spec".to_owned();
         conclude(update, UpdateState::Completed, message, builder);
     }
     for slot in slots {
@@ -150,7 +150,7 @@ fn assess(
     let total = ends.len() + done;
     let mut failures = ends.iter().filter_map(|(slot, end)| Some((slot, end.as_ref().err()?)));
     match failures.next() {
-        None => conclude(update, well, format!("completed: {total} of {total} ended well"), builder),
+        None => conclude(update, well, format!("completed: {total} of {total} succeeded"), builder),
         Some((slot, reason)) => {
             let count = 1 + failures.count();
             let message = format!("slot {slot}: {reason} ({count} of {total} failed)");

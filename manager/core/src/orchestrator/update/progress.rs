@@ -123,7 +123,7 @@ impl Progress {
     }
 
     pub fn failure_text(&self) -> String {
-        let first = self.first_failure.as_deref().unwrap_or("no slot");
+        let first = self.first_failure.as_deref().unwrap_or("unknown cause");
         format!("{first} ({} of {} slots failed)", self.failed, self.total)
     }
 
@@ -189,7 +189,7 @@ fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) ->
             let begun = serving().map(|attempt| attempt.created_at).max();
             let since = begun.max(target.update().map(|update| update.started_at));
             match since.is_some_and(|since| builder.is_overdue(since, DEADLINE)) {
-                true => late("`swarmctl service ps` shows what it waits for"),
+                true => late("see `swarmctl service ps` for the cause"),
                 false => Stage::Unclear,
             }
         }
@@ -222,7 +222,7 @@ fn early_failure(attempt: &Attempt<'_>, slot: &Slot<'_>, target: &Target<'_>) ->
     let early = outcome.ran_since.is_none_or(|since| outcome.at.since(since) < target.policy().monitor);
     // What ended before the update was resumed was known to the operator who resumed it.
     (failed && early && outcome.at >= update.started_at)
-        .then(|| if outcome.reason.is_empty() { "exited at once".to_owned() } else { outcome.reason.clone() })
+        .then(|| if outcome.reason.is_empty() { "task exited right after starting".to_owned() } else { outcome.reason.clone() })
 }
 
 /// A new task whose container failed before it had run for `monitor`, and was restarted in place.
@@ -277,12 +277,12 @@ fn under_way(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
     }
     let refusal = ours().filter_map(|attempt| attempt.outcome.as_deref()).next_back();
     let refusal = refusal.map(|outcome| outcome.reason.as_str()).filter(|reason| !reason.is_empty());
-    late(refusal.unwrap_or("`swarmctl service ps` shows what it waits for"))
+    late(refusal.unwrap_or("see `swarmctl service ps` for the cause"))
 }
 
 fn late(reason: &str) -> Stage {
     let minutes = DEADLINE.as_secs() / 60;
-    Stage::Failed(format!("not running {minutes} minutes after its replacement began: {reason}"))
+    Stage::Failed(format!("the new task is still not running after {minutes} minutes: {reason}"))
 }
 
 fn not_begun(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Stage {

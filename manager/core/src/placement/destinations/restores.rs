@@ -189,7 +189,8 @@ impl<'a> Destinations<'a> {
             let name = &volume.name;
             if volume.leftovers.contains(&to.id) || volume.copies.contains_key(&to.id) {
                 return Err(format!(
-                    "{hostname} has yet to delete an old copy of volume {name}; choose another node with --node"
+                    "{hostname} has not yet deleted an old copy of volume {name}; choose another \
+                     node with --node"
                 ));
             }
             if empty.contains(name) && self.may_have_copy(to.id, volume) {

@@ -23,11 +23,11 @@ use crate::views::wording::{self, node_name};
 const NEWS: Duration = Duration::from_secs(600);
 /// For so many a command is proposed.
 const MAX_COPIES: usize = 2;
-const TO_STAY: &str = "to stay with its data";
-const REJOIN: &str = "to join that host again with its data";
+const TO_STAY: &str = "to keep the task on that node";
+const REJOIN: &str = "to rejoin that host with its data";
 const WITHOUT_DATA: &str = "starts WITHOUT its data";
-const FROM_A_COPY: &str = "loses what was written since the copy";
-const FROM_A_BACKUP: &str = "loses what was written since the backup";
+const FROM_A_COPY: &str = "loses all writes since the copy was made";
+const FROM_A_BACKUP: &str = "loses all writes since the backup was made";
 
 impl LeaderView<'_> {
     /// `None`: it is no such task, or its node is no obstacle.
@@ -49,12 +49,13 @@ impl LeaderView<'_> {
         let is_down = self.observed.fleet.state(owner) == NodeState::Down;
         if is_down && task.node.is_some() && self.observed.fleet.may_serve(owner) {
             return Some(Reason::of(format!(
-                "the agent of {hostname} is silent, but its host answers: it goes on there"
+                "swarmd on {hostname} is not responding, but the host is reachable, so the task \
+                 stays there"
             )));
         }
         let shuts_down = self.observed.fleet.departure(owner) == Some(Departure::Shutdown);
         let state = match (self.observed.fleet.state(owner), node.spec.availability) {
-            (_, Availability::Active) if shuts_down => "shut down for a while",
+            (_, Availability::Active) if shuts_down => "temporarily shut down",
             (NodeState::Down, _) => "down",
             (NodeState::Ready | NodeState::Unknown, Availability::Active) => {
                 let reason = self.excluded_from_data(service, task, node)?;
@@ -67,11 +68,11 @@ impl LeaderView<'_> {
             (NodeState::Ready | NodeState::Unknown, Availability::Drain) => "drained",
             (NodeState::Ready | NodeState::Unknown, Availability::Pause) => "paused",
         };
-        let mut reason = Reason::of(format!("its data is on {hostname}, which is {state}: it waits"));
+        let mut reason = Reason::of(format!("its data is on {hostname}, which is {state}; waiting for that node"));
         // Also of one that is down: that it comes back is not enough.
         if matches!(node.spec.availability, Availability::Drain | Availability::Pause) {
             let activate = format!("swarmctl node update --availability active {}", node_name(node));
-            reason = Reason { closed_node: Some(owner), ..reason.or("to go on with its data", activate) };
+            reason = Reason { closed_node: Some(owner), ..reason.or("to resume on that node", activate) };
         }
         self.held(reason, spec, task.slot)
     }
@@ -85,7 +86,7 @@ impl LeaderView<'_> {
     pub fn outdated_by(&self, name: &str, newer: NodeId) -> Option<Reason> {
         let newer = node_name(self.store.node(newer)?);
         let why =
-            format!("volume {name} is outdated: {newer} took it over after the cluster backup was made");
+            format!("volume {name} is outdated: {newer} became its owner after the cluster backup was made");
         Some(
             Reason::of(why)
                 .or("to use the newer data", format!("swarmctl volume move --adopt {name} {newer}")),
@@ -110,7 +111,8 @@ impl LeaderView<'_> {
                     reason = reason.or_at_a_loss(format!("to use the copy on {host}"), adopt, FROM_A_COPY);
                 }
                 reason.why += &format!(
-                    "; a volume {volume}, perhaps an older one, is on {}: relocated while all other nodes are paused, it goes on with that",
+                    "; a possibly outdated copy of volume {volume} is on {}: the task uses that \
+                     copy if you relocate it while all other nodes are paused",
                     wording::list(&hosts, hosts.len())
                 );
             }
@@ -132,7 +134,7 @@ impl LeaderView<'_> {
         }
         hosts.iter().take(MAX_COPIES).fold(reason, |reason, host| {
             reason.or_at_a_loss(
-                format!("{host} has a copy, to go on with that"),
+                format!("to use the copy on {host}"),
                 format!("swarmctl volume move {volume} {host}"),
                 FROM_A_COPY,
             )
@@ -147,9 +149,9 @@ impl LeaderView<'_> {
         }
         let (rules, end) = match task.node {
             Some(_) => {
-                (&service.spec.task.placement, "it goes on, but can neither be updated nor start again")
+                (&service.spec.task.placement, "the task keeps running, but cannot be updated or restarted")
             }
-            None => (placement(service, task.revision)?, "it waits"),
+            None => (placement(service, task.revision)?, "the task stays pending"),
         };
         let (name, hostname) = (&service.spec.name, &node.engine.hostname);
         let Some(broken) = rules.constraints.iter().find(|constraint| !constraint.matches(node)) else {
@@ -159,7 +161,8 @@ impl LeaderView<'_> {
                 self.store.tasks_on_node(node.id).filter(|it| it.service == service.id && it.is_live());
             let slots = there.map(|it| it.slot).collect::<BTreeSet<_>>().len();
             let why = format!(
-                "its data is on {hostname}, which has {slots} of its replicas and may have {most}: {end}"
+                "its data is on {hostname}, where {slots} replicas exceed the limit of {most} per \
+                 node: {end}"
             );
             let raise = format!("swarmctl service update --replicas-max-per-node {slots} {name}");
             return (slots > most as usize).then(|| Reason::of(why).or(TO_STAY, raise));
@@ -178,7 +181,7 @@ impl LeaderView<'_> {
         }
         Some(match volume.and_then(|volume| Some((volume, self.other_home(volume)?))) {
             Some((volume, to)) => reason.or(
-                "to take its data along",
+                "to move the data to an eligible node",
                 format!("swarmctl volume move {} {}", volume.name, node_name(to)),
             ),
             None => reason,
@@ -204,11 +207,11 @@ impl LeaderView<'_> {
         match (spec.on_node_loss(), is_there) {
             (OnNodeLoss::Warm, Some(true)) => None,
             (OnNodeLoss::Warm, _) => {
-                let why = format!("{}; the first node with a copy that is back takes over", reason.why);
+                let why = format!("{}; the task fails over as soon as a node with a warm copy is available", reason.why);
                 let reason = Reason { why, ..reason };
                 Some(if is_there.is_none() { self.with_restore(reason, spec) } else { reason })
             }
-            (_, Some(_)) => Some(reason.or_at_a_loss("to go on with its warm copy", relocate, FROM_A_COPY)),
+            (_, Some(_)) => Some(reason.or_at_a_loss("to fail over to the warm copy", relocate, FROM_A_COPY)),
             (_, None) => {
                 let reason = self.with_restore(reason, spec);
                 Some(reason.or_at_a_loss("to start without that data", relocate, WITHOUT_DATA))
@@ -243,13 +246,13 @@ impl LeaderView<'_> {
                 Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => {
                     (Duration::ZERO, format!("{} % compared or copied", done_bytes.min(total) * 100 / total))
                 }
-                Some(_) => (Duration::ZERO, "it is about to begin".to_owned()),
-                None => (Duration::ZERO, "the node of the volume is not there".to_owned()),
+                Some(_) => (Duration::ZERO, "replication is about to start".to_owned()),
+                None => (Duration::ZERO, "the volume's node is not reporting".to_owned()),
             };
             let copied_at = self.observed.volumes.copied_at(node, id, &volume.name);
             let is_there = self.observed.fleet.session(node).is_some();
             let problem = match state(node) {
-                _ if !is_there => "its node is not there".to_owned(),
+                _ if !is_there => "the warm copy's node is unreachable".to_owned(),
                 // It was to take the volume's place.
                 Some(MoveState::Failed(reason)) => reason.clone(),
                 Some(_) | None => problem,
@@ -270,7 +273,7 @@ impl LeaderView<'_> {
         let age = take_over.lost_at.since(take_over.copied_at).as_secs();
         let from = take_over.from.map(|node| self.hostname(node)).filter(|host| !host.is_empty());
         let when = from.map_or_else(String::new, |host| format!(" when {host} was lost"));
-        Some(format!("goes on with a copy of volume {} that was {age} s old{when}", volume.name))
+        Some(format!("failed over to a warm copy of volume {} that was {age} s old{when}", volume.name))
     }
 
     /// How far a volume is that moves; `None`: its node did not say.
@@ -286,18 +289,18 @@ impl LeaderView<'_> {
         let (volume, moving) = volumes.find_map(|volume| Some((volume, volume.moving.as_ref()?)))?;
         if volume.is_taken_over() {
             return Some(format!(
-                "the copy of volume {} on {} takes its place",
+                "failing over to the warm copy of volume {} on {}",
                 volume.name,
                 self.hostname(moving.to)
             ));
         }
-        let way = format!("volume {} is on its way to {}", volume.name, self.hostname(moving.to));
+        let way = format!("volume {} is moving to {}", volume.name, self.hostname(moving.to));
         Some(match self.copied(volume) {
-            _ if volume.is_between_nodes() => format!("{way}: it stops, to start there"),
+            _ if volume.is_between_nodes() => format!("{way}: the task stops and restarts on that node"),
             Some(CopyProgress { round: 0, total_bytes, done_bytes, .. }) if total_bytes > 0 => {
                 format!("{way}: {} % copied", done_bytes.min(total_bytes) * 100 / total_bytes)
             }
-            Some(CopyProgress { round: 1.., .. }) => format!("{way}: copying what changed meanwhile"),
+            Some(CopyProgress { round: 1.., .. }) => format!("{way}: copying recent changes"),
             Some(_) | None => way,
         })
     }

@@ -27,12 +27,12 @@ impl LeaderView<'_> {
 
     fn waiting(&self, node: &Node) -> Waiting {
         let reason = match self.observed.fleet.state(node.id) {
-            NodeState::Down => "it is down; bring it back, or remove it: swarmctl node rm".to_owned(),
+            NodeState::Down => "the node is down; start it, or remove it with swarmctl node rm".to_owned(),
             NodeState::Unknown => self.observed.fleet.explain(node.id),
             NodeState::Ready if self.observed.fleet.session(node.id).is_none() => {
                 self.observed.fleet.explain(node.id)
             }
-            NodeState::Ready => "it has not renewed its certificate yet".to_owned(),
+            NodeState::Ready => "the node has not renewed its certificate yet".to_owned(),
         };
         Waiting { node: node.id, hostname: node.engine.hostname.clone(), reason }
     }
