@@ -21,7 +21,7 @@ need_packages build
 say() { printf '\n\033[1m%s\033[0m\n' "$*"; }
 run() { printf '$ %s\n' "$*"; "$@"; }
 
-say "Building the daemon, the command line and a demo: some minutes the first time"
+say "Building swarmd, swarmctl and the demo (the first build takes a few minutes)"
 cargo build --profile quick -p swarmd -p swarmctl
 cargo rustc --profile quick -p swarm-demo -- -C target-feature=+crt-static
 target=${CARGO_TARGET_DIR:-target}/quick
@@ -35,7 +35,7 @@ finish() {
   status=$?
   trap - EXIT INT TERM
   if kill -0 "$daemon" 2>/dev/null; then kill -TERM "$daemon" && wait "$daemon" || status=$?; fi
-  if [ "$status" != 0 ]; then echo "the log of swarmd dev:" >&2; tail -n 20 "$work/log" >&2; fi
+  if [ "$status" != 0 ]; then echo "last log lines of swarmd dev:" >&2; tail -n 20 "$work/log" >&2; fi
   rm -rf "$work"
   exit "$status"
 }
@@ -51,38 +51,38 @@ run swarmctl node ls
 
 leave() {
   if [ "$once" = yes ]; then
-    say "Ending the cluster"
+    say "Stopping the cluster"
     exit 0
   fi
-  say "The cluster is yours until Ctrl-C. In another terminal:"
+  say "The cluster runs until you press Ctrl-C. Try this in another terminal:"
   echo "  export PATH=$(cd "$target" && pwd):\$PATH SWARMCTL_CONTEXT=dev"
   echo "  $*"
   wait "$daemon"
 }
 
 if [ "$app" = yes ]; then
-  say "A shop: proxy, web, worker, migration, database, cache. Its images are built first: some minutes the first time"
+  say "Deploying the example shop: proxy, web, worker, migration, database, cache (the first image build takes a few minutes)"
   (cd deploy/examples/shop && HTTPS_PORT=8443 run swarmctl up)
   run swarmctl stack ps shop
-  say "Open https://127.0.0.1:8443 (the certificate is the proxy's own), log in with any name, and order"
+  say "Open https://127.0.0.1:8443 (self-signed certificate), log in with any name, and place an order"
   leave "cd deploy/examples/shop; swarmctl stack logs shop; swarmctl stack plan; swarmctl down"
 fi
 
-say "Loading a demo image, in two versions"
+say "Loading two versions of the demo image"
 for version in 1 2; do
   deploy/demo-image.sh "$target/swarm-demo" "demo:$version" "$version" "$work/demo-$version.tar"
   run swarmctl image load -i "$work/demo-$version.tar"
 done
 
-say "A service with three replicas and a published port"
+say "Creating a service with three replicas and a published port"
 run swarmctl service create --name web --replicas 3 -p 8080:80 --env 'NODE={{.Node.Hostname}}' \
   --update-monitor 1s demo:1
 run swarmctl service ps web
 
-say "Requests to 127.0.0.1:8080 for three seconds"
+say "Sending requests to 127.0.0.1:8080 for three seconds"
 swarm-demo load 127.0.0.1:8080 3
 
-say "A rolling update to version 2, under load"
+say "Running a rolling update to version 2 under load"
 swarm-demo load 127.0.0.1:8080 12 >"$work/load" &
 load=$!
 run swarmctl service update --image demo:2 web

@@ -31,7 +31,7 @@ impl Start {
             if !self.has_moved(SystemTime::now(), self.counted.elapsed()) {
                 continue;
             }
-            warn!("the host's clock was corrected: swarmd goes on with the new time once it starts anew");
+            warn!("the system clock changed; swarmd will use the new time after it restarts");
             if systemd::is_there() && !starts_locked() {
                 return;
             }

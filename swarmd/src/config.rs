@@ -69,7 +69,7 @@ impl Config {
         let mut labels = file.labels;
         for label in &args.labels {
             let (key, value) =
-                label.split_once('=').with_context(|| format!("--label {label:?} is not KEY=VALUE"))?;
+                label.split_once('=').with_context(|| format!("invalid --label {label:?}: must be KEY=VALUE"))?;
             labels.insert(key.to_owned(), value.to_owned());
         }
         let hostname = match args.hostname.or(file.hostname) {
@@ -77,13 +77,14 @@ impl Config {
             None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         };
         if hostname.is_empty() || hostname.len() > 253 {
-            bail!("the host name {hostname:?} is not usable; set one with --hostname");
+            bail!("invalid hostname {hostname:?}: must be 1 to 253 bytes long; set one with --hostname");
         }
         let cgroup_parent = args.cgroup_parent.or(file.cgroup_parent).unwrap_or_else(|| "swarm".to_owned());
         if cgroup_parent.is_empty()
             || cgroup_parent.split('/').any(|part| part.is_empty() || part.starts_with('.'))
         {
-            bail!("--cgroup-parent {cgroup_parent:?} is not a relative path of cgroup names");
+            bail!("invalid --cgroup-parent {cgroup_parent:?}: must be a relative cgroup path, with no \
+                 component that is empty or starts with a dot");
         }
         Ok(Self {
             data_dir: args.data_dir.or(file.data_dir).unwrap_or_else(|| "/var/lib/swarm".into()),
@@ -125,11 +126,11 @@ fn host_port(text: &str) -> anyhow::Result<HostPort> {
     let (number, protocol) = match text.split_once('/') {
         None | Some((_, "tcp")) => (text.trim_end_matches("/tcp"), Protocol::Tcp),
         Some((number, "udp")) => (number, Protocol::Udp),
-        Some((_, other)) => bail!("container-host-ports: {other:?} in {text:?} is neither tcp nor udp"),
+        Some((_, other)) => bail!("container-host-ports: invalid protocol {other:?} in {text:?}: must be tcp or udp"),
     };
     match number.parse() {
         Ok(published) if published > 0 => Ok(HostPort { protocol, published }),
-        _ => bail!("container-host-ports: {text:?} is no port; write \"5432\" or \"8125/udp\""),
+        _ => bail!("container-host-ports: invalid port {text:?}: expected e.g. \"5432\" or \"8125/udp\""),
     }
 }
 
@@ -142,10 +143,10 @@ fn read(named: Option<&Path>) -> anyhow::Result<FileConfig> {
         metadata => metadata.with_context(|| format!("cannot read {}", path.display()))?,
     };
     if metadata.len() > MAX_FILE_BYTES {
-        bail!("{} is larger than 1 MiB", path.display());
+        bail!("configuration file {} exceeds the limit of 1 MiB", path.display());
     }
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    toml::from_str(&text).with_context(|| format!("{} is not a valid configuration", path.display()))
+    toml::from_str(&text).with_context(|| format!("invalid configuration file {}", path.display()))
 }
 
 #[cfg(test)]

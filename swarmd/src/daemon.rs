@@ -26,14 +26,14 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let start = clock::Start::now();
     let config = Config::load(args)?;
-    anyhow::ensure!(rustix::process::geteuid().is_root(), "swarmd runs containers and needs root");
+    anyhow::ensure!(rustix::process::geteuid().is_root(), "swarmd must run as root to start containers");
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let listener = local_socket::bind(&config.socket)?;
     let socket = config.socket.clone();
     let managers = ManagerDoor::default();
     let node = Arc::new(
-        Node::open(config, managers.clone()).await.context("this node cannot come back into its cluster")?,
+        Node::open(config, managers.clone()).await.context("cannot restore this node's cluster membership")?,
     );
 
     let local = LocalDoor {
@@ -65,14 +65,14 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     };
     systemd::stopping();
     if let Err(error) = &outcome {
-        error!(%error, "swarmd stops");
+        error!(%error, "swarmd is shutting down after an error");
     }
     roles.abort();
     systemd::patiently(async {
         node.depart().await;
         // A disk that hangs must not hold up a reboot. What was acknowledged is on it.
         if tokio::time::timeout(STOP_LIMIT, node.stop()).await.is_err() {
-            warn!("a part of this node does not end; it is left as it is");
+            warn!("timed out waiting for the node to shut down; exiting anyway");
         }
     })
     .await;

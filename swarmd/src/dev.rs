@@ -28,13 +28,13 @@ const STOP: Duration = Duration::from_secs(20);
 pub async fn run(args: DevArgs) -> anyhow::Result<()> {
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
-        "a dev cluster runs real containers and needs root: use sudo"
+        "swarmd dev must run as root to start containers; use sudo"
     );
     let mut signals = Signals::listen()?;
     let started = Instant::now();
     let place = Place::take(&args.name)?;
     place.clean_up().context("cannot clean up after an earlier dev cluster")?;
-    let network = DevNetwork::create(&args.name, args.nodes).context("cannot make the nodes' networks")?;
+    let network = DevNetwork::create(&args.name, args.nodes).context("cannot create the nodes' networks")?;
     let mut cluster = Cluster { place, network, nodes: Nodes::default() };
     let outcome = tokio::select! {
         outcome = cluster.live(&args, started) => outcome,
@@ -58,7 +58,7 @@ impl Cluster {
         let mut proxy = PortProxy::new(&self.network).context("cannot prepare the port proxy")?;
         context::write(&args.name, &self.place.socket(1))?;
         println!(
-            "cluster {:?} of {} nodes is ready in {:.1} s; talk to it with: swarmctl --context {} node ls",
+            "cluster {:?} of {} nodes is ready in {:.1} s; try: swarmctl --context {} node ls",
             args.name,
             args.nodes,
             started.elapsed().as_secs_f64(),

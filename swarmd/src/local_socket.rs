@@ -104,14 +104,15 @@ impl Service<Request<Body>> for LocalDoor {
     }
 }
 
-const LOCKED: &str = "this manager is locked, so its part of the cluster's state cannot be read; run `swarmctl cluster unlock`";
+const LOCKED: &str = "this manager is locked and cannot read the cluster state; run `swarmctl cluster unlock`";
 /// Tells a program what [`LOCKED`] tells a person.
 const LOCKED_TRAILER: &str = "swarm-locked";
 
-const NO_CLUSTER: &str = "this node is in no cluster; make one here: swarmctl cluster init, or enter one: swarmctl cluster join (if it was removed from \
-     one: swarmctl cluster leave --force first)";
-const WORKER: &str = "this node is not a manager, so it cannot answer for the cluster; run the command on one of the managers, \
-                      which `swarmctl cluster info` names";
+const NO_CLUSTER: &str = "this node is not part of a cluster; create one with `swarmctl cluster init` or join one with \
+     `swarmctl cluster join` (if the node was removed from a cluster, run `swarmctl cluster leave \
+     --force` first)";
+const WORKER: &str = "this node is not a manager; run the command on one of the managers listed by `swarmctl cluster \
+     info`";
 
 /// Binds the socket for root only. A socket that nobody listens at any more is replaced.
 ///
@@ -123,19 +124,19 @@ pub fn bind(path: &Path) -> anyhow::Result<UnixListener> {
             .recursive(true)
             .mode(0o700)
             .create(directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     match std::os::unix::net::UnixStream::connect(path) {
         Ok(_) => anyhow::bail!(
-            "another swarmd listens at {}; give this one --socket and --data-dir",
+            "another swarmd is already listening on {}; use a different --socket and --data-dir",
             path.display()
         ),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(_) => std::fs::remove_file(path).with_context(|| format!("cannot replace {}", path.display()))?,
     }
     let listener =
-        UnixListener::bind(path).with_context(|| format!("cannot listen at {}", path.display()))?;
+        UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("cannot protect {}", path.display()))?;
+        .with_context(|| format!("cannot set permissions on {}", path.display()))?;
     Ok(listener)
 }

@@ -101,7 +101,8 @@ impl Node {
                 Opened::Unlocked(keyring) => Some(keyring),
                 Opened::Locked(locked) => {
                     warn!(
-                        "this manager is locked: run `swarmctl cluster unlock`; its containers go on meanwhile"
+                        "this manager is locked: run `swarmctl cluster unlock`; its containers keep \
+                         running"
                     );
                     node.door.lock();
                     *node.locked.lock().await = Some(locked);
@@ -124,7 +125,7 @@ impl Node {
         let engine = self.engine(record.data_address);
         let resumed = Membership::resume(&self.config, record, engine, credentials, keyring, &self.door);
         let membership = resumed.await?;
-        info!(node.id = %membership.credentials().identity().node, "back in the cluster");
+        info!(node.id = %membership.credentials().identity().node, "resumed cluster membership");
         self.keep(membership).await;
         Ok(())
     }
@@ -147,7 +148,7 @@ impl Node {
                 return Err(error.into());
             }
         };
-        let record = DataDir::new(&self.config).record()?.context("this node is in no cluster")?;
+        let record = DataDir::new(&self.config).record()?.context("this node is not part of a cluster")?;
         self.resume(record, Some(keyring)).await?;
         *locked = None;
         info!("this manager was unlocked");
@@ -176,7 +177,7 @@ impl Node {
         loop {
             self.news.notified().await;
             while let Err(error) = self.obey_news().await {
-                warn!(error = format!("{error:#}"), "the node cannot follow its managers yet");
+                warn!(error = format!("{error:#}"), "cannot apply a role or certificate change from the managers; retrying");
                 tokio::time::sleep(NEWS_RETRY).await;
             }
         }
@@ -214,7 +215,7 @@ impl Node {
             if let Err(error) = self.renew(Renewal::OfCertificate).await {
                 match self.expiry_notice().await {
                     notice if notice.is_empty() => {
-                        warn!(error = format!("{error:#}"), "the node's certificate cannot be renewed yet");
+                        warn!(error = format!("{error:#}"), "cannot renew the node's certificate; will retry");
                     }
                     notice => error!(error = format!("{error:#}"), "{notice}"),
                 }
@@ -277,7 +278,7 @@ impl Node {
         let Some(member) = &mut *membership else { return Ok(false) };
         let Some(credentials) = member.certify_itself().await? else { return Ok(false) };
         member.renew(&self.config, credentials)?;
-        warn!("this manager's certificate had expired; it made itself a new one");
+        warn!("this manager's certificate had expired; issued a new one locally");
         Ok(true)
     }
 
@@ -311,12 +312,12 @@ impl Node {
         let engine = self.engine(member.record().data_address);
         match member.change(&self.config, engine, renewed, &self.door).await {
             Ok(changed) => {
-                info!(?role, "this node has another role now");
+                info!(?role, "this node's role changed");
                 self.keep(changed).await;
             }
             Err(error) => {
                 // With its new role written down, the next start of the daemon tries again.
-                let _ = self.failure.send(Some(format!("cannot go on as {role:?}: {error:#}")));
+                let _ = self.failure.send(Some(format!("cannot change this node's role to {role:?}: {error:#}")));
             }
         }
         Ok(())

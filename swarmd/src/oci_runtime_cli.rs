@@ -203,10 +203,10 @@ impl Cli {
             Command::Spec { bundle } => return write_config(bundle),
             Command::Create(_) | Command::Run { .. } | Command::Exec(_) => {
                 // The container's processes are this program at first, and could get at its file.
-                oci::run_protected().context("cannot protect this program from containers")?;
+                oci::run_protected().context("cannot protect the swarmd executable from being overwritten by containers")?;
                 ensure!(
                     !self.systemd_cgroup,
-                    "systemd's cgroups are not supported: set the cgroup driver to cgroupfs"
+                    "the systemd cgroup driver is not supported: set the cgroup driver to cgroupfs"
                 );
             }
             _ => {}
@@ -239,7 +239,7 @@ impl Cli {
 
 impl Create {
     fn options(&self) -> anyhow::Result<CreateOptions> {
-        ensure!(!self.no_pivot, "--no-pivot is not supported: a container could get out of its root");
+        ensure!(!self.no_pivot, "--no-pivot is not supported: a container could escape its root file system");
         Ok(CreateOptions {
             bundle: self.bundle.clone(),
             pid_file: self.pid_file.clone(),
@@ -301,7 +301,7 @@ impl Exec {
         if let Some(user) = &self.user {
             let (uid, gid) = user.split_once(':').unwrap_or((user, "0"));
             let number =
-                |text: &str| text.parse().with_context(|| format!("--user {user}: {text:?} is no number"));
+                |text: &str| text.parse().with_context(|| format!("invalid --user {user}: {text:?} is not a numeric ID"));
             (process.user.uid, process.user.gid) = (number(uid)?, number(gid)?);
         }
         let sets = &mut process.capabilities;
@@ -342,7 +342,7 @@ fn print(value: &impl serde::Serialize) -> anyhow::Result<i32> {
 fn write_config(bundle: &Path) -> anyhow::Result<i32> {
     let path = bundle.join("config.json");
     let file = OpenOptions::new().write(true).create_new(true).open(&path);
-    let mut file = file.with_context(|| format!("cannot make {}", path.display()))?;
+    let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
     file.write_all(serde_json::to_string_pretty(&oci::default_config())?.as_bytes())?;
     Ok(0)
 }

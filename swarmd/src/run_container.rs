@@ -69,11 +69,11 @@ pub struct RunArgs {
 
 /// Gives the exit code of the container's command. To be called before anything starts a thread.
 pub fn run(args: RunArgs) -> anyhow::Result<i32> {
-    oci::run_protected().context("cannot protect this program from the container")?;
+    oci::run_protected().context("cannot protect the swarmd executable from being overwritten by the container")?;
     let directory = std::path::absolute(&args.directory)?;
     let containers = Containers::open(directory.join("containers"))?;
     let (image, layers) = prepare(&args, &directory.join("images"))
-        .with_context(|| format!("image {} cannot be had", args.image))?;
+        .with_context(|| format!("cannot pull or load image {}", args.image))?;
     let network = if args.network == "none" { ForegroundNetwork::None } else { ForegroundNetwork::Host };
     Ok(containers.run(specification(args, image, layers)?, network)?)
 }
@@ -85,7 +85,7 @@ fn prepare(args: &RunArgs, directory: &Path) -> anyhow::Result<(ImageConfig, Vec
     let manifest = if file.exists() {
         let import = archive::import_path(file, &store)?;
         let [image] = &import.images[..] else {
-            bail!("the archive holds {} images, not one", import.images.len())
+            bail!("the archive contains {} images; expected exactly one", import.images.len())
         };
         ImageManifest::load(&store, &image.target, &Platform::current())?
     } else {
@@ -112,7 +112,7 @@ fn specification(args: RunArgs, image: ImageConfig, layers: Vec<PathBuf>) -> any
     };
     let arguments = if args.command.is_empty() { arguments } else { args.command };
     let command: Vec<String> = program.into_iter().chain(arguments).collect();
-    ensure!(!command.is_empty(), "the image names no command: give one");
+    ensure!(!command.is_empty(), "no command specified, and the image has no default command");
     let id = format!("run-{}", std::process::id());
     let of_host = |path: &str| fs::read_to_string(path).ok().filter(|_| args.network == "host");
     let mount = |(source, target, readonly)| Mount::Bind { source, target, readonly, from_image: false };
@@ -150,7 +150,7 @@ fn volume(text: &str) -> Result<(PathBuf, String, bool), String> {
     let (source, target, read_only) = match parts[..] {
         [source, target] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
-        _ => return Err("write SOURCE:TARGET or SOURCE:TARGET:ro".to_owned()),
+        _ => return Err("must be SOURCE:TARGET or SOURCE:TARGET:ro".to_owned()),
     };
     let source = std::path::absolute(source).map_err(|error| error.to_string())?;
     Ok((source, target.to_owned(), read_only))
@@ -164,8 +164,8 @@ fn bytes(text: &str) -> Result<u64, String> {
         "k" => 10,
         "m" => 20,
         "g" => 30,
-        _ => return Err("write a number with k, m or g".to_owned()),
+        _ => return Err("must be a number with the unit k, m or g, e.g. 512m".to_owned()),
     };
-    let number: u64 = digits.parse().map_err(|_| "write a number with k, m or g".to_owned())?;
-    number.checked_mul(1 << shift).ok_or_else(|| "that is too much".to_owned())
+    let number: u64 = digits.parse().map_err(|_| "must be a number with the unit k, m or g, e.g. 512m".to_owned())?;
+    number.checked_mul(1 << shift).ok_or_else(|| "the size is too large".to_owned())
 }

@@ -53,7 +53,7 @@ pub async fn departure() -> Departure {
     match answer.as_ref().map(|answer| answer.stdout.trim_ascii()) {
         Ok(b"stopping") => Departure::Shutdown,
         Ok(b"") | Err(_) => {
-            tracing::warn!(?answer, "systemd does not say whether the host goes down: tasks go on");
+            tracing::warn!(?answer, "cannot determine from systemd whether the host is shutting down; leaving tasks running");
             Departure::Restart
         }
         Ok(_) => Departure::Restart,
@@ -68,6 +68,6 @@ fn notify(state: &str) {
     };
     let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {
-        tracing::warn!(%error, "systemd cannot be told {state}");
+        tracing::warn!(%error, "cannot send the notification {state} to systemd");
     }
 }

@@ -23,14 +23,14 @@ pub fn run(address: &str, seconds: u64, connections: usize) -> Result<(), String
         .to_socket_addrs()
         .ok()
         .and_then(|mut addresses| addresses.next())
-        .ok_or_else(|| format!("{address:?} is not HOST:PORT"))?;
+        .ok_or_else(|| format!("invalid address {address:?}: must be a resolvable HOST:PORT"))?;
     let end = Instant::now() + Duration::from_secs(seconds.min(MAX_SECONDS));
     let workers: Vec<_> = (0..connections.clamp(1, MAX_CONNECTIONS))
         .map(|_| std::thread::spawn(move || work(target, end)))
         .collect();
     let mut total = Tally::default();
     for worker in workers {
-        let tally = worker.join().map_err(|_| "a worker panicked".to_owned())?;
+        let tally = worker.join().map_err(|_| "a worker thread panicked".to_owned())?;
         tally.answered.into_iter().for_each(|(who, count)| *total.answered.entry(who).or_default() += count);
         tally.failed.into_iter().for_each(|(why, count)| *total.failed.entry(why).or_default() += count);
     }
@@ -62,7 +62,7 @@ fn request(target: SocketAddr) -> std::io::Result<String> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: demo\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.take(MAX_ANSWER_BYTES).read_to_string(&mut answer)?;
-    let invalid = || std::io::Error::new(std::io::ErrorKind::InvalidData, "no HTTP answer");
+    let invalid = || std::io::Error::new(std::io::ErrorKind::InvalidData, "invalid HTTP response");
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(invalid)?;
     if !head.starts_with("HTTP/1.1 200") {
         return Err(invalid());

@@ -94,7 +94,7 @@ pub async fn explain(client: &Client, args: &ExplainArgs) -> Result<()> {
     let (kind, object) = match &args.object[..] {
         [name] => (v1::ObjectKind::Unspecified, name),
         [kind, name] => (kind_of(kind)?, name),
-        _ => return Err(Failure::usage("explain takes the name of one thing")),
+        _ => return Err(Failure::usage("explain requires the name of exactly one service, task, node or stack")),
     };
     let request = v1::ExplainRequest { object: object.clone(), kind: kind as i32 };
     let answer = client.persist(|| {
@@ -119,7 +119,7 @@ fn kind_of(word: &str) -> Result<v1::ObjectKind> {
         "node" => v1::ObjectKind::Node,
         "stack" => v1::ObjectKind::Stack,
         _ => {
-            let failure = Failure::usage(format!("{word:?} is neither service, task, node nor stack"));
+            let failure = Failure::usage(format!("invalid object type {word:?}: must be service, task, node or stack"));
             return Err(failure.next("swarmctl explain service NAME, or just: swarmctl explain NAME"));
         }
     })

@@ -145,6 +145,6 @@ async fn revisions(client: &Client, service: String) -> Bottom {
             }
         }
         Ok(Err(status)) => Bottom::Notice(status.message().to_owned()),
-        Err(_) => Bottom::Notice("no manager answers".to_owned()),
+        Err(_) => Bottom::Notice("timed out waiting for a manager".to_owned()),
     }
 }

@@ -75,7 +75,7 @@ if (!location.pathname.startsWith("/find")) {
     waiting.clear();
     parts.forEach(put);
     const age = Math.round((Date.now() - heard) / 1000);
-    if (age < STALE_AFTER) return link("live", waiting.size ? "live, but for your selection" : "live");
+    if (age < STALE_AFTER) return link("live", waiting.size ? "live, except selected text" : "live");
     link(age < OFFLINE_AFTER ? "stale" : "offline", `${age} s old`);
     if (heardAt) one("#notice span").textContent = heardAt;
   }, 1000);
@@ -108,12 +108,12 @@ document.addEventListener("submit", async event => {
   event.submitter.blur();
   const said = form.nextElementSibling?.matches("output") ? form.nextElementSibling : document.createElement("output");
   form.after(said);
-  said.textContent = "runs …";
+  said.textContent = "running …";
   try {
     const answer = await fetch(form.action, { method: "POST", body: new URLSearchParams({ run }) });
     said.textContent = await answer.text();
   } catch {
-    said.textContent = "swarmctl ui does not answer: whether it ran is not known";
+    said.textContent = "swarmctl ui is not responding; the command may or may not have run";
   }
 });
 

@@ -56,7 +56,7 @@ impl Guard {
     pub fn admit(&self, head: &Parts) -> Result<Admitted, &'static str> {
         let host = header(&head.headers, &HOST).unwrap_or_default();
         if ![format!("127.0.0.1:{}", self.port), format!("localhost:{}", self.port)].contains(&host) {
-            return Err("this page is at 127.0.0.1 and localhost only");
+            return Err("the dashboard is only available at 127.0.0.1 and localhost");
         }
         if head.method == Method::GET
             && head.uri.path() == "/"
@@ -68,10 +68,10 @@ impl Guard {
         let foreign = origin.as_ref().is_some_and(|origin| *origin != format!("http://{host}"));
         let site = header(&head.headers, &FETCH_SITE);
         if foreign || site.is_some_and(|site| site != "same-origin" && site != "none") {
-            return Err("another website asked for this");
+            return Err("cross-site requests are not allowed");
         }
         if head.method == Method::POST && origin.is_none() {
-            return Err("it does not say which page asked for this");
+            return Err("the POST request has no Origin header");
         }
         if self.has_cookie(&head.headers) { Ok(Admitted::Known) } else { Err(UNKNOWN) }
     }
@@ -93,8 +93,8 @@ impl Guard {
 }
 
 const USED: &str =
-    "this address was used already, or is of an earlier start: open the one that swarmctl ui printed";
-const UNKNOWN: &str = "open the address that swarmctl ui printed";
+    "this URL was already used or is from an earlier run; open the URL that swarmctl ui printed";
+const UNKNOWN: &str = "not authenticated; open the URL that swarmctl ui printed";
 
 /// What is no text is there all the same, and fits nothing.
 fn header(headers: &HeaderMap, name: &HeaderName) -> Option<String> {

@@ -117,7 +117,7 @@ impl Cluster {
                 Code::NotFound | Code::InvalidArgument => Untold::Unknown((self.reason)(status)),
                 _ => Untold::Unanswered((self.reason)(status)),
             }),
-            Err(_) => Err(Untold::Unanswered(format!("no manager answered within {} s", STORY.as_secs()))),
+            Err(_) => Err(Untold::Unanswered(format!("timed out after {} s waiting for a manager", STORY.as_secs()))),
         }
     }
 }
@@ -130,7 +130,7 @@ async fn follow_overview(channel: Channel, known: Arc<watch::Sender<Known>>, rea
     while !known.is_closed() {
         let why = match hear(&channel, &known).await {
             Some(status) => reason(status),
-            None => format!("no manager said a word for {} s", SILENCE.as_secs()),
+            None => format!("no update received from a manager for {} s", SILENCE.as_secs()),
         };
         known.send_if_modified(|known| {
             let is_new = known.lost.as_deref() != Some(why.as_str());
@@ -154,7 +154,7 @@ async fn hear(channel: &Channel, known: &watch::Sender<Known>) -> Option<Status>
                 known.overview = Some(Arc::new(overview));
                 known.lost = None;
             }),
-            Ok(None) => return Some(Status::unavailable("the manager ended the watch")),
+            Ok(None) => return Some(Status::unavailable("the manager closed the connection")),
             Err(status) => return Some(status),
         }
     }

@@ -138,7 +138,7 @@ fn lines(entries: &[v1::LogEntry]) -> Markup {
     let clock = Clock::here();
     let excess = entries.len().saturating_sub(MAX_LINES);
     html! {
-        @if excess > 0 { span { "… " (excess) " lines are left out: they come too fast\n" } }
+        @if excess > 0 { span { "… " (excess) " lines skipped: logs are arriving too fast\n" } }
         @for entry in &entries[excess..] {
             span {
                 @if !entry.notice.is_empty() { b { (plain(&entry.notice)) } } @else {
@@ -176,6 +176,6 @@ mod tests {
         let entries =
             vec![v1::LogEntry { line: vec![b'x'; 10_000].into(), ..Default::default() }; MAX_LINES + 7];
         let html = lines(&entries).0;
-        assert!(html.contains("7 lines are left out") && html.len() < MAX_LINES * (MAX_LINE + 100));
+        assert!(html.contains("7 lines skipped") && html.len() < MAX_LINES * (MAX_LINE + 100));
     }
 }

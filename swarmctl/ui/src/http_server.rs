@@ -68,7 +68,7 @@ pub async fn serve(listener: TcpListener, guard: Arc<Guard>, site: Arc<Site>) {
             let reply = service_fn(move |request| {
                 let (guard, site) = (Arc::clone(&guard), Arc::clone(&site));
                 async move {
-                    let refusal = "Not allowed: this page is another user's.\n";
+                    let refusal = "Forbidden: this dashboard was started by another user.\n";
                     Ok::<_, Infallible>(match is_ours {
                         true => answer(&guard, site, request).await,
                         false => text(StatusCode::FORBIDDEN, refusal.to_owned()),
@@ -99,10 +99,10 @@ fn is_ours(peer: SocketAddr) -> bool {
 async fn answer(guard: &Guard, site: Arc<Site>, request: Request<Incoming>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let mut response = match guard.admit(&head) {
-        Err(why) => text(StatusCode::FORBIDDEN, format!("Not allowed: {why}.\n")),
+        Err(why) => text(StatusCode::FORBIDDEN, format!("Forbidden: {why}.\n")),
         // The page itself goes on to the first screen: a browser that was sent there by another page would not show the cookie.
         Ok(Admitted::New) => {
-            let mut response = text(StatusCode::OK, "Opening the page …\n");
+            let mut response = text(StatusCode::OK, "Opening the dashboard …\n");
             let cookie = HeaderValue::try_from(guard.cookie()).expect("digits and names");
             response.headers_mut().insert(SET_COOKIE, cookie);
             response.headers_mut().insert(REFRESH, HeaderValue::from_static("0; url=/"));
@@ -135,7 +135,7 @@ async fn route(site: Arc<Site>, head: &http::request::Parts, body: Incoming) -> 
 
 async fn run(site: &Site, body: Incoming) -> Response<Body> {
     let Ok(body) = Limited::new(body, MAX_BODY_BYTES).collect().await else {
-        return text(StatusCode::PAYLOAD_TOO_LARGE, "not run: this is no command line\n");
+        return text(StatusCode::PAYLOAD_TOO_LARGE, "cannot run: the command is too long or was not fully received\n");
     };
     let form = body.to_bytes();
     let line = value(&String::from_utf8_lossy(&form), "run").unwrap_or_default();
@@ -159,7 +159,7 @@ async fn search(site: &Site, query: &str) -> Response<Body> {
 
 async fn page(site: &Site, path: &str, query: &str) -> Response<Body> {
     let Some(view) = View::parse(path, query) else {
-        return text(StatusCode::NOT_FOUND, "There is no such page. The first one is at /\n");
+        return text(StatusCode::NOT_FOUND, "Page not found. The dashboard is at /\n");
     };
     let known = site.cluster.known().await;
     html(StatusCode::OK, site.page(&view, &known, &mut Tab::default()).await.html.0)
@@ -167,7 +167,7 @@ async fn page(site: &Site, path: &str, query: &str) -> Response<Body> {
 
 fn live(site: Arc<Site>, path: &str, query: &str) -> Response<Body> {
     let Some(view) = View::parse(path, query) else {
-        return text(StatusCode::NOT_FOUND, "There is no such page.\n");
+        return text(StatusCode::NOT_FOUND, "Page not found.\n");
     };
     let (sender, events) = mpsc::channel(MAX_EVENTS);
     let turn = site.turn();
@@ -177,7 +177,7 @@ fn live(site: Arc<Site>, path: &str, query: &str) -> Response<Body> {
 }
 
 fn not_by(method: Method) -> Response<Body> {
-    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, format!("Only by {method}.\n"));
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, format!("Method not allowed: use {method}.\n"));
     response.headers_mut().insert(ALLOW, HeaderValue::try_from(method.as_str()).expect("a word"));
     response
 }

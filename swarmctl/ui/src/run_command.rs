@@ -42,14 +42,14 @@ impl Runner {
     /// # Errors
     /// It is not run from the page, and why.
     pub fn arguments(&self, line: &str) -> Result<Vec<String>, String> {
-        let mut words = shlex::split(line).ok_or("a quote in it has no end")?;
+        let mut words = shlex::split(line).ok_or("the command has an unclosed quote")?;
         if words.first().is_none_or(|program| program != "swarmctl") {
-            return Err("this page runs swarmctl commands only: type others in a terminal".to_owned());
+            return Err("the dashboard runs swarmctl commands only; use a terminal for other programs".to_owned());
         }
         words.remove(0);
         if words.first().is_some_and(|word| word.starts_with('-')) {
             return Err(
-                "commands run on the cluster that this page shows: leave out what stands before the command"
+                "commands always run on the dashboard's cluster; remove the flags before the subcommand"
                     .to_owned(),
             );
         }
@@ -61,10 +61,10 @@ impl Runner {
     pub async fn run(&self, line: &str) -> String {
         let arguments = match self.arguments(line) {
             Ok(arguments) => arguments,
-            Err(why) => return format!("not run: {why}"),
+            Err(why) => return format!("cannot run: {why}"),
         };
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return format!("not run: {AT_ONCE} commands of this page run already");
+            return format!("cannot run: the dashboard is already running its limit of {AT_ONCE} commands");
         };
         let mut command = Command::new(&self.program);
         command.args(&self.target).args(arguments).env_remove("SWARM_HOST").env_remove("SWARMCTL_CONTEXT");
@@ -75,8 +75,8 @@ impl Runner {
         });
         match run.await {
             Ok(Ok(said)) => said,
-            Ok(Err(error)) => format!("not run: {error}"),
-            Err(_) => "it was ended".to_owned(),
+            Ok(Err(error)) => format!("cannot run: {error}"),
+            Err(_) => "the command was aborted".to_owned(),
         }
     }
 }
@@ -101,7 +101,8 @@ async fn run(mut command: Command) -> std::io::Result<String> {
     Ok(match done {
         Ok(status) => ended(text, status?),
         Err(_) => format!(
-            "{text}\nIt did not end within {} s, and nobody waits for it any more. What the cluster was told, it goes on with.",
+            "{text}\nTimed out after {} s waiting for the command. The cluster continues to apply \
+             changes that were already submitted.",
             LIMIT.as_secs()
         ),
     })
@@ -125,7 +126,7 @@ async fn read_end(pipe: &mut Receiver, said: &mut Vec<u8>) -> std::io::Result<()
 fn ended(text: String, status: ExitStatus) -> String {
     match (text.trim_end(), status.code()) {
         ("", Some(0)) => "done".to_owned(),
-        ("", _) => format!("it failed: {status}"),
+        ("", _) => format!("the command failed: {status}"),
         (text, _) => text.to_owned(),
     }
 }
@@ -150,12 +151,12 @@ mod tests {
             ("systemctl start swarmd", "swarmctl commands only"),
             ("", "swarmctl commands only"),
             ("/tmp/swarmctl x", "swarmctl commands only"),
-            ("swarmctl service ls '", "no end"),
-            ("swarmctl -H unix:///other node ls", "leave out"),
+            ("swarmctl service ls '", "unclosed quote"),
+            ("swarmctl -H unix:///other node ls", "remove the flags"),
             ("swarmctl exec -it web.1 sh", "a terminal"),
         ] {
             let said = runner.run(line).await;
-            assert!(said.starts_with("not run: ") && said.contains(why), "{line}: {said}");
+            assert!(said.starts_with("cannot run: ") && said.contains(why), "{line}: {said}");
         }
     }
 

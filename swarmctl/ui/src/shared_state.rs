@@ -109,12 +109,12 @@ impl Site {
             Place::Nodes => match self.cluster.spread(&view.spread).await {
                 Ok(overview) => nodes(&Look { overview: &overview, ..look }, live),
                 Err(Untold::Unknown(why) | Untold::Unanswered(why)) => {
-                    Screen::nothing(live, &format!("Where {} runs is not known", view.spread), &why)
+                    Screen::nothing(live, &format!("Cannot list the nodes that run {}", view.spread), &why)
                 }
             },
             Place::Object(kind, name) => {
                 if let Err(why) = self.learn(*kind, name, known, tab).await {
-                    return Screen::nothing(live, &format!("Nothing is known of {name}"), &why);
+                    return Screen::nothing(live, &format!("Cannot load {name}"), &why);
                 }
                 let Some((_, story)) = &tab.story else { return silence(live, known) };
                 match kind {
@@ -150,11 +150,11 @@ fn glance(kind: ObjectKind, name: &str, overview: &v1::ClusterOverview) -> Optio
     let (id, state) = match kind {
         ObjectKind::Service => {
             let service = overview.services.iter().find(|it| it.name == name)?;
-            (service.id.clone(), format!("{} of {} run", service.running, service.desired))
+            (service.id.clone(), format!("{} of {} running", service.running, service.desired))
         }
         ObjectKind::Node => {
             let node = overview.nodes.iter().find(|it| it.hostname == name)?;
-            (node.id.clone(), if node.has_problem { "it needs you".to_owned() } else { "ready".to_owned() })
+            (node.id.clone(), if node.has_problem { "needs attention".to_owned() } else { "ready".to_owned() })
         }
         ObjectKind::Stack => {
             let services = overview.services.iter().filter(|it| it.stack == name).count();
@@ -169,7 +169,7 @@ fn glance(kind: ObjectKind, name: &str, overview: &v1::ClusterOverview) -> Optio
 fn silence(live: &mut Live, known: &Known) -> Screen {
     Screen::nothing(
         live,
-        "Nothing was heard of the cluster yet",
-        known.lost.as_deref().unwrap_or("it is asked"),
+        "No data received from the cluster yet",
+        known.lost.as_deref().unwrap_or("waiting for a manager to respond"),
     )
 }

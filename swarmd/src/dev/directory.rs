@@ -33,13 +33,13 @@ impl Place {
             && name.len() <= 8
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
         if !valid {
-            bail!("--name {name:?} is not usable: 1 to 8 lower-case letters and digits");
+            bail!("invalid --name {name:?}: must be 1 to 8 lower-case letters and digits");
         }
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(SOCKETS)?;
         let path = Path::new(SOCKETS).join(format!("{name}.lock"));
-        let lock = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        let lock = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).with_context(|| {
-            format!("a dev cluster called {name:?} runs already; end it, or give this one another --name")
+            format!("dev cluster {name:?} is already running; stop it or use a different --name")
         })?;
         Ok(Self { name: name.to_owned(), _lock: lock })
     }
@@ -103,7 +103,8 @@ impl Place {
                 return Ok(());
             }
             if Instant::now() > end {
-                bail!("processes of an earlier cluster do not end: {processes:?}");
+                bail!("timed out waiting for the processes of an earlier dev cluster to exit: \
+                     {processes:?}");
             }
             for (_, pid) in processes {
                 if let Some(pid) = Pid::from_raw(pid).filter(|pid| *pid != rustix::process::getpid()) {
@@ -134,7 +135,7 @@ impl Place {
             let _ = remove_tree(directory);
         }
         std::fs::remove_file(Path::new(SOCKETS).join(format!("{}.lock", self.name)))
-            .context("cannot remove the lock")?;
+            .context("cannot remove the dev cluster's lock file")?;
         // Only if no other cluster uses them.
         let _ = std::fs::remove_dir(SOCKETS);
         let _ = std::fs::remove_dir(DATA);

@@ -89,7 +89,7 @@ impl Nodes {
             all_ready(first, usize::from(network.nodes())).await
         };
         tokio::select! {
-            formed = tokio::time::timeout(START, formed) => formed.context("the nodes did not form a cluster in time")?,
+            formed = tokio::time::timeout(START, formed) => formed.context("timed out waiting for the nodes to form a cluster")?,
             ended = any_end(&mut self.0) => bail!("{}", ended_text(ended, place)),
         }
     }
@@ -98,9 +98,9 @@ impl Nodes {
     pub async fn watch(&mut self) -> anyhow::Result<()> {
         loop {
             let number = any_end(&mut self.0).await;
-            eprintln!("node-{number} has ended; its tasks are started elsewhere");
+            eprintln!("node-{number} has exited; its tasks will be rescheduled on other nodes");
             if self.0.iter().all(|node| node.gone) {
-                bail!("all nodes have ended");
+                bail!("all nodes have exited");
             }
         }
     }
@@ -116,14 +116,14 @@ impl Nodes {
             if Instant::now() > end {
                 for node in self.0.iter_mut().filter(|node| !node.gone) {
                     killed.push(node.number);
-                    node.child.kill().context("cannot kill a node")?;
-                    node.child.wait().context("cannot wait for a node")?;
+                    node.child.kill().context("cannot kill a node's swarmd process")?;
+                    node.child.wait().context("cannot wait for a node's swarmd process to exit")?;
                     node.gone = true;
                 }
             }
             tokio::time::sleep(POLL).await;
         }
-        if killed.is_empty() { Ok(()) } else { bail!("nodes {killed:?} had to be killed") }
+        if killed.is_empty() { Ok(()) } else { bail!("nodes {killed:?} timed out while shutting down and were killed") }
     }
 }
 
@@ -160,7 +160,7 @@ fn ended_text(number: u16, place: &Place) -> String {
     let log = std::fs::read_to_string(place.data(number).join("swarmd.log")).unwrap_or_default();
     let lines: Vec<&str> = log.lines().rev().take(10).collect();
     let lines: Vec<&str> = lines.into_iter().rev().collect();
-    format!("node {number} did not start; the end of its log:\n{}", lines.join("\n"))
+    format!("node {number} failed to start; last lines of its log:\n{}", lines.join("\n"))
 }
 
 async fn all_ready(manager: Channel, nodes: usize) -> anyhow::Result<()> {

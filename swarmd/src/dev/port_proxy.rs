@@ -79,7 +79,7 @@ async fn listen((protocol, address): Endpoint, nodes: Nodes) {
         if let Err(error) = served
             && !std::mem::replace(&mut has_warned, true)
         {
-            warn!(%error, "cannot listen on {address}/{protocol} of this machine; retrying");
+            warn!(%error, "cannot listen on {address}/{protocol} on the host; retrying");
         }
         sleep(RETRY).await;
     }

@@ -22,7 +22,8 @@ pub async fn follow(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) 
         if let Err(status) = watch(socket, network, proxy).await {
             warn!(
                 reason = status.message(),
-                "published ports are not followed until the manager answers again"
+                "cannot watch published ports; port forwarding will not be updated until the \
+                 manager responds"
             );
         }
         tokio::time::sleep(RETRY).await;
@@ -59,7 +60,7 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
             let node_addresses: BTreeSet<IpAddr> = all.clone().map(IpAddr::from).collect();
             let left = all.filter(|address| !members.contains(address)).collect();
             if let Err(error) = network.publish(&ports, &left) {
-                warn!(%error, "published ports do not answer on this machine's loopback");
+                warn!(%error, "cannot forward published ports from the host's loopback interface");
             }
             let restricted = services.values().flatten().flat_map(endpoints);
             proxy.publish(

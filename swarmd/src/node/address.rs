@@ -67,7 +67,7 @@ impl Own {
     fn resolve(&self, advertise: &str, data: &str) -> anyhow::Result<Addresses> {
         let (host, port) = match advertise.rsplit_once(':') {
             Some((host, port)) => {
-                let port = port.parse().with_context(|| format!("{advertise:?}: {port:?} is not a port"))?;
+                let port = port.parse().with_context(|| format!("invalid port {port:?} in address {advertise:?}"))?;
                 (host, Some(port))
             }
             None => (advertise, None),
@@ -82,8 +82,8 @@ impl Own {
             || self.0.iter().map(|(name, own)| format!("{own} ({name})")).collect::<Vec<_>>().join(", ");
         ensure!(
             self.0.iter().any(|(_, own)| *own == address),
-            "this machine does not have the address {address}; it has {}. If {address} is a router's that leads here, \
-             name this machine's own with --data-path-addr",
+            "this machine does not have the address {address}; it has {}. If {address} is a NAT \
+             address that forwards to this machine, specify a local address with --data-path-addr",
             known()
         );
         Ok(address)
@@ -94,17 +94,17 @@ impl Own {
         if let Ok(address) = host.parse::<Ipv4Addr>() {
             ensure!(
                 !(address.is_unspecified() || address.is_multicast() || address.is_broadcast()),
-                "{address} cannot be told to other nodes; name an address of this machine"
+                "cannot advertise {address} to other nodes; specify a unicast address of this machine"
             );
             return Ok(address);
         }
         let of_interface = self.0.iter().filter(|(name, _)| name == host).map(|(_, address)| *address);
         match of_interface.collect::<Vec<_>>()[..] {
             [address] => Ok(address),
-            [] => bail!("{host:?} is neither an IPv4 address nor an interface of this machine that has one"),
+            [] => bail!("invalid address {host:?}: must be an IPv4 address or a local interface that has one"),
             ref several => {
                 let several: Vec<String> = several.iter().map(ToString::to_string).collect();
-                bail!("the interface {host} has several addresses; name one of {}", several.join(", "))
+                bail!("interface {host} has multiple addresses; specify one of {}", several.join(", "))
             }
         }
     }
@@ -121,7 +121,7 @@ fn of_default_route() -> anyhow::Result<Ipv4Addr> {
     match find() {
         Ok(std::net::SocketAddr::V4(address)) => Ok(*address.ip()),
         Ok(_) | Err(_) => bail!(
-            "this machine has no default route to take its address from; name one with --advertise-addr"
+            "cannot detect this machine's address: no default route; specify the address with --advertise-addr"
         ),
     }
 }
@@ -148,7 +148,7 @@ mod tests {
     fn addresses_and_interfaces_take_an_optional_port() {
         assert_eq!(resolved("10.0.0.1", ""), "10.0.0.1 10.0.0.1");
         assert_eq!(resolved("eth0:99", "eth1"), "10.0.0.1:99 10.1.0.1");
-        assert!(resolved("eth2", "").contains("name one of 10.2.0.1, 10.2.0.2"));
+        assert!(resolved("eth2", "").contains("specify one of 10.2.0.1, 10.2.0.2"));
         for bad in ["0.0.0.0", "x", "10.0.0.1:x", ""] {
             assert!(!resolved(bad, "").contains("10.0.0.1 "), "{bad}");
         }

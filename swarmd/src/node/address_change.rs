@@ -38,8 +38,9 @@ impl Node {
                 if next == record {
                     warn!(
                         advertise = %record.advertise, data = %record.data_address,
-                        "this host has lost the node's address; waiting for a new one on the same interface. To use \
-                         another interface: swarmctl cluster reconnect --advertise-addr INTERFACE"
+                        "the node's IP address is no longer assigned to this host; waiting for a \
+                         new one on the same interface. To use another interface: swarmctl cluster \
+                         reconnect --advertise-addr INTERFACE"
                     );
                 }
             } else if next != record {
@@ -69,9 +70,9 @@ impl Node {
     /// An address is invalid, or the node is in no cluster or locked. Nothing has changed then.
     pub(super) async fn reconnect(&self, request: v1::ReconnectRequest) -> anyhow::Result<()> {
         let change = tokio::time::timeout(CHANGE_LIMIT, self.change.lock()).await;
-        let change = change.context("another command is changing this node's membership; repeat this one")?;
+        let change = change.context("another command is changing this node's membership; retry when it has finished")?;
         let record =
-            self.current_record().await.context("this node is in no cluster, or is a locked manager")?;
+            self.current_record().await.context("this node is not part of a cluster, or is a locked manager")?;
         ensure!(request.managers.len() <= MAX_NAMED, "too many manager addresses; the limit is {MAX_NAMED}");
         for named in &request.managers {
             swarm_pki::manager_addresses(named)?;

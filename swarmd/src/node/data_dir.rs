@@ -109,7 +109,7 @@ impl DataDir {
 
     pub fn make(&self) -> anyhow::Result<()> {
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        made.with_context(|| format!("cannot make {}", self.0.display()))
+        made.with_context(|| format!("cannot create {}", self.0.display()))
     }
 
     pub fn credentials(&self) -> PathBuf {
@@ -139,7 +139,7 @@ impl DataDir {
         match std::fs::read(&path) {
             Ok(bytes) => {
                 let record = serde_json::from_slice(&bytes)
-                    .with_context(|| format!("{} is damaged", path.display()))?;
+                    .with_context(|| format!("{} is corrupt", path.display()))?;
                 Ok(Some(record))
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

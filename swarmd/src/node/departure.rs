@@ -46,7 +46,7 @@ impl Node {
             && self.locked.lock().await.is_some()
             && let Err(error) = self.stop_containers().await
         {
-            warn!(error = format!("{error:#}"), "containers are left to the operating system");
+            warn!(error = format!("{error:#}"), "cannot stop containers before shutdown; the operating system will stop them");
         }
     }
 
@@ -74,8 +74,8 @@ pub async fn leave(member: Leaving, caller: oneshot::Receiver<Infallible>) -> Re
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, departures.answered()).await.ok().flatten();
     let Some(DepartureAnswer { data, .. }) = answer else {
         return Err(Status::unavailable(
-            "no manager takes over this node's tasks: none is reached, or their version is older than this node's; to leave \
-             all the same: swarmctl cluster leave --force",
+            "cannot move this node's tasks: the managers are unreachable or run an older version \
+             than this node; to leave anyway: swarmctl cluster leave --force",
         ));
     };
     if !data.is_empty() {
@@ -85,7 +85,7 @@ pub async fn leave(member: Leaving, caller: oneshot::Receiver<Infallible>) -> Re
         may_go = departures.may_go(Departure::Leave) => if !may_go { return Err(interrupted()) },
         // Somebody was impatient, and nobody will answer any more.
         _ = removed.wait_for(Option::is_some) => {}
-        _ = caller => return Err(Status::cancelled("nobody waits for it any more: the node stays in the cluster")),
+        _ = caller => return Err(Status::cancelled("leave cancelled because the client disconnected: the node stays in the cluster")),
     }
     if let Some(manager) = manager.filter(|_| removed.borrow().is_none()) {
         step_back(node, &manager).await?;
@@ -128,16 +128,19 @@ impl Drop for Announced {
 
 fn interrupted() -> Status {
     Status::unavailable(
-        "swarmd ends before the node's tasks have moved: the node stays in the cluster; once swarmd is back, repeat the command",
+        "swarmd is shutting down before the node's tasks have moved: the node stays in the cluster; \
+         retry after swarmd restarts",
     )
 }
 
 fn leaves_data(slots: &[String]) -> Status {
     let service = slots[0].rsplit_once('.').map_or(slots[0].as_str(), |(service, _)| service);
     Status::failed_precondition(format!(
-        "this node has the data of {}, which would wait for it for ever. To take their volumes along: on a manager, swarmctl node \
-         update --availability drain --move-data for this node. To have them start elsewhere, without that data: swarmctl node update --availability drain for this node, then swarmctl service relocate {service}; to leave \
-         all the same: swarmctl cluster leave --force",
+        "cannot leave: this node holds the data of {}, which would stay pending indefinitely. To \
+         move the volumes, run on a manager: swarmctl node update --availability drain --move-data \
+         NODE. To start the tasks elsewhere without their data: swarmctl node update --availability \
+         drain NODE, then swarmctl service relocate {service}; to leave anyway: swarmctl cluster \
+         leave --force",
         slots.join(", ")
     ))
 }
@@ -152,15 +155,15 @@ async fn refuse_needed(node: NodeId, manager: &Manager) -> Result<(), Status> {
     let reachable = others.iter().filter(|status| **status != Unreachable).count();
     if others.is_empty() {
         return Err(Status::failed_precondition(
-            "this node is the last manager: the cluster and all its state end with it; to do it all the same: swarmctl \
-             cluster leave --force",
+            "this node is the last manager: leaving deletes the cluster and all its state; to leave \
+             anyway: swarmctl cluster leave --force",
         ));
     }
     if reachable * 2 > others.len() {
         return Ok(());
     }
     Err(advise(Status::failed_precondition(format!(
-        "without it, {reachable} of {} managers could be reached, which is no majority",
+        "the cluster would have no quorum, with only {reachable} of {} remaining managers reachable",
         others.len()
     ))))
 }
@@ -189,15 +192,16 @@ async fn step_back(node: NodeId, manager: &Manager) -> Result<(), Status> {
     };
     tokio::time::timeout(STEP_BACK_TIMEOUT, left).await.map_err(|_| {
         Status::deadline_exceeded(
-            "this node was demoted, but the other managers have not taken it out yet; repeat the command, or if they are \
-             lost: swarmctl cluster leave --force",
+            "this node was demoted, but the other managers have not removed it from the Raft group \
+             yet; retry, or if they are permanently down: swarmctl cluster leave --force",
         )
     })
 }
 
 fn advise(status: Status) -> Status {
     let message = format!(
-        "this node is a manager and cannot leave in good order: {}; to leave all the same: swarmctl cluster leave --force",
+        "this node is a manager and cannot leave gracefully: {}; to leave anyway: swarmctl cluster \
+         leave --force",
         status.message()
     );
     Status::new(status.code(), message)

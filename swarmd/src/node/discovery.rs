@@ -116,7 +116,7 @@ impl Worker {
 
     async fn listen(&self, name: &(impl Fn(Vec<String>) + Sync)) -> io::Result<()> {
         let port = self.managers.addresses().first().and_then(|first| swarm_pki::port_of(first));
-        let port = port.ok_or_else(|| io::Error::other("no manager is known"))?;
+        let port = port.ok_or_else(|| io::Error::other("no manager address is known"))?;
         let mut calls = self.peers.accept(TcpListener::bind((self.address, port)).await?);
         while let Some(Ok(call)) = calls.next().await {
             let Caller::Node(caller) = call.connect_info() else { continue };

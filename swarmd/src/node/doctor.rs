@@ -53,7 +53,7 @@ impl From<Finding> for v1::Finding {
 
 /// Of a manager that waits for its key.
 pub fn locked() -> Finding {
-    Finding::failure("lock", "this manager is locked; its containers go on", "swarmctl cluster unlock")
+    Finding::failure("lock", "this manager is locked; its containers keep running", "swarmctl cluster unlock")
 }
 
 /// Of the machine, in a cluster or not. Blocks for the time of some disk writes.
@@ -79,16 +79,16 @@ pub async fn examine_membership(member: &Examinee) -> Vec<Finding> {
 fn tunnel(unanswered: &[SocketAddrV4]) -> Finding {
     const SUBJECT: &str = "tunnel";
     let Some(first) = unanswered.first() else {
-        return Finding::fine(SUBJECT, "every other node answers through it");
+        return Finding::fine(SUBJECT, "all other nodes are reachable through the overlay tunnel");
     };
     let nodes: Vec<String> = unanswered.iter().take(MAX_NAMED).map(|node| node.ip().to_string()).collect();
     let more = unanswered.len() - nodes.len();
     let more = if more == 0 { String::new() } else { format!(" and {more} more") };
     Finding::warning(
         SUBJECT,
-        format!("nothing gets through between this node and {}{more}", nodes.join(", ")),
+        format!("no overlay traffic passes between this node and {}{more}", nodes.join(", ")),
         format!(
-            "if those hosts are up: let UDP port {} through between the two, in both directions",
+            "if those hosts are up, allow UDP port {} between them and this node, in both directions",
             first.port()
         ),
     )
@@ -97,13 +97,14 @@ fn tunnel(unanswered: &[SocketAddrV4]) -> Finding {
 fn certificate(credentials: &Credentials, now: SystemTime) -> Finding {
     const SUBJECT: &str = "certificate";
     const ADVICE: &str =
-        "swarmctl cluster renew; if managers refuse it: swarmctl cluster leave, then cluster join";
+        "swarmctl cluster renew; if the managers reject the renewal: swarmctl cluster leave, then \
+         swarmctl cluster join";
     match credentials.validity() {
-        Err(error) => Finding::failure(SUBJECT, format!("cannot be read: {error}"), ADVICE),
+        Err(error) => Finding::failure(SUBJECT, format!("cannot read the certificate: {error}"), ADVICE),
         Ok((from, _)) if from > now => Finding::failure(
             SUBJECT,
-            format!("is valid only in {}", days(from.duration_since(now).unwrap_or_default())),
-            "set this machine's clock",
+            format!("not valid yet: becomes valid in {}", days(from.duration_since(now).unwrap_or_default())),
+            "correct this machine's clock",
         ),
         Ok((from, to)) => {
             let left = to.duration_since(now).unwrap_or_default();
@@ -112,8 +113,9 @@ fn certificate(credentials: &Credentials, now: SystemTime) -> Finding {
             if left.is_zero() {
                 Finding::failure(
                     SUBJECT,
-                    "has expired: managers refuse this node",
-                    "run here what `swarmctl cluster join-token` prints on a manager; the node stays what it was",
+                    "has expired: the managers reject this node",
+                    "run `swarmctl cluster join-token` on a manager, then run the printed command \
+                     on this node; the node keeps its identity",
                 )
             } else if left < life / LEAST_LIFE_LEFT {
                 Finding::warning(SUBJECT, found, ADVICE)

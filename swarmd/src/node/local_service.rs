@@ -61,10 +61,11 @@ impl LocalService {
         };
         let pool = if request.gateway_pool.is_empty() { DEFAULT_GATEWAY_POOL } else { &request.gateway_pool };
         let pool: ipnet::Ipv4Net =
-            pool.parse().map_err(|_| anyhow::anyhow!("{pool:?} is not a CIDR block"))?;
+            pool.parse().map_err(|_| anyhow::anyhow!("invalid gateway pool {pool:?}: must be an IPv4 CIDR block"))?;
         anyhow::ensure!(
             pool.prefix_len() <= 20,
-            "the gateway pool {pool} is too small: a /20 holds three nodes, a /10 4095"
+            "the gateway pool {pool} is too small: must be /20 or larger (a /20 supports 3 nodes, a \
+             /10 supports 4095)"
         );
         let availability = v1::NodeAvailability::try_from(request.availability).unwrap_or_default();
         let bootstrap = swarm_manager::Bootstrap {
@@ -82,14 +83,14 @@ impl LocalService {
             &node.door,
         )
         .await?;
-        info!(node.id = %membership.credentials().identity().node, "cluster made");
+        info!(node.id = %membership.credentials().identity().node, "cluster created");
         node.keep(membership).await;
         Ok(())
     }
 
     async fn join(&self, request: v1::JoinRequest) -> anyhow::Result<()> {
         let node = &self.0;
-        anyhow::ensure!(!request.managers.is_empty(), "name a manager to join through: HOST[:PORT]");
+        anyhow::ensure!(!request.managers.is_empty(), "a manager address is required to join: HOST[:PORT]");
         let addresses = address::of_node(&request.advertise_address, &request.data_address)?;
         let token = request.token.trim().parse::<swarm_pki::JoinToken>()?;
         let engine = node.engine(addresses.data);
@@ -114,7 +115,7 @@ impl LocalService {
         let node = &self.0;
         let token = request.token.trim().parse::<swarm_pki::JoinToken>()?;
         let (expired, asked) = match &*node.membership.lock().await {
-            None => anyhow::bail!("this node is in no cluster"),
+            None => anyhow::bail!("this node is not part of a cluster"),
             Some(member) => {
                 let record = member.record();
                 let engine = node.engine(record.data_address);
@@ -132,14 +133,14 @@ impl LocalService {
         }
         if self.0.locked.lock().await.is_some() {
             return Err(Status::failed_precondition(
-                "this node is a manager that is locked: run `swarmctl cluster unlock`; or to forget its cluster: swarmctl \
-                 cluster leave --force",
+                "this node is a locked manager: run `swarmctl cluster unlock`; or to delete its \
+                 cluster state: swarmctl cluster leave --force",
             ));
         }
         match &*self.0.membership.lock().await {
             None => Ok(()),
             Some(membership) => Err(Status::failed_precondition(format!(
-                "this node is in cluster {} already; to leave it: swarmctl cluster leave",
+                "this node is already part of cluster {}; to leave it: swarmctl cluster leave",
                 membership.credentials().identity().cluster
             ))),
         }
@@ -186,7 +187,7 @@ impl Local for LocalService {
         node.renew(Renewal::OfCertificate).await.map_err(|error| told(&error))?;
         let membership = node.membership.lock().await;
         let Some(member) = membership.as_ref() else {
-            return Err(Status::failed_precondition("this node is in no cluster"));
+            return Err(Status::failed_precondition("this node is not part of a cluster"));
         };
         let (_, until) = member.credentials().validity().map_err(|error| told(&error.into()))?;
         let until = until.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_micros();
@@ -229,7 +230,8 @@ impl Local for LocalService {
         let _change = self.0.change.lock().await;
         if self.0.locked.lock().await.is_some() {
             return Err(Status::failed_precondition(
-                "this manager is locked: run `swarmctl cluster unlock` first; it needs no other manager for that",
+                "this manager is locked: run `swarmctl cluster unlock` first; unlocking works \
+                 without the other managers",
             ));
         }
         Ok(Response::new(self.0.recover(request.into_inner().confirmed).await?))
@@ -272,15 +274,15 @@ impl LocalService {
         let node = &self.0;
         let Ok(_change) = tokio::time::timeout(CHANGE_LIMIT, node.change.lock()).await else {
             return Err(Status::unavailable(
-                "this node's membership is being changed by another command, as a `cluster leave` that waits for tasks to \
-                 move: end that with Ctrl-C, then repeat this one",
+                "another command is changing this node's membership, e.g. a `cluster leave` that is \
+                 waiting for tasks to move; cancel it with Ctrl-C, then retry",
             ));
         };
         let leaving = match &*node.membership.lock().await {
             // Nobody is left to ask.
             None if node.removal.lock().await.is_some() => None,
             None if node.locked.lock().await.is_some() => return self.leave_locked(force).await,
-            None => return Err(Status::failed_precondition("this node is in no cluster")),
+            None => return Err(Status::failed_precondition("this node is not part of a cluster")),
             Some(member) => Some(departure::Leaving::of(member)),
         };
         if let Some(leaving) = leaving.filter(|_| !force) {
@@ -300,8 +302,8 @@ impl LocalService {
         let node = &self.0;
         if !force {
             return Err(Status::failed_precondition(
-                "this manager is locked, so it cannot tell the others that it leaves: run `swarmctl cluster unlock` first, \
-                 or to forget its state for good: swarmctl cluster leave --force",
+                "this manager is locked and cannot leave gracefully: run `swarmctl cluster unlock` \
+                 first, or to delete its state permanently: swarmctl cluster leave --force",
             ));
         }
         let place = DataDir::new(&node.config);
@@ -341,7 +343,7 @@ fn chosen_port(number: u32) -> anyhow::Result<DataPort> {
     let choice = DataPort::CHOICE;
     let port = u16::try_from(number).ok().filter(|port| choice.contains(port)).map(DataPort);
     port.with_context(|| {
-        format!("the data path's port is between {} and {}, not {number}", choice.start(), choice.end())
+        format!("invalid data path port {number}: must be between {} and {}", choice.start(), choice.end())
     })
 }
 
@@ -367,7 +369,8 @@ pub fn expiry_notice(credentials: &Credentials, now: SystemTime) -> String {
         NodeRole::Manager => "manager",
     };
     format!(
-        "this node's certificate expired at {at}, so the managers refuse it; run `swarmctl cluster join-token {role}` on a \
-         manager, and what it prints here: the node stays what it was, with its tasks"
+        "this node's certificate expired at {at}, so the managers reject it; run `swarmctl cluster \
+         join-token {role}` on a manager, then run the printed command on this node; the node keeps \
+         its identity and tasks"
     )
 }

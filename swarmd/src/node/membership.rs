@@ -96,7 +96,7 @@ impl Membership {
         let manager = manager_config(config, &record, engine.clone());
         let (manager, credentials) = match beginning {
             Beginning::New(bootstrap) => {
-                Manager::bootstrap(manager, bootstrap).await.context("cannot make the cluster")?
+                Manager::bootstrap(manager, bootstrap).await.context("cannot create the cluster")?
             }
             Beginning::Restore(backup) => {
                 Manager::restore(manager, *backup).await.context("cannot restore the cluster")?
@@ -300,7 +300,7 @@ impl Membership {
         if !remove_containers {
             self.agent.stop().await;
         } else if let Err(left) = self.agent.leave().await {
-            warn!(reason = left, "something of the cluster is left on this node");
+            warn!(reason = left, "cannot clean up all cluster resources on this node");
         }
         if let Some(manager) = self.manager {
             manager.stop().await;
@@ -360,7 +360,7 @@ pub async fn abandon(
     agent
         .leave()
         .await
-        .map_err(|left| anyhow::anyhow!("something of the cluster is left on this node: {left}"))
+        .map_err(|left| anyhow::anyhow!("cannot clean up all cluster resources on this node: {left}"))
 }
 
 /// Before the host of such a node goes down: each with its own signal and grace.
@@ -401,7 +401,7 @@ fn start_agent(
         device_directories: config.device_directories.clone(),
         cgroup_parent: config.cgroup_parent.clone(),
         shim_executable: "/proc/self/exe".into(),
-        program: std::env::current_exe().context("cannot tell which program this is")?,
+        program: std::env::current_exe().context("cannot determine the path of the swarmd executable")?,
         log_limits: swarm_runtime::LogLimits::default(),
         network: NetworkOptions {
             open_to_tasks: config.container_host_ports.clone(),

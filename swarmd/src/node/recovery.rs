@@ -37,10 +37,10 @@ impl Upload {
     ) -> anyhow::Result<Self> {
         let mut next = async || {
             let message = tokio::time::timeout(PIECE_TIMEOUT, messages.message()).await;
-            Ok::<_, anyhow::Error>(message.context("the upload stopped")??)
+            Ok::<_, anyhow::Error>(message.context("timed out waiting for backup upload data")??)
         };
-        let first = next().await?.context("the upload is empty")?;
-        let begin = first.begin.context("the upload does not begin with how it is to be restored")?;
+        let first = next().await?.context("the backup upload is empty")?;
+        let begin = first.begin.context("invalid backup upload: the first message must contain the restore options")?;
         let unlock = match begin.unlock_key.as_str() {
             "" => None,
             text => Some(text.parse::<UnlockKey>()?),
@@ -84,7 +84,7 @@ impl Node {
     pub async fn recover(&self, confirmed: bool) -> Result<v1::RecoverResponse, Status> {
         let mut membership = self.membership.lock().await;
         let no_manager =
-            || Status::failed_precondition("this node is not a manager, so it has nothing to recover");
+            || Status::failed_precondition("this node is not a manager; only a manager can recover the cluster");
         let member = membership.as_ref().ok_or_else(no_manager)?;
         let manager = member.manager().cloned().ok_or_else(no_manager)?;
         let node = member.credentials().identity().node;
@@ -101,7 +101,7 @@ impl Node {
         warn!(
             raft.index = state.capture.index(),
             dropped = plan.dropped.len(),
-            "this manager goes on alone, as its operator wants"
+            "recovering the cluster with this node as its only manager, as requested by the operator"
         );
         let Some(member) = membership.take() else { return Err(no_manager()) };
         drop(membership);
@@ -118,7 +118,7 @@ impl Node {
         let told = |error: anyhow::Error| Status::failed_precondition(format!("{error:#}"));
         recovered.map_err(|error| told(error.into()))?.map_err(|error| told(error.into()))?;
         if let Err(error) = resumed {
-            let reason = format!("the recovered manager does not start: {error:#}");
+            let reason = format!("cannot start the manager after recovery: {error:#}");
             let _ = self.failure.send(Some(reason));
             return Err(told(error));
         }
@@ -129,8 +129,9 @@ impl Node {
 fn plan(state: &OwnState, node: swarm_model::NodeId) -> Result<v1::RecoverResponse, Status> {
     if state.leader.is_some() {
         return Err(Status::failed_precondition(
-            "the cluster has a leader, so nothing has to be recovered; where managers died a moment ago, repeat the command \
-             in some seconds. To take a dead manager out: swarmctl node rm --force NODE",
+            "the cluster has a leader and does not need recovery; if managers have only just \
+             failed, retry in a few seconds. To remove a failed manager: swarmctl node rm --force \
+             NODE",
         ));
     }
     let seated = state.capture.nodes().filter(|other| other.raft_id.is_some());

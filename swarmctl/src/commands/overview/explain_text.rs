@@ -32,11 +32,11 @@ impl Page {
         self.exclusions(&story.exclusions);
         self.tasks(&story.tasks);
         if !story.last_words.is_empty() {
-            self.heading("What the last one that failed wrote last");
+            self.heading("Last log lines of the most recently failed task");
             story.last_words.iter().for_each(|line| self.line(&format!("  {line}")));
         }
         if !story.history.is_empty() {
-            self.heading("What happened");
+            self.heading("Recent events");
         }
         // What happened again and again is told once.
         let mut told = BTreeSet::new();
@@ -61,11 +61,11 @@ impl Page {
         if exclusions.is_empty() {
             return;
         }
-        self.heading("Nodes that do not fit");
+        self.heading("Nodes that cannot run the task");
         for exclusion in exclusions {
             let closest = match exclusion.closest.as_str() {
                 "" => String::new(),
-                closest => format!("; closest {closest}"),
+                closest => format!("; closest match is {closest}"),
             };
             self.line(&format!("  {:>4}  {}{closest}", exclusion.nodes, exclusion.rule));
         }

@@ -96,7 +96,7 @@ impl Page {
         }
         let more = overview.problems.len().saturating_sub(MAX_PROBLEMS);
         if more > 0 {
-            self.line(&format!("\nand {more} more: swarmctl status --format json"));
+            self.line(&format!("\nand {more} more; to list all problems: swarmctl status --format json"));
         }
         for way in overview.under_way.iter().take(MAX_PROBLEMS) {
             self.under_way(way);
@@ -111,7 +111,7 @@ impl Page {
         self.wrapped(2, &problem.cause);
         let others: Vec<&str> = problem.others.iter().map(|other| other.name.as_str()).collect();
         if !others.is_empty() {
-            self.wrapped(2, &format!("concerns {}", others.join(", ")));
+            self.wrapped(2, &format!("also affects {}", others.join(", ")));
         }
         self.wrapped(2, &problem.change);
         for remedy in &problem.remedies {
@@ -135,7 +135,7 @@ impl Page {
         self.line(&format!("\n{mark} {name}  {}  since {}", way.what, clock(way.since)));
         let end = match way.expected_end {
             0 => String::new(),
-            end => format!(", ready about {}", clock(end)),
+            end => format!(", ETA {}", clock(end)),
         };
         self.wrapped(2, &format!("{}{end}", way.progress));
     }

@@ -21,14 +21,14 @@ impl CommandLine {
     /// Why it is not run here.
     pub fn parse(text: &str) -> Result<Self, String> {
         if !is_harmless(text) {
-            return Err("it has characters that cannot be shown, or is too long".to_owned());
+            return Err("the command contains unprintable characters or is too long".to_owned());
         }
-        let words = shlex::split(text).ok_or("a quote in it is not closed")?;
+        let words = shlex::split(text).ok_or("the command has an unclosed quote")?;
         match words.split_first() {
             Some((program, words)) if program == "swarmctl" && !words.is_empty() => {
                 Ok(Self { text: text.to_owned(), words: words.to_vec() })
             }
-            _ => Err("only commands of swarmctl are run from here".to_owned()),
+            _ => Err("only swarmctl commands are supported".to_owned()),
         }
     }
 

@@ -24,25 +24,25 @@ const ROOMY: usize = 30;
 pub const MAX_PRINTED: usize = 5_000;
 
 const KEYS: [(&str, &str); 19] = [
-    ("↑ ↓  j k", "move; the chosen line shows its cause and its commands"),
-    ("← →", "move among nodes and services"),
-    ("Enter  Esc", "open, back"),
-    ("Tab", "next part: problems, under way, nodes, services"),
-    ("1 to 9", "run that command; asks first"),
-    ("c", "copy the command"),
-    ("/", "find something, or do something: a name, scale web 3, drain node-2, any command of swarmctl"),
-    ("l", "logs, in this terminal, until Ctrl-C"),
-    ("s", "a shell in a task, in this terminal, until it ends"),
-    ("+ -", "one replica more, one less; asks"),
-    ("u", "return to an earlier revision; asks which"),
-    ("w", "where does a service run"),
-    ("d", "drain the node, or take it back; asks"),
-    ("Ctrl-L", "draw anew"),
+    ("↑ ↓  j k", "move the selection; a problem shows its cause and fixes"),
+    ("← →", "move between nodes or services"),
+    ("Enter  Esc", "open the selected item, go back"),
+    ("Tab", "next section: problems, in progress, nodes, services"),
+    ("1 to 9", "run the numbered command (asks for confirmation)"),
+    ("c", "copy the suggested command to the clipboard"),
+    ("/", "search by name, or run a swarmctl command, e.g. scale web 3"),
+    ("l", "follow logs until Ctrl-C"),
+    ("s", "open a shell in a task"),
+    ("+ -", "add or remove one replica (asks for confirmation)"),
+    ("u", "roll back to an earlier revision (prompts for the revision)"),
+    ("w", "show the nodes that run a service"),
+    ("d", "drain or reactivate the node (asks for confirmation)"),
+    ("Ctrl-L", "redraw the screen"),
     ("q", "quit"),
     ("", ""),
-    ("✕ ▲ ◐ ✓", "wrong, soon wrong, under way, solved"),
-    ("█ ▓ ░", "of an update: done, watched, to come; of a node: reserved, free"),
-    ("", "what a program in the cluster says is shown without colours"),
+    ("✕ ▲ ◐ ✓", "error, warning, in progress, resolved"),
+    ("█ ▓ ░", "update: done, monitored, pending; node memory: reserved, free"),
+    ("", "container output is shown without colours"),
 ];
 
 /// Draws everything.
@@ -137,7 +137,7 @@ fn header(state: &State) -> Row {
         Link::Stale => format!("as of {}", texts::clock(state)),
         Link::Offline(_) => format!("as of {}   offline", texts::clock(state)),
     };
-    let link = if state.may_run { link } else { format!("may only look   {link}") };
+    let link = if state.may_run { link } else { format!("read-only   {link}") };
     let row = Row::default().put(1, path, BOLD);
     let count = state.problems.iter().filter(|seen| !seen.solved).count();
     let column = |text: &str| state.width.saturating_sub(width(text) + width(&link) + 4);
@@ -150,7 +150,7 @@ fn header(state: &State) -> Row {
 fn notice(state: &State) -> Vec<Row> {
     let Link::Offline(lines) = &state.link else { return Vec::new() };
     let line = |(number, line): (usize, &String)| match number {
-        0 => Row::default().put(1, "!", BAD).put(3, format!("{line}; trying again"), PLAIN),
+        0 => Row::default().put(1, "!", BAD).put(3, format!("{line}; retrying"), PLAIN),
         _ => Row::default().put(3, line, PLAIN),
     };
     let lines = lines.iter().take(4).enumerate().map(line);
@@ -224,9 +224,10 @@ fn found(state: &State, typed: &str) -> Vec<Row> {
     let found = search::find(state, typed);
     if found.is_empty() {
         let hint = if typed.trim().is_empty() {
-            "a name, or what to do: scale web 3, logs web, shell web 2, drain node-2, where web; or any command of swarmctl"
+            "type a name or a swarmctl command, or e.g. scale web 3, logs web, shell web 2, drain \
+             node-2, where web"
         } else {
-            "nothing is called so, and it is no command of swarmctl"
+            "no matching name or swarmctl command"
         };
         rows.extend(
             wrapped(hint, state.width.saturating_sub(4)).iter().map(|line| Row::default().put(3, line, DIM)),

@@ -90,7 +90,7 @@ impl Feeds {
 async fn watch(client: Client, whose: String, news: mpsc::Sender<News>) {
     let mut heard = Instant::now();
     let mut told = Link::Live;
-    let mut why = vec!["no manager answers".to_owned()];
+    let mut why = vec!["no manager is responding".to_owned()];
     loop {
         let mut overview = client.overview();
         let connecting = overview.watch(v1::GetOverviewRequest { r#where: whose.clone() });
@@ -137,9 +137,9 @@ async fn listen(
                 *heard = Instant::now();
                 let _ = news.send(News::Overview(Box::new(overview))).await;
             }
-            Ok(Ok(None)) => return Failure::failed("the manager ended the connection"),
+            Ok(Ok(None)) => return Failure::failed("the manager closed the connection"),
             Ok(Err(status)) => return status.into(),
-            Err(_) => return Failure::failed("the manager says nothing any more"),
+            Err(_) => return Failure::failed("the manager stopped responding"),
         }
     }
 }

@@ -35,7 +35,7 @@ pub fn service(state: &mut State) -> Option<v1::ServiceSummary> {
     let shown = state.subject().cloned().or_else(|| target(state));
     let service = shown.and_then(|subject| state.service(&subject.id)).cloned();
     if service.is_none() {
-        state.bottom = Bottom::Notice("that is for services: choose one first".to_owned());
+        state.bottom = Bottom::Notice("select a service first".to_owned());
     }
     service
 }
@@ -63,7 +63,7 @@ pub fn pointed_at(state: &State) -> String {
 
 pub fn copy(state: &mut State, text: String) -> Option<Effect> {
     if !is_harmless(&text) {
-        state.bottom = Bottom::Notice("not copied: it has characters that cannot be shown".to_owned());
+        state.bottom = Bottom::Notice("cannot copy: the command contains unprintable characters or is too long".to_owned());
         return None;
     }
     state.bottom = Bottom::Notice(format!("copied: {text}"));
@@ -74,9 +74,9 @@ pub fn copy(state: &mut State, text: String) -> Option<Effect> {
 pub fn ask(state: &mut State, command: Result<CommandLine, String>) {
     state.bottom = match (command, &state.link) {
         (_, Link::Offline(_)) => {
-            Bottom::Notice("no manager answers: nothing can be run, c copies the command".to_owned())
+            Bottom::Notice("cannot run commands while no manager is responding; press c to copy".to_owned())
         }
-        (Err(why), _) => Bottom::Notice(format!("not run: {why}")),
+        (Err(why), _) => Bottom::Notice(format!("cannot run: {why}")),
         (Ok(command), _) => Bottom::Ask(command),
     };
 }
@@ -89,17 +89,17 @@ pub fn remedy(state: &mut State, number: usize) -> Option<Effect> {
     }
     let effect = copy(state, remedy.command.clone())?;
     let place = if remedy.host.is_empty() {
-        "for somebody who may run it".to_owned()
+        "run it in a shell with write access to the cluster".to_owned()
     } else {
-        format!("type it on {}", remedy.host)
+        format!("run it on {}", remedy.host)
     };
-    state.bottom = Bottom::Notice(format!("copied, {place}: {}", remedy.command));
+    state.bottom = Bottom::Notice(format!("command copied, {place}: {}", remedy.command));
     Some(effect)
 }
 
 fn look(state: &mut State, words: &[&str]) -> Option<Effect> {
     if matches!(state.link, Link::Offline(_)) {
-        state.bottom = Bottom::Notice("no manager answers".to_owned());
+        state.bottom = Bottom::Notice("no manager is responding".to_owned());
         return None;
     }
     Some(Effect::Run { command: CommandLine::of(words), after: After::End })
@@ -117,7 +117,7 @@ pub fn logs(state: &mut State) -> Option<Effect> {
         v1::ObjectKind::Stack => look(state, &["stack", "logs", "-f", "--tail", "100", &subject.name]),
         _ => {
             state.bottom =
-                Bottom::Notice("services, tasks and stacks have logs: choose one first".to_owned());
+                Bottom::Notice("select a service, task or stack to show its logs".to_owned());
             None
         }
     }
@@ -138,7 +138,7 @@ pub fn shell(state: &mut State) -> Option<Effect> {
     if let Some(task) = task {
         return look(state, &["exec", "-it", &task, "sh"]);
     }
-    state.bottom = Bottom::Notice("a shell runs in a task: choose one, or a service".to_owned());
+    state.bottom = Bottom::Notice("select a task or service to open a shell".to_owned());
     None
 }
 
@@ -160,7 +160,7 @@ pub fn drain(state: &mut State) {
             let command = CommandLine::of(&["node", "update", "--availability", to, &node.hostname]);
             ask(state, Ok(command));
         }
-        None => state.bottom = Bottom::Notice("nodes are drained: choose one first".to_owned()),
+        None => state.bottom = Bottom::Notice("select a node to drain".to_owned()),
     }
 }
 
@@ -177,13 +177,13 @@ pub fn take(state: &mut State, question: &Question, typed: &str) {
     match question {
         Question::Where => match search::service(state, typed) {
             Some(service) => state.open(Screen::Nodes { whose: Some(service.name.clone()) }),
-            None => state.bottom = Bottom::Notice(format!("no service is called {typed:?}")),
+            None => state.bottom = Bottom::Notice(format!("service {typed:?} not found")),
         },
         Question::Revision { service, revisions } => {
             if typed.parse().is_ok_and(|revision| revisions.contains(&revision)) {
                 ask(state, Ok(CommandLine::of(&["service", "rollback", "--to", typed, service])));
             } else {
-                state.bottom = Bottom::Notice(format!("{service} cannot return to {typed:?}"));
+                state.bottom = Bottom::Notice(format!("cannot roll back {service}: revision {typed:?} is not available"));
             }
         }
     }

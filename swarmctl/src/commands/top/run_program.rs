@@ -127,7 +127,7 @@ pub async fn run(
     let outcome = ended.map_or_else(|failure| Some(failure.to_string()), told);
     if after == After::Read || outcome.is_some() {
         println!(
-            "\n{}any key returns to swarmctl top",
+            "\n{}press any key to return to swarmctl top",
             outcome.map(|outcome| outcome + "; ").unwrap_or_default()
         );
         tokio::select! {
@@ -144,6 +144,6 @@ fn told(status: ExitStatus) -> Option<String> {
     match status.code() {
         Some(0 | INTERRUPTED) => None,
         Some(code) => Some(format!("exit code {code}")),
-        None => Some("a signal ended it".to_owned()),
+        None => Some("the command was killed by a signal".to_owned()),
     }
 }

@@ -86,7 +86,7 @@ pub fn find(state: &State, typed: &str) -> Vec<Found> {
     found.extend(stacks(state, name));
     found.extend(nodes.iter().take(MAX_FOUND).map(|node| open_node(node)));
     if "nodes".starts_with(name) {
-        let about = format!("all {} of them", state.overview.nodes.len());
+        let about = format!("list all {} nodes", state.overview.nodes.len());
         found.push(Found {
             label: "nodes".to_owned(),
             about,
@@ -138,13 +138,13 @@ fn with_service(verb: &str, service: &v1::ServiceSummary, number: Option<&str>) 
             &["exec", "-it", &format!("{name}.{}", number.unwrap_or("1")), "sh"],
         ),
         "rollback" | "undo" => {
-            Found::run(format!("Return {name} to what it was"), &["service", "rollback", name])
+            Found::run(format!("Roll back {name}"), &["service", "rollback", name])
         }
         "restart" => Found::run(format!("Restart {name}"), &["service", "update", "--force", name]),
         "remove" | "rm" => Found::run(format!("Remove {name}"), &["service", "rm", name]),
         "where" => Found {
-            label: format!("Where {name} runs"),
-            about: "its nodes".to_owned(),
+            label: format!("Nodes running {name}"),
+            about: "node list".to_owned(),
             does: Does::Open(Screen::Nodes { whose: Some(name.clone()) }),
         },
         _ => return None,
@@ -157,8 +157,8 @@ fn with_node(verb: &str, node: &v1::NodeSummary) -> Option<Found> {
         |label: String, to: &str| Found::run(label, &["node", "update", "--availability", to, name]);
     Some(match verb {
         "drain" => available(format!("Drain {name}"), "drain"),
-        "pause" => available(format!("Give {name} no new tasks"), "pause"),
-        "activate" | "active" => available(format!("Take {name} back"), "active"),
+        "pause" => available(format!("Pause scheduling on {name}"), "pause"),
+        "activate" | "active" => available(format!("Activate {name}"), "active"),
         _ => return None,
     })
 }
@@ -166,7 +166,7 @@ fn with_node(verb: &str, node: &v1::NodeSummary) -> Option<Found> {
 fn open_service(service: &v1::ServiceSummary) -> Found {
     let v1::ServiceSummary { id, name, running, desired, version, .. } = service;
     let subject = v1::Subject { kind: v1::ObjectKind::Service as i32, id: id.clone(), name: name.clone() };
-    let about = format!("service, {running} of {desired} run, {version}");
+    let about = format!("service, {running} of {desired} running, {version}");
     let about = about.trim_end_matches(", ").to_owned();
     Found { label: name.clone(), about, does: Does::Open(Screen::Object(subject)) }
 }

@@ -85,7 +85,7 @@ impl Screen {
         let Some(events) = &mut self.events else { return std::future::pending().await };
         match events.next().await {
             Some(event) => Ok(event?),
-            None => Err(Failure::failed("the terminal is gone")),
+            None => Err(Failure::failed("the terminal was closed")),
         }
     }
 

@@ -107,7 +107,7 @@ fn what_is_known_stays_readable_when_no_manager_answers() {
     state.learn(News::Link(Link::Offline(why)));
     check("offline-80x24", &state);
     assert_eq!(press(&mut state, "1"), None);
-    assert!(matches!(&state.bottom, Bottom::Notice(text) if text.contains("nothing can be run")));
+    assert!(matches!(&state.bottom, Bottom::Notice(text) if text.contains("cannot run commands")));
     assert_eq!(
         press(&mut state, "c"),
         Some(Effect::Copy("swarmctl service rollback shop_worker".to_owned()))
@@ -118,7 +118,7 @@ fn what_is_known_stays_readable_when_no_manager_answers() {
 fn commands_run_only_after_they_were_shown_and_agreed_to() {
     let mut state = state(cluster::prod(), 80, 24);
     assert_eq!(press(&mut state, "2"), None);
-    assert!(frame(&state).contains("\n swarmctl service update --limit-memory 3G shop_worker  run? y n"));
+    assert!(frame(&state).contains("\n swarmctl service update --limit-memory 3G shop_worker  run? [y/n]"));
     assert_eq!(press(&mut state, "n y"), None);
     let Some(Effect::Run { command, after: After::Read }) = press(&mut state, "1 x y") else {
         panic!("it is not run")
@@ -141,7 +141,7 @@ fn the_choice_stays_on_its_object_and_solved_problems_in_their_place() {
     let worker = overview.problems.remove(0);
     state.learn(News::Overview(Box::new(overview.clone())));
     assert!(
-        state.choice() == chosen && frame(&state).contains("\n ✓ shop_worker     solved"),
+        state.choice() == chosen && frame(&state).contains("\n ✓ shop_worker     resolved"),
         "{}",
         frame(&state)
     );

@@ -129,8 +129,8 @@ fn place(look: &Look<'_>, services: &[&ServiceSummary], cell: Cell) -> Markup {
                 @else if let Some(going) = going { i class=(Mark::UnderWay.class()) {} " " (going.what) }
                 @else { (summed(service)) }
             }
-            @if !service.answers_on.is_empty() { span.soft { "answers on " (service.answers_on) } }
-            span.sr { ", needs " (if needs.is_empty() { "nothing".to_owned() } else { needs.join(" and ") }) }
+            @if !service.answers_on.is_empty() { span.soft { "published on " (service.answers_on) } }
+            span.sr { ", depends on " (if needs.is_empty() { "nothing".to_owned() } else { needs.join(" and ") }) }
         }
     }
 }

@@ -43,13 +43,13 @@ pub fn history(look: &Look<'_>, live: &mut Live, events: &[v1::Event]) -> Markup
     }
     live.part(html! {
         section #history hidden[shown.is_empty()] {
-            h2 { "Who changed what" }
+            h2 { "Change history" }
             ol.events {
                 @for (event, more) in shown.into_iter().take(HISTORY) {
                     (line(look, event, &html! {
                         @if event.kind() == ObjectKind::Task { (named(ObjectKind::Task, &event.name)) }
                         (told(event, ""))
-                        @if more > 0 { span.soft { ", and " (more) " more before" } }
+                        @if more > 0 { span.soft { ", and " (more) " more before that" } }
                     }))
                 }
             }

@@ -51,8 +51,8 @@ pub fn summed(look: &Look<'_>) -> Markup {
     html! {
         p.soft {
             (reserved.strip_suffix(unit).unwrap_or(&reserved)) " of " (total) " are reserved. "
-            @if free > 0 { "The largest task that still fits has " (amount(free, by)) ". " }
-            "Shown by " (shown) ", or " a href=(look.view.by_other()) { "by " (other) } "."
+            @if free > 0 { "Most free capacity on a single node: " (amount(free, by)) ". " }
+            "Showing " (shown) ". View " a href=(look.view.by_other()) { "by " (other) } "."
         }
     }
 }
@@ -90,7 +90,7 @@ fn row(look: &Look<'_>, node: &NodeSummary) -> Markup {
 
 fn state(node: &NodeSummary) -> &'static str {
     match node.state() {
-        NodeState::Unknown => "not heard",
+        NodeState::Unknown => "no heartbeat",
         NodeState::Ready => "ready",
         NodeState::Down => "down",
         NodeState::Away => "away",
@@ -141,9 +141,9 @@ pub fn map(look: &Look<'_>) -> Markup {
     let mut first = true;
     html! {
         p.soft {
-            @if is_large { "Of " (count(nodes.len())) " nodes, those in trouble. " }
-            "Each cell is a node, filled as far as its " (if look.view.by == Measure::Memory { "memory is" } else { "CPUs are" })
-            " reserved. Or look " a href=(look.view.by_other()) { "by " (if look.view.by == Measure::Memory { "CPU" } else { "memory" }) } "."
+            @if is_large { "Of " (count(nodes.len())) " nodes, only those with problems are shown. " }
+            "Each cell is a node. Its fill level shows how much " (if look.view.by == Measure::Memory { "memory is" } else { "CPU is" })
+            " reserved. View " a href=(look.view.by_other()) { "by " (if look.view.by == Measure::Memory { "CPU" } else { "memory" }) } "."
         }
         @for (group, nodes) in &groups {
             section {
@@ -177,7 +177,7 @@ fn cell(look: &Look<'_>, node: &NodeSummary, is_stop: bool) -> Markup {
         title = format!("{}: {}", node.hostname, state(node));
     }
     if node.of_service > 0 {
-        title = format!("{title}, {} of {}", node.of_service, look.view.spread);
+        title = format!("{title}, {} of service {}", node.of_service, look.view.spread);
     }
     html! {
         a href=[link(ObjectKind::Node, &node.hostname)] class=[class] tabindex=[(!is_stop).then_some("-1")] data-here=[here]

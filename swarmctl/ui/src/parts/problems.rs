@@ -60,14 +60,14 @@ fn one(look: &Look<'_>, problem: &v1::Problem) -> Markup {
             i class=(mark.class()) {}
             h2 {
                 (subject(&about)) " "
-                @if is_solved { span { "solved" } } @else {
+                @if is_solved { span { "resolved" } } @else {
                     span { (problem.state) } " " time { "since " (look.clock.time(problem.since)) }
                 }
             }
             p {
                 (plain(&problem.cause))
                 @if !problem.change.is_empty() { br; span.soft { (plain(&problem.change)) } }
-                @if !problem.others.is_empty() { br; span.soft { "Also " (others(&problem.others)) } }
+                @if !problem.others.is_empty() { br; span.soft { "Also affects " (others(&problem.others)) } }
             }
             @if !is_solved { @for (at, remedy) in problem.remedies.iter().enumerate() { (mends(look, at, remedy)) } }
         }
@@ -87,7 +87,7 @@ fn mends(look: &Look<'_>, at: usize, remedy: &v1::Remedy) -> Markup {
     html! {
         @if remedy.host.is_empty() { (command(look, or, &remedy.command)) }
         @else { (copied(format!("{or} on {}", remedy.host).trim_start(), &remedy.command)) }
-        @if !remedy.caution.is_empty() { p.soft { "That " (plain(&remedy.caution)) "." } }
+        @if !remedy.caution.is_empty() { p.soft { "Caution: " (plain(&remedy.caution)) "." } }
     }
 }
 
@@ -96,7 +96,7 @@ pub fn under_way(look: &Look<'_>, live: &mut Live, about: impl Fn(&v1::UnderWay)
     let all: Vec<&v1::UnderWay> = look.overview.under_way.iter().filter(|it| about(it)).collect();
     live.part(html! {
         section #going hidden[all.is_empty()] {
-            h2 { "Under way" }
+            h2 { "In progress" }
             @for it in all.iter().take(MAX_UNDER_WAY) { (moves(look, it)) }
             @if all.len() > MAX_UNDER_WAY { p.soft { "and " (counted(all.len() - MAX_UNDER_WAY, "other")) } }
         }
@@ -114,7 +114,7 @@ fn moves(look: &Look<'_>, it: &v1::UnderWay) -> Markup {
         div.going {
             p {
                 (subject(&about)) " " (it.what) ", since " (look.clock.time(it.since))
-                @if it.expected_end > 0 { ", ready about " (look.clock.time(it.expected_end)) }
+                @if it.expected_end > 0 { ", ETA " (look.clock.time(it.expected_end)) }
             }
             @if let Some(service) = service { (big(service)) }
             @if !it.progress.is_empty() { p.soft { (it.progress) } }

@@ -23,11 +23,11 @@ pub fn services(look: &Look<'_>, live: &mut Live) -> Markup {
     live.part(html! {
         section #services hidden[all.is_empty()] {
             h2 { "Services" }
-            @if is_large { p.soft { (count(all.len() - shown)) " others run. Type a part of a name above to find one." } }
+            @if is_large { p.soft { (count(all.len() - shown)) " more services are not shown. Use the search box to find them." } }
             div.stacks {
                 @for ((_, stack), services) in &stacks {
                     section {
-                        h3 { @if stack.is_empty() { "in no stack" } @else { (named(ObjectKind::Stack, stack)) } }
+                        h3 { @if stack.is_empty() { "standalone services" } @else { (named(ObjectKind::Stack, stack)) } }
                         ul { @for service in services { (line(service)) } }
                     }
                 }

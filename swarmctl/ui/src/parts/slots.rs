@@ -47,7 +47,7 @@ pub fn summed(service: &ServiceSummary) -> String {
     if !service.job.is_empty() {
         return service.job.clone();
     }
-    format!("{} of {} run", count(service.running as usize), count(service.desired as usize))
+    format!("{} of {} running", count(service.running as usize), count(service.desired as usize))
 }
 
 #[cfg(test)]

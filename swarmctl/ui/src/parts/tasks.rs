@@ -13,7 +13,7 @@ pub fn tasks(look: &Look<'_>, stack: &str, tasks: &[v1::Task]) -> Markup {
         table {
             thead { tr {
                 @for title in ["Task", "Version", "State", "Since", "Node"] { th scope="col" { (title) } }
-                th scope="col" { span.sr { "Look inside" } }
+                th scope="col" { span.sr { "Actions" } }
             } }
             tbody { @for task in tasks { (row(look, stack, task)) } }
         }
@@ -61,7 +61,7 @@ fn state(task: &v1::Task, status: &v1::TaskStatus) -> String {
     };
     let stops = task.desired() == DesiredState::Shutdown && status.state() <= TaskState::Running;
     match (stops, status.oom_killed, status.exit_code) {
-        (true, ..) => format!("{state}, stops"),
+        (true, ..) => format!("{state}, stopping"),
         (_, true, _) => format!("{state}: out of memory"),
         (_, _, Some(code)) if code != 0 => format!("{state}: exit code {code}"),
         _ => format!("{state}{health}"),

@@ -31,10 +31,10 @@ pub fn sum(known: &Known) -> Markup {
     html! {
         a #sum href="/" {
             @match problems {
-                None => "nothing heard yet",
+                None => "no data yet",
                 Some(problems) => {
                     i class=(Mark::of(problems).class()) {} " "
-                    @match problems.len() { 0 => "all well", 1 => "1 problem", number => { (number) " problems" } }
+                    @match problems.len() { 0 => "no problems", 1 => "1 problem", number => { (number) " problems" } }
                 }
             }
         }
@@ -46,11 +46,11 @@ pub fn notice(why: Option<&str>) -> Markup {
     html! {
         p #notice role="alert" {
             @match why {
-                Some(why) => { "No manager answers: " (why) "." },
-                None => { "swarmctl ui does not answer: it has ended, or hangs." }
+                Some(why) => { "No manager is responding: " (why) "." },
+                None => { "swarmctl ui is not responding; it may have exited." }
             }
-            " This is the cluster as it was at " span { "the loading of this page" } "."
-            @if why.is_some() { " Trying again all the time." }
+            " Showing the cluster state as of " span { "the last page load" } "."
+            @if why.is_some() { " Reconnecting automatically." }
         }
     }
 }
@@ -75,7 +75,7 @@ pub fn document(cluster: &str, known: &Known, screen: &Screen, live: &mut Live) 
                 footer {
                     code #type data-page=(screen.command) { (screen.command) }
                     span {
-                        kbd { "c" } " copy this " kbd { "j" } kbd { "k" } " move " kbd { "/" } " find or do"
+                        kbd { "c" } " copy command " kbd { "j" } kbd { "k" } " move " kbd { "/" } " search or run"
                     }
                 }
             }
@@ -90,15 +90,15 @@ fn header(cluster: &str, known: &Known, screen: &Screen, live: &mut Live) -> Mar
     let as_of = format!("as of {}", clock.second(clock.micros()));
     html! {
         header {
-            nav.where aria-label="Where you are" {
+            nav.where aria-label="Breadcrumb" {
                 a href="/" aria-current=[(last == 0).then_some("page")] { (cluster) }
                 @for (at, (name, address)) in screen.path.iter().enumerate() {
                     a href=(address) aria-current=[(at + 1 == last).then_some("page")] { (name) }
                 }
             }
             form #find role="search" action="/find" {
-                input name="q" type="search" role="combobox" aria-expanded="false" aria-controls="found" aria-label="Find or do anything"
-                    placeholder="Find or do anything" autocomplete="off" spellcheck="false" value=(screen.asked);
+                input name="q" type="search" role="combobox" aria-expanded="false" aria-controls="found" aria-label="Search or run a command"
+                    placeholder="Search or run a command" autocomplete="off" spellcheck="false" value=(screen.asked);
                 kbd { "/" }
                 ul #found role="listbox" aria-label="Found" hidden {}
             }

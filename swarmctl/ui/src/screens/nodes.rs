@@ -43,16 +43,16 @@ fn answer(look: &Look<'_>, mark: Mark, unwell: usize) -> Markup {
         let (tasks, here, most) = spread(look.overview);
         let answer = format!("{service} runs on {} of {}", count(here), counted(nodes, "node"));
         let detail = html! {
-            (counted(tasks, "task")) ", the most on one node is " (most) ". " a href="/nodes" { "Show all tasks again" }
+            (counted(tasks, "task")) "; the highest count on one node is " (most) ". " a href="/nodes" { "Show all tasks" }
         };
         return verdict(None, &answer, &detail);
     }
     let tasks: usize = look.overview.nodes.iter().map(|node| node.tasks as usize).sum();
     let answer = match unwell {
-        0 => format!("All is well with {}", counted(nodes, "node")),
-        _ => format!("{} of {} need you", count(unwell), counted(nodes, "node")),
+        0 => format!("No problems on {}", counted(nodes, "node")),
+        _ => format!("Problems on {} of {}", count(unwell), counted(nodes, "node")),
     };
-    verdict(Some(mark), &answer, &html! { (counted(tasks, "task")) " run on them." })
+    verdict(Some(mark), &answer, &html! { (counted(tasks, "task")) " in total." })
 }
 
 fn list(look: &Look<'_>, unwell: &[&Problem]) -> Markup {
@@ -83,7 +83,7 @@ fn where_to_look(look: &Look<'_>) -> Markup {
     services.sort_by_key(|it| (it.name != look.view.spread, std::cmp::Reverse(it.running)));
     html! {
         section #where hidden[services.is_empty()] {
-            h2 { "Where does it run?" }
+            h2 { "Show nodes by service" }
             ul.plain.counts {
                 @for service in services.iter().take(OFFERED) {
                     li {

@@ -75,14 +75,14 @@ fn path(about: &v1::Subject, stack: &str) -> Vec<(String, String)> {
 fn exclusions(story: &v1::Explanation) -> Markup {
     html! {
         section #exclusions hidden[story.exclusions.is_empty()] {
-            h2 { "Why no node takes it" }
+            h2 { "Nodes that cannot run the task" }
             ul.plain.counts {
                 @for it in &story.exclusions {
                     li {
                         span { (counted(it.nodes as usize, "node")) }
                         span {
                             (it.rule)
-                            @if !it.closest.is_empty() { span.soft { ", closest " (it.closest) } }
+                            @if !it.closest.is_empty() { span.soft { ", closest match is " (it.closest) } }
                         }
                     }
                 }
@@ -120,7 +120,7 @@ fn vessel(look: &Look<'_>, about: &v1::Subject) -> Markup {
     let node = look.overview.nodes.iter().find(|node| node.id == about.id);
     let is_active = node.is_some_and(|node| node.availability() == NodeAvailability::Active);
     let (before, availability) =
-        if is_active { ("empty it for maintenance", "drain") } else { ("take it back into use", "active") };
+        if is_active { ("drain for maintenance", "drain") } else { ("reactivate the node", "active") };
     html! {
         section #vessel {
             (rows(look, node))
@@ -132,7 +132,7 @@ fn vessel(look: &Look<'_>, about: &v1::Subject) -> Markup {
 fn last_words(story: &v1::Explanation) -> Markup {
     html! {
         section #words hidden[story.last_words.is_empty()] {
-            h2 { "What the task that failed last wrote" }
+            h2 { "Last log lines of the most recently failed task" }
             pre tabindex="0" { @for line in &story.last_words { (plain(line)) "\n" } }
         }
     }
@@ -150,8 +150,8 @@ fn logs(look: &Look<'_>, about: &v1::Subject) -> Markup {
             }
             (empty_logs())
             (copied("", &format!("swarmctl service logs -f {}", if one.is_empty() { &about.name } else { one })))
-            @if about.kind() == ObjectKind::Task { (copied("look inside", &format!("swarmctl exec -it {} sh", about.name))) }
-            @else if about.kind() == ObjectKind::Service { p.soft { a href={ "/nodes?where=" (encoded(&about.name)) } { "On which nodes it runs" } } }
+            @if about.kind() == ObjectKind::Task { (copied("open a shell", &format!("swarmctl exec -it {} sh", about.name))) }
+            @else if about.kind() == ObjectKind::Service { p.soft { a href={ "/nodes?where=" (encoded(&about.name)) } { "Show the nodes that run this service" } } }
         }
     }
 }

@@ -57,11 +57,11 @@ fn steps(look: &Look<'_>, live: &mut Live, first: &FirstSteps) -> Markup {
     let runs = || overview.services.iter().filter(|it| it.running > 0 && it.running == it.desired);
     let answers = runs().find(|it| !it.answers_on.is_empty());
     let text = if !overview.services.is_empty() {
-        "Your cluster runs, and something runs on it"
+        "Your cluster is running and has services"
     } else {
-        "Your cluster runs, and nothing runs on it yet"
+        "Your cluster is running, but has no services yet"
     };
-    let follows = html! { "This page follows along: each step is ticked off when the cluster sees it." };
+    let follows = html! { "Each step below is checked off automatically when you complete it." };
     html! {
         (live.part(verdict(Some(Mark::of(&overview.problems)), text, &follows)))
         (live.part(html! {
@@ -69,14 +69,16 @@ fn steps(look: &Look<'_>, live: &mut Live, first: &FirstSteps) -> Markup {
                 li.done[overview.nodes.len() > 1] { (add_servers(look, first)) }
                 li.done[runs().next().is_some()] {
                     h2 { "Start a service" }
-                    p { "Three replicas of a web server, for a try. Or what a Compose file describes: " code { "swarmctl up" } }
+                    p { "Try three replicas of a web server with the command below, or deploy a \
+                         Compose file: " code { "swarmctl up" } }
                     (command(look, "", "swarmctl service create --name hello --replicas 3 -p 8080:80 nginx"))
                 }
                 li.done[answers.is_some()] {
-                    h2 { "Look at it" }
+                    h2 { "Open the service" }
                     @match answers {
-                        Some(it) => p { (it.name) " answers on " (it.answers_on) },
-                        None => p.soft { "Every server answers on port 8080, once hello runs" }
+                        Some(it) => p { (it.name) " is published on " (it.answers_on) },
+                        None => p.soft { "Once the hello service is running, it is reachable on port 8080 of \
+                             every server" }
                     }
                 }
             }
@@ -90,15 +92,15 @@ fn add_servers(look: &Look<'_>, first: &FirstSteps) -> Markup {
     html! {
         h2 { "Add servers" }
         p {
-            @if let [one] = here[..] { "One is here: " (one) ". " } @else { (counted(here.len(), "server")) " are here. " }
-            "Type this on each of the others."
+            @if let [one] = here[..] { "One server is in the cluster: " (one) ". " } @else { (counted(here.len(), "server")) " are in the cluster. " }
+            "Run the join command on each server that you want to add."
         }
         @match &first.join {
             Some(join) => (copied("", join)),
-            None => (copied("an admin gets it with", "swarmctl cluster join-token worker"))
+            None => (copied("an admin can print the join command with", "swarmctl cluster join-token worker"))
         }
         p.soft {
-            "Three managers survive the loss of one. "
+            "A cluster with three managers tolerates the failure of one. "
             a href="/find?q=swarmctl+cluster+join-token+manager" { "Add a manager" }
         }
     }

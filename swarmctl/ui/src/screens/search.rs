@@ -77,15 +77,15 @@ fn all(overview: &v1::ClusterOverview) -> Vec<Found> {
 fn of_service(service: &v1::ServiceSummary, is_going: bool, found: &mut Vec<Found>) {
     let (name, urgent) = (&service.name, is_going || service.has_problem);
     let about = match (service.has_problem, is_going) {
-        (true, _) => "service, needs you",
-        (_, true) => "service, under way",
+        (true, _) => "service, needs attention",
+        (_, true) => "service, change in progress",
         _ => "service",
     };
     found.push(place(ObjectKind::Service, name, about, urgent));
     let back = if is_going {
-        format!("Take back the update of {name}")
+        format!("Roll back the update of {name}")
     } else {
-        format!("Return {name} to what it was before")
+        format!("Roll back {name} to its previous revision")
     };
     found.push(does(&back, &format!("swarmctl service rollback {name}"), urgent));
     if service.job.is_empty() {
@@ -96,13 +96,13 @@ fn of_service(service: &v1::ServiceSummary, is_going: bool, found: &mut Vec<Foun
 
 fn of_node(node: &v1::NodeSummary) -> [Found; 2] {
     let name = &node.hostname;
-    let about = if node.has_problem { "node, needs you" } else { "node" };
+    let about = if node.has_problem { "node, needs attention" } else { "node" };
     let (what, availability) = match node.availability() {
         NodeAvailability::Active | NodeAvailability::Unspecified => {
-            (format!("Empty {name} for maintenance"), "drain")
+            (format!("Drain {name} for maintenance"), "drain")
         }
         NodeAvailability::Pause | NodeAvailability::Drain | NodeAvailability::DrainWithData => {
-            (format!("Take {name} back into use"), "active")
+            (format!("Activate {name}"), "active")
         }
     };
     let line = format!("swarmctl node update --availability {availability} {name}");
@@ -115,7 +115,7 @@ fn place(kind: ObjectKind, name: &str, about: &str, is_urgent: bool) -> Found {
 }
 
 fn does(name: &str, line: &str, is_urgent: bool) -> Found {
-    Found { name: name.to_owned(), about: "do".to_owned(), leads: Leads::Does(line.to_owned()), is_urgent }
+    Found { name: name.to_owned(), about: "command".to_owned(), leads: Leads::Does(line.to_owned()), is_urgent }
 }
 
 /// The list below the box.
@@ -136,16 +136,16 @@ pub fn found(look: &Look<'_>, runner: &Runner, question: &str) -> Screen {
     let question = question.trim();
     let main = if question.starts_with("swarmctl") {
         match runner.arguments(question) {
-            Ok(_) => html! { (verdict(None, "Run this?", &html! {})) div { (command(look, "", question)) } },
+            Ok(_) => html! { (verdict(None, "Run this command?", &html! {})) div { (command(look, "", question)) } },
             Err(why) => {
-                html! { (verdict(None, "Not from here", &html! { (why) })) div { (copied("", question)) } }
+                html! { (verdict(None, "This command cannot run in the dashboard", &html! { (why) })) div { (copied("", question)) } }
             }
         }
     } else {
         let found = find(look.overview, question);
-        let title = if found.is_empty() { "Nothing is called so" } else { "Found" };
+        let title = if found.is_empty() { "No results" } else { "Search results" };
         html! {
-            (verdict(None, title, &html! { "Names of services, stacks and nodes, or any swarmctl command." }))
+            (verdict(None, title, &html! { "Search for a service, stack or node by name, or enter a swarmctl command." }))
             ul.plain.found {
                 @for it in &found {
                     li {
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(names("")[0], "shop_worker");
         assert_eq!(names("shop_web")[0], "shop_web");
         assert_eq!(names("web scale"), ["Scale shop_web to …"]);
-        assert_eq!(names("drain"), ["Empty ams-04 for maintenance"]);
+        assert_eq!(names("drain"), ["Drain ams-04 for maintenance"]);
         assert_eq!(names("shop")[0], "shop");
         assert!(names("no such thing").is_empty());
         let leads = |question| named(&find(&overview(), question), question).map(str::to_owned);

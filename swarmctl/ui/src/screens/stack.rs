@@ -43,7 +43,7 @@ pub fn stack(look: &Look<'_>, live: &mut Live, seen: &Seen, name: &str, story: &
                     ObjectKind::Service => services.iter().any(|it| it.name == event.name),
                     kind => kind == ObjectKind::Stack && event.name == name,
                 }))
-                section { h2 { "Change the stack" } (copied("", &format!("swarmctl stack deploy -c compose.yaml {name}"))) }
+                section { h2 { "Update the stack" } (copied("", &format!("swarmctl stack deploy -c compose.yaml {name}"))) }
             }
         }
     };

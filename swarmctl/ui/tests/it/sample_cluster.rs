@@ -54,8 +54,8 @@ pub fn subject(kind: ObjectKind, name: &str) -> Option<v1::Subject> {
 /// The cluster of the design: two services and one node need somebody.
 pub fn shop() -> v1::ClusterOverview {
     let mut overview = v1::ClusterOverview {
-        verdict: "Two services and one node need you".to_owned(),
-        detail: "The other 15 services run as asked. 11 of 12 nodes are ready, all 3 managers agree."
+        verdict: "Two services and one node need attention".to_owned(),
+        detail: "The other 15 services are running normally. 11 of 12 nodes are ready, all 3 managers are reachable."
             .to_owned(),
         largest_free: memory(15),
         problems: problems(),
@@ -65,7 +65,7 @@ pub fn shop() -> v1::ClusterOverview {
         subject: subject(ObjectKind::Service, "shop_web"),
         what: "to 2.15.0".to_owned(),
         since: now() - 6 * MINUTE,
-        progress: "5 of 12 done, 2 watched, none failed.".to_owned(),
+        progress: "5 of 12 done, 2 being monitored, none failed.".to_owned(),
         progress_parts: Vec::new(),
         expected_end: now() + 7 * MINUTE,
         undo: remedy("", "swarmctl service rollback shop_web"),
@@ -139,7 +139,7 @@ pub fn calm() -> v1::ClusterOverview {
     v1::ClusterOverview {
         at: now(),
         verdict: "All is well".to_owned(),
-        detail: "17 services run as asked on 12 nodes, all 3 managers agree.".to_owned(),
+        detail: "17 services are running normally on 12 nodes, all 3 managers are reachable.".to_owned(),
         services,
         nodes,
         largest_free: memory(20),
@@ -225,7 +225,7 @@ pub fn fleet(nodes: u32, tasks: u32) -> v1::ClusterOverview {
     };
     v1::ClusterOverview {
         verdict: "All is well".to_owned(),
-        detail: format!("500 services run as asked on {nodes} nodes."),
+        detail: format!("500 services are running normally on {nodes} nodes."),
         nodes: (0..nodes).map(node).collect(),
         services: (0..500).map(service).collect(),
         ..Default::default()

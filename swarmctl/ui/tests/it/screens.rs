@@ -117,11 +117,11 @@ async fn the_first_line_is_the_answer_and_a_problem_has_its_command() {
     let page = browser.get("/").await.body;
     for part in [
         "<title>✕ 3 · prod</title>",
-        "Two services and one node need you",
+        "Two services and one node need attention",
         r#"<small>on ams-09</small><code>systemctl start swarmd</code><button type="button" name="copy">Copy</button></form>"#,
         r#"name="run" value="swarmctl service update --limit-memory 3G shop_worker""#,
         r#"<a href="/node/ams-09">ams-09</a>"#,
-        "5 of 12 done, 2 watched, none failed.",
+        "5 of 12 done, 2 being monitored, none failed.",
     ] {
         assert!(page.contains(part), "no {part}\n{page}");
     }
@@ -143,10 +143,10 @@ async fn an_open_page_follows_the_cluster_and_reorders_nothing() {
     live.until("event: beat").await;
     browser.cluster.send_modify(|overview| {
         overview.problems.remove(0);
-        overview.verdict = "One service and one node need you".to_owned();
+        overview.verdict = "One service and one node need attention".to_owned();
     });
     let told = live.until("event: beat").await;
-    assert!(told.contains("One service and one node need you") && told.contains("✕ 2 · prod"), "{told}");
+    assert!(told.contains("One service and one node need attention") && told.contains("✕ 2 · prod"), "{told}");
     let (solved, other) =
         (told.find("solved").expect("it is ticked"), told.find("problem-search_query").expect("it is there"));
     assert!(solved < other, "the solved one keeps its place: {told}");
@@ -188,7 +188,7 @@ async fn a_large_cluster_opens_quickly_and_limits_hold() {
         assert!(page.len() < 400_000 && page.matches("href=\"/service/").count() < 60, "{}", page.len());
     }
     let browser = Browser::open(sample_cluster::fleet(1_001, 100_000)).await;
-    assert!(browser.get("/nodes").await.body.contains("those in trouble"));
+    assert!(browser.get("/nodes").await.body.contains("only those with problems"));
 }
 
 #[tokio::test]
@@ -196,5 +196,5 @@ async fn pages_say_what_is_not_there() {
     let browser = Browser::open(sample_cluster::calm()).await;
     assert_eq!(browser.get("/such/page/is/not").await.status, 404);
     assert!(browser.get("/service/gone").await.body.contains("there is no gone"));
-    assert!(browser.get("/find?q=gone").await.body.contains("Nothing is called so"));
+    assert!(browser.get("/find?q=gone").await.body.contains("No results"));
 }

@@ -38,7 +38,8 @@ pub fn cgroups() -> Finding {
     } else if !lacks(&legacy) {
         Finding::fine(SUBJECT, format!("version 1 with {text}"))
     } else {
-        let found = format!("not all of {text} are there; version 2: {unified:?}, version 1: {legacy:?}");
+        let found = format!("missing cgroup controllers: {text} are required; found in version 2: {unified:?}, in \
+             version 1: {legacy:?}");
         Finding::failure(SUBJECT, found, ADVICE)
     }
 }
@@ -72,7 +73,7 @@ pub fn overlay() -> Finding {
     } else {
         Finding::warning(
             SUBJECT,
-            "not loaded; the first container loads it, if the kernel has it",
+            "kernel module not loaded; if available, it is loaded when the first container starts",
             "modprobe overlay",
         )
     }
@@ -84,7 +85,7 @@ pub fn disk(directory: &Path) -> Vec<Finding> {
 
 fn space(directory: &Path) -> Finding {
     const SUBJECT: &str = "disk space";
-    let advice = || format!("make room on the file system of {}: swarmctl image ls", directory.display());
+    let advice = || format!("free up space on the file system of {}; to list images: swarmctl image ls", directory.display());
     match rustix::fs::statvfs(directory) {
         Err(error) => Finding::failure(SUBJECT, format!("{}: {error}", directory.display()), advice()),
         Ok(file_system) => {
@@ -92,7 +93,7 @@ fn space(directory: &Path) -> Finding {
             let percent = file_system.f_bavail * 100 / file_system.f_blocks.max(1);
             let found = format!("{:.1} GiB free ({percent} %)", free as f64 / f64::from(1 << 30));
             if file_system.f_files > 0 && file_system.f_favail == 0 {
-                Finding::failure(SUBJECT, "no inode is free", advice())
+                Finding::failure(SUBJECT, "no free inodes", advice())
             } else if free < LEAST_FREE_BYTES || percent < LEAST_FREE_PERCENT {
                 Finding::warning(SUBJECT, found, advice())
             } else {
@@ -107,19 +108,19 @@ fn latency(directory: &Path) -> Finding {
     match synced_writes(&directory.join("doctor.tmp")) {
         Err(error) => Finding::failure(
             SUBJECT,
-            format!("cannot write in {}: {error}", directory.display()),
-            "free or replace the disk",
+            format!("cannot write to {}: {error}", directory.display()),
+            "free up disk space or replace the disk",
         ),
         Ok(mut times) => {
             times.sort_unstable();
             let (median, worst) = (times[WRITES / 2], times[WRITES - 1]);
             let found = format!(
-                "a synced write takes {:.1} ms, {:.1} ms at worst",
+                "a write with fsync takes {:.1} ms (median), {:.1} ms at worst",
                 median.as_secs_f64() * 1e3,
                 worst.as_secs_f64() * 1e3
             );
             if median > SLOW_SYNC {
-                Finding::warning(SUBJECT, found, "give a manager's data directory a faster disk")
+                Finding::warning(SUBJECT, found, "on a manager, move the data directory to a faster disk")
             } else {
                 Finding::fine(SUBJECT, found)
             }
@@ -148,19 +149,20 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
         Ok(examined) => examined,
         Err(error) => {
             let found = format!("{:#}", anyhow::Error::new(error));
-            return vec![Finding::failure(SUBJECT, found, "use a kernel that has what is missing")];
+            return vec![Finding::failure(SUBJECT, found, "use a kernel that supports the missing networking feature")];
         }
     };
     let device = match examined.mtu {
         None => Finding::failure(
             SUBJECT,
-            format!("no device has the address {data_address}"),
-            "give it back to this machine, or leave and join with another --data-path-addr",
+            format!("no network interface has the address {data_address}"),
+            "assign the address to this machine again, or leave and rejoin with a different \
+             --data-path-addr",
         ),
         Some(mtu) if mtu < USUAL_MTU => Finding::warning(
             SUBJECT,
-            format!("{data_address}, MTU {mtu}: tasks get {} bytes a packet", mtu.saturating_sub(50)),
-            "raise the MTU of the device",
+            format!("{data_address}, MTU {mtu}: the MTU in containers is only {}", mtu.saturating_sub(50)),
+            "raise the MTU of the network interface",
         ),
         Some(mtu) => Finding::fine(SUBJECT, format!("{data_address}, MTU {mtu}")),
     };
@@ -169,14 +171,15 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
         Finding::failure(
             SUBJECT,
             text,
-            "restart swarmd; its log names what could not be restored: journalctl -u swarmd",
+            "restart swarmd; its log shows which network settings could not be restored: journalctl \
+             -u swarmd",
         )
     }));
     findings.extend(
         examined.small_tables.into_iter().map(|(found, advice)| Finding::warning(SUBJECT, found, advice)),
     );
     match &examined.firewalls[..] {
-        [] => findings.push(Finding::fine("firewall", "none drops forwarded packets")),
+        [] => findings.push(Finding::fine("firewall", "no firewall drops forwarded packets")),
         dropping => {
             findings.extend(
                 dropping

@@ -20,7 +20,7 @@ const SKEW: Duration = Duration::from_secs(1);
 pub async fn examine(credentials: &Credentials, addresses: &[String]) -> Vec<Finding> {
     let dialler = match Dialler::new(credentials) {
         Ok(dialler) => dialler,
-        Err(error) => return vec![Finding::failure("credentials", chain(error), "let the node join anew")],
+        Err(error) => return vec![Finding::failure("credentials", chain(error), "join this node to the cluster again")],
     };
     let addresses = &addresses[..addresses.len().min(MAX_MANAGERS)];
     let answers = addresses.iter().map(|address| examine_one(&dialler, address));
@@ -34,7 +34,7 @@ async fn examine_one(dialler: &Dialler, address: &str) -> Vec<Finding> {
             [Some(reached(address, took)), clock].into_iter().flatten().collect()
         }
         Ok(Err(reason)) => vec![unreached(address, &reason)],
-        Err(_) => vec![unreached(address, &format!("no answer within {} s", LIMIT.as_secs()))],
+        Err(_) => vec![unreached(address, &format!("timed out after {} s", LIMIT.as_secs()))],
     }
 }
 
@@ -54,21 +54,22 @@ async fn ask(dialler: &Dialler, address: &str) -> Result<(Duration, Option<f64>)
 }
 
 fn reached(address: &str, took: Duration) -> Finding {
-    let found = format!("{address} answers in {:.1} ms", took.as_secs_f64() * 1e3);
+    let found = format!("{address} responded in {:.1} ms", took.as_secs_f64() * 1e3);
     if took > SLOW_ANSWER {
-        return Finding::warning("manager", found, "look at the network, and at the manager's disk and load");
+        return Finding::warning("manager", found, "check the network latency and the manager's disk and load");
     }
     Finding::fine("manager", found)
 }
 
 fn clock(address: &str, skew: f64) -> Finding {
     let found =
-        format!("{} {} that of {address}", span(skew), if skew < 0.0 { "ahead of" } else { "behind" });
+        format!("{} {} the clock of {address}", span(skew), if skew < 0.0 { "ahead of" } else { "behind" });
     if skew.abs() > SKEW.as_secs_f64() {
         return Finding::warning(
             "clock",
             found,
-            "set the clock that is wrong (timedatectl), and have it kept right: apt install systemd-timesyncd",
+            "correct the wrong clock with timedatectl and enable time synchronization, e.g. apt \
+             install systemd-timesyncd",
         );
     }
     Finding::fine("clock", found)
@@ -88,8 +89,8 @@ fn span(seconds: f64) -> String {
 fn unreached(address: &str, reason: &str) -> Finding {
     Finding::failure(
         "manager",
-        format!("{address} does not answer: {reason}"),
-        "look whether swarmd runs there, and whether a firewall lets its port through",
+        format!("{address} is unreachable: {reason}"),
+        "check that swarmd is running on that manager and that no firewall blocks its port",
     )
 }
 
@@ -105,6 +106,6 @@ mod tests {
     fn a_clock_that_is_hours_off_is_told_in_hours() {
         let found = [0.0021, -3.0, 900.0, -10_800.2].map(|skew| clock("a:1", skew).found);
         let expected = ["2.1 ms behind", "3.0 s ahead of", "15 min behind", "3.0 h ahead of"];
-        assert_eq!(found, expected.map(|text| format!("{text} that of a:1")));
+        assert_eq!(found, expected.map(|text| format!("{text} the clock of a:1")));
     }
 }

@@ -59,7 +59,7 @@ fn reserved(state: &State) -> String {
     };
     let part = part(sum(|node| node.reserved), sum(|node| node.total));
     let free = state.overview.largest_free.map_or(0, |free| free.memory_bytes);
-    format!("{part} reserved, the largest task that still fits has {}", memory(free))
+    format!("{part} reserved, at most {} free per node", memory(free))
 }
 
 /// What is to be said of a node that does not simply run.
@@ -70,12 +70,12 @@ fn condition(node: &v1::NodeSummary, state: &State) -> Option<(&'static str, Sty
     use v1::{NodeAvailability as Availability, NodeState};
     match (node.state(), node.availability()) {
         (NodeState::Down, _) => Some(("✕", BAD, format!("down since {}{why}", since()))),
-        (NodeState::Unknown, _) => Some(("✕", BAD, format!("not heard since {}{why}", since()))),
+        (NodeState::Unknown, _) => Some(("✕", BAD, format!("no heartbeat since {}{why}", since()))),
         (NodeState::Away, _) => Some(("◐", GOING, format!("away since {}{why}", since()))),
         (NodeState::Ready, Availability::Drain | Availability::DrainWithData) => {
             Some(("◐", GOING, format!("drained{tasks}")))
         }
-        (NodeState::Ready, Availability::Pause) => Some(("◐", GOING, "gets no new tasks".to_owned())),
+        (NodeState::Ready, Availability::Pause) => Some(("◐", GOING, "paused, no new tasks".to_owned())),
         (NodeState::Ready, Availability::Active | Availability::Unspecified) => None,
     }
 }
@@ -129,7 +129,7 @@ fn role(node: &v1::NodeSummary) -> &'static str {
     match node.manager() {
         v1::ManagerStatus::Unspecified => "",
         v1::ManagerStatus::Leader => "leader",
-        v1::ManagerStatus::Unreachable => "cut off",
+        v1::ManagerStatus::Unreachable => "unreach.",
         v1::ManagerStatus::Reachable | v1::ManagerStatus::Joining | v1::ManagerStatus::Leaving => "manager",
     }
 }

@@ -81,7 +81,7 @@ fn head(state: &State, subject: &v1::Subject) -> Vec<Row> {
     }
     if let Some(way) = way {
         let end = when(way.expected_end, state);
-        let end = if end.is_empty() { end } else { format!("ready about {end}") };
+        let end = if end.is_empty() { end } else { format!("ETA {end}") };
         let texts = [way.what.as_str(), &way.progress, &end].into_iter().filter(|text| !text.is_empty());
         rows.extend(lines(&texts.collect::<Vec<_>>().join(", "), PLAIN));
     }
@@ -120,7 +120,7 @@ fn with_undo(mut replicas: Vec<Row>, undo: &[v1::Remedy], number: usize, state: 
 fn verdict(state: &State, subject: &v1::Subject) -> String {
     match (story(state), state.service(&subject.id)) {
         (Some(story), _) if !story.verdict.is_empty() => story.verdict.clone(),
-        (_, Some(service)) => format!("{}: {} of {} run", service.name, service.running, service.desired),
+        (_, Some(service)) => format!("{}: {} of {} running", service.name, service.running, service.desired),
         _ => subject.name.clone(),
     }
 }
@@ -248,7 +248,7 @@ fn last_words(state: &State) -> Vec<Row> {
     if lines.is_empty() {
         return Vec::new();
     }
-    let heading = [Row::default(), Row::default().put(1, "What the task that failed wrote last", BOLD)];
+    let heading = [Row::default(), Row::default().put(1, "Last log lines of the failed task", BOLD)];
     let last = lines.iter().skip(lines.len().saturating_sub(MAX_LAST_WORDS));
     heading.into_iter().chain(last.map(|line| Row::default().put(NAME, line, PLAIN))).collect()
 }

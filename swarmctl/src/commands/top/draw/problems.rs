@@ -139,7 +139,7 @@ fn lines(entry: Entry, columns: &Columns, is_open: bool, state: &State) -> Vec<R
 pub fn about(problem: &v1::Problem, first: usize, column: usize, state: &State) -> Vec<Row> {
     let others: Vec<&str> = problem.others.iter().map(|other| other.name.as_str()).collect();
     let others =
-        if others.is_empty() { String::new() } else { format!("the same cause: {}", others.join(", ")) };
+        if others.is_empty() { String::new() } else { format!("also affects {}", others.join(", ")) };
     let texts = [&problem.change, &others].into_iter().filter(|text| !text.is_empty());
     let room = state.width.saturating_sub(column + 1);
     let lines = texts.flat_map(|text| wrapped(text, room)).map(|line| Row::default().put(column, line, DIM));
@@ -171,7 +171,7 @@ fn problem_entry(seen: &Seen, state: &State) -> Entry {
         choice: Choice::Problem(problem.id.clone()),
         mark: mark(problem, *solved),
         name: problem.subject.as_ref().map(|subject| subject.name.clone()).unwrap_or_default(),
-        state: if *solved { "solved".to_owned() } else { problem.state.clone() },
+        state: if *solved { "resolved".to_owned() } else { problem.state.clone() },
         since: when(problem.since, state),
         text: problem.cause.clone(),
     }
@@ -196,7 +196,7 @@ fn under_way_entry(way: &v1::UnderWay, state: &State) -> Entry {
     let far = progress.next().unwrap_or_default();
     let bar = state.service(&subject.id).filter(|service| !service.slots.is_empty());
     let end = when(way.expected_end, state);
-    let end = if end.is_empty() { end } else { format!("ready about {end}") };
+    let end = if end.is_empty() { end } else { format!("ETA {end}") };
     let texts =
         [way.what.as_str()].into_iter().chain(progress).chain([end.as_str()]).filter(|text| !text.is_empty());
     let text = texts.collect::<Vec<_>>().join(", ");

@@ -24,7 +24,7 @@ pub fn options(state: &State) -> Vec<Vec<Row>> {
     };
     if services.is_empty() {
         let begin =
-            "none yet: swarmctl up, where a Compose file is; or swarmctl service create --name web IMAGE";
+            "none; run swarmctl up (Compose) or swarmctl service create";
         return vec![vec![heading(begin.to_owned())]; 2];
     }
     let is_coming = |service: &v1::ServiceSummary| {
@@ -32,8 +32,8 @@ pub fn options(state: &State) -> Vec<Vec<Row>> {
         service.running < service.desired && changing.any(|subject| subject.id == service.id)
     };
     let well = services.iter().filter(|service| !service.has_problem && !is_coming(service)).count();
-    let summary = format!("{well} of {} run as asked", services.len());
-    let more = if state.printed { "" } else { ", Tab lists them" };
+    let summary = format!("{well} of {} running normally", services.len());
+    let more = if state.printed { "" } else { ", press Tab to list them" };
     vec![all(state, heading(summary.clone())), vec![heading(summary + more)]]
 }
 

@@ -15,12 +15,12 @@ pub fn rows(state: &State) -> Vec<Row> {
         Bottom::Keys => vec![keys(state)],
         Bottom::Notice(text) => lines(text, PLAIN),
         // All of it, however long: it is what will be run.
-        Bottom::Ask(command) => lines(&format!("{}  run? y n", command.text), BOLD),
+        Bottom::Ask(command) => lines(&format!("{}  run? [y/n]", command.text), BOLD),
         Bottom::Input { question, typed } => match question {
-            Question::Where => lines(&format!("Where does which service run? {typed}_"), BOLD),
+            Question::Where => lines(&format!("Show nodes running service: {typed}_"), BOLD),
             Question::Revision { service, revisions } => {
                 let known: Vec<String> = revisions.iter().map(u64::to_string).collect();
-                lines(&format!("Return {service} to which revision, of {}? {typed}_", known.join(" ")), BOLD)
+                lines(&format!("Roll back {service} to revision (available: {}): {typed}_", known.join(" ")), BOLD)
             }
         },
     }
@@ -65,7 +65,7 @@ fn hints(state: &State) -> Vec<(u8, String)> {
             (2, "c copy", true),
             (3, "l logs", is_online),
             (4, "s shell", can_run),
-            (1, "/ find or do", true),
+            (1, "/ search/run", true),
             (0, "? keys", true),
             (0, "q quit", true),
         ],
@@ -73,16 +73,16 @@ fn hints(state: &State) -> Vec<(u8, String)> {
             (0, "←↑↓→ move", true),
             (0, "⏎ open", true),
             (0, "", true),
-            (1, "w where does … run", true),
+            (1, "w locate service", true),
             (1, "d drain", drains),
-            (3, "/ find or do", true),
+            (3, "/ search/run", true),
             (2, "? keys", true),
             (0, "Esc back", true),
         ],
         Screen::Object(_) => &[
             (0, "↑↓ move", true),
             (0, "", true),
-            (4, "u undo to …", changes_service),
+            (4, "u roll back", changes_service),
             (1, "l logs", is_online),
             (2, "s shell", can_run),
             (3, "+ - scale", changes_service),
@@ -91,8 +91,8 @@ fn hints(state: &State) -> Vec<(u8, String)> {
             (0, "Esc back", true),
         ],
         Screen::Find { .. } => &[
-            (0, "↑↓ choose", true),
-            (0, "⏎ open, or run: asks first", true),
+            (0, "↑↓ select", true),
+            (0, "⏎ open, or confirm and run", true),
             (1, "Tab complete", true),
             (0, "Esc back", true),
         ],

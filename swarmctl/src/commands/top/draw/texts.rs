@@ -104,11 +104,11 @@ pub fn is_updating(service: &v1::ServiceSummary) -> bool {
 pub fn slot(service: &v1::ServiceSummary, slot: &v1::service_summary::Slot) -> (char, &'static str) {
     use v1::service_summary::State;
     match slot.state() {
-        State::Runs if is_updating(service) => ('░', "runs"),
-        State::Runs => ('█', "runs"),
-        State::Waits => ('◐', "waits"),
-        State::Bad => ('✕', "in trouble"),
-        State::Watched => ('▓', "watched"),
+        State::Runs if is_updating(service) => ('░', "running"),
+        State::Runs => ('█', "running"),
+        State::Waits => ('◐', "waiting"),
+        State::Bad => ('✕', "failing"),
+        State::Watched => ('▓', "monitored"),
         State::Updated => ('█', "updated"),
         State::Done => ('✓', "done"),
     }

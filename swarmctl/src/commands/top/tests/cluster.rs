@@ -140,15 +140,15 @@ pub fn prod() -> v1::ClusterOverview {
         subject: subject(v1::ObjectKind::Service, "shop_web", "shop_web"),
         what: "to 2.15.0".to_owned(),
         since: at(13, 11),
-        progress: "5 of 12 done, 2 watched, none failed".to_owned(),
-        progress_parts: ["5 of 12 done", "2 watched", "none failed"].map(str::to_owned).into(),
+        progress: "5 of 12 done, 2 being monitored, none failed".to_owned(),
+        progress_parts: ["5 of 12 done", "2 being monitored", "none failed"].map(str::to_owned).into(),
         expected_end: at(13, 24),
         undo: Some(remedy("", "swarmctl service rollback shop_web")),
     };
     v1::ClusterOverview {
         at: NOW,
-        verdict: "Two services and one node need you".to_owned(),
-        detail: "The other 17 services run as asked. 11 of 12 nodes are ready, all 3 managers agree."
+        verdict: "Two services and one node need attention".to_owned(),
+        detail: "The other 17 services are running normally. 11 of 12 nodes are ready, all 3 managers are reachable."
             .to_owned(),
         problems: problems(),
         under_way: vec![update],
@@ -190,7 +190,7 @@ pub fn fleet() -> v1::ClusterOverview {
         cause: "no heartbeat, and its host does not answer".to_owned(),
         ..Default::default()
     };
-    let (verdict, problems) = ("Two nodes need you".to_owned(), vec![problem(280), problem(36)]);
+    let (verdict, problems) = ("Two nodes need attention".to_owned(), vec![problem(280), problem(36)]);
     v1::ClusterOverview { at: NOW, verdict, problems, nodes, largest_free: memory(164), ..Default::default() }
 }
 
@@ -218,7 +218,7 @@ pub fn web() -> v1::Explanation {
     };
     v1::Explanation {
         subject: subject(v1::ObjectKind::Service, "shop_web", "shop_web"),
-        verdict: "shop_web is moving to 2.15.0".to_owned(),
+        verdict: "shop_web is updating to 2.15.0".to_owned(),
         facts: vec![v1::explanation::Fact {
             name: "answers on".to_owned(),
             value: ":443 of every node".to_owned(),
