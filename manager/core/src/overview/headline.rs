@@ -17,7 +17,7 @@ const ROLLBACK_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 pub(super) fn verdict(problems: &[Problem]) -> String {
     let warned = problems.iter().all(|problem| problem.is_warning);
     let counted = problems.iter().filter(|problem| problem.is_warning == warned);
-    let kinds: Vec<ObjectKind> = counted.map(|problem| problem.subject.kind).collect();
+    let distinct: BTreeSet<_> = counted.map(|problem| &problem.subject).collect(); let kinds: Vec<ObjectKind> = distinct.iter().map(|subject| subject.kind).collect();
     if kinds.is_empty() {
         return "All is well".to_owned();
     }
@@ -118,4 +118,27 @@ pub(super) fn rollbacks(store: &Store, now: Timestamp) -> String {
     let notes =
         stacks.map(|stack| format!(" Stack {} was rolled back: {}.", stack.name, stack.status.message));
     notes.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overview::view::Subject;
+
+    #[test]
+    fn a_node_with_two_problems_is_counted_once() {
+        let problem = |node: &str, state: &str| Problem {
+            id: format!("{state} {node}"),
+            subject: Subject { kind: ObjectKind::Node, id: node.to_owned(), name: node.to_owned() },
+            others: Vec::new(),
+            is_warning: false,
+            state: state.to_owned(),
+            since: Timestamp::from_micros(0),
+            cause: String::new(),
+            change: String::new(),
+            remedies: Vec::new(),
+        };
+        assert_eq!(verdict(&[problem("a", "clock"), problem("a", "disk")]), "One node needs attention");
+        assert_eq!(verdict(&[problem("a", "clock"), problem("b", "disk")]), "Two nodes need attention");
+    }
 }

@@ -14,7 +14,7 @@ const MAX_TASKS: usize = 20;
 
 impl Page {
     pub fn story(&mut self, story: &v1::Explanation) {
-        let verdict = self.bold(&story.verdict);
+        let verdict = self.bold(story.label());
         self.line(&verdict);
         for problem in &story.problems {
             let mut problem = problem.clone();
@@ -25,9 +25,9 @@ impl Page {
         if !story.facts.is_empty() {
             self.line("");
         }
-        let width = story.facts.iter().map(|fact| fact.name.chars().count()).max().unwrap_or_default();
+        let width = story.facts.iter().map(|fact| fact.label().chars().count()).max().unwrap_or_default();
         for fact in &story.facts {
-            self.line(&format!("  {:width$}  {}", fact.name, fact.value));
+            self.line(&format!("  {:width$}  {}", fact.label(), fact.value));
         }
         self.exclusions(&story.exclusions);
         self.tasks(&story.tasks);

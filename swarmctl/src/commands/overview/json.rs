@@ -20,13 +20,12 @@ pub fn of(overview: &v1::ClusterOverview) -> Value {
 }
 
 pub fn of_story(story: &v1::Explanation, profile: v1::PrivilegeProfile) -> Value {
-    let fact = |fact: &v1::explanation::Fact| (fact.name.clone(), Value::from(fact.value.clone()));
     let exclusion = |it: &v1::explanation::Exclusion| json!({ "Nodes": it.nodes, "Rule": it.rule, "Closest": it.closest });
     json!({
         "Subject": story.subject.as_ref().map(subject),
         "Verdict": story.verdict,
         "Problems": story.problems.iter().map(problem).collect::<Vec<_>>(),
-        "Facts": story.facts.iter().map(fact).collect::<serde_json::Map<_, _>>(),
+        "Facts": facts(&story.facts),
         "Exclusions": story.exclusions.iter().map(exclusion).collect::<Vec<_>>(),
         "Tasks": story.tasks.iter().map(|it| task::object(it, profile)).collect::<Vec<_>>(),
         "History": story.history.iter().map(events::object).collect::<Vec<_>>(),
@@ -93,4 +92,27 @@ fn of_node(node: &v1::NodeSummary) -> Value {
 
 fn state(state: v1::NodeState) -> String {
     state.as_str_name().trim_start_matches("NODE_STATE_").to_lowercase()
+}
+
+/// Facts with the same name share a key, one per line.
+fn facts(facts: &[v1::explanation::Fact]) -> serde_json::Map<String, Value> {
+    let mut object = serde_json::Map::new();
+    for fact in facts {
+        match object.get_mut(&fact.name) {
+            Some(Value::String(lines)) => lines.extend(["\n", &fact.value]),
+            _ => drop(object.insert(fact.name.clone(), fact.value.clone().into())),
+        }
+    }
+    object
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn facts_with_the_same_name_are_all_kept() {
+        let fact = |value: &str| v1::explanation::Fact { name: "a".to_owned(), value: value.to_owned(), ..Default::default() };
+        assert_eq!(Value::from(facts(&[fact("1"), fact("2")])), json!({ "a": "1\n2" }));
+    }
 }

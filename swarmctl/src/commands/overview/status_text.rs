@@ -107,7 +107,7 @@ impl Page {
         let subject = problem.subject.clone().unwrap_or_default();
         let mark = self.mark(if problem.is_warning { Mark::Soon } else { Mark::Wrong });
         let name = self.bold(&subject.name);
-        self.line(&format!("\n{mark} {name}  {}  since {}", problem.state, clock(problem.since)));
+        self.line(&format!("\n{mark} {name}  {}  since {}", problem.label(), clock(problem.since)));
         self.wrapped(2, &problem.cause);
         let others: Vec<&str> = problem.others.iter().map(|other| other.name.as_str()).collect();
         if !others.is_empty() {

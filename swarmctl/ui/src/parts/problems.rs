@@ -61,7 +61,7 @@ fn one(look: &Look<'_>, problem: &v1::Problem) -> Markup {
             h2 {
                 (subject(&about)) " "
                 @if is_solved { span { "resolved" } } @else {
-                    span { (problem.state) } " " time { "since " (look.clock.time(problem.since)) }
+                    span { (problem.label()) } " " time { "since " (look.clock.time(problem.since)) }
                 }
             }
             p {

@@ -64,7 +64,7 @@ fn list(look: &Look<'_>, unwell: &[&Problem]) -> Markup {
                 li {
                     i class=(Mark::of([*problem]).class()) {} " "
                     (named(ObjectKind::Node, problem.subject.as_ref().map_or("", |it| &it.name)))
-                    ": " (problem.state) " since " (look.clock.time(problem.since)) ". " (plain(&problem.cause))
+                    ": " (problem.label()) " since " (look.clock.time(problem.since)) ". " (plain(&problem.cause))
                 }
             }
             @for (it, subject) in going.iter().take(look.view.problems) {

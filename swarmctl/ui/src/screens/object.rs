@@ -31,7 +31,7 @@ pub fn object(look: &Look<'_>, live: &mut Live, seen: &Seen, story: &v1::Explana
     let main = html! {
         div.split {
             section.column {
-                (live.part(verdict(Some(mark), &story.verdict, &html! { @if let Some(it) = slots { (big(it)) } })))
+                (live.part(verdict(Some(mark), story.label(), &html! { @if let Some(it) = slots { (big(it)) } })))
                 (problems(look, live, seen, has_part))
                 (under_way(look, live, is_going))
                 (live.part(exclusions(story)))
@@ -100,7 +100,7 @@ fn facts(look: &Look<'_>, story: &v1::Explanation) -> Markup {
     html! {
         dl.facts #facts {
             @for fact in &story.facts {
-                dt { (fact.name) }
+                dt { (fact.label()) }
                 dd {
                     @let items = legacy::fact_items(fact);
                     @if items.iter().all(|name| kind(name).is_some()) {

@@ -119,7 +119,7 @@ fn with_undo(mut replicas: Vec<Row>, undo: &[v1::Remedy], number: usize, state: 
 
 fn verdict(state: &State, subject: &v1::Subject) -> String {
     match (story(state), state.service(&subject.id)) {
-        (Some(story), _) if !story.verdict.is_empty() => story.verdict.clone(),
+        (Some(story), _) if !story.verdict.is_empty() => story.label().to_owned(),
         (_, Some(service)) => format!("{}: {} of {} running", service.name, service.running, service.desired),
         _ => subject.name.clone(),
     }
@@ -160,7 +160,7 @@ fn facts(state: &State) -> Vec<Row> {
         return Vec::new();
     }
     let row = |fact: &v1::explanation::Fact| {
-        Row::default().put(NAME, &fact.name, DIM).put(NAME + 18, &fact.value, PLAIN)
+        Row::default().put(NAME, fact.label(), DIM).put(NAME + 18, &fact.value, PLAIN)
     };
     [Row::default()].into_iter().chain(facts.iter().take(MAX_FACTS).map(row)).collect()
 }
