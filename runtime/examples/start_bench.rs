@@ -61,7 +61,7 @@ fn spec(layer: &Path, id: &str, command: &str) -> ContainerSpec {
 fn wait(container: &Container) -> Result<(), Box<dyn Error>> {
     let shim = container.shim_pidfd();
     poll(&mut [PollFd::new(&shim.as_fd(), PollFlags::IN)], None)?;
-    container.exit_status()?.ok_or("a shim that ended has a status")?;
+    container.exit_status()?.ok_or("the shim exited without recording an exit status")?;
     Ok(())
 }
 

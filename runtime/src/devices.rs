@@ -46,7 +46,7 @@ pub fn find(spec: &ContainerSpec) -> io::Result<Vec<DeviceNode>> {
         let (source, target) = (relative(&device.source)?, relative(&device.target)?);
         let named = |error: io::Error| {
             let reason = match error.kind() {
-                io::ErrorKind::NotFound => "there is no such device on this host".to_owned(),
+                io::ErrorKind::NotFound => "no such device on this host".to_owned(),
                 _ => error.to_string(),
             };
             io::Error::other(format!("{}: {reason}", device.source.display()))
@@ -77,10 +77,10 @@ impl Found {
             FileType::BlockDevice => true,
             FileType::CharacterDevice => false,
             _ if depth > 0 => return Ok(()),
-            _ => return Err(io::Error::other("it is no device")),
+            _ => return Err(io::Error::other("not a block or character device")),
         };
         if self.nodes.len() >= DEVICES_LIMIT {
-            return Err(io::Error::other(format!("there are more than {DEVICES_LIMIT} devices")));
+            return Err(io::Error::other(format!("the number of devices exceeds the limit of {DEVICES_LIMIT}")));
         }
         self.nodes.push(DeviceNode {
             path: target.to_owned(),

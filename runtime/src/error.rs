@@ -17,7 +17,7 @@ pub enum OpenError {
     CgroupParent { parent: String },
     #[error("runtime directory {root:?} must be an absolute path")]
     Root { root: PathBuf },
-    #[error("cannot make the runtime directory {root}", root = root.display())]
+    #[error("cannot create the runtime directory {root}", root = root.display())]
     MakeRoot {
         root: PathBuf,
         #[source]
@@ -31,15 +31,15 @@ pub enum OpenError {
     },
     #[error("cannot find this host's cgroups")]
     Layout(#[source] io::Error),
-    #[error("cannot prepare the cgroups of containers")]
+    #[error("cannot set up cgroups for containers")]
     Cgroup(#[from] CgroupError),
-    #[error("cannot mount the shim's program {program} (Linux 5.12 or newer is needed)", program = program.display())]
+    #[error("cannot mount the shim binary {program} (requires Linux 5.12 or newer)", program = program.display())]
     Shim {
         program: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot prepare the filter of device nodes")]
+    #[error("cannot set up the cgroup device filter")]
     Devices(#[source] io::Error),
 }
 
@@ -49,7 +49,7 @@ pub enum OpenError {
 pub enum StartError {
     #[error("container {id}: {invalid}")]
     Invalid { id: String, invalid: InvalidSpec },
-    #[error("container {id} exists already; remove it first")]
+    #[error("container {id} already exists; remove it first")]
     Exists { id: String },
     #[error("container {id}: cannot prepare {what}")]
     Prepare {
@@ -58,7 +58,7 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: cannot limit its resources")]
+    #[error("container {id}: cannot set resource limits")]
     Cgroup {
         id: String,
         #[source]
@@ -71,7 +71,7 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: its shim ended without an answer{last_words}")]
+    #[error("container {id}: the shim exited unexpectedly{last_words}")]
     ShimDied { id: String, last_words: String },
     /// The specification is fine, this image or host refuses it.
     #[error("container {id}: {failure}")]
@@ -90,19 +90,19 @@ pub enum ContainerError {
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: cannot tell how it ended")]
+    #[error("container {id}: cannot read the exit status")]
     ExitStatus {
         id: String,
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: cannot exchange its secrets and configs")]
+    #[error("container {id}: cannot update secrets and configs")]
     RenewFiles {
         id: String,
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: cannot read what it uses")]
+    #[error("container {id}: cannot read resource usage")]
     Stats {
         id: String,
         #[source]
@@ -120,9 +120,10 @@ pub enum SessionError {
     /// The command, user or directory; `code` is what a shell would exit with.
     #[error("{reason}")]
     Refused { id: String, code: i32, reason: String },
-    #[error("container {id} was started by an older version, which lets nobody in; start it anew")]
+    #[error("container {id} was started by an older version that does not support exec or attach; \
+         restart the container")]
     OldShim { id: String },
-    #[error("container {id}: its shim does not answer as it should")]
+    #[error("container {id}: cannot communicate with the shim")]
     Shim {
         id: String,
         #[source]
@@ -142,15 +143,15 @@ pub struct AdoptError {
 /// Why a container is not wholly removed. Trying again is safe.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoveError {
-    #[error("{0:?} is not a container's name")]
+    #[error("invalid container name {0:?}")]
     Id(String),
-    #[error("container {id}: cannot end its shim")]
+    #[error("container {id}: cannot stop the shim")]
     Shim {
         id: String,
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: cannot remove its cgroup; a process of it may hang in the kernel")]
+    #[error("container {id}: cannot remove its cgroup; a process may be stuck in the kernel")]
     Cgroup {
         id: String,
         #[source]

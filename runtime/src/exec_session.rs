@@ -194,7 +194,7 @@ impl Opening {
             Answer::Refused { code, reason } => Err(SessionError::Refused { id, code, reason }),
             Answer::State { .. } | Answer::Skipped | Answer::Ended { .. } => Err(not_opened(
                 id,
-                io::Error::new(io::ErrorKind::InvalidData, format!("it answered {answer:?}")),
+                io::Error::new(io::ErrorKind::InvalidData, format!("unexpected response {answer:?}")),
             )),
         }
     }
@@ -210,7 +210,7 @@ fn hear(socket: &OwnedFd) -> io::Result<(Answer, Vec<OwnedFd>)> {
     let received = receive_document(socket).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("no answer within {} s; a file system of the container may hang", OPEN_WAIT.as_secs()),
+            format!("timed out after {} s; one of the container's file systems may be hung", OPEN_WAIT.as_secs()),
         ),
         _ => error,
     })?;
@@ -304,7 +304,7 @@ impl Session {
         match content {
             Ok(Answer::Skipped) => Ok(SessionEvent::Skipped),
             Ok(Answer::Ended { code, signal }) => Ok(SessionEvent::Ended { code, signal }),
-            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("the shim said {other:?}"))),
+            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unexpected message from the shim: {other:?}"))),
         }
     }
 }

@@ -19,15 +19,15 @@ pub enum Failure {
     User { user: String, reason: String },
     #[error("working directory {path:?}: {reason}")]
     Workdir { path: String, reason: String },
-    #[error("the image is refused: {reason}")]
+    #[error("cannot use the image: {reason}")]
     Image { reason: String },
     #[error("mount on {target:?}: {reason}")]
     Mount { target: String, reason: String },
-    #[error("mount on {target:?}: its source {path} {reason}", path = path.display())]
+    #[error("mount on {target:?}: source {path} {reason}", path = path.display())]
     Source { path: PathBuf, target: String, reason: String },
     /// Whoever touches this path hangs, as `waiting` does.
     #[error(
-        "mount on {target:?}: its source {path} does not answer; {why}",
+        "mount on {target:?}: source {path} is not responding; {why}",
         path = path.display(),
         why = why_unanswered(path)
     )]
@@ -38,9 +38,10 @@ pub enum Failure {
 
 fn why_unanswered(path: &Path) -> &'static str {
     if path.is_absolute() {
-        "its file system hangs (a server that is gone?): bring it back, or unmount it with `umount --force --lazy`"
+        "the file system is hung, e.g. because its server is down: restore it, or unmount it with \
+         `umount --force --lazy`"
     } else {
-        "its server is gone, or the way to it"
+        "the file server is down or unreachable"
     }
 }
 

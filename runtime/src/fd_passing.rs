@@ -122,5 +122,5 @@ pub fn receive_document<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Op
 }
 
 fn too_large() -> String {
-    format!("it has more than {DOCUMENT_LIMIT_BYTES} bytes")
+    format!("the message exceeds the limit of {DOCUMENT_LIMIT_BYTES} bytes")
 }

@@ -134,7 +134,7 @@ impl Runtime {
             return Err(StartError::Exists { id });
         }
         let cleared = self.end(&id).map_err(io::Error::other).and_then(|()| directory.clear_run());
-        cleared.map_err(|source| StartError::Prepare { id, what: "its directory", source })?;
+        cleared.map_err(|source| StartError::Prepare { id, what: "the container directory", source })?;
         self.start_or_clean_up(spec, Self::end)
     }
 
@@ -157,7 +157,7 @@ impl Runtime {
         if started.is_err()
             && let Err(error) = clean_up(self, &id)
         {
-            tracing::warn!(container.id = id, %error, "a container that failed to start is left");
+            tracing::warn!(container.id = id, %error, "cannot clean up a container that failed to start");
         }
         started
     }
@@ -167,7 +167,7 @@ impl Runtime {
         let made = DirBuilder::new().mode(0o700).create(directory.path());
         made.map_err(|source| match source.kind() {
             io::ErrorKind::AlreadyExists => StartError::Exists { id: id.to_owned() },
-            _ => StartError::Prepare { id: id.to_owned(), what: "its directory", source },
+            _ => StartError::Prepare { id: id.to_owned(), what: "the container directory", source },
         })
     }
 
@@ -199,7 +199,7 @@ impl Runtime {
         limited.map_err(|source| StartError::Cgroup { id: id.clone(), source })?;
         self.shared.learn(&spec).map_err(prepare("the list of shared directories"))?;
         let shared = self.shared.above(&spec);
-        make_own_directories(&mut spec, &directory).map_err(prepare("directories of its own"))?;
+        make_own_directories(&mut spec, &directory).map_err(prepare("the container's private directories"))?;
         let launch = Launch {
             shared,
             private_network: matches!(network, Network::Netns(_)),
@@ -208,7 +208,7 @@ impl Runtime {
             shim: shim.process(),
             spec,
         };
-        launch.write(&directory).map_err(prepare("its directory"))?;
+        launch.write(&directory).map_err(prepare("the container directory"))?;
         let netns = match &network {
             Network::Netns(netns) => Some(netns.as_fd()),
             Network::Host => None,
@@ -239,7 +239,7 @@ impl Runtime {
                 continue;
             };
             let state = self.find(id).unwrap_or_else(|error| {
-                tracing::warn!(container.id = id, %error, "a container's files cannot be read");
+                tracing::warn!(container.id = id, %error, "cannot read the container's state files");
                 FoundState::Lost
             });
             found.push(Found { id: id.to_owned(), state });
@@ -330,7 +330,7 @@ impl Runtime {
     /// It still runs, or its files cannot be moved.
     pub fn take_files(&self, id: &str, target: &Path) -> io::Result<()> {
         match self.find(id)? {
-            FoundState::Running(_) => Err(io::Error::other(format!("container {id} still runs"))),
+            FoundState::Running(_) => Err(io::Error::other(format!("container {id} is still running"))),
             FoundState::Exited(_) | FoundState::Lost => fs::rename(self.directory(id).join("upper"), target),
         }
     }

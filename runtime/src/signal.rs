@@ -9,7 +9,7 @@ pub struct Signal(i32);
 
 /// Neither the number nor the name of a signal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a signal; write a number from 1 to 64 or a name such as SIGTERM or RTMIN+3")]
+#[error("invalid signal {0:?}: must be a number from 1 to 64 or a name such as SIGTERM or RTMIN+3")]
 pub struct InvalidSignal(String);
 
 /// First real-time signal as C libraries count it (the kernel's first two are theirs).

@@ -326,11 +326,11 @@ impl ContainerSpec {
         self.validate_sysctls()?;
         for limit in &self.ulimits {
             if limited_resource(&limit.name).is_none() {
-                return invalid("ulimits", format!("{:?} is not a resource limit", limit.name));
+                return invalid("ulimits", format!("unknown resource limit {:?}", limit.name));
             }
             if limit.soft > limit.hard {
                 let name = &limit.name;
-                return invalid("ulimits", format!("the soft limit of {name} is above the hard one"));
+                return invalid("ulimits", format!("the soft limit of {name} exceeds the hard limit"));
             }
         }
         self.validate_devices()?;
@@ -350,11 +350,11 @@ impl ContainerSpec {
         for Device { source, target, access, .. } in &self.devices {
             if !below_dev(source) || !below_dev(target) {
                 let reason =
-                    format!("{} on {}: both are paths below /dev", source.display(), target.display());
+                    format!("source {} and target {} must both be under /dev", source.display(), target.display());
                 return invalid("devices", reason);
             }
             if access.is_empty() || !access.chars().all(|one| "rwm".contains(one)) {
-                return invalid("devices", format!("access {access:?} is not made of r, w and m"));
+                return invalid("devices", format!("invalid permissions {access:?}: must be a combination of r, w and m"));
             }
         }
         check_length("devices", self.devices.len())
@@ -362,7 +362,7 @@ impl ContainerSpec {
 
     fn validate_names(&self) -> Result<(), InvalidSpec> {
         if !Self::is_id(&self.id) {
-            let reason = format!("{:?} must be 1 to 128 of A-Z a-z 0-9 _ . -", self.id);
+            let reason = format!("{:?} must be 1 to 128 characters from A-Z a-z 0-9 _ . -", self.id);
             return invalid("id", reason);
         }
         if !self.cwd.is_empty() && !self.cwd.starts_with('/') {
@@ -381,10 +381,10 @@ impl ContainerSpec {
         check_length("mounts", self.mounts.len())?;
         check_length("additional_groups", self.additional_groups.len())?;
         if self.layers.len() > LAYERS_LIMIT {
-            return invalid("layers", format!("more than {LAYERS_LIMIT}"));
+            return invalid("layers", format!("the image has more than {LAYERS_LIMIT} layers"));
         }
         match self.layers.iter().find(|layer| !layer.is_absolute()) {
-            Some(layer) => invalid("layers", format!("{} is not absolute", layer.display())),
+            Some(layer) => invalid("layers", format!("{} is not an absolute path", layer.display())),
             None => Ok(()),
         }
     }
@@ -395,12 +395,12 @@ impl ContainerSpec {
             let parts = || Path::new(target).components();
             let plain = parts().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
             if !target.starts_with('/') || !plain {
-                return invalid("mounts", format!("target {target:?} is not a plain absolute path"));
+                return invalid("mounts", format!("target {target:?} must be an absolute path without `..`"));
             }
             let normal: PathBuf = parts().collect();
             let in_kernel = normal.starts_with("/proc") || normal.starts_with("/sys");
             if in_kernel || RESERVED_TARGETS.iter().any(|reserved| normal == Path::new(reserved)) {
-                return invalid("mounts", format!("{target:?} is the runtime's own"));
+                return invalid("mounts", format!("target {target:?} is reserved by the container runtime"));
             }
         }
         for mount in &self.mounts {
@@ -409,7 +409,7 @@ impl ContainerSpec {
                 && !source.is_absolute()
                 && !plain(source)
             {
-                return invalid("mounts", format!("source {} leads out of its directory", source.display()));
+                return invalid("mounts", format!("relative source {} must stay inside the container's directory", source.display()));
             }
         }
         Ok(())
@@ -422,15 +422,15 @@ impl ContainerSpec {
             return invalid("resources", reason);
         }
         if memory_bytes.is_some_and(|bytes| bytes < MEMORY_LEAST_BYTES) {
-            let reason = format!("a memory limit is at least {MEMORY_LEAST_BYTES} bytes");
+            let reason = format!("the memory limit must be at least {MEMORY_LEAST_BYTES} bytes");
             return invalid("resources", reason);
         }
         if pids.is_some_and(|pids| pids < PIDS_LEAST) {
-            return invalid("resources", format!("a limit of processes is at least {PIDS_LEAST}"));
+            return invalid("resources", format!("the PID limit must be at least {PIDS_LEAST}"));
         }
         let zero = [("cpu_nanos", cpu_nanos), ("cpu_shares", cpu_shares)];
         match zero.into_iter().find(|(_, value)| *value == Some(0)) {
-            Some((name, _)) => invalid("resources", format!("{name} is 0; leave it out for no limit")),
+            Some((name, _)) => invalid("resources", format!("{name} cannot be 0; omit it for no limit")),
             None => Ok(()),
         }
     }
@@ -440,12 +440,12 @@ impl ContainerSpec {
             let dotted = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
             let network = name.starts_with("net.");
             if network && matches!(self.network, Network::Host) {
-                let reason = format!("{name} would change the host's network");
+                let reason = format!("{name} cannot be set with host networking, because it would affect the host");
                 return invalid("sysctls", reason);
             }
             let isolated = network || name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name.as_str());
             if !dotted || name.contains("..") || !isolated {
-                return invalid("sysctls", format!("{name:?} is not isolated by a namespace"));
+                return invalid("sysctls", format!("{name:?} is not a namespaced sysctl and cannot be set for a container"));
             }
         }
         Ok(())
@@ -455,7 +455,7 @@ impl ContainerSpec {
 /// Checks a command and its arguments.
 fn check_arguments(args: &[String]) -> Result<(), InvalidSpec> {
     if args.first().is_none_or(String::is_empty) {
-        return invalid("args", "no command given, and the image names none".to_owned());
+        return invalid("args", "no command specified, and the image has no ENTRYPOINT or CMD".to_owned());
     }
     check_strings("args", args)
 }
@@ -464,7 +464,7 @@ fn check_arguments(args: &[String]) -> Result<(), InvalidSpec> {
 fn check_environment(env: &[String]) -> Result<(), InvalidSpec> {
     check_strings("env", env)?;
     match env.iter().find(|entry| entry.find('=').is_none_or(|at| at == 0)) {
-        Some(entry) => invalid("env", format!("{entry:?} is not NAME=value")),
+        Some(entry) => invalid("env", format!("invalid entry {entry:?}: must be NAME=value")),
         None => Ok(()),
     }
 }
@@ -472,7 +472,7 @@ fn check_environment(env: &[String]) -> Result<(), InvalidSpec> {
 fn check_strings(field: &'static str, list: &[String]) -> Result<(), InvalidSpec> {
     check_length(field, list.len())?;
     if list.iter().any(|entry| entry.contains('\0')) {
-        return invalid(field, "an entry contains a zero byte".to_owned());
+        return invalid(field, "an entry contains a NUL byte".to_owned());
     }
     Ok(())
 }

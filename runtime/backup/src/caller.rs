@@ -41,7 +41,7 @@ impl Worker {
             .current_dir("/")
             .kill_on_drop(true)
             .spawn()?;
-        let piped = || io::Error::other("a process has no pipes");
+        let piped = || io::Error::other("cannot open the pipes to the backup process");
         let hears = process.stdin.take().ok_or_else(piped)?;
         let says = process.stdout.take().ok_or_else(piped)?;
         let mut worker = Self { _process: process, hears, says, begun: Bytes::new() };
@@ -121,7 +121,7 @@ impl Worker {
     async fn hear(&mut self) -> io::Result<(Kind, Bytes)> {
         let mut head = [0; HEAD_BYTES];
         let ended = |error: io::Error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => io::Error::other("the process that does it was killed"),
+            io::ErrorKind::UnexpectedEof => io::Error::other("the backup process was killed"),
             _ => error,
         };
         self.says.read_exact(&mut head).await.map_err(ended)?;
@@ -138,6 +138,6 @@ impl Worker {
 fn silent(limit: Duration) -> io::Error {
     io::Error::new(
         io::ErrorKind::TimedOut,
-        format!("the destination did not answer for {} s: is its server there?", limit.as_secs()),
+        format!("the backup destination did not respond for {} s; check that its server is reachable", limit.as_secs()),
     )
 }

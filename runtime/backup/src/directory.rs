@@ -48,7 +48,7 @@ impl Directory {
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory = openat(&found, name, flags, Mode::empty()).map_err(|error| match error {
-            Errno::NOENT => io::Error::other(format!("{} holds no backups of {name}", path.display())),
+            Errno::NOENT => io::Error::other(format!("{} contains no backups of {name}", path.display())),
             _ => explain(error, &own),
         })?;
         let disk = fstat(&directory)?.st_dev;
@@ -91,7 +91,8 @@ impl Directory {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!(
-                    "{} is on the disk of the volumes, which has less than {} MiB left: free some, or take another disk",
+                    "{} is on the same disk as the volumes, and less than {} MiB is free; free up \
+                     space or back up to another disk",
                     self.path.display(),
                     KEEP_FREE_BYTES >> 20
                 ),
@@ -120,7 +121,7 @@ fn explain(error: Errno, path: &Path) -> io::Error {
     let error = io::Error::from(error);
     let why = match error.kind() {
         io::ErrorKind::NotFound => "does not exist on this node; is it mounted?".to_owned(),
-        io::ErrorKind::NotADirectory => "is no directory".to_owned(),
+        io::ErrorKind::NotADirectory => "is not a directory".to_owned(),
         _ => format!("cannot be used: {error}"),
     };
     io::Error::new(error.kind(), format!("{} {why}", path.display()))

@@ -26,7 +26,7 @@ impl Kind {
 
     pub fn head(self, length: usize) -> io::Result<[u8; HEAD_BYTES]> {
         let length = u32::try_from(length).ok().filter(|_| length <= MAX_BYTES);
-        let [a, b, c, d] = length.ok_or_else(|| io::Error::other("a message is too long"))?.to_le_bytes();
+        let [a, b, c, d] = length.ok_or_else(|| io::Error::other("a backup protocol message exceeds the size limit"))?.to_le_bytes();
         let letter = Self::ALL.iter().find(|(kind, _)| *kind == self).map_or(0, |(_, letter)| *letter);
         Ok([letter, a, b, c, d])
     }
@@ -36,7 +36,7 @@ impl Kind {
         let kind = Self::ALL.iter().find(|(_, known)| *known == letter).map(|(kind, _)| *kind);
         let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
         kind.zip(Some(length).filter(|length| *length <= MAX_BYTES))
-            .ok_or_else(|| io::Error::other("a message cannot be read"))
+            .ok_or_else(|| io::Error::other("invalid backup protocol message"))
     }
 }
 
@@ -78,7 +78,7 @@ impl<R: Read> Read for Pieces<R> {
             match read(&mut self.from)? {
                 (Kind::Piece, piece) => self.piece = io::Cursor::new(piece),
                 (Kind::End, _) => self.is_whole = true,
-                (Kind::Begin | Kind::Failure, _) => return Err(io::Error::other("the archive broke off")),
+                (Kind::Begin | Kind::Failure, _) => return Err(io::Error::other("the backup archive stream ended unexpectedly")),
             }
         }
     }

@@ -154,7 +154,7 @@ async fn accept(request: reqwest::RequestBuilder) -> Result<Response, Failure> {
     };
     let reason = [word("Code"), word("Message")].into_iter().flatten().collect::<Vec<_>>().join(": ");
     let reason = if reason.is_empty() { status.to_string() } else { reason };
-    let error = io::Error::other(format!("the store refuses: {reason}"));
+    let error = io::Error::other(format!("the S3 request failed: {reason}"));
     match status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
         true => Err(Failure::Passing(error)),
         false => Err(Failure::Final(error)),
@@ -166,18 +166,18 @@ async fn text(mut response: Response) -> io::Result<String> {
     while let Some(piece) = response.chunk().await.map_err(|error| explain(&error.without_url()))? {
         bytes.extend_from_slice(&piece);
         if bytes.len() > ANSWER_BYTES {
-            return Err(io::Error::other("the store's answer is too long"));
+            return Err(io::Error::other("the S3 response exceeds the size limit"));
         }
     }
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn explain(error: &reqwest::Error) -> io::Error {
-    io::Error::other(format!("the store cannot be reached: {}", chain(error)))
+    io::Error::other(format!("the S3 endpoint is unreachable: {}", chain(error)))
 }
 
 fn unreadable(error: impl std::fmt::Display) -> io::Error {
-    io::Error::other(format!("the store's answer cannot be read: {error}"))
+    io::Error::other(format!("invalid S3 response: {error}"))
 }
 
 impl Store for Bucket {
@@ -252,7 +252,7 @@ impl Going<'_> {
         self.await_part()?;
         let store = self.store;
         let number =
-            u16::try_from(self.etags.len() + 1).map_err(|_| io::Error::other("it has too many parts"))?;
+            u16::try_from(self.etags.len() + 1).map_err(|_| io::Error::other("the backup has too many parts for an S3 multipart upload"))?;
         let part = store.bucket.upload_part(Some(&store.credentials), &self.key, number, &self.id);
         let (url, http) = (part.sign(SIGNED_FOR), store.http.clone());
         let body = Bytes::from(std::mem::replace(&mut self.part, Vec::with_capacity(store.part_bytes)));
@@ -265,7 +265,7 @@ impl Going<'_> {
         let (headers, _) = self.store.runtime.block_on(sent).map_err(io::Error::other)??;
         let etag = headers.get(ETAG).and_then(|etag| etag.to_str().ok());
         self.etags
-            .push(etag.ok_or_else(|| io::Error::other("the store does not confirm a part"))?.to_owned());
+            .push(etag.ok_or_else(|| io::Error::other("the S3 endpoint returned no ETag for an uploaded part"))?.to_owned());
         Ok(())
     }
 }
@@ -334,7 +334,7 @@ impl Coming<'_> {
         runtime.block_on(retry(|| {
             let request = http.get(url.clone()).header(RANGE, format!("bytes={}-", self.taken));
             async move {
-                let silent = || Failure::Passing(io::Error::other("the store does not answer"));
+                let silent = || Failure::Passing(io::Error::other("timed out waiting for the S3 endpoint"));
                 tokio::time::timeout(IDLE_LIMIT, accept(request)).await.map_err(|_| silent())?
             }
         }))
@@ -355,7 +355,7 @@ impl Read for Coming<'_> {
             let response = match self.response.take() {
                 Some(response) => response,
                 None if self.failures > RETRIES => {
-                    return Err(io::Error::other("the connection to the store breaks"));
+                    return Err(io::Error::other("the connection to the S3 endpoint failed repeatedly"));
                 }
                 None => self.open()?,
             };

@@ -52,7 +52,7 @@ fn work(hears: &mut impl Read, says: &mut impl Write) -> io::Result<()> {
     match task {
         Task::Put { at_micros, keep, .. } => {
             let at = i64::try_from(at_micros).ok().and_then(|at| Timestamp::from_microsecond(at).ok());
-            let at = at.ok_or_else(|| io::Error::other("there is no such time"))?;
+            let at = at.ok_or_else(|| io::Error::other("the backup timestamp is out of range"))?;
             put(&*store, Backup::new(at, keep.is_some()), keep, (hears, says))
         }
         Task::Get { backup } => get(&*store, &name, backup, says),
@@ -89,7 +89,7 @@ fn put(
     drop(upload);
     // Only now is there another one that they could do without.
     let deleted = keep.map_or(Ok(()), |keep| delete_surplus(store, &backup.name, keep));
-    let undeleted = deleted.err().map(|error| format!("older backups cannot be deleted: {}", chain(&error)));
+    let undeleted = deleted.err().map(|error| format!("cannot delete older backups: {}", chain(&error)));
     protocol::write(says, Kind::End, &serde_json::to_vec(&Made { backup, undeleted })?)
 }
 
@@ -105,7 +105,7 @@ fn get(store: &dyn Store, name: &str, backup: Option<String>, says: &mut impl Wr
     };
     let found = found.ok_or_else(|| {
         let which = backup.map_or_else(String::new, |wanted| format!(" {wanted}"));
-        io::Error::new(io::ErrorKind::NotFound, format!("there is no backup{which} of {name}"))
+        io::Error::new(io::ErrorKind::NotFound, format!("backup{which} of {name} not found"))
     })?;
     let mut decoder = zstd::Decoder::new(store.read(&found.file())?)?;
     protocol::write(says, Kind::Begin, &serde_json::to_vec(&found)?)?;
@@ -114,7 +114,7 @@ fn get(store: &dyn Store, name: &str, backup: Option<String>, says: &mut impl Wr
         let length = decoder.read(&mut piece).map_err(|error| {
             io::Error::new(
                 error.kind(),
-                format!("backup {} is damaged or cannot be read: {error}", found.name),
+                format!("backup {} is corrupt or unreadable: {error}", found.name),
             )
         })?;
         if length == 0 {
@@ -168,7 +168,7 @@ mod tests {
             serde_json::from_slice(&made).unwrap()
         };
         assert_eq!(make(1).undeleted, None);
-        assert_eq!(make(2).undeleted.unwrap(), "older backups cannot be deleted: Access Denied");
+        assert_eq!(make(2).undeleted.unwrap(), "cannot delete older backups: Access Denied");
         assert_eq!(store.list().unwrap().len(), 2);
     }
 }

@@ -18,7 +18,7 @@ impl Budget {
     pub fn spend(&self, bytes: usize) -> Result<(), String> {
         let left = self.0.get().checked_sub(bytes as u64);
         self.0.set(left.unwrap_or(0));
-        left.map(drop).ok_or_else(|| "its variables have grown too large".to_owned())
+        left.map(drop).ok_or_else(|| "the Dockerfile is too large after variable expansion".to_owned())
     }
 
     /// Looking for a pattern costs the product of the lengths, in steps that are cheaper than a byte kept.

@@ -44,10 +44,10 @@ impl<'a> Builder<'a> {
     }
 
     fn begin(&mut self, base: &Origin, document: Option<Document>, line: u32) -> Result<State, String> {
-        let document = document.ok_or("nothing is known of its base");
+        let document = document.ok_or("the base image's configuration is not available");
         let mut state = match base {
             Origin::Stage(earlier) => {
-                let earlier = self.done.get(earlier).ok_or("its base was not built")?;
+                let earlier = self.done.get(earlier).ok_or("the base stage was not built")?;
                 self.build.budget.spend(earlier.size())?;
                 earlier.child()
             }
@@ -96,7 +96,7 @@ impl<'a> Builder<'a> {
     pub fn files(&self, place: usize, name: &str) -> Result<CopyFrom, String> {
         Ok(match self.build.source(place, name)? {
             Origin::Stage(earlier) => {
-                CopyFrom::Source(self.done.get(&earlier).ok_or("that stage was not built")?.files.clone())
+                CopyFrom::Source(self.done.get(&earlier).ok_or("the source stage was not built")?.files.clone())
             }
             Origin::Directory(name) => CopyFrom::NamedContext(name),
             Origin::Image(name) => CopyFrom::Source(Source::Image(name)),
@@ -160,7 +160,7 @@ impl<'a> Builder<'a> {
                 state.document.config.on_build.push(trigger.clone());
                 return Ok(None);
             }
-            Command::From { .. } => return Err("FROM begins a stage".to_owned()),
+            Command::From { .. } => return Err("FROM is only allowed at the start of a stage".to_owned()),
         };
         self.build.budget.spend(history.len())?;
         state.document.add_history(history, operation.is_some());

@@ -90,7 +90,7 @@ impl Document {
 
     pub fn read(text: &str) -> Result<Self, String> {
         if text.len() > MAX_DOCUMENT_BYTES {
-            return Err(format!("it has more than {MAX_DOCUMENT_BYTES} bytes"));
+            return Err(format!("size exceeds the limit of {MAX_DOCUMENT_BYTES} bytes"));
         }
         let mut document: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
         without_nulls(&mut document);

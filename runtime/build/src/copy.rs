@@ -107,7 +107,7 @@ impl Builder<'_> {
 
     fn inline(&self, state: &State, file: &Heredoc) -> Result<InlineFile, String> {
         if file.name.contains('/') || matches!(file.name.as_str(), "." | "..") {
-            return Err(format!("<<{}: that is the file's name, which has no slash", file.name));
+            return Err(format!("invalid heredoc name <<{}: must be a file name without a slash", file.name));
         }
         let expander = Expander { quotes: false, escape: '\\', ..self.expander(state) };
         let content = if file.expand { expander.expand(&file.content)? } else { file.content.clone() };
@@ -117,7 +117,7 @@ impl Builder<'_> {
 
 fn with_blanks(reason: String, source: &str) -> String {
     match source.starts_with(['"', '\'']) {
-        true => format!("{reason}; names with blanks need the JSON form: [\"a b\", \"/target\"]"),
+        true => format!("{reason}; paths with spaces require the JSON form: [\"a b\", \"/target\"]"),
         false => reason,
     }
 }
@@ -139,16 +139,16 @@ fn check_remote(line: &CopyLine, urls: &[String], sources: &[String]) -> Result<
         !url.starts_with("http") || path.ends_with(".git")
     };
     if let (false, Some(url)) = (line.add, urls.first()) {
-        return Err(format!("source can't be a URL for COPY: write ADD {url} …"));
+        return Err(format!("source can't be a URL for COPY: use ADD {url} …"));
     }
     if let Some(url) = urls.iter().find(repository) {
         return Err(format!(
-            "repositories are not fetched by ADD: write RUN git clone {url} in a stage that has git"
+            "ADD does not support Git repositories: use RUN git clone {url} in a stage that has git"
         ));
     }
     match &line.checksum {
         Some(_) if urls.len() != 1 || !sources.is_empty() => {
-            Err("--checksum is for one URL and nothing else".to_owned())
+            Err("--checksum requires exactly one source, which must be a URL".to_owned())
         }
         _ => Ok(()),
     }

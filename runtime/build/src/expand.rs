@@ -93,7 +93,7 @@ impl Reader<'_> {
                 _ => read.push(c),
             }
         }
-        end.map_or(Ok(read), |end| Err(format!("a {end} is missing")))
+        end.map_or(Ok(read), |end| Err(format!("missing closing {end}")))
     }
 
     fn single_quoted(&mut self, text: &mut String) -> Result<(), String> {
@@ -101,7 +101,7 @@ impl Reader<'_> {
             match self.rest.next() {
                 Some('\'') => return Ok(()),
                 Some(c) => text.push(c),
-                None => return Err("the second ' is missing".to_owned()),
+                None => return Err("missing closing single quote".to_owned()),
             }
         }
     }
@@ -119,7 +119,7 @@ impl Reader<'_> {
                     text.extend(escaped);
                 }
                 Some(c) => text.push(c),
-                None => return Err("the second \" is missing".to_owned()),
+                None => return Err("missing closing double quote".to_owned()),
             }
         }
     }
@@ -133,11 +133,11 @@ impl Reader<'_> {
         match (braces, name.is_empty()) {
             (false, true) => return Ok("$".to_owned()),
             (false, false) => return Ok(value.unwrap_or_default().to_owned()),
-            (true, true) => return Err("${ needs a name after it".to_owned()),
+            (true, true) => return Err("missing variable name after ${".to_owned()),
             (true, false) => {}
         }
         if self.depth == MAX_DEPTH {
-            return Err(format!("more than {MAX_DEPTH} variables inside each other"));
+            return Err(format!("variables are nested more than {MAX_DEPTH} levels deep"));
         }
         self.depth += 1;
         let expanded = self.modified(&name, value);
@@ -160,7 +160,7 @@ impl Reader<'_> {
             Some('?') => {
                 let message = self.until(Some('}'), false)?.text;
                 let message =
-                    if message.is_empty() { "it has to be set, with --build-arg or ARG" } else { &message };
+                    if message.is_empty() { "variable must be set with --build-arg or ARG" } else { &message };
                 set.map(str::to_owned).ok_or_else(|| format!("{name}: {message}"))
             }
             Some(side @ ('#' | '%')) if !colon => {
@@ -176,8 +176,8 @@ impl Reader<'_> {
                 let replacement = self.until(Some('}'), true)?.text;
                 replace(value, &pattern, &replacement, all, self.with.budget)
             }
-            None => Err("a } is missing".to_owned()),
-            Some(c) => Err(format!("${{{name}{}{c}…}} means nothing here", if colon { ":" } else { "" })),
+            None => Err("missing closing }".to_owned()),
+            Some(c) => Err(format!("unsupported variable modifier ${{{name}{}{c}…}}", if colon { ":" } else { "" })),
         }
     }
 

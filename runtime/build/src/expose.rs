@@ -2,7 +2,7 @@
 
 /// `80`, `80/udp`, `8000-8010`. Docker takes what `docker run -p` does, and drops all but the last part.
 pub(crate) fn read(text: &str) -> Result<Vec<String>, String> {
-    let wrong = || format!("invalid containerPort: {text}; write 80, 53/udp or 8000-8010");
+    let wrong = || format!("invalid containerPort: {text}; use e.g. 80, 53/udp or 8000-8010");
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     let range = range.rsplit(':').next().unwrap_or_default();

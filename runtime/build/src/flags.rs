@@ -27,7 +27,7 @@ impl Flags {
     pub fn value(&mut self, name: &str) -> Result<Option<String>, String> {
         let mut values = self.values(name)?;
         if values.len() > 1 {
-            return Err(format!("--{name} can be there only once"));
+            return Err(format!("--{name} can only be specified once"));
         }
         Ok(values.pop())
     }
@@ -39,7 +39,7 @@ impl Flags {
         }
         let value = self.value(name)?;
         value
-            .map(|value| boolean(&value).ok_or_else(|| format!("--{name} is true or false, not {value:?}")))
+            .map(|value| boolean(&value).ok_or_else(|| format!("invalid --{name} {value:?}: must be true or false")))
             .transpose()
     }
 }

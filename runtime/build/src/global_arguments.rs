@@ -66,7 +66,7 @@ pub(crate) fn epoch(request: &Request, arguments: &mut Variables) -> Result<Opti
     }
     let wrong = |_| Error {
         line: 0,
-        reason: format!("invalid {EPOCH}: {value}; it is a number of seconds since 1970"),
+        reason: format!("invalid {EPOCH}: {value}; must be a Unix timestamp in seconds"),
     };
     value.parse().map(Some).map_err(wrong)
 }

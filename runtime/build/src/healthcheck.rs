@@ -43,17 +43,17 @@ impl Healthcheck {
         };
         if let Some(retries) = flags.value("retries")? {
             let number =
-                retries.parse::<u32>().map_err(|_| format!("--retries is a number, not {retries:?}"))?;
+                retries.parse::<u32>().map_err(|_| format!("invalid --retries {retries:?}: must be a non-negative integer"))?;
             read.retries = number.into();
         }
         read.test = match (kind.to_ascii_uppercase().as_str(), command) {
             ("NONE", "") => vec!["NONE".to_owned()],
-            ("CMD", "") => return Err("HEALTHCHECK CMD needs a command after it".to_owned()),
+            ("CMD", "") => return Err("HEALTHCHECK CMD requires a command".to_owned()),
             ("CMD", line) => match list(line)? {
                 Some(command) => ["CMD".to_owned()].into_iter().chain(command).collect(),
                 None => vec!["CMD-SHELL".to_owned(), line.to_owned()],
             },
-            _ => return Err("write HEALTHCHECK CMD command, or HEALTHCHECK NONE".to_owned()),
+            _ => return Err("invalid HEALTHCHECK: use HEALTHCHECK CMD command, or HEALTHCHECK NONE".to_owned()),
         };
         Ok(read)
     }
@@ -83,7 +83,7 @@ const UNITS: [(&str, u64); 7] = [
 
 /// Of Go's form: `1m30s`, `1.5s`.
 fn nanoseconds(flag: &str, text: &str) -> Result<i64, String> {
-    let wrong = || format!("--{flag} is a duration such as 30s or 1m30s, not {text:?}");
+    let wrong = || format!("invalid --{flag} {text:?}: must be a duration, e.g. 30s or 1m30s");
     let (mut total, mut rest) = (0_u64, text);
     while !rest.is_empty() && text != "0" {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
@@ -95,7 +95,7 @@ fn nanoseconds(flag: &str, text: &str) -> Result<i64, String> {
         rest = &after[end..];
     }
     match i64::try_from(total) {
-        Ok(1..1_000_000) => Err(format!("--{flag} is at least 1ms")),
+        Ok(1..1_000_000) => Err(format!("--{flag} must be at least 1ms")),
         Ok(total) if !text.is_empty() => Ok(total),
         _ => Err(wrong()),
     }
@@ -131,11 +131,11 @@ mod tests {
     #[test]
     fn mistakes_say_what_to_write() {
         for (flag, arguments, reason) in [
-            ("--interval=5", "CMD a", "such as 30s"),
+            ("--interval=5", "CMD a", "e.g. 30s"),
             ("--timeout=10us", "CMD a", "at least 1ms"),
             ("--retrys=3", "CMD a", "unknown flag: --retrys (did you mean retries?)"),
             ("--retries=3", "curl", "HEALTHCHECK CMD command"),
-            ("--retries=3", "CMD", "needs a command"),
+            ("--retries=3", "CMD", "requires a command"),
         ] {
             let error = Healthcheck::read(&[flag.to_owned()], arguments).unwrap_err();
             assert!(error.contains(reason), "{error}");

@@ -21,7 +21,7 @@ impl Ignore {
         if text.len() > MAX_TEXT_BYTES {
             return Err(Error {
                 line: 0,
-                reason: format!(".dockerignore has more than {MAX_TEXT_BYTES} bytes"),
+                reason: format!(".dockerignore exceeds the limit of {MAX_TEXT_BYTES} bytes"),
             });
         }
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);

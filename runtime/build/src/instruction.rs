@@ -149,7 +149,7 @@ fn arg(arguments: &str, escape: char) -> Result<Vec<(String, Option<String>)>, S
 
 /// `NAME=value …`, or only one and its value to the end of the line, `NAME value`.
 fn pairs(keyword: &str, arguments: &str, escape: char) -> Result<Vec<(String, String)>, String> {
-    let wrong = |word: &str| format!("{keyword} must be of the form: name=value, but there is {word:?}");
+    let wrong = |word: &str| format!("{keyword} must be of the form: name=value, got {word:?}");
     let words = words(arguments, escape);
     let first = words.first().ok_or_else(|| wrong(""))?;
     if !first.contains('=') {
@@ -181,7 +181,8 @@ fn from(flags: &[String], arguments: &str) -> Result<Command, String> {
     };
     match name {
         Some(name) if !valid(&name) => Err(format!(
-            "invalid name for build stage: {name:?}, it begins with a letter and has only a-z, 0-9, -, _ and ."
+            "invalid name for build stage: {name:?}, must start with a letter and contain only a-z, \
+             0-9, -, _ and ."
         )),
         name => Ok(Command::From { base: base.to_owned(), name, platform }),
     }
@@ -238,7 +239,8 @@ impl CopyLine {
         }
         let from = flags.value("from")?;
         if from.as_ref().is_some_and(|from| from.contains('$')) {
-            return Err("variable expansion is not supported for --from: write FROM $NAME AS alias before, and --from=alias".to_owned());
+            return Err("variable expansion is not supported for --from: define a stage with FROM $NAME AS \
+                 alias, then use --from=alias".to_owned());
         }
         Ok(Self {
             add,

@@ -137,7 +137,7 @@ pub(crate) fn read(
         return Err(format!("unexpected key '{key}' for mount type '{kind}'"));
     }
     if mounts.iter().any(|(_, target, _)| target == "/") {
-        return Err("invalid mount target \"/\": write target=/directory".to_owned());
+        return Err("invalid mount target \"/\": use target=/directory".to_owned());
     }
     let mounts = mounts.into_iter();
     let mounts =
@@ -147,7 +147,7 @@ pub(crate) fn read(
 
 fn cache(options: &mut Options, from: Option<CopyFrom>, target: &str) -> Result<MountKind, String> {
     if from.is_none() && options.0.contains_key("source") {
-        return Err("source= of a cache needs from= beside it".to_owned());
+        return Err("a cache mount with source= also requires from=".to_owned());
     }
     let sharing = match options.text("sharing").unwrap_or_default().to_ascii_lowercase().as_str() {
         "" | "shared" => Sharing::Shared,
@@ -172,7 +172,7 @@ fn secret(options: &mut Options, target: Option<String>) -> Result<Vec<(MountKin
     let name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let given = options.text("id").or_else(|| options.text("source"));
     let id = given.or_else(|| target.as_deref().map(name)).filter(|id| !id.is_empty());
-    let id = id.ok_or("a secret needs its name: id=…")?;
+    let id = id.ok_or("a secret mount requires id=NAME")?;
     let required = options.switch("required")?.unwrap_or(false);
     let variable = options.text("env");
     let (mode, uid) = (options.number("mode", 8)?.unwrap_or(0o400), options.number("uid", 10)?.unwrap_or(0));
@@ -269,6 +269,6 @@ fn bytes(text: &str) -> Result<u64, String> {
         None => (number, 0),
     };
     let value = number.trim().parse::<f64>().ok().filter(|value| *value >= 0.0);
-    let value = value.ok_or_else(|| format!("invalid value for size: {text}; write 128m or 1g"))?;
+    let value = value.ok_or_else(|| format!("invalid value for size: {text}; use e.g. 128m or 1g"))?;
     Ok((value * 1024_f64.powi(power as i32)) as u64)
 }

@@ -91,7 +91,7 @@ impl Build<'_> {
                 self.budget.spend(text.len())?;
                 Document::read(text)
                     .map(Some)
-                    .map_err(|reason| format!("the configuration of {name}: {reason}"))
+                    .map_err(|reason| format!("invalid configuration of image {name}: {reason}"))
             }
         }
     }

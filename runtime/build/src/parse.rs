@@ -43,7 +43,7 @@ pub(crate) struct Heredoc {
 pub(crate) fn parse(text: &str) -> Result<Dockerfile, Error> {
     let at = |line, reason| Error { line, reason };
     if text.len() > MAX_TEXT_BYTES {
-        return Err(at(0, format!("the Dockerfile has more than {MAX_TEXT_BYTES} bytes")));
+        return Err(at(0, format!("the Dockerfile exceeds the limit of {MAX_TEXT_BYTES} bytes")));
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let escape = escape_directive(text)?;
@@ -58,12 +58,12 @@ pub(crate) fn parse(text: &str) -> Result<Dockerfile, Error> {
             continue;
         }
         if instructions.len() == MAX_INSTRUCTIONS {
-            return Err(at(line, format!("more than {MAX_INSTRUCTIONS} instructions")));
+            return Err(at(line, format!("the Dockerfile has more than {MAX_INSTRUCTIONS} instructions")));
         }
         let mut instruction = Instruction::read(text.trim(), line, escape);
         for (name, tabs, expand) in instruction.heredoc_names() {
             let content = heredoc(&name, tabs, &mut lines).ok_or_else(|| {
-                at(line, format!("unterminated heredoc: no line after it is just {name:?}"))
+                at(line, format!("unterminated heredoc: closing line {name:?} not found"))
             })?;
             instruction.heredocs.push(Heredoc { name, content, expand });
         }
@@ -93,7 +93,7 @@ fn escape_directive(text: &str) -> Result<char, Error> {
             ("syntax" | "check", _) => {}
             ("escape", "\\" | "`") if escape.is_none() => escape = value.trim().chars().next(),
             ("escape", value) => {
-                let reason = format!("escape={value}: it can be \\ or `, and only once");
+                let reason = format!("invalid directive escape={value}: must be \\ or `, and can only be specified once");
                 return Err(Error { line: number, reason });
             }
             _ => break,
@@ -199,7 +199,7 @@ pub(crate) fn list(text: &str) -> Result<Option<Vec<String>>, String> {
     let Ok(values) = serde_json::from_str::<Vec<serde_json::Value>>(text) else { return Ok(None) };
     let strings = values.into_iter().map(|value| match value {
         serde_json::Value::String(text) => Ok(text),
-        other => Err(format!("{other} is no string: write \"{other}\" in quotes")),
+        other => Err(format!("{other} is not a JSON string: quote it as \"{other}\"")),
     });
     strings.collect::<Result<_, _>>().map(Some)
 }

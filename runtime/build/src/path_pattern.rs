@@ -30,9 +30,9 @@ impl Pattern {
     }
 
     fn read(pattern: &str, directories: bool) -> Result<Self, Error> {
-        let wrong = |reason: &str| Error { line: 0, reason: format!("pattern {pattern:?}: {reason}") };
+        let wrong = |reason: &str| Error { line: 0, reason: format!("invalid pattern {pattern:?}: {reason}") };
         if pattern.len() > MAX_PATTERN_BYTES {
-            return Err(wrong("it is too long"));
+            return Err(wrong("the pattern is too long"));
         }
         let clean = path::relative(pattern);
         let tokens = tokens(&clean, directories).map_err(wrong)?;
@@ -110,7 +110,7 @@ fn tokens(pattern: &str, directories: bool) -> Result<Vec<Token>, &'static str> 
             }
             '?' => tokens.push(Token::One { slash: false }),
             '[' => tokens.push(class(&mut rest)?),
-            '\\' => tokens.push(Token::Character(rest.next().ok_or("nothing follows the \\ at its end")?)),
+            '\\' => tokens.push(Token::Character(rest.next().ok_or("the pattern ends with an unescaped \\")?)),
             _ => tokens.push(Token::Character(c)),
         }
     }
@@ -119,7 +119,7 @@ fn tokens(pattern: &str, directories: bool) -> Result<Vec<Token>, &'static str> 
 
 /// What follows a `[`.
 fn class(rest: &mut Peekable<Chars>) -> Result<Token, &'static str> {
-    const WRONG: &str = "a [ begins what has no ] or nothing in it; write \\[ for the character";
+    const WRONG: &str = "unclosed or empty character class; use \\[ for a literal [";
     let character = |rest: &mut Peekable<Chars>| match rest.next() {
         Some('\\') => rest.next().ok_or(WRONG),
         Some(c) if c != '-' && c != ']' => Ok(c),

@@ -25,7 +25,8 @@ pub(crate) fn check(wanted: &str, own: &str) -> Result<(), String> {
     match normal(wanted) == normal(own) {
         true => Ok(()),
         false => Err(format!(
-            "--platform={wanted}, but a {own} machine builds: leave it out, or write --platform=$BUILDPLATFORM"
+            "--platform={wanted} is not supported on a {own} builder: remove the flag or use \
+             --platform=$BUILDPLATFORM"
         )),
     }
 }

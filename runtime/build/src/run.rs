@@ -36,14 +36,15 @@ impl Builder<'_> {
         match line.security.as_deref() {
             None | Some("sandbox") => {}
             Some(other) => {
-                return Err(format!("--security={other}: builds get no further rights; leave it out"));
+                return Err(format!("--security={other} is not supported: builds cannot get extra privileges; \
+                     remove the flag"));
             }
         }
         let without_network = match line.network.as_deref() {
             None | Some("default") => false,
             Some("none") => true,
             Some(other) => {
-                return Err(format!("--network={other}: a build has a network of its own, or none"));
+                return Err(format!("--network={other} is not supported: use default or none"));
             }
         };
         let expander = self.expander(state);

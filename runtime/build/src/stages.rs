@@ -37,7 +37,7 @@ pub(crate) fn read(dockerfile: &Dockerfile) -> Result<(Vec<Written>, Vec<Stage>)
             (command @ Command::Arg(_), None) => global.push(Written { command, ..written }),
             (_, None) => {
                 let reason =
-                    format!("{} before the first FROM: only ARG may stand there", instruction.keyword);
+                    format!("{} before the first FROM: only ARG is allowed there", instruction.keyword);
                 return Err(Error { line: written.line, reason });
             }
         }
@@ -66,14 +66,14 @@ impl Written {
     /// What an image or a stage has for those that build on it, by `ONBUILD`; `line`: their `FROM`.
     pub fn trigger(text: &str, line: u32) -> Result<Self, Error> {
         let wrong =
-            |reason: String| Error { line, reason: format!("ONBUILD of the base, {text:?}: {reason}") };
+            |reason: String| Error { line, reason: format!("invalid ONBUILD trigger {text:?} in the base image: {reason}") };
         let dockerfile = parse(text).map_err(|error| wrong(error.reason))?;
         let [instruction] = &dockerfile.instructions[..] else {
-            return Err(wrong("it is not one instruction".to_owned()));
+            return Err(wrong("must be exactly one instruction".to_owned()));
         };
         let written = Self::read(instruction, dockerfile.escape).map_err(|error| wrong(error.reason))?;
         if let Command::From { .. } | Command::OnBuild(_) = written.command {
-            return Err(wrong("it cannot stand there".to_owned()));
+            return Err(wrong("FROM and ONBUILD are not allowed as triggers".to_owned()));
         }
         Ok(Self { line, text: format!("ONBUILD {}", written.text), ..written })
     }
@@ -160,6 +160,6 @@ fn image(name: &str) -> Result<Origin, String> {
         && !last.contains(|c: char| c.is_ascii_uppercase());
     match valid {
         true => Ok(Origin::Image(name.to_owned())),
-        false => Err(format!("{name:?} is neither a stage before this one nor the name of an image")),
+        false => Err(format!("{name:?} is neither an earlier stage nor a valid image name")),
     }
 }

@@ -84,12 +84,12 @@ pub enum ImportError {
     },
     /// It is a tar archive of something else.
     #[error(
-        "the archive holds no image: there is neither `index.json` nor `manifest.json` in it; make one with \
-         `docker save`"
+        "the archive contains no image: neither `index.json` nor `manifest.json` was found; create \
+         the archive with `docker save`"
     )]
     NoImage,
     /// It has more members or larger documents than any archive needs.
-    #[error("the archive is beyond a limit: {what}")]
+    #[error("the archive exceeds a limit: {what}")]
     Limit {
         /// Which limit.
         what: String,
@@ -112,7 +112,7 @@ pub enum ImportError {
         source: serde_json::Error,
     },
     /// A layer is not the one that the configuration states.
-    #[error("layer {layer} in the archive does not match its configuration, which states {diff_id}")]
+    #[error("layer {layer} in the archive does not match diff ID {diff_id} in the image configuration")]
     WrongLayer {
         /// The digest of the layer as it is.
         layer: Digest,

@@ -41,9 +41,9 @@ impl InflateLimits {
 /// A stream that inflates beyond its limits; found inside the `io::Error` of [`Inflate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Bomb {
-    #[error("it holds more than {max_bytes} bytes when decompressed")]
+    #[error("the decompressed size exceeds the limit of {max_bytes} bytes")]
     Size { max_bytes: u64 },
-    #[error("it inflates to more than {MAX_RATIO} times its size")]
+    #[error("the compression ratio exceeds the limit of {MAX_RATIO}:1")]
     Ratio,
 }
 

@@ -153,7 +153,7 @@ impl ImageConfig {
         let all = texts.into_iter().flatten().chain([&self.working_dir, &self.user]);
         match all.into_iter().find(|text| text.contains('\0')) {
             Some(text) => {
-                Err(serde::de::Error::custom(format!("{:?} contains a NUL", crate::digest::printable(text))))
+                Err(serde::de::Error::custom(format!("{:?} contains a NUL byte", crate::digest::printable(text))))
             }
             None => Ok(()),
         }

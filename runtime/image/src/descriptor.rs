@@ -108,7 +108,7 @@ pub struct Platform {
 
 /// A text that is not a platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("platform {text:?} is not of the form OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT")]
+#[error("invalid platform {text:?}: must be OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT")]
 pub struct PlatformError {
     /// The text, cut to a printable length.
     pub text: String,

@@ -21,13 +21,13 @@ pub struct Digest([u8; 32]);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// The algorithm is missing or is not SHA-256.
-    #[error("digest {text:?} does not start with `sha256:`, the only algorithm accepted")]
+    #[error("invalid digest {text:?}: must start with `sha256:`, the only supported algorithm")]
     Algorithm {
         /// The text, cut to a printable length.
         text: String,
     },
     /// What follows the algorithm is not 64 lowercase hex digits.
-    #[error("digest {text:?} is not `sha256:` and 64 lowercase hexadecimal digits")]
+    #[error("invalid digest {text:?}: must be `sha256:` followed by 64 lowercase hexadecimal digits")]
     Hex {
         /// The text, cut to a printable length.
         text: String,

@@ -50,10 +50,11 @@ impl Room {
         if self.free_bytes < self.kept_bytes() {
             let (free, kept) = (mib(self.free_bytes), mib(self.kept_bytes()));
             Some(format!(
-                "the disk is nearly full: {free} MiB free, and the last {kept} MiB are kept for what runs"
+                "the disk is nearly full: {free} MiB free, and the last {kept} MiB are reserved for \
+                 running workloads"
             ))
         } else if self.free_inodes < self.total_inodes / KEPT_INODES_PART {
-            Some(format!("the disk can hold only {} more files (inodes)", self.free_inodes))
+            Some(format!("the disk is nearly out of inodes: {} free", self.free_inodes))
         } else {
             None
         }
@@ -100,6 +101,6 @@ mod tests {
         let text = room(40 << 20, 1 << 30, 500).shortage().unwrap();
         assert!(text.contains("40 MiB free") && text.contains("51 MiB"), "{text}");
         assert_eq!(room(2 << 30, 1 << 40, 500).shortage(), None, "of a large disk no more than 1 GiB");
-        assert!(room(1 << 30, 1 << 30, 5).shortage().unwrap().contains("5 more files"));
+        assert!(room(1 << 30, 1 << 30, 5).shortage().unwrap().contains("inodes: 5 free"));
     }
 }

@@ -94,14 +94,14 @@ pub enum LayerError {
         source: StoreError,
     },
     /// A new version of a layer did not become its blob.
-    #[error("a layer cannot be made of its earlier version")]
+    #[error("cannot rebuild a layer from its previous version")]
     Renewal {
         /// Why.
         #[source]
         source: IngestError,
     },
     /// The layer's content is not an acceptable archive.
-    #[error("layer {layer} cannot be read")]
+    #[error("cannot read layer {layer}")]
     Archive {
         /// The layer's blob.
         layer: Digest,
@@ -110,7 +110,7 @@ pub enum LayerError {
         source: TarError,
     },
     /// The layer tries something that no layer may do.
-    #[error("layer {layer} is refused: entry {entry:?} {problem}")]
+    #[error("invalid layer {layer}: entry {entry:?} {problem}")]
     Refused {
         /// The layer's blob.
         layer: Digest,
@@ -133,7 +133,7 @@ pub enum LayerError {
         source: io::Error,
     },
     /// The content is not what the image's configuration states.
-    #[error("layer {layer} contains {actual} where the image's configuration states {expected}")]
+    #[error("layer {layer} has diff ID {actual}, but the image configuration expects {expected}")]
     WrongDigest {
         /// The layer's blob.
         layer: Digest,
@@ -355,7 +355,7 @@ impl LayerStore {
         create_private_dir(&self.shared.unsynced)?;
         File::create(&mark).map_err(StoreError::io("create", &mark))?;
         Ok(fs::rename(staging.path.join(unpack::ROOT), &path)
-            .map_err(StoreError::io("rename into place", &path))?)
+            .map_err(StoreError::io("move the unpacked layer to", &path))?)
     }
 
     fn note_path(&self, kind: &str, name: &Digest) -> PathBuf {

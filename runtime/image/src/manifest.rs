@@ -76,7 +76,8 @@ pub enum ManifestError {
     },
     /// A document is larger than any document may be.
     #[error(
-        "{digest} has {size} bytes, an index, manifest or configuration has at most {MAX_DOCUMENT_BYTES}"
+        "{digest} is {size} bytes, which exceeds the limit of {MAX_DOCUMENT_BYTES} for an image \
+         index, manifest or configuration"
     )]
     TooLarge {
         /// The document.
@@ -96,7 +97,7 @@ pub enum ManifestError {
         source: serde_json::Error,
     },
     /// A document contradicts itself or whoever points to it.
-    #[error("{digest} is refused: {problem}")]
+    #[error("cannot use {digest}: {problem}")]
     Refused {
         /// The document.
         digest: Digest,
@@ -117,7 +118,7 @@ pub enum ManifestError {
 
 fn list(platforms: &[Platform]) -> String {
     match platforms {
-        [] => "no platform that it names".into(),
+        [] => "an unspecified platform".into(),
         some => some.iter().map(Platform::to_string).collect::<Vec<_>>().join(", "),
     }
 }
@@ -231,7 +232,7 @@ pub(crate) fn look_up(
             }
         }
     }
-    Err(refused(&target.digest, format!("it is an index of indexes, more than {MAX_INDEX_DEPTH} deep")))
+    Err(refused(&target.digest, format!("image indexes are nested more than {MAX_INDEX_DEPTH} levels deep")))
 }
 
 /// Follows a manifest to its configuration and layers.
@@ -275,7 +276,7 @@ pub(crate) fn assemble(
     }
     let (blobs, diff_ids) = (manifest.layers.len(), config.diff_ids.len());
     if blobs != diff_ids {
-        let problem = format!("the manifest has {blobs} layers, its configuration {diff_ids}");
+        let problem = format!("the manifest lists {blobs} layers, but the image configuration lists {diff_ids}");
         return Err(refused(&at.digest, problem));
     }
     let layers = manifest.layers.into_iter().zip(&config.diff_ids);

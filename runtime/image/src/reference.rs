@@ -41,15 +41,15 @@ pub enum ReferenceError {
     #[error("an image reference cannot be empty")]
     Empty,
     /// The whole is longer than any reference can be.
-    #[error("an image reference has at most {MAX_REFERENCE_BYTES} bytes, this one has {bytes}")]
+    #[error("the image reference is {bytes} bytes, which exceeds the limit of {MAX_REFERENCE_BYTES}")]
     TooLong {
         /// Its length.
         bytes: usize,
     },
     /// The registry's host and port are malformed.
     #[error(
-        "image reference {reference:?}: {domain:?} is not a registry host (letters, digits, `-` and `.`, or an IPv6 \
-         address in brackets, with an optional `:PORT`)"
+        "invalid image reference {reference:?}: registry host {domain:?} must be letters, digits, \
+         `-` and `.`, or an IPv6 address in brackets, with an optional `:PORT`"
     )]
     Domain {
         /// The whole.
@@ -59,8 +59,8 @@ pub enum ReferenceError {
     },
     /// A component of the repository is malformed.
     #[error(
-        "image reference {reference:?}: repository component {component:?} is not lowercase letters and digits, \
-         separated by one `.`, one or two `_`, or any number of `-`"
+        "invalid image reference {reference:?}: repository component {component:?} must be \
+         lowercase letters and digits, separated by one `.`, one or two `_`, or any number of `-`"
     )]
     Repository {
         /// The whole.
@@ -70,7 +70,8 @@ pub enum ReferenceError {
     },
     /// Domain and repository are too long together.
     #[error(
-        "image reference {reference:?}: the name has {bytes} bytes, at most {MAX_NAME_BYTES} are allowed"
+        "invalid image reference {reference:?}: the name is {bytes} bytes, which exceeds the limit \
+         of {MAX_NAME_BYTES}"
     )]
     NameTooLong {
         /// The whole, cut.
@@ -79,15 +80,16 @@ pub enum ReferenceError {
         bytes: usize,
     },
     /// 64 hex digits could be an image id as well as a name.
-    #[error("image reference {reference:?} is 64 hexadecimal digits: write `NAME@sha256:…` to name a digest")]
+    #[error("invalid image reference {reference:?}: a name cannot be 64 hexadecimal digits; use \
+         `NAME@sha256:…` for a digest")]
     BareDigest {
         /// The whole.
         reference: String,
     },
     /// The tag is malformed.
     #[error(
-        "image reference {reference:?}: tag {tag:?} is not 1 to {MAX_TAG_BYTES} letters, digits, `_`, `.` or `-`, \
-         starting with neither `.` nor `-`"
+        "invalid image reference {reference:?}: tag {tag:?} must be 1 to {MAX_TAG_BYTES} letters, \
+         digits, `_`, `.` or `-`, and cannot start with `.` or `-`"
     )]
     Tag {
         /// The whole.
@@ -96,7 +98,7 @@ pub enum ReferenceError {
         tag: String,
     },
     /// The digest is malformed.
-    #[error("image reference {reference:?}: the part after `@` is not a digest")]
+    #[error("invalid image reference {reference:?}: the part after `@` is not a digest")]
     Digest {
         /// The whole.
         reference: String,

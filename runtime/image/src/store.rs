@@ -56,7 +56,7 @@ pub enum StoreError {
         digest: Digest,
     },
     /// The blob on disk is not what its name says.
-    #[error("blob {digest} in the image store is damaged: {problem}; remove it and fetch the image again")]
+    #[error("blob {digest} in the image store is corrupt: {problem}; remove it and fetch the image again")]
     Damaged {
         /// The name of the blob.
         digest: Digest,
@@ -99,7 +99,7 @@ impl ContentStore {
         let path = self.path(digest);
         match fs::symlink_metadata(&path) {
             Ok(metadata) => Ok(metadata.len()),
-            Err(source) => Err(not_found_or(digest, "look at", &path, source)),
+            Err(source) => Err(not_found_or(digest, "stat", &path, source)),
         }
     }
 
@@ -107,7 +107,7 @@ impl ContentStore {
     pub fn written_at(&self, digest: &Digest) -> Result<SystemTime, StoreError> {
         let path = self.path(digest);
         let written = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
-        written.map_err(|source| not_found_or(digest, "look at", &path, source))
+        written.map_err(|source| not_found_or(digest, "stat", &path, source))
     }
 
     /// Opens a blob for reading, positioned at its start.
@@ -151,14 +151,14 @@ impl ContentStore {
         let size = self.size(&digest)?;
         if size != descriptor.size || size > limit {
             let expected = descriptor.size;
-            return Err(damaged(format!("it has {size} bytes, {expected} expected, {limit} allowed")));
+            return Err(damaged(format!("size is {size} bytes, expected {expected} (limit {limit})")));
         }
         let mut bytes = Vec::new();
         let read = self.open_blob(&digest)?.take(size + 1).read_to_end(&mut bytes);
         read.map_err(StoreError::io("read", &self.path(&digest)))?;
         match Digest::of(&bytes) {
             actual if actual == digest => Ok(bytes),
-            actual => Err(damaged(format!("its content is {actual}"))),
+            actual => Err(damaged(format!("the content has digest {actual}"))),
         }
     }
 

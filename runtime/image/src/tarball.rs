@@ -73,7 +73,7 @@ pub(crate) struct Time {
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
     /// The stream below failed, or its decompression did.
-    #[error("cannot read on at byte {offset}")]
+    #[error("cannot read tar data at byte {offset}")]
     Read {
         /// Where, counted in the decompressed stream.
         offset: u64,
@@ -82,13 +82,13 @@ pub enum TarError {
         source: io::Error,
     },
     /// The stream ends too early.
-    #[error("it is truncated: it ends at byte {offset}, inside an entry")]
+    #[error("the tar archive is truncated at byte {offset}, inside an entry")]
     Truncated {
         /// Where, counted in the decompressed stream.
         offset: u64,
     },
     /// Something is malformed, ambiguous or beyond a limit.
-    #[error("it is malformed before byte {offset}: {problem}")]
+    #[error("the tar archive is malformed before byte {offset}: {problem}")]
     Malformed {
         /// Where, counted in the decompressed stream.
         offset: u64,
@@ -128,7 +128,7 @@ impl<R: Read> TarReader<R> {
             self.skip_content()?;
             let Some(header) = self.header()? else {
                 return if extended {
-                    Err(self.malformed("it ends after an extension that belongs to no entry"))
+                    Err(self.malformed("an extended header is not followed by an entry"))
                 } else {
                     Ok(None)
                 };
@@ -156,22 +156,22 @@ impl<R: Read> TarReader<R> {
         let path = overrides.path.unwrap_or_else(|| header.path());
         let link = overrides.link.unwrap_or_else(|| header.link());
         if path.contains(&0) || link.contains(&0) {
-            return Err(self.malformed("a name contains a NUL"));
+            return Err(self.malformed("a file name contains a NUL byte"));
         }
         if path.len() as u64 > MAX_PATH_BYTES || link.len() as u64 > MAX_PATH_BYTES {
-            return Err(self.malformed(&format!("a name is longer than {MAX_PATH_BYTES} bytes")));
+            return Err(self.malformed(&format!("a file name is longer than {MAX_PATH_BYTES} bytes")));
         }
         let kind = self.kind(header, &path, link, size)?;
         if let EntryKind::File { size } = kind {
             self.content = size;
             self.padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
         } else if size != 0 {
-            return Err(self.malformed("an entry that is no regular file has content"));
+            return Err(self.malformed("an entry has content but is not a regular file"));
         }
         let id = |value: u64| u32::try_from(value).ok().filter(|id| *id != u32::MAX);
         let uid = overrides.uid.map_or_else(|| self.field(header.uid()), Ok)?;
         let gid = overrides.gid.map_or_else(|| self.field(header.gid()), Ok)?;
-        let out_of_range = || self.malformed("an owner is beyond 32 bits");
+        let out_of_range = || self.malformed("a UID or GID is out of range");
         Ok(Entry {
             kind,
             mode: (self.field(header.mode())? & 0o7777) as u32,
@@ -195,7 +195,7 @@ impl<R: Read> TarReader<R> {
             0 | b'0' | b'7' if path.ends_with(b"/") => EntryKind::Directory,
             0 | b'0' | b'7' => {
                 if size > i64::MAX as u64 {
-                    return Err(self.malformed("a file is larger than any file can be"));
+                    return Err(self.malformed("a file size is out of range"));
                 }
                 EntryKind::File { size }
             }
@@ -241,7 +241,7 @@ impl<R: Read> TarReader<R> {
     /// The whole content of an extension.
     fn record(&mut self, size: u64, limit: u64) -> Result<Vec<u8>, TarError> {
         if size > limit {
-            return Err(self.malformed(&format!("a record has {size} bytes, at most {limit} are allowed")));
+            return Err(self.malformed(&format!("an extended header is {size} bytes, which exceeds the limit of {limit}")));
         }
         // The size is bounded, so the conversions below lose nothing.
         let mut bytes = vec![0; size.next_multiple_of(BLOCK_BYTES as u64) as usize];

@@ -8,6 +8,6 @@ fn main() {
     if args.next().is_some_and(|word| word == swarm_runtime::shim::ARGUMENT) {
         swarm_runtime::shim::main(args);
     }
-    eprintln!("swarm-shim is started by the runtime, not by hand");
+    eprintln!("swarm-shim is internal to the container runtime and cannot be run directly");
     std::process::exit(2);
 }

@@ -36,8 +36,8 @@ impl Setting {
             Some((name, value)) => write_file(&path.join(name), value),
             None => {
                 let known = self.legacy.as_ref().or(self.unified.as_ref()).map_or("this", |(name, _)| name);
-                let missing = format!("this host's version of cgroups has no {known}");
-                Err(CgroupError::new("limit", path, io::Error::other(missing)))
+                let missing = format!("this host's cgroup version does not support {known}");
+                Err(CgroupError::new("set limits in", path, io::Error::other(missing)))
             }
         }
     }
@@ -93,8 +93,8 @@ fn place(cgroup: &Cgroup, controller: Controller) -> Result<Place<'_>, CgroupErr
     }
     cgroup.unified_with(controller).map(Place::Unified).ok_or_else(|| {
         let known = cgroup.directories().next().unwrap_or(Path::new("/sys/fs/cgroup"));
-        let missing = format!("the {} controller is not enabled on this host", controller.name());
-        CgroupError::new("limit", known, io::Error::other(missing))
+        let missing = format!("the {} cgroup controller is not enabled on this host", controller.name());
+        CgroupError::new("set limits in", known, io::Error::other(missing))
     })
 }
 
@@ -131,8 +131,8 @@ fn weigh_disks(place: &Place<'_>, weight: u32) -> Result<(), CgroupError> {
         }
         Some(file) => write_file(&file, &weight.to_string()),
         None => {
-            let missing = "no disk scheduler of this host knows weights (BFQ does)";
-            Err(CgroupError::new("weigh the disks of", path, io::Error::other(missing)))
+            let missing = "no I/O scheduler on this host supports weights; use BFQ";
+            Err(CgroupError::new("set the block I/O weight of", path, io::Error::other(missing)))
         }
     }
 }

@@ -133,10 +133,10 @@ impl Cgroup {
     pub fn write_unified(&self, files: &BTreeMap<String, String>) -> Result<(), CgroupError> {
         for (name, value) in files {
             let missing =
-                || io::Error::other(format!("{name} is for cgroups of version 2, which limit nothing here"));
+                || io::Error::other(format!("the cgroup v2 setting {name} is not available on this host"));
             let path = self.unified.as_deref().filter(|path| !name.contains('/') && path.join(name).exists());
             let path =
-                path.ok_or_else(|| CgroupError::new("limit", Path::new("/sys/fs/cgroup"), missing()))?;
+                path.ok_or_else(|| CgroupError::new("set limits in", Path::new("/sys/fs/cgroup"), missing()))?;
             write_file(&path.join(name), value)?;
         }
         Ok(())

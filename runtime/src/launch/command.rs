@@ -71,7 +71,7 @@ impl Command {
                     let path = candidate.to_string_lossy();
                     if std::fs::symlink_metadata(&*path).is_ok() {
                         return self.not_executable(&format!(
-                            "{path} exists, but the interpreter or loader that it names does not"
+                            "{path} exists, but its interpreter or dynamic loader was not found"
                         ));
                     }
                 }
@@ -87,7 +87,7 @@ impl Command {
     }
 
     fn denied(&self, path: &str) -> Failure {
-        self.not_executable(&format!("{path} is a directory or the user has no right to execute it"))
+        self.not_executable(&format!("{path} is a directory or the user lacks execute permission"))
     }
 
     fn not_executable(&self, reason: &str) -> Failure {
@@ -98,7 +98,7 @@ impl Command {
         let reason = if self.command.contains('/') {
             "does not exist in the image".to_owned()
         } else {
-            format!("is in no directory of the image's PATH ({})", self.search_path)
+            format!("is not in the image's PATH ({})", self.search_path)
         };
         Failure::CommandNotFound { command: self.command.clone(), reason }
     }
@@ -110,7 +110,7 @@ fn errno(error: nix::errno::Errno) -> Errno {
 
 fn explain(error: Errno) -> String {
     match error {
-        Errno::NOEXEC => "it is not a program for this machine (or a script without a #! line)".to_owned(),
+        Errno::NOEXEC => "exec format error: not a binary for this architecture, or a script without a #! line".to_owned(),
         other => crate::failure::reason(std::io::Error::from(other)),
     }
 }

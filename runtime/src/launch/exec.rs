@@ -73,7 +73,7 @@ pub fn run(cgroup: &Cgroup, process: &Process, parts: Parts, report: OwnedFd) ->
                 |()| if reaps_orphans { subreaper::continue_in_child(report.as_raw_fd()) } else { Ok(()) };
             match begin_session(process.terminal).and(filter).and_then(reap) {
                 Ok(()) => refuse(&report, command.execute()),
-                Err(error) => refuse(&report, Failure::setup("begin a session", &error)),
+                Err(error) => refuse(&report, Failure::setup("create a process session", &error)),
             }
         }
         Err(error) => refuse(&report, fork_failure(&error)),
@@ -143,12 +143,12 @@ pub fn fork_failure(error: &io::Error) -> Failure {
         Some(libc::ENOMEM) => ending(),
         Some(libc::EAGAIN) => Failure::Setup {
             step: "start another process in the container".to_owned(),
-            reason: "it has as many as its limit allows".to_owned(),
+            reason: "the container has reached its PID limit".to_owned(),
         },
         _ => Failure::setup("start another process in the container", error),
     }
 }
 
 fn ending() -> Failure {
-    Failure::Setup { step: "enter the container".to_owned(), reason: "it is about to end".to_owned() }
+    Failure::Setup { step: "enter the container".to_owned(), reason: "the container is exiting".to_owned() }
 }

@@ -41,7 +41,7 @@ pub fn mount(
     directory: &Directory,
     users: Option<&UserNamespace>,
 ) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::setup("make the files of secrets and configs", &error);
+    let failed = |error: io::Error| Failure::setup("create the secret and config files", &error);
     let in_memory = || files.iter().filter(|file| file.access != FileAccess::WritableOnDisk);
     let mounts = detached(in_memory(), directory.path(), users).map_err(failed)?;
     let mut mounts: Vec<_> = in_memory().zip(mounts).collect();
@@ -136,7 +136,7 @@ pub fn renew(
             std::thread::Builder::new()
                 .spawn_scoped(scope, exchange)?
                 .join()
-                .map_err(|_| io::Error::other("the thread that exchanges files has panicked"))?
+                .map_err(|_| io::Error::other("the thread that updates secrets and configs panicked"))?
         })?;
     }
     Ok(old.into_iter().chain(updated).map(|file| file.target.clone()).collect())
@@ -172,7 +172,7 @@ fn exchange(
         let before = root.resolve(Path::new(&file.target), OFlags::PATH).map_err(failed)?;
         if u64::try_from(fstatfs(&before)?.f_type).ok() != Some(TMPFS_MAGIC) {
             return Err(io::Error::other(format!(
-                "{}: the container has put something else there",
+                "{}: the container has replaced this file",
                 file.target
             )));
         }

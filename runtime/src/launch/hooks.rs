@@ -69,7 +69,7 @@ impl Hook {
                 Ok(0) => {
                     child.kill()?;
                     child.wait()?;
-                    return Err(io::Error::other(format!("it took longer than {seconds} s")));
+                    return Err(io::Error::other(format!("timed out after {seconds} s")));
                 }
                 other => return Ok(other.map(drop)?),
             }

@@ -91,13 +91,13 @@ impl Report {
 
 /// Ties this process to its parent, the shim: whoever kills the shim kills it too.
 fn die_with(shim: BorrowedFd<'_>) -> Result<(), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::setup("tie to the shim", error);
+    let failed = |error: &dyn std::error::Error| Failure::setup("set the parent-death signal", error);
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|error| failed(&error))?;
     // It may have died before the tie was made.
     match ended(shim) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(failed(&io::Error::other("the shim is gone"))),
+        Ok(true) => Err(failed(&io::Error::other("the shim has exited"))),
         Err(error) => Err(failed(&error)),
     }
 }
@@ -130,7 +130,7 @@ pub fn run(blueprint: Blueprint, parts: Parts<'_>, report: OwnedFd) -> ! {
     if process.is_filtered_last()
         && let Err(error) = process.filter.install()
     {
-        refuse(&report, Failure::setup("install the system call filter", &error));
+        refuse(&report, Failure::setup("install the seccomp filter", &error));
     }
     Report::Executing.send(&report, &[]);
     refuse(&report, command.execute())
@@ -168,9 +168,9 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     let material = Material { directory: &directory, cgroup, users, sources };
     let mounts = Mounts::make(&root, &blueprint.mounts, material)?;
     if let Some(nodes) = &blueprint.devices {
-        devices::make(&root, nodes, users).map_err(|error| Failure::setup("make the devices", &error))?;
+        devices::make(&root, nodes, users).map_err(|error| Failure::setup("create device nodes", &error))?;
     }
-    let null = devices::open_null(&root).map_err(|error| Failure::setup("open the null device", &error))?;
+    let null = devices::open_null(&root).map_err(|error| Failure::setup("open /dev/null", &error))?;
     mounts.set(&blueprint.sysctls)?;
     mounts
         .protect(&root, &blueprint.read_only, &blueprint.masked, &null)
@@ -204,11 +204,11 @@ fn begin(process: &Process, shim: Option<&OwnedFd>, report: &OwnedFd) -> Result<
         die_with(shim.as_fd())?;
     }
     sys::reset_signals().map_err(|error| Failure::setup("reset signals", &error))?;
-    let failed = |error| Failure::setup("begin a session", &error);
+    let failed = |error| Failure::setup("create a process session", &error);
     begin_session(process.terminal && !process.init).map_err(failed)?;
     if process.init {
         reaper::continue_in_child(report.as_raw_fd())
-            .map_err(|error| Failure::setup("start the reaper", &error))?;
+            .map_err(|error| Failure::setup("start the init process", &error))?;
         begin_session(process.terminal).map_err(failed)?;
     }
     Ok(())

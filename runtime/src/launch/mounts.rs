@@ -218,7 +218,8 @@ fn show_owners(source: &Source, users: Option<&UserNamespace>) -> Result<(), Str
     sys::map_owners(source.mount.as_fd(), users.as_fd()).map_err(|error| {
         let reason = reason(error);
         format!(
-            "its file system cannot show files to the users of a container with a user namespace ({reason})"
+            "the file system does not support ID-mapped mounts, which a container with a user \
+             namespace requires ({reason})"
         )
     })
 }
@@ -228,11 +229,11 @@ fn fill_if_asked(root: &RootFs, point: &MountPoint, kind: FileType, mount: impl 
         return Ok(());
     }
     fill(root, &point.target, mount.as_fd())
-        .map_err(|error| format!("cannot copy what the image has there: {}", reason(error)))
+        .map_err(|error| format!("cannot copy the image's files into the mount: {}", reason(error)))
 }
 
 fn text_file(directory: &Directory, target: &str, text: &str) -> Result<DetachedMount, String> {
-    let name = Path::new(target).file_name().ok_or("it has no name")?;
+    let name = Path::new(target).file_name().ok_or("the target path has no file name")?;
     let write = || {
         let parent = directory.join("etc");
         fs::create_dir_all(&parent)?;

@@ -32,7 +32,7 @@ pub fn take_on(
     users: Option<&UserNamespace>,
 ) -> Result<(), Failure> {
     limit(&process.limits).map_err(|error| Failure::setup("set the resource limits", &error))?;
-    let failed = |error: io::Error| Failure::setup("become the container's user", &error);
+    let failed = |error: io::Error| Failure::setup("switch to the container's user", &error);
     let (owner, _) = owner_outside(users, (user.uid, user.gid)).map_err(failed)?;
     files.allow_reopening();
     files.give_to(owner).map_err(failed)?;
@@ -47,7 +47,7 @@ pub fn take_on(
     }
     // While this is root still: without the line above nobody else may.
     if !process.is_filtered_last() {
-        process.filter.install().map_err(|error| Failure::setup("install the system call filter", &error))?;
+        process.filter.install().map_err(|error| Failure::setup("install the seccomp filter", &error))?;
     }
     let held = match process.rights {
         Rights::OfRoot(held) => {
@@ -87,7 +87,7 @@ pub fn keep_only_files(users: Option<&UserNamespace>) -> Result<(), Failure> {
     set_no_new_privs(true)
         .and_then(|()| users.map_or(Ok(()), UserNamespace::enter))
         .and_then(|()| become_ids((0, 0), &[], Capabilities::of_root(files, files)))
-        .map_err(|error| Failure::setup("give up the host's rights", &io::Error::from(error)))
+        .map_err(|error| Failure::setup("drop host privileges", &io::Error::from(error)))
 }
 
 fn limit(given: &[Ulimit]) -> io::Result<()> {

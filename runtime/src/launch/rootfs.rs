@@ -50,7 +50,7 @@ pub struct RootFs {
 pub fn leave_host_mounts() -> Result<(), Failure> {
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     mount_change("/", flags)
-        .map_err(|error| Failure::setup("part with the host's mounts", &std::io::Error::from(error)))
+        .map_err(|error| Failure::setup("disable mount propagation to the host", &std::io::Error::from(error)))
 }
 
 /// Mounts it in this process's mount namespace only; layers at `rootfs` in the container's directory. With `users`, whoever
@@ -64,7 +64,7 @@ pub fn mount(root: &Root, directory: &Directory, users: Option<&UserNamespace>) 
         |error: &dyn std::error::Error| Failure::setup("mount the image's layers (overlayfs)", error);
     for layer in layers {
         if !layer.is_dir() {
-            let reason = format!("its layer {} is not a directory", layer.display());
+            let reason = format!("layer {} is not a directory", layer.display());
             return Err(Failure::Image { reason });
         }
     }
@@ -292,7 +292,7 @@ impl RootFs {
                 Ok(_) => "not a directory".to_owned(),
                 Err(error) => reason(error),
             };
-            let reason = format!("/{name} is {what}, and the runtime mounts there");
+            let reason = format!("/{name} is {what}; the runtime needs a directory there as a mount point");
             return Err(Failure::Image { reason });
         }
         Ok(())
@@ -375,10 +375,10 @@ impl RootFs {
         let root = fs::read_link(descriptor_name(&self.directory)).map_err(reason)?;
         let of_kernel = |path: &Path| ["proc", "sys"].into_iter().find(|top| path.starts_with(top));
         match host.strip_prefix(&root) {
-            Err(_) => Err("it lies outside of the container".to_owned()),
-            Ok(path) if path == Path::new("") => Err("it is the root directory".to_owned()),
+            Err(_) => Err("the path resolves outside the container".to_owned()),
+            Ok(path) if path == Path::new("") => Err("the path resolves to the root directory".to_owned()),
             Ok(path) if of_kernel(path) != of_kernel(asked.strip_prefix("/").unwrap_or(asked)) => {
-                Err(format!("it lies in /{}, which the kernel fills", path.display()))
+                Err(format!("the path resolves to /{}, which is on a kernel file system", path.display()))
             }
             Ok(_) => Ok(()),
         }

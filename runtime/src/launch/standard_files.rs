@@ -114,7 +114,7 @@ fn open_terminal(root: &RootFs, size: WindowSize, report: &OwnedFd) -> io::Resul
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK;
     let outer = root.resolve(Path::new("/dev/pts/ptmx"), flags)?;
     if fstatfs(&outer)?.f_type != TERMINALS {
-        return Err(io::Error::other("/dev/pts of the container has no terminals"));
+        return Err(io::Error::other("/dev/pts in the container is not a devpts mount"));
     }
     let inner = sys::open_inner_terminal(outer.as_fd())?;
     resize(&outer, size)?;

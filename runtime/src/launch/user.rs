@@ -75,19 +75,19 @@ fn read(root: &RootFs, path: &str) -> Result<String, String> {
     let file = match root.resolve(Path::new(path), flags) {
         Ok(file) => file,
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => return Ok(String::new()),
-        Err(error) => return Err(format!("cannot read {path} of the image: {}", reason(error))),
+        Err(error) => return Err(format!("cannot read {path} in the image: {}", reason(error))),
     };
     let kind = rustix::fs::fstat(&file).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if kind != Ok(FileType::RegularFile) {
-        return Err(format!("{path} of the image is not a regular file"));
+        return Err(format!("{path} in the image is not a regular file"));
     }
     let mut bytes = Vec::new();
     File::from(file)
         .take(FILE_LIMIT_BYTES + 1)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("cannot read {path} of the image: {}", reason(error)))?;
+        .map_err(|error| format!("cannot read {path} in the image: {}", reason(error)))?;
     if bytes.len() as u64 > FILE_LIMIT_BYTES {
-        return Err(format!("{path} of the image is larger than {FILE_LIMIT_BYTES} bytes"));
+        return Err(format!("{path} in the image is larger than {FILE_LIMIT_BYTES} bytes"));
     }
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -180,7 +180,7 @@ fn memberships<'a>(group: &'a str, name: &'a str) -> impl Iterator<Item = u32> +
 fn unknown(what: &str, name: &str, file: &str) -> String {
     let numeric = name.starts_with(|first: char| first.is_ascii_digit() || "+-".contains(first));
     if numeric {
-        format!("{name:?} is not a {what}'s number; it must be 0 to {ID_LIMIT}, in decimal")
+        format!("invalid {what} ID {name:?}: must be a decimal number from 0 to {ID_LIMIT}")
     } else {
         format!("the image's {file} has no {what} {name:?}")
     }
@@ -225,10 +225,10 @@ mod tests {
     #[test]
     fn what_might_become_root_by_accident_is_refused() {
         for user in ["-1", "0x0", "+0", "2147483648", "4294967295", "4294967296", "18446744073709551616"] {
-            check(user, &[], Err("is not a user's number"));
+            check(user, &[], Err("invalid user ID"));
         }
         check("huge", &[], Err("has no user"));
-        check("web:-1", &[], Err("is not a group's number"));
+        check("web:-1", &[], Err("invalid group ID"));
         check("nobody", &[], Err("has no user \"nobody\""));
         check("web", &["nogroup"], Err("has no group \"nogroup\""));
         check(" 0", &[], Err("has no user"));

@@ -27,7 +27,7 @@ impl Held {
             let connection = match accept_with(&self.0, SocketFlags::CLOEXEC) {
                 Err(Errno::INTR) => continue,
                 other => {
-                    other.map_err(|error| Failure::setup("wait for the start", &io::Error::from(error)))?
+                    other.map_err(|error| Failure::setup("wait for the start request", &io::Error::from(error)))?
                 }
             };
             // One that is gone has not started anything.
@@ -47,7 +47,7 @@ pub fn listen(directory: &Directory) -> io::Result<OwnedFd> {
 
 /// Starts the command of the container in this directory; returns when it runs.
 pub fn start(directory: &Directory) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::setup("reach the container's first process", &error);
+    let failed = |error: io::Error| Failure::setup("connect to the container's PID 1", &error);
     let socket = fd_passing::open_socket(SocketFlags::CLOEXEC).map_err(failed)?;
     fd_passing::with_address(directory, SOCKET, |address| rustix::net::connect(&socket, address))
         .map_err(failed)?;
@@ -62,5 +62,5 @@ pub fn start(directory: &Directory) -> Result<(), Failure> {
             Report::Born | Report::Terminal => {}
         }
     }
-    if started { Ok(()) } else { Err(failed(io::Error::other("it was killed before its command ran"))) }
+    if started { Ok(()) } else { Err(failed(io::Error::other("the process was killed before the command started"))) }
 }

@@ -237,11 +237,11 @@ impl Config {
     fn check(&self) -> Result<(), String> {
         let parts: Vec<&str> = self.oci_version.splitn(3, '.').collect();
         let [major, minor, patch] = parts[..] else {
-            return Err(format!("ociVersion {:?} is no version", self.oci_version));
+            return Err(format!("invalid ociVersion {:?}: must be MAJOR.MINOR.PATCH", self.oci_version));
         };
         let patch = patch.split(['-', '+']).next().unwrap_or_default();
         if major != "1" || minor.parse::<u32>().is_err() || patch.parse::<u32>().is_err() {
-            return Err(format!("ociVersion {:?} is not supported, but 1.x is", self.oci_version));
+            return Err(format!("ociVersion {:?} is not supported; use 1.x", self.oci_version));
         }
         let Linux {
             mount_label,
@@ -290,7 +290,7 @@ impl Process {
         }
         match self.args.first() {
             Some(command) if !command.is_empty() => Ok(()),
-            _ => Err("process.args names no command".to_owned()),
+            _ => Err("process.args must contain a command".to_owned()),
         }
     }
 }

@@ -27,7 +27,7 @@ pub fn blueprint(
     further_files: u32,
 ) -> Result<(Blueprint, Vec<Source>), String> {
     let linux = &config.linux;
-    let process = config.process.as_ref().ok_or("it has no process")?;
+    let process = config.process.as_ref().ok_or("the `process` field is missing")?;
     let mut sources = Vec::new();
     let mounts = config.mounts.iter().map(|mount| mount_point(mount, bundle, &mut sources));
     let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
@@ -41,7 +41,7 @@ pub fn blueprint(
     let name = |name: &str| (!name.is_empty()).then(|| name.to_owned());
     let (hostname, domain_name) = (name(&config.hostname), name(&config.domainname));
     if !has("uts") && (hostname.is_some() || domain_name.is_some()) {
-        return Err("a host name needs a uts namespace".to_owned());
+        return Err("setting a hostname or domain name requires a UTS namespace".to_owned());
     }
     let blueprint = Blueprint {
         hostname,
@@ -99,7 +99,7 @@ pub fn process(
 fn set(names: &[String]) -> Result<CapabilitySet, String> {
     let capability = |name: &String| {
         let known = name.strip_prefix("CAP_").and_then(CapabilitySet::from_name);
-        known.ok_or_else(|| format!("process.capabilities: {name:?} is none"))
+        known.ok_or_else(|| format!("process.capabilities: unknown capability {name:?}"))
     };
     let all = names.iter().map(capability).collect::<Result<CapabilitySet, _>>()?;
     Ok(all & known_to_this_host())
@@ -109,7 +109,7 @@ fn limit(limit: &Rlimit) -> Result<Ulimit, String> {
     let name = limit.kind.strip_prefix("RLIMIT_").unwrap_or_default().to_ascii_lowercase();
     match limited_resource(&name) {
         Some(_) => Ok(Ulimit { name, soft: limit.soft, hard: limit.hard }),
-        None => Err(format!("process.rlimits: {:?} is none", limit.kind)),
+        None => Err(format!("process.rlimits: unknown type {:?}", limit.kind)),
     }
 }
 
@@ -148,7 +148,7 @@ fn node(device: &Device) -> Result<Node, String> {
         "c" | "u" => FileType::CharacterDevice,
         "b" => FileType::BlockDevice,
         "p" => FileType::Fifo,
-        other => return Err(format!("linux.devices: {other:?} is no type of device")),
+        other => return Err(format!("linux.devices: unknown device type {other:?}")),
     };
     let is_pipe = kind == FileType::Fifo;
     Ok(Node {

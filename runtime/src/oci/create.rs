@@ -56,7 +56,7 @@ impl Containers {
         let directory = self.directory(id);
         DirBuilder::new().mode(0o700).create(directory.path()).map_err(|source| match source.kind() {
             io::ErrorKind::AlreadyExists => Error::Exists(id.to_owned()),
-            _ => Error::Io { what: format!("make the directory of container {id}"), source },
+            _ => Error::Io { what: format!("create the directory of container {id}"), source },
         })?;
         let cpu = &config.linux.resources.cpu;
         let sets = if cpu.cpus.is_empty() && cpu.mems.is_empty() { Cpusets::AsAll } else { Cpusets::Own };
@@ -72,12 +72,12 @@ impl Containers {
             Record { bundle, created: Timestamp::now().to_string(), init: None, cgroup, annotations };
         let made = fs::copy(&path, directory.join("config.json"))
             .and_then(|_| record.write(&directory))
-            .map_err(Error::io(format!("write down container {id}")))
+            .map_err(Error::io(format!("save the state of container {id}")))
             .and_then(|()| self.make(id, &config, &mut record, options));
         if made.is_err()
             && let Err(error) = self.clean_up(id, &record)
         {
-            tracing::warn!(container.id = id, %error, "a container that could not be made is left");
+            tracing::warn!(container.id = id, %error, "cannot clean up after a failed container creation");
         }
         made
     }
@@ -94,10 +94,10 @@ impl Containers {
         let (blueprint, sources) =
             convert::blueprint(config, &record.bundle, options.further_files).map_err(invalid)?;
         self.limit(&record.cgroup, &config.linux.resources)?;
-        let namespaces = Namespaces::open(&config.linux).map_err(Error::io("find the namespaces"))?;
+        let namespaces = Namespaces::open(&config.linux).map_err(Error::io("set up namespaces"))?;
         let binds: Vec<Bind<'_>> = sources.iter().map(Source::bind).collect();
         let sources = mount_sources::open(&binds, &[])?;
-        let failed = || Error::io("start the container's first process");
+        let failed = || Error::io("start the container's PID 1");
         let state = record.state(id, Status::Created);
         let held = Held(wait_for_start::listen(&directory).map_err(failed())?);
         let state = serde_json::to_value(state).expect("a state is plain data");
@@ -152,7 +152,7 @@ impl Containers {
         cgroup.create_with(&resources::settings(limits))?;
         cgroup.write_unified(&limits.unified)?;
         let devices = resources::devices(&limits.devices).map_err(invalid)?;
-        let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("filter the devices"))?;
+        let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
         Ok(program.restrict(cgroup, &devices)?)
     }
 }
@@ -183,7 +183,7 @@ pub fn await_made(
     report: &OwnedFd,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<OwnedFd>, Failure> {
-    let failed = |error: io::Error| Failure::setup("hear from the container's first process", &error);
+    let failed = |error: io::Error| Failure::setup("read the startup status of the container's PID 1", &error);
     let (mut made, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) = receive_document(report).map_err(failed)? {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {
@@ -199,7 +199,7 @@ pub fn await_made(
     if made {
         Ok(terminal)
     } else {
-        Err(failed(io::Error::other("it was killed; is its memory limit too low?")))
+        Err(failed(io::Error::other("the process was killed; the memory limit may be too low")))
     }
 }
 
@@ -213,6 +213,6 @@ pub fn hand_over(terminal: Option<OwnedFd>, socket: Option<&Path>) -> Result<Opt
     let (Some(outer), Some(path)) = (&terminal, socket) else { return Ok(terminal) };
     let sent =
         UnixStream::connect(path).and_then(|socket| fd_passing::send(socket, b"/dev/ptmx", &[outer.as_fd()]));
-    sent.map_err(Error::io(format!("hand the terminal over to {}", path.display())))?;
+    sent.map_err(Error::io(format!("send the terminal to console socket {}", path.display())))?;
     Ok(None)
 }

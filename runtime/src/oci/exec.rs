@@ -85,7 +85,7 @@ impl Containers {
 }
 
 fn await_running(report: &OwnedFd) -> Result<(Pid, Option<OwnedFd>), Failure> {
-    let failed = |error: io::Error| Failure::setup("hear from the command's process", &error);
+    let failed = |error: io::Error| Failure::setup("read the startup status of the command", &error);
     let (mut process, mut terminal) = (None, None);
     while let Some(Document { content, files, sender }) = receive_document(report).map_err(failed)? {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {
@@ -98,6 +98,6 @@ fn await_running(report: &OwnedFd) -> Result<(Pid, Option<OwnedFd>), Failure> {
             Report::Failed(failure) => return Err(failure),
         }
     }
-    let killed = || failed(io::Error::other("it was killed before it ran"));
+    let killed = || failed(io::Error::other("the process was killed before the command started"));
     Ok((process.ok_or_else(killed)?, terminal))
 }

@@ -44,7 +44,7 @@ impl Containers {
         let (id, directory) = (spec.id.clone(), self.directory(&spec.id));
         DirBuilder::new().mode(0o700).create(directory.path()).map_err(|source| match source.kind() {
             io::ErrorKind::AlreadyExists => Error::Exists(id.clone()),
-            _ => Error::Io { what: "make the container's directory".to_owned(), source },
+            _ => Error::Io { what: "create the container's directory".to_owned(), source },
         })?;
         allow_huge_pages();
         let parent = Path::new(super::CGROUP_PARENT);
@@ -72,14 +72,14 @@ impl Containers {
         let directory = self.directory(&spec.id);
         record.write(&directory).map_err(failed())?;
         let shim = ProcessId::of(getpid().as_raw_pid()).map_err(failed())?;
-        let devices = devices::find(&spec).map_err(Error::io("find its devices"))?;
+        let devices = devices::find(&spec).map_err(Error::io("find the container's devices"))?;
         let private_network = network == ForegroundNetwork::None;
         let cgroup = record.cgroup.clone();
         let launch = Launch { spec, private_network, cgroup, devices, shared: Vec::new(), shim };
         launch.cgroup.create(&launch.spec.resources)?;
         if !launch.spec.privileged {
             let rules: Vec<_> = launch.devices.iter().map(DeviceRule::from).collect();
-            let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("filter the devices"))?;
+            let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
             program.restrict(&launch.cgroup, &rules)?;
         }
         let sources = mount_sources::open(&Bind::all(&launch.spec.mounts), &[])?;

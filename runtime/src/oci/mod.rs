@@ -73,9 +73,9 @@ pub struct Containers {
 /// Why an operation was not done. Texts hold the words by which managers of containers tell cases apart.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{0:?} is not a container's name: it has 1 to 128 of A-Z a-z 0-9 _ . -")]
+    #[error("invalid container name {0:?}: must be 1 to 128 characters from A-Z a-z 0-9 _ . -")]
     Id(String),
-    #[error("container {0} exists already")]
+    #[error("container {0} already exists")]
     Exists(String),
     #[error("container {0} does not exist")]
     Missing(String),
@@ -182,7 +182,7 @@ impl Containers {
             .recursive(true)
             .mode(0o700)
             .create(&root)
-            .map_err(Error::io(format!("make the directory {}", root.display())))?;
+            .map_err(Error::io(format!("create directory {}", root.display())))?;
         let layout = Layout::detect().map_err(Error::io("find this host's cgroups"))?;
         Ok(Self { root, layout })
     }
@@ -216,7 +216,7 @@ impl Containers {
     pub fn start(&self, id: &str) -> Result<(), Error> {
         let (record, status) = self.find(id)?;
         if status != Status::Created {
-            return Err(Error::Status { id: id.to_owned(), status, reason: "only a created one is started" });
+            return Err(Error::Status { id: id.to_owned(), status, reason: "only a container in the created state can be started" });
         }
         let directory = self.directory(id);
         wait_for_start::start(&directory)?;
@@ -265,7 +265,7 @@ impl Containers {
             other => other?,
         };
         if status != Status::Stopped && !force {
-            return Err(Error::Status { id: id.to_owned(), status, reason: "only a stopped one is deleted" });
+            return Err(Error::Status { id: id.to_owned(), status, reason: "stop the container before deleting it, or use --force" });
         }
         let hooks = Config::read(&self.directory(id).join("config.json")).map(|config| config.hooks.poststop);
         self.clean_up(id, &record)?;
@@ -355,7 +355,7 @@ impl Containers {
         let invalid = |reason| Error::Config { path: "linux.cgroupsPath".into(), reason };
         let only_down = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
         let name = path.file_name().and_then(|name| name.to_str()).filter(|_| only_down);
-        let name = name.ok_or_else(|| invalid(format!("{} leads nowhere below", path.display())))?;
+        let name = name.ok_or_else(|| invalid(format!("invalid path {}: must name a child cgroup, without `.` or `..`", path.display())))?;
         if name.matches(':').count() == 2 {
             let reason = "it is for systemd; set your manager's cgroup driver to cgroupfs";
             return Err(invalid(reason.to_owned()));

@@ -38,10 +38,10 @@ impl Namespaces {
         for namespace in &linux.namespaces {
             let kind = KINDS.iter().find(|(name, _)| *name == namespace.kind);
             let Some((name, flag)) = kind else {
-                return Err(io::Error::other(format!("{:?} is not supported", namespace.kind)));
+                return Err(io::Error::other(format!("namespace type {:?} is not supported", namespace.kind)));
             };
             if seen & flag != 0 {
-                return Err(io::Error::other(format!("{name} is there twice")));
+                return Err(io::Error::other(format!("the {name} namespace is listed twice")));
             }
             seen |= flag;
             let named =
@@ -49,7 +49,7 @@ impl Namespaces {
             all.add(namespace, *flag, linux).map_err(named)?;
         }
         if seen & libc::CLONE_NEWNS == 0 {
-            return Err(io::Error::other("a container needs one for mounts"));
+            return Err(io::Error::other("a mount namespace is required"));
         }
         Ok(all)
     }

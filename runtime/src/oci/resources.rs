@@ -114,7 +114,7 @@ pub fn devices(rules: &[DeviceAccess]) -> Result<Vec<DeviceRule>, String> {
             "" | "a" => None,
             "b" => Some(true),
             "c" | "u" => Some(false),
-            other => return Err(format!("linux.resources.devices: {other:?} is no type of device")),
+            other => return Err(format!("linux.resources.devices: unknown device type {other:?}")),
         };
         let (major, minor) = (number(rule.major), number(rule.minor));
         let access = if rule.access.is_empty() { "rwm".to_owned() } else { rule.access.clone() };
@@ -123,7 +123,7 @@ pub fn devices(rules: &[DeviceAccess]) -> Result<Vec<DeviceRule>, String> {
         } else if (block, major, minor) == (None, None, None) {
             allowed.clear();
         } else if !allowed.is_empty() {
-            return Err("linux.resources.devices: a device is refused after others were allowed".to_owned());
+            return Err("linux.resources.devices: denying specific devices after an allow rule is not supported".to_owned());
         }
     }
     Ok(allowed)

@@ -28,14 +28,16 @@ const DRAIN_CHUNKS: usize = 64;
 /// Time until readers see an unfinished line, and the shortest time between two updates of its preview.
 const PREVIEW_DELAY: Duration = Duration::from_secs(1);
 /// In its log, where whoever wonders about the gap looks.
-const STANDS_STILL: &str = "swarm: this task is frozen: no majority of the managers has renewed its lease, and another one may write to its storage";
-const GOES_ON: &str = "swarm: this task has its lease again, and goes on";
+const STANDS_STILL: &str = "swarm: this task is frozen: its lease was not renewed by a quorum of managers, and a \
+     replacement task may write to its storage";
+const GOES_ON: &str = "swarm: this task has resumed: its lease was renewed";
 
 /// Serves until the container has ended and its record is written.
 pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits) {
     let kept = std::mem::take(&mut started.kept);
     if let Err(error) = Exit::reserve(directory) {
-        note!("how the container ends may not be recorded on a full disk: {error}");
+        note!("cannot reserve disk space for the container's exit status, which may be lost if the \
+             disk is full: {error}");
     }
     let mut watch = match Watch::new(started, directory, limits) {
         Ok(watch) => watch,
@@ -55,7 +57,7 @@ pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits
         finished_at: Timestamp::now(),
     };
     if let Err(error) = exit.write(directory) {
-        note!("cannot record how the container ended ({exit:?}): {error}");
+        note!("cannot record the container's exit status ({exit:?}): {error}");
     }
     sessions.end(exit.code, exit.signal);
 }
@@ -63,7 +65,7 @@ pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits
 /// Without output and reaping there is nothing left to do: the runtime sees a lost container, and the kernel ends it with its
 /// parent.
 fn give_up(error: &io::Error) -> ! {
-    note!("cannot watch the container: {error}");
+    note!("cannot monitor the container: {error}");
     sys::exit_now(super::NOT_STARTED)
 }
 
@@ -73,7 +75,7 @@ fn clean_up(directory: &Directory) -> bool {
     let launch = match Launch::read(directory) {
         Ok(launch) => launch,
         Err(error) => {
-            note!("cannot read what was started: {error}");
+            note!("cannot read the container's launch configuration: {error}");
             return false;
         }
     };

@@ -105,7 +105,7 @@ fn open_all(binds: &[Bind<'_>], rules: &Rules<'_>) -> Result<Vec<Source>, Failur
     if binds.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |error: io::Error| Failure::setup("open the sources of mounts", &error);
+    let failed = |error: io::Error| Failure::setup("open the mount sources", &error);
     let flags = SocketFlags::CLOEXEC;
     let (socket, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
         .map_err(|error| failed(error.into()))?;
@@ -133,7 +133,8 @@ fn answer(socket: &OwnedFd, bind: &Bind<'_>, rules: &Rules<'_>) -> io::Result<bo
         Err(error) => match error.kind() {
             io::ErrorKind::NotFound => "does not exist on this node".to_owned(),
             io::ErrorKind::CrossesDevices => {
-                "leads out of a directory that other containers write to, by a link in there".to_owned()
+                "follows a symbolic link out of a directory that other containers can write to, \
+                 which is not allowed".to_owned()
             }
             _ => format!("cannot be used: {}", crate::failure::reason(error)),
         }
@@ -228,7 +229,7 @@ fn is_empty_directory(found: &OwnedFd) -> io::Result<bool> {
 /// The shim: waits for the next answer.
 fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) -> Result<Source, Failure> {
     let Bind { source, target, .. } = *bind;
-    let failed = |error: io::Error| Failure::setup("open the sources of mounts", &error);
+    let failed = |error: io::Error| Failure::setup("open the mount sources", &error);
     let mut answered = [PollFd::new(socket, PollFlags::IN)];
     if poll(&mut answered, Some(&ANSWER_WAIT)).map_err(|error| failed(error.into()))? == 0 {
         let waiting = ProcessId::of(opener).map_err(failed)?;
@@ -250,7 +251,7 @@ fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) ->
         let recorded = history.record(source, &answer[..length] == MOUNT_POINT);
         recorded.map_err(|error| Failure::setup("record the source of a bind mount", &error))?;
     }
-    let missing = || failed(io::Error::other("an answer came without its file"));
+    let missing = || failed(io::Error::other("the helper process returned no file descriptor"));
     Ok(Source { mount: files.into_iter().next().ok_or_else(missing)?, kind })
 }
 

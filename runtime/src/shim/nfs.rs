@@ -24,8 +24,8 @@ pub fn mount(source: &str, options: &str) -> io::Result<OwnedFd> {
     let server = server.trim_start_matches('[').trim_end_matches(']');
     let found = (server, PORT).to_socket_addrs().map(|mut addresses| addresses.next());
     let address = found
-        .map_err(|error| io::Error::other(format!("server {server} is not found: {error}")))?
-        .ok_or_else(|| io::Error::other(format!("server {server} has no address")))?;
+        .map_err(|error| io::Error::other(format!("cannot resolve NFS server {server}: {error}")))?
+        .ok_or_else(|| io::Error::other(format!("NFS server {server} has no IP address")))?;
     let mut request = Request {
         settings: vec![
             ("source".to_owned(), source.to_owned()),
@@ -124,12 +124,13 @@ fn words(context: &OwnedFd) -> String {
 impl Refusal {
     fn into_error(self) -> io::Error {
         let reason = match self.error {
-            Errno::NODEV => "this node's kernel has no NFS".to_owned(),
-            Errno::NOENT => "the server has no such directory for this node".to_owned(),
-            Errno::ACCESS | Errno::PERM => "the server refuses this node".to_owned(),
-            Errno::CONNREFUSED => "no NFS server listens there".to_owned(),
+            Errno::NODEV => "this node's kernel does not support NFS".to_owned(),
+            Errno::NOENT => "the NFS server does not export this directory to this node".to_owned(),
+            Errno::ACCESS | Errno::PERM => "the NFS server denied access to this node".to_owned(),
+            Errno::CONNREFUSED => "no NFS server is listening at this address".to_owned(),
             Errno::PROTONOSUPPORT => {
-                "the server does not speak this version of NFS; say which: nfs-opts=vers=3,nfs-opts=nolock"
+                "the server does not support this NFS version; specify one, e.g. \
+                 nfs-opts=vers=3,nfs-opts=nolock"
                     .to_owned()
             }
             other => crate::failure::reason(other),

@@ -53,14 +53,14 @@ impl Relays {
             return if is_there { Ok(()) } else { relay.start() };
         }
         if self.0.len() == MAX_RELAYS {
-            return Err(io::Error::other("the container has too many"));
+            return Err(io::Error::other("the container has too many PROXY protocol relays"));
         }
         let netns = File::open(format!("/proc/{}/ns/net", init.as_raw_pid()))?;
         let own = File::open("/proc/thread-self/ns/net")?;
         enter(&netns)?;
         let listener = listen(ports.from);
         if let Err(error) = enter(&own) {
-            note!("the shim cannot leave the container's network: {error}");
+            note!("the shim cannot leave the container's network namespace: {error}");
             exit_now(super::NOT_STARTED);
         }
         let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0, ended: None };
@@ -79,12 +79,13 @@ impl Relays {
             relay.restarts =
                 if before.is_some_and(|at| at.elapsed() < CALM) { relay.restarts + 1 } else { 0 };
             let started = if relay.restarts > MAX_RESTARTS {
-                Err(io::Error::other("too often"))
+                Err(io::Error::other("too many restarts"))
             } else {
                 relay.start()
             };
             if let Err(error) = started {
-                note!("the relay of port {} has ended, and so does the container: {error}", relay.ports.to);
+                note!("cannot restart the PROXY protocol relay for port {}; killing the container: \
+                     {error}", relay.ports.to);
                 let _ = kill_process(init, Signal::KILL);
             }
         }
@@ -112,7 +113,7 @@ impl Relay {
                 // Nothing of the shim is dropped here: it has other files by now.
                 let run = std::panic::AssertUnwindSafe(|| self.run(ended));
                 if let Ok(Err(error)) = std::panic::catch_unwind(run) {
-                    note!("the relay of port {} cannot go on: {error}", self.ports.to);
+                    note!("the PROXY protocol relay for port {} failed: {error}", self.ports.to);
                 }
                 exit_now(0)
             }

@@ -207,20 +207,20 @@ impl Subject {
             }
             Request::Lease(until) => {
                 let renewed = self.standstill.renew_lease(until);
-                self.answer(client, renewed, "its lease cannot be renewed", sessions)
+                self.answer(client, renewed, "cannot renew the container's lease", sessions)
             }
             Request::Pause(until) => {
                 let paused = self.standstill.pause(until);
-                self.answer(client, paused, "it cannot be stopped for a moment", sessions)
+                self.answer(client, paused, "cannot pause the container", sessions)
             }
             Request::Resume => {
                 let resumed = self.standstill.resume();
-                self.answer(client, resumed, "it did not stand still all the time", sessions)
+                self.answer(client, resumed, "the container did not stay paused", sessions)
             }
             Request::Relay(ports) => {
                 let listens = self.relays.ensure(self.init, ports);
                 let failure =
-                    format!("the relay for the PROXY protocol cannot listen on port {}", ports.from);
+                    format!("the PROXY protocol relay cannot listen on port {}", ports.from);
                 self.answer(client, listens, &failure, sessions)
             }
             Request::Exec(ExecSpec { cares: true, .. }) if sessions > SESSIONS_LIMIT => crowded(&client),
@@ -234,12 +234,12 @@ impl Subject {
             Request::Attach(wanted) => match Attached::begin(self, client, wanted) {
                 Ok(attached) => Session::Attached(attached),
                 Err(error) => {
-                    note!("nobody can be attached: {error}");
+                    note!("cannot attach to the container: {error}");
                     Session::Over
                 }
             },
             Request::Signal(_) | Request::Resize(_) | Request::Detach => {
-                client.refuse("there is no command that this could be about".to_owned());
+                client.refuse("this request requires an active exec or attach session".to_owned());
                 Session::Over
             }
         }
@@ -258,7 +258,7 @@ impl Subject {
 }
 
 fn crowded(client: &Client) -> Session {
-    client.refuse("the container has as many sessions as it may have".to_owned());
+    client.refuse("the container has reached its limit of exec and attach sessions".to_owned());
     Session::Over
 }
 
@@ -291,8 +291,8 @@ impl Client {
             Ok(Some(Document { content: Ok(request), .. })) => Wish::Request(request),
             Ok(Some(Document { content: Err(reason), .. })) => {
                 self.refuse(format!(
-                    "the shim of this container, which an older version may have started, does not know this \
-                     request ({reason})"
+                    "the container's shim does not support this request; it may have been started \
+                     by an older version ({reason})"
                 ));
                 Wish::Nothing
             }

@@ -121,13 +121,13 @@ fn become_shim() -> io::Result<()> {
 
 fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(ProcessId, Started), Failure> {
     let launch =
-        Launch::read(directory).map_err(|error| Failure::setup("read what is to be started", &error))?;
+        Launch::read(directory).map_err(|error| Failure::setup("read the container's launch configuration", &error))?;
     if launch.spec.hooks != Hooks::default() {
         write_bundle(directory)?;
     }
     let binds = Bind::all(&launch.spec.mounts);
     let sources = mount_sources::open_or_create(&binds, &launch, directory)?;
-    let failed = |error: io::Error| Failure::setup("start the container's first process", &error);
+    let failed = |error: io::Error| Failure::setup("start the container's PID 1", &error);
     let users = launch.spec.private_users.then(UserNamespace::private).transpose().map_err(failed)?;
     let (report, report_end) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
@@ -171,9 +171,9 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
                 hooks::run(prestart, &state)?;
                 hooks::run(create_runtime, &state)
             })?;
-            let streams = outer.or(terminal).ok_or_else(|| failed(io::Error::other("it has no terminal")))?;
+            let streams = outer.or(terminal).ok_or_else(|| failed(io::Error::other("no terminal was allocated")))?;
             let control = control_protocol::listen(directory)
-                .map_err(|error| Failure::setup("make the container's control socket", &error))?;
+                .map_err(|error| Failure::setup("create the container's control socket", &error))?;
             let own = ProcessId::of(getpid().as_raw_nonzero().get()).map_err(failed)?;
             State { shim: own, init: identity }.write(directory).map_err(failed)?;
             // Not the daemon does it: it may be killed before, and the cgroup of a short command is gone when the daemon
@@ -203,7 +203,7 @@ fn state(directory: &Directory, launch: &Launch, pid: i32) -> serde_json::Value 
 fn write_bundle(directory: &Directory) -> Result<(), Failure> {
     let config = json!({ "ociVersion": OCI_VERSION, "root": { "path": directory.join("rootfs") } });
     fs::write(directory.join("config.json"), config.to_string())
-        .map_err(|error| Failure::setup("write down what hooks ask for", &error))
+        .map_err(|error| Failure::setup("write config.json for OCI hooks", &error))
 }
 
 /// Both sides of what connects a container with its shim. Those of a terminal are made inside.
@@ -228,7 +228,7 @@ fn await_command(
     init: Pid,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<ContainerStreams>, Failure> {
-    let failed = |error: &dyn Error| Failure::setup("hear from the container's first process", error);
+    let failed = |error: &dyn Error| Failure::setup("read the startup status of the container's PID 1", error);
     let (mut executing, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) =
         receive_document(report).map_err(|error| failed(&error))?
@@ -250,8 +250,8 @@ fn await_command(
         return Ok(terminal);
     }
     Err(Failure::Setup {
-        step: "make the container".to_owned(),
-        reason: format!("its first process ended with {}", end_of(init)),
+        step: "create the container".to_owned(),
+        reason: format!("PID 1 exited with {}", end_of(init)),
     })
 }
 
@@ -263,6 +263,6 @@ fn end_of(process: Pid) -> String {
             format!("signal {}", status.terminating_signal().unwrap_or_default())
         }
         Some(status) => format!("code {}", status.exit_status().unwrap_or_default()),
-        None => "an unknown state".to_owned(),
+        None => "an unknown status".to_owned(),
     }
 }

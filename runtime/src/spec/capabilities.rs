@@ -52,7 +52,7 @@ fn parse(name: &str, field: &'static str) -> Result<CapabilitySet, InvalidSpec> 
     let short = upper.strip_prefix("CAP_").unwrap_or(&upper);
     CapabilitySet::from_name(short).ok_or_else(|| InvalidSpec {
         field,
-        reason: format!("{name:?} is not a capability; write for example NET_ADMIN, or ALL"),
+        reason: format!("unknown capability {name:?}; use e.g. NET_ADMIN, or ALL"),
     })
 }
 
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn an_unknown_name_is_refused() {
-        check(&["SYS_MAGIC"], &[], Err("cap_add: \"SYS_MAGIC\""));
-        check(&[], &[""], Err("cap_drop: \"\""));
+        check(&["SYS_MAGIC"], &[], Err("cap_add: unknown capability \"SYS_MAGIC\""));
+        check(&[], &[""], Err("cap_drop: unknown capability \"\""));
     }
 }

@@ -46,7 +46,7 @@ fn a_missing_command_is_named() {
         host.refused(spec)
     };
     let text = start("nginx");
-    assert!(text.contains("command not found: \"nginx\" is in no directory of the image's PATH"));
+    assert!(text.contains("command not found: \"nginx\" is not in the image's PATH"));
     assert!(start("/usr/bin/nginx").contains("\"/usr/bin/nginx\" does not exist in the image"));
     assert!(start("/etc").contains("cannot execute \"/etc\""));
 
@@ -54,9 +54,9 @@ fn a_missing_command_is_named() {
     let script = host.layer().join("bin/script");
     assert!(start("script").contains("cannot execute \"script\": /bin/script is a directory or"));
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    assert!(start("script").contains("the interpreter or loader that it names does not"));
+    assert!(start("script").contains("its interpreter or dynamic loader was not found"));
     fs::write(&script, "echo no line with #!\n").unwrap();
-    assert!(start("script").contains("not a program for this machine"));
+    assert!(start("script").contains("not a binary for this architecture"));
 }
 
 #[test]
@@ -79,24 +79,24 @@ fn a_bad_specification_is_refused_before_anything_is_made() {
         let text = host.refused(spec);
         assert!(text.contains(expect), "{text}");
     };
-    check(&|spec| spec.args.clear(), "args: no command given");
+    check(&|spec| spec.args.clear(), "args: no command specified");
     check(&|spec| spec.cwd = "work".into(), "cwd: \"work\" is not an absolute path");
-    check(&|spec| spec.env.push("=x".into()), "env: \"=x\" is not NAME=value");
-    check(&|spec| spec.cap_add.push("MAGIC".into()), "cap_add: \"MAGIC\" is not a capability");
+    check(&|spec| spec.env.push("=x".into()), "env: invalid entry \"=x\": must be NAME=value");
+    check(&|spec| spec.cap_add.push("MAGIC".into()), "cap_add: unknown capability \"MAGIC\"");
     check(
         &|spec| drop(spec.sysctls.insert("kernel.core_pattern".into(), "x".into())),
-        "sysctls: \"kernel.core_pattern\" is not isolated",
+        "sysctls: \"kernel.core_pattern\" is not a namespaced sysctl",
     );
     check(
         &|spec| drop(spec.sysctls.insert("net.core.somaxconn".into(), "1".into())),
-        "would change the host's network",
+        "cannot be set with host networking",
     );
     for target in ["/proc", "/sys/fs", "/dev", "/", "/a/../proc", "relative"] {
         let mount =
             Mount::Tmpfs { target: target.into(), size_bytes: 0, mode: 0o1777, readonly: false, exec: false };
         check(&|spec| spec.mounts.push(mount.clone()), "mounts: ");
     }
-    check(&|spec| spec.resources.pids = Some(0), "resources: a limit of processes is at least 4");
+    check(&|spec| spec.resources.pids = Some(0), "resources: the PID limit must be at least 4");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_name_is_taken_until_its_container_is_removed() {
     let host = Host::new();
     let container = host.runtime.start(host.shell("taken", "true")).unwrap();
     let error = host.runtime.start(host.shell("taken", "true")).unwrap_err();
-    assert_eq!(error.to_string(), "container taken exists already; remove it first");
+    assert_eq!(error.to_string(), "container taken already exists; remove it first");
     wait(&container);
     host.runtime.remove("taken").unwrap();
     host.runtime.remove("taken").unwrap();
@@ -192,7 +192,7 @@ fn a_missing_mount_source_is_named() {
         from_image: false,
     });
     let text = host.refused(spec);
-    assert!(text.contains("mount on \"/data\": its source /no/such/volume does not exist"), "{text}");
+    assert!(text.contains("mount on \"/data\": source /no/such/volume does not exist"), "{text}");
 }
 
 #[test]

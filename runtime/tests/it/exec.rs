@@ -100,8 +100,8 @@ fn what_cannot_run_is_refused_with_a_shells_exit_code() {
         let (found, reason) = refusal(&container, &command);
         assert!(found == code && reason.contains(part), "{found}: {reason}");
     };
-    check(command(["bash"]), 127, "command not found: \"bash\" is in no directory");
-    check(command(["script"]), 126, "the interpreter or loader that it names does not");
+    check(command(["bash"]), 127, "command not found: \"bash\" is not in the image's PATH");
+    check(command(["script"]), 126, "its interpreter or dynamic loader was not found");
     check(ExecSpec { user: Some("nobody".to_owned()), ..command(["true"]) }, 125, "has no user \"nobody\"");
     check(
         ExecSpec { cwd: Some("/gone".to_owned()), ..command(["true"]) },
@@ -112,7 +112,7 @@ fn what_cannot_run_is_refused_with_a_shells_exit_code() {
     assert!(invalid.unwrap_err().to_string().contains("cwd: \"etc\" is not an absolute path"));
     let large =
         container.exec(&ExecSpec { env: vec![format!("A={}", "x".repeat(1 << 20))], ..command(["true"]) });
-    assert!(large.unwrap_err().to_string().contains("args and env: it has more than 131072 bytes"));
+    assert!(large.unwrap_err().to_string().contains("args and env: the message exceeds the limit of 131072 bytes"));
     host.runtime.remove("refused").unwrap();
 }
 
@@ -223,7 +223,7 @@ fn a_container_that_ends_meanwhile_is_not_running() {
             }
         };
         let text = error.to_string();
-        assert!(text.contains("is not running") || text.contains("is about to end"), "{text}");
+        assert!(text.contains("is not running") || text.contains("is exiting"), "{text}");
         host.finish(&container);
         host.runtime.remove(&id).unwrap();
     }
@@ -254,7 +254,7 @@ fn there_are_only_so_many_sessions() {
     let open: Vec<_> = (0..56).map(|_| Talk::exec(&container, &command(["sleep", "600"])).unwrap()).collect();
     assert_eq!(
         refusal(&container, &command(["true"])),
-        (125, "the container has as many sessions as it may have".to_owned())
+        (125, "the container has reached its limit of exec and attach sessions".to_owned())
     );
     let check = ExecSpec { cares: true, ..command(["true"]) };
     assert_eq!(output(&container, &check), "", "health checks have places of their own");
@@ -271,7 +271,7 @@ fn a_limit_of_processes_is_named() {
     let container = host.runtime.start(spec).unwrap();
     host.wait_for_line("full", "ready");
     let (_, reason) = refusal(&container, &command(["true"]));
-    assert!(reason.contains("it has as many as its limit allows"), "{reason}");
+    assert!(reason.contains("the container has reached its PID limit"), "{reason}");
     host.runtime.remove("full").unwrap();
 }
 
@@ -330,7 +330,7 @@ fn a_hostile_container_cannot_reach_out_through_a_command() {
         assert_ne!(talk.end().0, 0, "{}", talk.stdout);
     }
     let (_, reason) = refusal(&container, &command(["true"]));
-    assert!(reason.contains("/etc/passwd of the image is not a regular file"), "{reason}");
+    assert!(reason.contains("/etc/passwd in the image is not a regular file"), "{reason}");
     assert!(before == fs::read(program).unwrap(), "the shim's program was changed");
     assert_eq!(fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap(), pattern);
     host.runtime.remove("hostile").unwrap();

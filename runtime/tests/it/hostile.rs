@@ -107,7 +107,7 @@ fn users_are_not_read_from_the_host() {
     mknodat(CWD, layer.join("etc/passwd"), FileType::Fifo, Mode::RWXU, 0).unwrap();
     let mut spec = host.shell("fifo", "id -u");
     spec.layers = vec![layer];
-    assert!(host.refused(spec).contains("/etc/passwd of the image is not a regular file"));
+    assert!(host.refused(spec).contains("/etc/passwd in the image is not a regular file"));
 }
 
 #[test]

@@ -80,11 +80,11 @@ fn a_neighbour_cannot_exchange_a_source_for_a_link_to_the_host() {
         spec
     };
     let text = host.refused(reader("app"));
-    assert!(text.contains("leads out of a directory that other containers write to"), "{text}");
+    assert!(text.contains("link out of a directory that other containers can write to"), "{text}");
     assert_eq!(host.run(reader("inside")).stdout, "own\n");
     // Also after the daemon has started anew.
     let error = Runtime::open(host.config()).unwrap().start(reader("app")).unwrap_err();
-    assert!(error.to_string().contains("leads out"), "{error}");
+    assert!(error.to_string().contains("link out of"), "{error}");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_source_that_never_answers_is_refused_and_holds_nobody_up() {
             spec.mounts = vec![bind(&source, false)];
             let begin = Instant::now();
             let text = host.refused(spec);
-            let expect = format!("mount on \"/data\": its source {} does not answer", source.display());
+            let expect = format!("mount on \"/data\": source {} is not responding", source.display());
             assert!(text.contains(&expect), "{text}");
             assert!(begin.elapsed() < Duration::from_secs(limit), "{:?}", begin.elapsed());
         };

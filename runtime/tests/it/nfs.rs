@@ -22,7 +22,7 @@ fn mounting(host: &Host, source: &str, readonly: bool, script: &str) -> Containe
 fn a_directory_of_a_server_is_mounted_for_one_container_alone() {
     let host = Host::new();
     let refused = host.refused(mounting(&host, "127.0.0.1:/no-such", false, "true"));
-    let expect = "mount on \"/data\": its source 127.0.0.1:/no-such cannot be used: ";
+    let expect = "mount on \"/data\": source 127.0.0.1:/no-such cannot be used: ";
     assert!(refused.contains(expect), "{refused}");
     let Ok(source) = std::env::var("SWARM_TEST_NFS") else {
         return skip(Missing::OutsideData, "no NFS server; set SWARM_TEST_NFS=SERVER:/PATH");

@@ -85,7 +85,7 @@ fn a_bundle_is_created_started_visited_and_deleted() {
     assert_eq!((state.status, state.pid > 0), (Status::Created, true));
     assert!(!bundle.file("out").exists(), "it ran before its start");
     let refused = bundle.containers.delete("one", false).unwrap_err().to_string();
-    assert!(refused.contains("only a stopped one"), "{refused}");
+    assert!(refused.contains("stop the container before deleting it"), "{refused}");
 
     bundle.containers.start("one").unwrap();
     assert!(bundle.containers.start("one").is_err());
@@ -138,7 +138,7 @@ fn what_cannot_be_done_is_refused_and_leaves_nothing() {
         |config| config["process"]["rlimits"] = json!([{"type": "RLIMIT_X", "soft": 1, "hard": 1}]),
         "RLIMIT_X",
     );
-    check(|config| config["linux"]["namespaces"] = json!([{"type": "pid"}]), "host name needs");
+    check(|config| config["linux"]["namespaces"] = json!([{"type": "pid"}]), "requires a UTS namespace");
     check(|config| config["linux"]["intelRdt"] = json!({"closID": "x"}), "intelRdt is not supported");
     check(|config| config["linux"]["cgroupsPath"] = json!("a.slice:b:c"), "cgroupfs");
     check(|config| config["linux"]["maskedPaths"] = json!(["proc"]), "not an absolute path");

@@ -36,7 +36,7 @@ fn a_device_is_there_and_opens_as_far_as_it_was_given() {
     assert!(host.refused(spec).contains("devices"));
     let mut spec = host.shell("outside", "true");
     spec.devices = vec![device("/dev/../etc/passwd", "/dev/x", "rw")];
-    assert!(host.refused(spec).contains("below /dev"));
+    assert!(host.refused(spec).contains("under /dev"));
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn shares_of_cpus_and_disks_are_as_asked() {
         }
         Err(error) => {
             let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            assert!(cause.contains("weigh the disks of"), "{error}: {cause}");
+            assert!(cause.contains("set the block I/O weight of"), "{error}: {cause}");
         }
     }
 }

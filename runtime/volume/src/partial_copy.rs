@@ -91,10 +91,10 @@ fn lock(directory: &OwnedFd) -> io::Result<()> {
 impl Incoming {
     pub fn create(to: Destination<'_>) -> Result<Self, String> {
         if [to.name, to.id].iter().any(|part| part.is_empty() || part.contains('/')) {
-            return Err("a volume's name is one word".to_owned());
+            return Err("invalid volume name or transfer ID: cannot be empty or contain a slash".to_owned());
         }
         let name = incoming_name(to.name, to.id);
-        Self::begin(to, &name).map_err(|error| format!("cannot make {name}: {error}"))
+        Self::begin(to, &name).map_err(|error| format!("cannot create {name}: {error}"))
     }
 
     /// An empty one of that name. What is there by now is used where it can be.
@@ -203,14 +203,14 @@ impl Incoming {
     /// Everything is on the disk; the name follows.
     pub fn commit(&mut self) -> Result<(), String> {
         if !self.synced {
-            return Err("a volume is complete only after a round".to_owned());
+            return Err("protocol error: cannot commit the volume copy before it is synced to disk".to_owned());
         }
         let name = &*self.name;
         match renameat_with(&self.own, VOLUME, &self.directory, name, RenameFlags::NOREPLACE) {
-            Err(Errno::EXIST) => return Err(format!("it has a volume {name} already")),
+            Err(Errno::EXIST) => return Err(format!("volume {name} already exists")),
             result => result.and_then(|()| fsync(&self.directory)),
         }
-        .map_err(|error| format!("cannot name the volume: {error}"))
+        .map_err(|error| format!("cannot rename the copied volume to its final name: {error}"))
     }
 
     pub fn remove(&mut self, path: &[u8]) -> io::Result<()> {
@@ -278,7 +278,7 @@ impl Incoming {
     pub fn open(&mut self, path: &[u8], size: u64) -> io::Result<()> {
         let file = tree::open(self.volume.as_fd(), path, OFlags::WRONLY | OFlags::NONBLOCK)?;
         if FileType::from_raw_mode(fstat(&file)?.st_mode) != FileType::RegularFile {
-            return Err(io::Error::other("it is no file"));
+            return Err(io::Error::other("not a regular file"));
         }
         ftruncate(&file, size)?;
         self.file = Some(file.into());
@@ -312,7 +312,7 @@ impl Incoming {
         self.synced = false;
         let (parent, name) = tree::split(path);
         if matches!(name, b"" | b"." | b"..") {
-            return Err(io::Error::other("it is no name"));
+            return Err(io::Error::other("invalid file name"));
         }
         Ok((tree::open(self.volume.as_fd(), parent, OFlags::PATH | OFlags::DIRECTORY)?, name))
     }
@@ -327,7 +327,7 @@ pub fn check_room(directory: impl AsFd, bytes: u64, keep_free_bytes: u64) -> Res
         return Ok(());
     }
     let mib = |bytes: u64| bytes >> 20;
-    Err(format!("{} MiB are free on its disk, and {} MiB are needed", mib(free), mib(needed)))
+    Err(format!("not enough disk space: {} MiB free, {} MiB needed", mib(free), mib(needed)))
 }
 
 /// How long a file of a copy is, and hashes of its parts from this one on.
@@ -340,7 +340,7 @@ pub fn hash_parts(
     let file = File::from(tree::open(volume, path, OFlags::RDONLY | OFlags::NONBLOCK)?);
     let (size, unit) = (file.metadata()?.len(), hashing.unit_bytes);
     if !file.metadata()?.is_file() || !(1..=PART_LIMIT_BYTES).contains(&unit) {
-        return Err(io::Error::other("it cannot be hashed"));
+        return Err(io::Error::other("cannot compute checksums: not a regular file, or invalid block size"));
     }
     let (mut hashes, mut buffer) = (Vec::new(), vec![0; unit as usize]);
     let mut offset = part.saturating_mul(unit);
@@ -504,6 +504,6 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let copy = incoming(home.path());
         copy.check_room(1).unwrap();
-        assert!(copy.check_room(1 << 60).unwrap_err().contains("MiB are needed"));
+        assert!(copy.check_room(1 << 60).unwrap_err().contains("MiB needed"));
     }
 }

@@ -149,7 +149,7 @@ impl<S: Read + Write> Wire<S> {
         let length = self.output.len() - start - 4;
         if length > MESSAGE_LIMIT_BYTES {
             self.output.truncate(start);
-            return Err(io::Error::other("there are more attributes than can be sent"));
+            return Err(io::Error::other("a file's extended attributes are too large to transfer"));
         }
         self.output[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
         self.output.extend(data);
@@ -174,7 +174,7 @@ impl<S: Read + Write> Wire<S> {
         self.input.read_exact(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > MESSAGE_LIMIT_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a volume transfer message exceeds the size limit"));
         }
         let mut message = vec![0; length];
         self.input.read_exact(&mut message)?;

@@ -13,7 +13,7 @@ pub use crate::partial_copy::{incoming_name, remove_leftovers};
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// What came is kept: another try with the same `id` goes on from there.
-    #[error("the connection to the other side ended")]
+    #[error("the connection to the source node was closed")]
     Connection {
         #[source]
         source: io::Error,
@@ -63,7 +63,7 @@ fn receive_into(
         let answer = failure.clone().map_or(Answer::Done, Answer::Failed);
         if commit && failure.is_none() {
             // The copy has its name, whether the other side hears of it or not. What is left of its way is removed first.
-            *incoming = Err("it is complete".to_owned());
+            *incoming = Err("the volume transfer is already complete".to_owned());
             let _ = wire.send(&answer, &[]).and_then(|()| wire.flush());
             return Ok(());
         }
@@ -117,12 +117,13 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
     let result = match &say {
         Say::Begin { version: VERSION, bytes } => return copy.check_room(*bytes),
         Say::Begin { version, .. } => {
-            return Err(format!("it speaks version {VERSION} of the protocol, not {version}"));
+            return Err(format!("volume transfer protocol mismatch: the destination uses version {VERSION}, the \
+                 source version {version}"));
         }
         Say::Check => return copy.check_room(0),
         Say::EndRound => return copy.sync().map_err(|error| format!("cannot write to the disk: {error}")),
         Say::Commit => return copy.commit(),
-        Say::EndInterval { .. } => return Err("this copy does not follow its volume".to_owned()),
+        Say::EndInterval { .. } => return Err("protocol error: received a warm copy update during a one-time volume transfer".to_owned()),
         Say::Remove { path } => copy.remove(path),
         Say::Keep { path, number } => copy.keep(path, *number),
         Say::Return { number, path } => copy.give_back(*number, path),

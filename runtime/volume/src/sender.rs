@@ -86,16 +86,16 @@ pub enum SendError {
         #[source]
         source: io::Error,
     },
-    #[error("something else has taken the volume's place meanwhile, or it was removed")]
+    #[error("the volume's directory was replaced or removed during the transfer")]
     Replaced,
-    #[error("somebody still writes to {path:?}")]
+    #[error("a process is still writing to {path:?}")]
     StillWritten { path: String },
-    #[error("the connection to the other side failed")]
+    #[error("the connection to the destination node failed")]
     Connection {
         #[source]
         source: io::Error,
     },
-    #[error("the other side gave up: {reason}")]
+    #[error("the destination node aborted the transfer: {reason}")]
     Refused { reason: String },
 }
 
@@ -603,10 +603,10 @@ impl<S: Read + Write> Sender<S> {
 
 fn start_trace(root: &OwnedFd, find: Find) -> io::Result<Trace> {
     if find == Find::Hashing {
-        return Err(io::Error::other("it was asked for"));
+        return Err(io::Error::other("checksum comparison was requested"));
     }
     if !TRACED.contains(&(fstatfs(root)?.f_type as i64)) {
-        return Err(io::Error::other("changes can be traced on ext4 and XFS only"));
+        return Err(io::Error::other("write tracing is only supported on ext4 and XFS"));
     }
     let trace = Trace::start(root.as_fd())?;
     trace.probe(root.as_fd())?;

@@ -142,12 +142,13 @@ fn read_directory(
         };
         let path = join(path, name);
         if !tree.share.add(NAME_BYTES + path.len() as u64) {
-            let text = "the copies of volumes that are under way take all the memory that they may";
+            let text = "the volume transfers in progress have reached their combined memory limit";
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, text));
         }
         if tree.share.bytes > tree.limit_bytes {
             return Err(io::Error::other(format!(
-                "the names of all files take more than {} MiB: there are too many, or their paths are too long",
+                "the volume's file list exceeds the limit of {} MiB: there are too many files, or \
+                 their paths are too long",
                 tree.limit_bytes >> 20
             )));
         }
@@ -209,7 +210,7 @@ mod tests {
         let memory = Memory::of(400_000);
         let first = read(300_000, &memory).unwrap();
         assert_eq!(first.names.len(), 111);
-        assert!(read(300_000, &memory).unwrap_err().contains("take all the memory"));
+        assert!(read(300_000, &memory).unwrap_err().contains("combined memory limit"));
         drop(first);
         assert!(read(100_000, &memory).unwrap_err().contains("too long"));
     }

@@ -52,7 +52,7 @@ pub fn hold(
     mut reached: impl FnMut(Moment),
 ) -> Result<(), ReceiveError> {
     let mut wire = Wire::new(stream);
-    let mut held = Held::open(to).map_err(|error| format!("cannot open the copy: {error}"));
+    let mut held = Held::open(to).map_err(|error| format!("cannot open the warm copy: {error}"));
     let (mut buffer, mut told) = (vec![0; DATA_LIMIT_BYTES], None);
     loop {
         if let Ok(held) = &held
@@ -83,7 +83,7 @@ pub fn hold(
             && std::mem::take(&mut copy.is_due)
             && let Err(error) = copy.apply(false)
         {
-            held = Err(format!("cannot write to the copy: {error}"));
+            held = Err(format!("cannot write to the warm copy: {error}"));
         }
     }
 }
@@ -100,7 +100,7 @@ pub fn take_over(to: Destination<'_>) -> io::Result<()> {
         return Ok(());
     }
     if !path.exists() || Held::open(to)?.moment.is_none() {
-        return Err(io::Error::other("this node has no whole copy of the volume"));
+        return Err(io::Error::other("this node has no complete warm copy of the volume"));
     }
     if volume.exists() {
         remove_named(to.directory, &format!("{}{ASIDE}", to.name))?;
@@ -198,7 +198,7 @@ impl<'a> Held<'a> {
     }
 
     fn take(&mut self, say: Say, data: &[u8]) -> Result<Answer, String> {
-        let unwritable = |error: io::Error| format!("cannot write to the copy: {error}");
+        let unwritable = |error: io::Error| format!("cannot write to the warm copy: {error}");
         if let Say::Begin { bytes, .. } = &say {
             self.volume_bytes = *bytes;
         }
@@ -206,7 +206,7 @@ impl<'a> Held<'a> {
             self.stage = Stage::First(Some(Box::new(self.begin().map_err(unwritable)?)));
         }
         match (&mut self.stage, say) {
-            (Stage::First(None), _) => return Err("it does not say how much comes".to_owned()),
+            (Stage::First(None), _) => return Err("protocol error: the source node did not send the volume size first".to_owned()),
             (Stage::First(Some(copy)), Say::EndInterval { moment }) => {
                 copy.sync().map_err(unwritable)?;
                 write_moment(&self.path, moment).map_err(unwritable)?;
@@ -218,9 +218,10 @@ impl<'a> Held<'a> {
             }
             (Stage::First(Some(copy)), say) => take(copy, say, data)?,
             (Stage::Follows { .. }, Say::Begin { version, .. }) if version != VERSION => {
-                return Err(format!("it speaks version {VERSION} of the protocol, not {version}"));
+                return Err(format!("volume transfer protocol mismatch: the destination uses version {VERSION}, the \
+                     source version {version}"));
             }
-            (Stage::Follows { .. }, Say::Commit) => return Err("this copy follows its volume".to_owned()),
+            (Stage::Follows { .. }, Say::Commit) => return Err("protocol error: unexpected commit request for a warm copy".to_owned()),
             (Stage::Follows { .. }, Say::Reuse { path, part, hashing }) => {
                 return self.reuse(path, part, hashing).map_err(unwritable);
             }
@@ -251,7 +252,8 @@ impl<'a> Held<'a> {
             Ok(())
         } else {
             Err(format!(
-                "the copy cannot follow: since it was last as its volume {} MiB were written there; it begins anew",
+                "the warm copy cannot keep up: {} MiB were written to the volume since the last \
+                 sync; restarting the copy",
                 bytes >> 20
             ))
         })
@@ -348,7 +350,7 @@ impl<'a> Held<'a> {
             }
             match say {
                 Say::Reuse { path, .. } if copy.take_back(&path)? => {}
-                Say::Reuse { .. } => return Err(io::Error::other("a file of the copy is gone")),
+                Say::Reuse { .. } => return Err(io::Error::other("a file is missing from the warm copy")),
                 Say::EndRound => return copy.sync(),
                 say => take(copy, say, data).map_err(io::Error::other)?,
             }

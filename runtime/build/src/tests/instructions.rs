@@ -124,7 +124,7 @@ fn files_in_the_text_are_copied() {
     let files =
         files.map(|(name, content)| InlineFile { name: name.to_owned(), content: content.to_owned() });
     assert_eq!((copy.files, copy.target.as_str(), copy.sources.len()), (files.to_vec(), "/x/", 0));
-    assert!(error("FROM base\nCOPY <<../x /\n../x\n").contains("has no slash"));
+    assert!(error("FROM base\nCOPY <<../x /\n../x\n").contains("without a slash"));
 }
 
 #[test]
@@ -195,19 +195,19 @@ fn mistakes_are_named_with_line_and_remedy() {
         ("RUN --mount=type=cache,size=1,target=/x a", "unexpected key 'size' for mount type 'cache'"),
         ("RUN --mount=type=cahce,target=/x a", "(did you mean cache?)"),
         ("RUN --mount=type=bind,target=/ a", "target=/directory"),
-        ("RUN --network=host a", "a build has a network of its own"),
+        ("RUN --network=host a", "--network=host is not supported: use default or none"),
         ("RUN", "RUN requires a command"),
-        ("CMD [1]", "in quotes"),
+        ("CMD [1]", "quote it as"),
         ("COPY a", "COPY source target"),
-        ("COPY \"a b\" c", "names with blanks need the JSON form"),
-        ("COPY https://a.b/c /", "write ADD https://a.b/c"),
+        ("COPY \"a b\" c", "paths with spaces require the JSON form"),
+        ("COPY https://a.b/c /", "use ADD https://a.b/c"),
         ("ADD https://a.b/c.git#main /", "RUN git clone"),
-        ("COPY --from=$X a b", "write FROM $NAME AS alias before"),
+        ("COPY --from=$X a b", "define a stage with FROM $NAME AS alias"),
         ("ENV A=1 B", "name=value"),
         ("SHELL bash", "JSON form"),
-        ("WORKDIR ${X?}", "X: it has to be set"),
-        ("WORKDIR ${X:=a}", "${X:=…} means nothing here"),
-        ("USER 'me", "the second ' is missing in 'me"),
+        ("WORKDIR ${X?}", "X: variable must be set"),
+        ("WORKDIR ${X:=a}", "unsupported variable modifier ${X:=…}"),
+        ("USER 'me", "missing closing single quote in 'me"),
         ("WORKDRI /x", "unknown instruction: WORKDRI (did you mean WORKDIR?)"),
     ] {
         let error = error(&format!("# a comment\nFROM base\n\n{instruction}\n"));

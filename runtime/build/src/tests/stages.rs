@@ -89,9 +89,9 @@ fn names_that_mean_nothing_are_refused() {
         ("FROM a\nCOPY --from=late /x /\nFROM b AS late\n", "line 2: cannot copy from stage \"late\""),
         ("FROM a AS own\nCOPY --from=own /x /\n", "line 2: cannot copy from stage \"own\""),
         ("FROM a\nCOPY --from=1 /x /\nFROM b\n", "line 2: --from=1: there is no stage 1 before"),
-        ("FROM a\nCOPY --from=Builder /x /\n", "line 2: \"Builder\" is neither a stage"),
+        ("FROM a\nCOPY --from=Builder /x /\n", "line 2: \"Builder\" is neither an earlier stage"),
         ("FROM $X\n", "line 1: base name ($X) should not be blank"),
-        ("FROM --platform=linux/arm64 a\n", "line 1: --platform=linux/arm64, but a linux/amd64 machine"),
+        ("FROM --platform=linux/arm64 a\n", "line 1: --platform=linux/arm64 is not supported on a linux/amd64 builder"),
         ("FROM a AS 1st\n", "line 1: invalid name for build stage"),
         ("RUN a\n", "line 1: RUN before the first FROM"),
         ("# nothing\n", "dockerfile contains no stages"),
@@ -122,17 +122,17 @@ fn labels_and_time_of_the_request_are_the_images() {
 fn no_text_makes_a_plan_without_end() {
     let refused = |dockerfile: String| -> Error { planned(&request(&dockerfile)).unwrap_err() };
     let doubling = "ENV A=$A$A\n".repeat(100);
-    assert!(refused(format!("FROM a\nENV A=aaaaaaaa\n{doubling}")).reason.contains("grown too large"));
+    assert!(refused(format!("FROM a\nENV A=aaaaaaaa\n{doubling}")).reason.contains("too large after"));
     let nested = "${A:-".repeat(100_000);
-    assert!(refused(format!("FROM a\nENV B={nested}\n")).reason.contains("inside each other"));
+    assert!(refused(format!("FROM a\nENV B={nested}\n")).reason.contains("nested more than"));
     let value = "a".repeat(100_000);
     let patterns = format!("ENV B=${{A//*{}b/}}\n", "a*".repeat(10_000));
-    assert!(refused(format!("FROM a\nENV A={value}\n{patterns}")).reason.contains("grown too large"));
+    assert!(refused(format!("FROM a\nENV A={value}\n{patterns}")).reason.contains("too large after"));
     let stages: String =
         (1..1000).map(|i| format!("FROM s{} AS s{i}\nLABEL l{i}={}\n", i - 1, "x".repeat(900))).collect();
-    assert!(refused(format!("FROM a AS s0\n{stages}")).reason.contains("grown too large"));
+    assert!(refused(format!("FROM a AS s0\n{stages}")).reason.contains("too large after"));
     assert!(refused(format!("FROM a\n{}", "RUN a\n".repeat(2_000))).reason.contains("more than"));
-    assert!(refused(" ".repeat(2 << 20)).reason.contains("more than"));
+    assert!(refused(" ".repeat(2 << 20)).reason.contains("exceeds the limit"));
     let brackets = "[".repeat(100_000);
     assert!(planned(&request(&format!("FROM a\nCMD {brackets}\n"))).is_ok());
 }

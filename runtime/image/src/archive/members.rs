@@ -76,7 +76,7 @@ impl Files {
         while let Some(entry) = tar.next()? {
             let name = String::from_utf8_lossy(&entry.path).into_owned();
             let Some(name) = normalise("", &name) else {
-                return Err(ImportError::member(&name, "has a name that leads out of the archive"));
+                return Err(ImportError::member(&name, "has a path that escapes the archive"));
             };
             match entry.kind {
                 EntryKind::File { .. } if files.known.has_frames() && name.starts_with(patch::DIRECTORY) => {
@@ -94,7 +94,7 @@ impl Files {
                 EntryKind::Hardlink { target } => files.add_link(&name, "", &target)?,
                 EntryKind::Directory => {}
                 EntryKind::CharDevice { .. } | EntryKind::BlockDevice { .. } | EntryKind::Fifo => {
-                    return Err(ImportError::member(&name, "is a device, which no image archive has"));
+                    return Err(ImportError::member(&name, "is a device or FIFO, which is not allowed in an image archive"));
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Files {
         if self.contents.values().filter(|content| matches!(content, Content::Staged(_))).count()
             > MAX_STAGED_FILES
         {
-            let what = format!("it holds more than {MAX_STAGED_FILES} layers");
+            let what = format!("more than {MAX_STAGED_FILES} layers");
             return Err(ImportError::Limit { what });
         }
         Ok(digest)
@@ -198,7 +198,7 @@ impl Files {
     fn add_link(&mut self, name: &str, parent: &str, target: &[u8]) -> Result<(), ImportError> {
         match normalise(parent, &String::from_utf8_lossy(target)) {
             Some(target) => self.add(name.to_owned(), Member::Link(target)),
-            None => Err(ImportError::member(name, "is a link that leads out of the archive")),
+            None => Err(ImportError::member(name, "is a link that points outside the archive")),
         }
     }
 
@@ -206,14 +206,14 @@ impl Files {
         if let (Some(hex), Member::File(actual)) = (name.strip_prefix("blobs/sha256/"), &member)
             && hex != actual.hex()
         {
-            let problem = format!("has the content {actual}: it is damaged, or its name is wrong");
+            let problem = format!("has digest {actual}, which does not match its name: the file is corrupt or misnamed");
             return Err(ImportError::member(&name, problem));
         }
         if self.members.len() >= MAX_MEMBERS {
-            return Err(ImportError::Limit { what: format!("it has more than {MAX_MEMBERS} members") });
+            return Err(ImportError::Limit { what: format!("more than {MAX_MEMBERS} entries") });
         }
         if self.members.contains_key(&name) {
-            return Err(ImportError::member(&name, "is there twice"));
+            return Err(ImportError::member(&name, "appears twice"));
         }
         self.members.insert(name, member);
         Ok(())
@@ -233,14 +233,14 @@ impl Files {
                 Member::Link(target) => at = target.clone(),
             }
         }
-        Err(ImportError::member(name, "is a chain of too many links"))
+        Err(ImportError::member(name, "has too many levels of links"))
     }
 
     /// The content of a small member.
     pub(super) fn document(&self, name: &str) -> Result<Vec<u8>, ImportError> {
         let (digest, size) = self.find(name)?;
         if size > MAX_DOCUMENT_BYTES {
-            let problem = format!("has {size} bytes, at most {MAX_DOCUMENT_BYTES} are read");
+            let problem = format!("is {size} bytes, which exceeds the limit of {MAX_DOCUMENT_BYTES}");
             return Err(ImportError::member(name, problem));
         }
         let mut bytes = Vec::new();
@@ -294,7 +294,7 @@ impl Documents for Files {
         let mut bytes = Vec::new();
         match content.read_to_end(&mut bytes) {
             Ok(_) => Ok(Some(bytes)),
-            Err(error) => Err(crate::manifest::refused(&blob.digest, format!("it cannot be read: {error}"))),
+            Err(error) => Err(crate::manifest::refused(&blob.digest, format!("cannot read the blob: {error}"))),
         }
     }
 }
@@ -308,7 +308,7 @@ fn stage(
         match read(&mut buffer)? {
             0 => return Ok(writer.finish()),
             _ if writer.size() > MAX_BLOB_BYTES => {
-                let what = format!("a member has more than {MAX_BLOB_BYTES} bytes");
+                let what = format!("a file is larger than {MAX_BLOB_BYTES} bytes");
                 return Err(ImportError::Limit { what });
             }
             filled => writer.write(&buffer[..filled])?,

@@ -28,7 +28,7 @@ pub(super) fn candidates(files: &Files) -> Result<Vec<Candidate>, ImportError> {
     let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
     let pointer = Descriptor { media_type: OCI_INDEX.into(), digest, size };
     let Document::Index(entries) = Document::parse(&bytes, &pointer)? else {
-        return Err(ImportError::member("index.json", "is not an index"));
+        return Err(ImportError::member("index.json", "is not an OCI image index"));
     };
     // `docker save` writes its own list beside; it may know names that the index lacks.
     let tags = if files.contains("manifest.json") { repo_tags(files)? } else { Vec::new() };
@@ -40,7 +40,7 @@ pub(super) fn candidates(files: &Files) -> Result<Vec<Candidate>, ImportError> {
             None => found.push(candidate(files, entry, names, &tags)?),
         }
     }
-    if found.is_empty() { Err(ImportError::member("index.json", "names no image")) } else { Ok(found) }
+    if found.is_empty() { Err(ImportError::member("index.json", "lists no image")) } else { Ok(found) }
 }
 
 fn check_marker(files: &Files) -> Result<(), ImportError> {
@@ -51,7 +51,7 @@ fn check_marker(files: &Files) -> Result<(), ImportError> {
         return Ok(());
     }
     let version = crate::digest::printable(&marker.version);
-    Err(ImportError::member(file, format!("has the version {version:?}, only 1 is supported")))
+    Err(ImportError::member(file, format!("has version {version:?}; only version 1 is supported")))
 }
 
 fn names(entry: &IndexEntry) -> Result<Vec<Reference>, ImportError> {
@@ -77,7 +77,7 @@ fn candidate(
         return Err(ManifestError::Missing { digest: missing }.into());
     }
     if found.manifests.is_empty() {
-        return Err(manifest::refused(&target.digest, "it names no image".into()).into());
+        return Err(manifest::refused(&target.digest, "the index lists no image".into()).into());
     }
     for listed in tags {
         if found.manifests.iter().any(|image| image.config_blob.digest == listed.config) {
@@ -110,7 +110,7 @@ fn follow(
             Err(missing) => return Ok(Some(missing)),
         },
         Document::Index(_) if depth == 0 => {
-            return Err(manifest::refused(&at.digest, "it is an index of indexes, too deep".into()).into());
+            return Err(manifest::refused(&at.digest, "image indexes are nested too deeply".into()).into());
         }
         Document::Index(entries) => {
             found.indexes.push(at.clone());

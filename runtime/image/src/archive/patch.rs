@@ -76,7 +76,7 @@ pub(super) fn next_frame(
     let [length @ .., kind] = head;
     let length = u32::from_be_bytes(length) as usize;
     if !(1..=MAX_FRAME_BYTES).contains(&length) {
-        return Err(io::Error::other(format!("no frame has {length} bytes")));
+        return Err(io::Error::other(format!("invalid layer chunk size of {length} bytes")));
     }
     let mut bytes = vec![0; if kind == SENT { length } else { 32 }];
     patch.read_exact(&mut bytes)?;
@@ -85,11 +85,11 @@ pub(super) fn next_frame(
     }
     let frame = Digest::from(<[u8; 32]>::try_from(bytes).expect("so many were read"));
     let (blob, offset) =
-        known.place(&frame).ok_or_else(|| io::Error::other(format!("{frame} is not here")))?;
+        known.place(&frame).ok_or_else(|| io::Error::other(format!("layer chunk {frame} not found in the image store")))?;
     let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
     if Digest::of(&bytes) != frame {
-        let advice = "remove the image's last version with `swarmctl image rm --force`";
-        return Err(io::Error::other(format!("the earlier layer {blob} is damaged: {advice}")));
+        let advice = "remove the previous version of the image with `swarmctl image rm --force`";
+        return Err(io::Error::other(format!("the previously uploaded layer {blob} is corrupt: {advice}")));
     }
     Ok(Some(bytes))
 }

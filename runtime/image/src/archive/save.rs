@@ -14,13 +14,13 @@ use crate::{ContentStore, ImageManifest, ManifestError, Parts, Reference, StoreE
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
     /// An image is not whole.
-    #[error("an image cannot be read")]
+    #[error("cannot read an image")]
     Image(#[from] ManifestError),
     /// The store failed.
-    #[error("the content of an image cannot be read")]
+    #[error("cannot read image data from the image store")]
     Store(#[from] StoreError),
     /// Whoever takes it does not, or a blob is shorter than its descriptor says.
-    #[error("the archive cannot be written")]
+    #[error("cannot write the archive")]
     Write(#[from] io::Error),
 }
 

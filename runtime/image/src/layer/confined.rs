@@ -72,7 +72,7 @@ impl Tree {
         }
         self.leave()?;
         let dir = self.open_dir(path, Missing::Create)?;
-        let stat = rustix::fs::fstat(&dir).map_err(failed("look at the directory of"))?;
+        let stat = rustix::fs::fstat(&dir).map_err(failed("stat the parent directory of"))?;
         let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec as _ };
         self.current = Some(Current { path: path.to_vec(), dir, mtime });
         Ok(())
@@ -83,7 +83,7 @@ impl Tree {
         let Some(current) = self.current.take() else { return Ok(()) };
         let omit = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
         let times = Timestamps { last_access: omit, last_modification: current.mtime };
-        rustix::fs::futimens(&current.dir, &times).map_err(failed("set the time of the directory of"))
+        rustix::fs::futimens(&current.dir, &times).map_err(failed("set the modification time of the parent directory of"))
     }
 
     fn current(&self) -> BorrowedFd<'_> {
@@ -123,7 +123,7 @@ impl Tree {
 
     pub(super) fn symlink(&mut self, name: &[u8], target: &[u8]) -> Result<(), Failure> {
         if target.is_empty() {
-            return Err(Failure::Refused("is a symbolic link to nothing".into()));
+            return Err(Failure::Refused("is a symbolic link with an empty target".into()));
         }
         self.create(name, |dir| rustix::fs::symlinkat(target, dir, name))
             .map_err(|failure| failure.or("create symbolic link"))
@@ -190,7 +190,7 @@ impl Tree {
             HasMode::No => {}
         }
         rustix::fs::utimensat(dir, name, &times(mtime), AtFlags::SYMLINK_NOFOLLOW)
-            .map_err(failed("set the time of"))
+            .map_err(failed("set the modification time of"))
     }
 
     fn existing(&self, name: &[u8]) -> Result<Option<Existing>, Failure> {
@@ -201,7 +201,7 @@ impl Tree {
                 _ => Existing::Other,
             })),
             Err(Errno::NOENT) => Ok(None),
-            Err(errno) => Err(failed("look at")(errno)),
+            Err(errno) => Err(failed("stat")(errno)),
         }
     }
 
@@ -260,10 +260,10 @@ impl Tree {
             Ok(()) => {}
             // Not found and yet there: a link that leads nowhere.
             Err(Errno::EXIST) => return Err(unusable_parent(Errno::LOOP)),
-            Err(errno) => return Err(failed("create the directory of")(errno)),
+            Err(errno) => return Err(failed("create the parent directory of")(errno)),
         }
         let dir = rustix::fs::openat(&parent, name, READ_DIRECTORY, Mode::empty());
-        self.checked_depth(dir.map_err(failed("open the directory of"))?)
+        self.checked_depth(dir.map_err(failed("open the parent directory of"))?)
     }
 
     fn resolve(&self, path: &[u8], how: ResolveFlags) -> Result<OwnedFd, Errno> {
@@ -283,7 +283,7 @@ impl Tree {
         let (root, path) = (depth(&self.root)?, depth(&dir)?);
         if path.saturating_sub(root) > self.max_depth {
             let most = self.max_depth;
-            return Err(Failure::Refused(format!("is, through links, more than {most} directories deep")));
+            return Err(Failure::Refused(format!("is more than {most} directories deep after resolving symbolic links")));
         }
         Ok(dir)
     }
@@ -292,18 +292,18 @@ impl Tree {
 fn depth(dir: &OwnedFd) -> Result<usize, Failure> {
     let link = format!("/proc/self/fd/{}", dir.as_raw_fd());
     let path = rustix::fs::readlink(link, Vec::new()).map_err(|errno| match errno {
-        Errno::NAMETOOLONG => Failure::Refused("is deeper than any path can tell".into()),
-        other => failed("locate the directory of")(other),
+        Errno::NAMETOOLONG => Failure::Refused("exceeds the maximum path length".into()),
+        other => failed("resolve the parent directory of")(other),
     })?;
     Ok(path.as_bytes().iter().filter(|byte| **byte == b'/').count())
 }
 
 fn unusable_parent(errno: Errno) -> Failure {
     match errno {
-        Errno::LOOP => Failure::Refused("is below a symbolic link that leads nowhere".into()),
-        Errno::NOTDIR => Failure::Refused("is below something that is not a directory".into()),
-        Errno::XDEV => Failure::Refused("leads out of the layer".into()),
-        other => failed("open the directory of")(other),
+        Errno::LOOP => Failure::Refused("has a dangling or looping symbolic link in its path".into()),
+        Errno::NOTDIR => Failure::Refused("has a parent that is not a directory".into()),
+        Errno::XDEV => Failure::Refused("resolves to a path outside the layer".into()),
+        other => failed("open the parent directory of")(other),
     }
 }
 
@@ -343,7 +343,7 @@ impl CreateFailure {
 }
 
 fn set_opaque(dir: impl AsFd) -> Result<(), Failure> {
-    rustix::fs::fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty()).map_err(failed("make opaque"))
+    rustix::fs::fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty()).map_err(failed("set the overlayfs opaque attribute on"))
 }
 
 /// Sets owner, permissions, extended attributes and time of a file or directory, in the order that keeps them all: a
@@ -364,7 +364,7 @@ pub(super) fn set_attributes(
             other => other.map_err(failed("set an extended attribute of"))?,
         }
     }
-    rustix::fs::futimens(file, &times(mtime)).map_err(failed("set the time of"))
+    rustix::fs::futimens(file, &times(mtime)).map_err(failed("set the modification time of"))
 }
 
 /// File capabilities and user attributes. Attributes that steer overlayfs are the layer store's own business, and

@@ -60,12 +60,12 @@ pub fn pack_layer(
         bytes = bytes.saturating_add(found.len() / found.nlink().max(1));
         if bytes > MAX_LAYER_BYTES {
             return Err(at(io::Error::other(format!(
-                "a layer has {} GiB at the most",
+                "the layer exceeds the limit of {} GiB",
                 MAX_LAYER_BYTES >> 30
             ))));
         }
         if path.components().count() > MAX_DEPTH {
-            return Err(io::Error::other(format!("it has directories more than {MAX_DEPTH} levels deep")));
+            return Err(io::Error::other(format!("directories are nested more than {MAX_DEPTH} levels deep")));
         }
         if may_begin_frame(&path, &found) {
             let plain = packing.archive.get_mut();
@@ -134,7 +134,7 @@ impl<'a, W: Write> Framed<'a, W> {
 }
 
 fn has_failed() -> io::Error {
-    io::Error::other("packing has failed before")
+    io::Error::other("cannot continue writing the layer after an earlier error")
 }
 
 impl<W: Write> Write for Framed<'_, W> {

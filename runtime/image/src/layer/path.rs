@@ -14,7 +14,7 @@ impl<'a> EntryPath<'a> {
             .filter(|component| !component.is_empty() && *component != b".")
             .collect();
         if components.contains(&&b".."[..]) {
-            return Err("leads out of its directory with `..`".into());
+            return Err("has `..` in its path".into());
         }
         if components.len() > max_depth {
             return Err(format!("is more than {max_depth} directories deep"));
@@ -60,7 +60,7 @@ impl<'a> Meaning<'a> {
         match name.strip_prefix(WHITEOUT_PREFIX) {
             None => Ok(Self::Ordinary),
             Some(_) if name == OPAQUE => Ok(Self::Opaque),
-            Some(b"" | b"." | b"..") => Err("is a whiteout of no file".into()),
+            Some(b"" | b"." | b"..") => Err("is a whiteout without a valid file name".into()),
             Some(hidden) => Ok(Self::Whiteout(hidden)),
         }
     }

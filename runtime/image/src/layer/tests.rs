@@ -57,7 +57,7 @@ fn refused(content: &[u8], says: &str) {
 fn a_layer_has_a_bounded_number_of_entries() {
     let names = |count: usize| (0..count).map(|n| format!("f{n}")).collect::<Vec<_>>();
     unpack(&tar(&names(10), 0)).unwrap();
-    refused(&tar(&names(11), 0), "more than the 10 entries");
+    refused(&tar(&names(11), 0), "exceeds the limit of 10 entries");
 }
 
 #[test]
@@ -68,16 +68,16 @@ fn a_layer_has_a_bounded_depth() {
 
 #[test]
 fn bombs_are_stopped_while_they_inflate() {
-    refused(&tar(&["zeros".into()], 256 << 10), "inflates to more than 200 times");
+    refused(&tar(&["zeros".into()], 256 << 10), "compression ratio exceeds the limit of 200:1");
     // Incompressible content of the same size passes the ratio, and more of it meets the limit.
     let noise: Vec<u8> =
         (0..100_000u64).flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect();
-    refused(&noise_file(&noise[..600 << 10]), "more than 524288 bytes");
+    refused(&noise_file(&noise[..600 << 10]), "exceeds the limit of 524288 bytes");
     unpack(&noise_file(&noise[..256 << 10])).unwrap();
     // Zeros after the end marker are content, too.
     let mut padded = tar(&["small".into()], 1);
     padded.resize(256 << 10, 0);
-    refused(&padded, "inflates to more than 200 times");
+    refused(&padded, "compression ratio exceeds the limit of 200:1");
 }
 
 fn noise_file(noise: &[u8]) -> Vec<u8> {

@@ -160,7 +160,7 @@ impl<R: Read> Unpacker<R> {
         self.entries += 1;
         if self.entries > self.limits.max_entries {
             let most = self.limits.max_entries;
-            let problem = format!("is one more than the {most} entries that a layer may have");
+            let problem = format!("exceeds the limit of {most} entries per layer");
             return Err(self.failure(&entry, Failure::Refused(problem)));
         }
         Ok(Some(entry))
@@ -210,7 +210,7 @@ impl<R: Read> Unpacker<R> {
             return Ok(Place::Done);
         }
         if path.is_below_whiteout() {
-            return Err(Failure::Refused("is below a whiteout".into()));
+            return Err(Failure::Refused("has a whiteout as a parent directory".into()));
         }
         let Some((parent, name)) = path.split() else {
             return match entry.kind {

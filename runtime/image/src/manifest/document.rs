@@ -117,7 +117,7 @@ impl Document {
         }
         if let Some(own) = wire.media_type.filter(|own| *own != pointer.media_type) {
             let own = printable(&own);
-            return refuse(format!("it is pointed to as {}, but calls itself {own:?}", pointer.media_type));
+            return refuse(format!("media type mismatch: expected {}, but the document declares {own:?}", pointer.media_type));
         }
         match (pointer.kind(), wire.manifests, wire.config, wire.layers) {
             (MediaKind::Index, Some(entries), None, None) => {
@@ -127,7 +127,8 @@ impl Document {
                 Manifest { config, layers }.checked(pointer).map(Self::Manifest)
             }
             _ => refuse(format!(
-                "it is not (only) an {what}: an index has `manifests`, a manifest has `config` and `layers`"
+                "invalid or ambiguous {what}: an index must have only `manifests`, a manifest only \
+                 `config` and `layers`"
             )),
         }
     }
@@ -138,17 +139,17 @@ impl Manifest {
         let refuse = |problem: String| Err(refused(&pointer.digest, problem));
         if self.config.kind() != MediaKind::Config {
             let media_type = printable(&self.config.media_type);
-            return refuse(format!("it is not a container image: its configuration is {media_type:?}"));
+            return refuse(format!("not a container image: the configuration has media type {media_type:?}"));
         }
         if self.layers.len() > MAX_LAYERS {
             return refuse(format!(
-                "it has {} layers, at most {MAX_LAYERS} are supported",
+                "the image has {} layers, which exceeds the limit of {MAX_LAYERS}",
                 self.layers.len()
             ));
         }
         let bytes = self.layers.iter().try_fold(0u64, |sum, layer| sum.checked_add(layer.size));
         if bytes.is_none_or(|bytes| bytes > MAX_IMAGE_BYTES) {
-            return refuse(format!("its layers have more than {MAX_IMAGE_BYTES} bytes together"));
+            return refuse(format!("the total layer size exceeds the limit of {MAX_IMAGE_BYTES} bytes"));
         }
         Ok(self)
     }

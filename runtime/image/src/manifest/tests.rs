@@ -113,14 +113,14 @@ fn a_document_is_an_index_or_a_manifest_never_both() {
     let f = Fixture::new();
     let mut both = f.manifest_json("amd64");
     both["manifests"] = json!([]);
-    f.refused(&f.put(OCI_MANIFEST, &both), "not (only) a");
-    f.refused(&f.put(OCI_INDEX, &both), "not (only) a");
-    f.refused(&f.put(OCI_INDEX, &f.manifest_json("amd64")), "not (only) a");
+    f.refused(&f.put(OCI_MANIFEST, &both), "invalid or ambiguous");
+    f.refused(&f.put(OCI_INDEX, &both), "invalid or ambiguous");
+    f.refused(&f.put(OCI_INDEX, &f.manifest_json("amd64")), "invalid or ambiguous");
     let mut lying = f.manifest_json("amd64");
     lying["mediaType"] = json!(OCI_INDEX);
-    f.refused(&f.put(OCI_MANIFEST, &lying), "but calls itself");
+    f.refused(&f.put(OCI_MANIFEST, &lying), "media type mismatch");
     lying["mediaType"] = json!(OCI_MANIFEST);
-    f.refused(&f.put(DOCKER_MANIFEST, &lying), "but calls itself");
+    f.refused(&f.put(DOCKER_MANIFEST, &lying), "media type mismatch");
     f.refused(&f.put("text/plain", &lying), "not the media type of an image");
 }
 
@@ -136,11 +136,11 @@ fn what_is_no_container_image_is_refused() {
     f.refused(&with(&|m| m["fsLayers"] = json!([])), "not supported");
     f.refused(&with(&|m| m["config"]["mediaType"] = json!("application/helm")), "not a container image");
     f.refused(&with(&|m| m["layers"][0]["mediaType"] = json!("application/sbom")), "unsupported media type");
-    f.refused(&with(&|m| m["layers"] = json!([])), "0 layers, its configuration 1");
-    f.refused(&with(&|m| m["layers"] = json!(vec![f.layer(); 128])), "at most 127");
-    f.refused(&with(&|m| m["layers"][0]["size"] = json!(u64::MAX)), "bytes together");
+    f.refused(&with(&|m| m["layers"] = json!([])), "0 layers, but the image configuration lists 1");
+    f.refused(&with(&|m| m["layers"] = json!(vec![f.layer(); 128])), "exceeds the limit of 127");
+    f.refused(&with(&|m| m["layers"][0]["size"] = json!(u64::MAX)), "total layer size");
     f.refused(&with(&|m| m["config"]["size"] = json!(-1)), "malformed");
-    f.refused(&with(&|m| m["config"]["size"] = json!(u64::MAX)), "at most");
+    f.refused(&with(&|m| m["config"]["size"] = json!(u64::MAX)), "exceeds the limit");
     let twice = br#"{"schemaVersion":2,"manifests":[],"manifests":[]}"#;
     f.refused(&f.store.write_bytes(OCI_INDEX, twice).unwrap(), "malformed");
     f.refused(&f.store.write_bytes(OCI_INDEX, b"not json").unwrap(), "malformed");
@@ -150,10 +150,10 @@ fn what_is_no_container_image_is_refused() {
 fn an_index_that_leads_nowhere_ends() {
     let f = Fixture::new();
     let mut at = f.index(&[]);
-    f.refused(&at, "no platform that it names");
+    f.refused(&at, "an unspecified platform");
     at = f.manifest("amd64");
     for _ in 0..5 {
         at = f.index(&[(&at, "")]);
     }
-    f.refused(&at, "index of indexes");
+    f.refused(&at, "indexes are nested");
 }

@@ -59,11 +59,11 @@ fn errors_name_the_offending_part() {
     refused("nginx:a b", "tag \"a b\"");
     refused("nginx@sha256:12", "not a digest");
     refused("nginx@sha512:12", "not a digest");
-    refused("host.:5000/x", "\"host.:5000\" is not a registry host");
-    refused("a.b:99999/x", "\"a.b:99999\" is not a registry host");
-    refused("[::1/x", "\"[::1\" is not a registry host");
-    refused("-a.b/x", "is not a registry host");
-    refused("https://ghcr.io/x", "is not a registry host");
+    refused("host.:5000/x", "registry host \"host.:5000\" must be");
+    refused("a.b:99999/x", "registry host \"a.b:99999\" must be");
+    refused("[::1/x", "registry host \"[::1\" must be");
+    refused("-a.b/x", ": registry host ");
+    refused("https://ghcr.io/x", ": registry host ");
     refused(HEX, "64 hexadecimal digits");
 }
 
@@ -74,6 +74,6 @@ fn lengths_are_bounded() {
     refused(&format!("a:{tag}t"), "tag");
     let repository = "r".repeat(MAX_NAME_BYTES - "a.io/".len());
     assert!(format!("a.io/{repository}").parse::<Reference>().is_ok());
-    refused(&format!("a.io/{repository}r"), "the name has 256 bytes");
-    refused(&"x".repeat(100_000), "at most");
+    refused(&format!("a.io/{repository}r"), "the name is 256 bytes");
+    refused(&"x".repeat(100_000), "exceeds the limit");
 }

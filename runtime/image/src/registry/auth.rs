@@ -67,13 +67,13 @@ pub(super) async fn authorize(
     let challenge = challenges.iter().filter_map(|value| value.to_str().ok()).find_map(Challenge::parse);
     match (challenge, credentials) {
         (Some(Challenge::Basic), Some(credentials)) => Ok(basic(credentials)),
-        (Some(Challenge::Basic), None) => Err(AuthError::Denied("it asks for a user and password".into())),
+        (Some(Challenge::Basic), None) => Err(AuthError::Denied("a username and password are required".into())),
         (Some(Challenge::Bearer { realm, service, scope }), credentials) => {
             let scope = scope.or_else(|| repository.map(|name| format!("repository:{name}:pull")));
             let realm = realm_url(registry, &realm, service, scope)?;
             token(http, realm, credentials).await
         }
-        (None, _) => Err(AuthError::Denied("it does not say how to authenticate".into())),
+        (None, _) => Err(AuthError::Denied("the registry offers no supported authentication method".into())),
     }
 }
 
@@ -83,10 +83,10 @@ fn realm_url(
     service: Option<String>,
     scope: Option<String>,
 ) -> Result<Url, HttpError> {
-    let bad = |problem: &str| HttpError::Bad(format!("its token service {problem}"));
-    let mut url = Url::parse(realm).map_err(|_| bad("has no proper address"))?;
+    let bad = |problem: &str| HttpError::Bad(format!("the token service {problem}"));
+    let mut url = Url::parse(realm).map_err(|_| bad("has an invalid URL"))?;
     if registry.scheme() == "https" && url.scheme() != "https" {
-        return Err(bad("is not reached through TLS"));
+        return Err(bad("does not use TLS"));
     }
     if let Some(scope) = scope {
         url.query_pairs_mut().append_pair("scope", &scope);
@@ -107,13 +107,13 @@ async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Re
     let response = http.send(&Ask::get(realm, "application/json"), authorization.as_ref()).await?;
     let status = response.status();
     if status.is_client_error() {
-        return Err(AuthError::Denied(format!("its token service answers {}", status.as_u16())));
+        return Err(AuthError::Denied(format!("the token service returned HTTP status {}", status.as_u16())));
     }
     if !status.is_success() {
-        return Err(HttpError::Bad(format!("its token service answers {}", status.as_u16())).into());
+        return Err(HttpError::Bad(format!("the token service returned HTTP status {}", status.as_u16())).into());
     }
     let body = http::body(response, MAX_TOKEN_ANSWER_BYTES, http.timeouts()).await?;
-    let malformed = || HttpError::Bad("its token service gives no token".into());
+    let malformed = || HttpError::Bad("the token service returned no valid token".into());
     let answer: Answer = serde_json::from_slice(&body).map_err(|_| malformed())?;
     let token = answer.token.or(answer.access_token).ok_or_else(malformed)?;
     Ok(sensitive(&format!("Bearer {token}")).ok_or_else(malformed)?)

@@ -17,7 +17,8 @@ pub enum RegistryError {
     },
     /// The registry does not give it to us. Many say so of images that do not exist.
     #[error(
-        "registry {registry} does not give access to {}{}: it may not exist, or credentials are missing or wrong",
+        "registry {registry} does not give access to {}{}: the image may not exist, or credentials \
+         are missing or wrong",
         reference.familiar(), detail(.message)
     )]
     Unauthorized {
@@ -37,7 +38,7 @@ pub enum RegistryError {
         message: String,
     },
     /// There is something else than a registry.
-    #[error("{registry} does not answer as a registry does: {problem}")]
+    #[error("{registry} does not appear to be a container registry: {problem}")]
     NoRegistry {
         /// The domain.
         registry: String,
@@ -74,7 +75,7 @@ pub enum RegistryError {
         message: String,
     },
     /// The registry's answer breaks the protocol.
-    #[error("the registry {registry} gave a bad answer for {}: {problem}", reference.familiar())]
+    #[error("the registry {registry} sent an invalid response for {}: {problem}", reference.familiar())]
     BadAnswer {
         /// What was asked for.
         reference: Box<Reference>,

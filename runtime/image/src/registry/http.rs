@@ -62,7 +62,7 @@ impl HttpError {
     fn of(error: reqwest::Error, timeouts: &Timeouts) -> Self {
         match (error.is_timeout(), error.is_connect()) {
             (true, true) => Self::TimedOut("accept a connection", timeouts.connect),
-            (true, false) => Self::TimedOut("go on answering", timeouts.idle),
+            (true, false) => Self::TimedOut("send more data", timeouts.idle),
             // The URL may carry a signature of a storage service, which is none of the log's business.
             (false, _) => Self::Unreachable(Box::new(error.without_url())),
         }
@@ -101,14 +101,14 @@ impl Http {
                 None => return Ok(response),
             }
         }
-        Err(HttpError::Bad(format!("it redirects more than {MAX_REDIRECTS} times")))
+        Err(HttpError::Bad(format!("more than {MAX_REDIRECTS} redirects")))
     }
 
     async fn answer(&self, request: RequestBuilder) -> Result<Response, HttpError> {
         let answer = self.timeouts.answer;
         let response = tokio::time::timeout(answer, request.send()).await;
         response
-            .map_err(|_| HttpError::TimedOut("answer", answer))?
+            .map_err(|_| HttpError::TimedOut("respond", answer))?
             .map_err(|error| HttpError::of(error, &self.timeouts))
     }
 
@@ -134,7 +134,7 @@ impl Http {
                     .map_err(|error| HttpError::Unreachable(error.into()))?;
                 Ok(self.builder().https_only(true).tls_backend_preconfigured(tls))
             }),
-            other => Err(HttpError::Bad(format!("it leads to a URL of the scheme {other:?}"))),
+            other => Err(HttpError::Bad(format!("URL scheme {other:?} is not supported"))),
         }
     }
 
@@ -181,9 +181,9 @@ fn redirected(from: &Url, response: &Response) -> Result<Option<Url>, HttpError>
     }
     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
     let next = location.and_then(|location| from.join(location).ok());
-    let next = next.ok_or_else(|| HttpError::Bad("it redirects to nowhere".into()))?;
+    let next = next.ok_or_else(|| HttpError::Bad("redirect without a valid Location header".into()))?;
     if from.scheme() == "https" && next.scheme() != "https" {
-        return Err(HttpError::Bad("it redirects from TLS to an unencrypted address".into()));
+        return Err(HttpError::Bad("redirect from HTTPS to an unencrypted URL".into()));
     }
     Ok(Some(next))
 }
@@ -198,18 +198,18 @@ pub(super) async fn body(response: Response, limit: u64, timeouts: &Timeouts) ->
     let after = timeouts.for_body(limit);
     match tokio::time::timeout(after, read_body(response, limit, timeouts)).await {
         Ok(result) => result,
-        Err(_) => Err(HttpError::TimedOut("send its whole answer", after)),
+        Err(_) => Err(HttpError::TimedOut("send a complete response", after)),
     }
 }
 
 async fn read_body(response: Response, limit: u64, timeouts: &Timeouts) -> Result<Vec<u8>, HttpError> {
-    let too_long = || HttpError::Bad(format!("its answer has more than {limit} bytes"));
+    let too_long = || HttpError::Bad(format!("the response exceeds the limit of {limit} bytes"));
     if response.content_length().is_some_and(|length| length > limit) {
         return Err(too_long());
     }
     let (mut pieces, mut bytes) = (pieces(response, timeouts.idle), Vec::new());
     while let Some(piece) = pieces.try_next().await.map_err(|error| match error.kind() {
-        io::ErrorKind::TimedOut => HttpError::TimedOut("go on answering", timeouts.idle),
+        io::ErrorKind::TimedOut => HttpError::TimedOut("send more data", timeouts.idle),
         _ => HttpError::Unreachable(Box::new(error)),
     })? {
         if bytes.len() as u64 + piece.len() as u64 > limit {
@@ -227,7 +227,7 @@ pub(super) fn pieces(response: Response, idle: Duration) -> BoxStream<'static, i
             Ok(Ok(piece)) => Ok(piece.map(|piece| (piece, response))),
             // The URL may carry a signature of a storage service.
             Ok(Err(error)) => Err(io::Error::other(error.without_url())),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "nothing more came in time")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the registry")),
         }
     };
     try_unfold(response, next).boxed()

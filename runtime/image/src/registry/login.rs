@@ -15,7 +15,7 @@ pub(super) async fn check(shared: &Shared, domain: &str) -> Result<(), RegistryE
     };
     let url = base_url(shared, domain);
     let url =
-        Url::parse(&url).map_err(|error| failed(HttpError::Bad(format!("{url} is no URL: {error}"))))?;
+        Url::parse(&url).map_err(|error| failed(HttpError::Bad(format!("invalid URL {url}: {error}"))))?;
     let ask = Ask::get(url, "application/json");
     let mut response = http.send(&ask, None).await.map_err(failed)?;
     let credentials = shared.access.get(domain).and_then(|access| access.credentials.as_ref());

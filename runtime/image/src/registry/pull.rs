@@ -97,7 +97,7 @@ impl Source<'_> {
                 }
             }
         }
-        Err(self.bad_answer("its documents lead to no image".into()))
+        Err(self.bad_answer("the index does not resolve to an image manifest".into()))
     }
 
     /// The document that the reference names, verified as far as it can be: against the reference's digest if it has
@@ -112,12 +112,12 @@ impl Source<'_> {
 
         let digest = Digest::of(&bytes);
         if let Some(pinned) = self.reference.digest().filter(|pinned| **pinned != digest) {
-            return Err(self.bad_answer(format!("asked for {pinned}, it gives {digest}")));
+            return Err(self.bad_answer(format!("requested digest {pinned}, but received {digest}")));
         }
         // A digest of another algorithm is not ours to judge.
         let stated = stated.and_then(|stated| stated.parse::<Digest>().ok());
         if let Some(stated) = stated.filter(|stated| *stated != digest) {
-            return Err(self.bad_answer(format!("it states the digest {stated}, but gives {digest}")));
+            return Err(self.bad_answer(format!("the response declares digest {stated}, but its content has digest {digest}")));
         }
         if !matches!(MediaKind::of(&media_type), MediaKind::Index | MediaKind::Manifest) {
             let media_type = printable(&media_type);
@@ -155,12 +155,12 @@ impl Source<'_> {
                     let here = Platform::current();
                     let images = entries.into_iter().filter(manifest::IndexEntry::is_image);
                     let image = images.min_by_key(|entry| entry.preference(&here).is_none());
-                    image.ok_or_else(|| self.bad_answer("its index has no image".into()))?.descriptor
+                    image.ok_or_else(|| self.bad_answer("the index lists no image".into()))?.descriptor
                 }
             };
             bytes = self.document("manifests", &target, &target.media_type).await?;
         }
-        Err(self.bad_answer("its documents lead to no image".into()))
+        Err(self.bad_answer("the index does not resolve to an image manifest".into()))
     }
 
     /// Downloads a manifest or configuration and verifies its digest.

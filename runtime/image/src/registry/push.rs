@@ -97,7 +97,7 @@ impl Source<'_> {
                 (before, moved) = (bytes, Instant::now());
                 progress(Progress::Received { digest: blob.digest, bytes });
             } else if moved.elapsed() > STALLED {
-                return Err(self.http(HttpError::TimedOut("go on taking a blob", STALLED)));
+                return Err(self.http(HttpError::TimedOut("accept more upload data", STALLED)));
             }
         };
         self.successful(response).await?;
@@ -111,7 +111,7 @@ impl Source<'_> {
         let location = http::header(begun.headers(), LOCATION.as_str());
         let url = location.and_then(|location| begin.url.join(location).ok());
         let url = url.filter(|url| begin.url.scheme() == "http" || url.scheme() == "https");
-        let mut url = url.ok_or_else(|| self.bad_answer("it does not say where blobs go".into()))?;
+        let mut url = url.ok_or_else(|| self.bad_answer("missing or invalid Location header for the blob upload".into()))?;
         url.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
         Ok(url)
     }

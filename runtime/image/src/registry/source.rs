@@ -110,7 +110,7 @@ impl<'a> Source<'a> {
 
     pub(super) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let url = format!("{}{}/{path}", base_url(self.shared, &self.domain), self.repository);
-        Url::parse(&url).map_err(|error| self.bad_answer(format!("{url} is no URL: {error}")))
+        Url::parse(&url).map_err(|error| self.bad_answer(format!("invalid URL {url}: {error}")))
     }
 
     pub(super) async fn successful(&self, response: Response) -> Result<Response, RegistryError> {
@@ -167,7 +167,7 @@ impl<'a> Source<'a> {
 
     fn unauthorized(&self, message: String) -> RegistryError {
         let expired = self.credentials().and_then(Credentials::expires_at).is_some_and(|at| at <= now());
-        let message = if expired { "the password of its login has expired".to_owned() } else { message };
+        let message = if expired { "the stored registry password has expired".to_owned() } else { message };
         RegistryError::Unauthorized { reference: self.boxed(), registry: self.domain.clone(), message }
     }
 

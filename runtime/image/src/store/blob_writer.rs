@@ -17,7 +17,7 @@ pub(super) fn unnamed_file(store: &ContentStore) -> Result<File, StoreError> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let file = rustix::fs::open(&*store.blobs, flags, Mode::RUSR | Mode::WUSR);
     file.map(File::from)
-        .map_err(|errno| StoreError::io("create an unnamed file in", &store.blobs)(errno.into()))
+        .map_err(|errno| StoreError::io("create a temporary file in", &store.blobs)(errno.into()))
 }
 
 /// A blob that is being written. Dropping it leaves nothing behind.

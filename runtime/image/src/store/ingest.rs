@@ -24,7 +24,7 @@ pub enum Ingested {
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
     /// The descriptor claims more than any blob may have.
-    #[error("blob {digest} is said to have {size} bytes, at most {MAX_BLOB_BYTES} are accepted")]
+    #[error("blob {digest} has a declared size of {size} bytes, which exceeds the limit of {MAX_BLOB_BYTES}")]
     TooLarge {
         /// The blob.
         digest: Digest,
@@ -32,7 +32,7 @@ pub enum IngestError {
         size: u64,
     },
     /// The source ended early.
-    #[error("blob {digest} ended after {received} of {size} bytes")]
+    #[error("blob {digest} is truncated: received {received} of {size} bytes")]
     Truncated {
         /// The blob.
         digest: Digest,
@@ -42,7 +42,7 @@ pub enum IngestError {
         received: u64,
     },
     /// The source went on after the promised size.
-    #[error("blob {digest} is longer than the {size} bytes it is said to have")]
+    #[error("blob {digest} is larger than its declared size of {size} bytes")]
     TooLong {
         /// The blob.
         digest: Digest,
@@ -50,7 +50,7 @@ pub enum IngestError {
         size: u64,
     },
     /// The content is something else.
-    #[error("blob {expected} was asked for, but the content received is {actual}")]
+    #[error("blob digest mismatch: expected {expected}, received {actual}")]
     WrongDigest {
         /// What was asked for.
         expected: Digest,

@@ -11,7 +11,7 @@ pub(super) struct Header([u8; BLOCK_BYTES]);
 
 impl Header {
     pub(super) fn parse(block: [u8; BLOCK_BYTES]) -> Result<Self, &'static str> {
-        const WRONG: &str = "a header has a wrong checksum, so this is no tar archive or a damaged one";
+        const WRONG: &str = "wrong header checksum; the file is corrupt or not a tar archive";
         let stored = number(&block[CHECKSUM]).map_err(|_| WRONG)?;
         let byte_at = |(at, byte): (usize, &u8)| if CHECKSUM.contains(&at) { b' ' } else { *byte };
         let unsigned: u64 = block.iter().enumerate().map(|entry| u64::from(byte_at(entry))).sum();
@@ -82,7 +82,7 @@ fn number(field: &[u8]) -> Result<u64, &'static str> {
     let digits = text(field).trim_ascii();
     digits.iter().try_fold(0u64, |value, digit| match digit {
         b'0'..=b'7' => {
-            let shifted = value.checked_mul(8).ok_or("a number overflows")?;
+            let shifted = value.checked_mul(8).ok_or("a numeric field overflows")?;
             Ok(shifted + u64::from(digit - b'0'))
         }
         _ => Err("a numeric field is not octal"),
@@ -92,10 +92,10 @@ fn number(field: &[u8]) -> Result<u64, &'static str> {
 fn base_256(field: &[u8]) -> Result<u64, &'static str> {
     let first = field[0];
     if first & 0x40 != 0 {
-        return Err("a number is negative");
+        return Err("a numeric field is negative");
     }
     field[1..].iter().try_fold(u64::from(first & 0x3f), |value, byte| {
-        let shifted = value.checked_mul(256).ok_or("a number overflows")?;
+        let shifted = value.checked_mul(256).ok_or("a numeric field overflows")?;
         Ok(shifted + u64::from(*byte))
     })
 }

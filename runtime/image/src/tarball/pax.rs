@@ -84,7 +84,7 @@ fn time(value: &[u8]) -> Result<Time, String> {
         Some(dot) => (&value[..dot], &value[dot + 1..]),
         None => (value, &[][..]),
     };
-    let seconds = i64::try_from(decimal(whole)?).map_err(|_| "a time is out of range")?;
+    let seconds = i64::try_from(decimal(whole)?).map_err(|_| "a timestamp is out of range")?;
     let mut digits = [b'0'; 9];
     for (digit, given) in digits.iter_mut().zip(fraction) {
         *digit = *given;

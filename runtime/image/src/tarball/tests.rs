@@ -115,20 +115,20 @@ fn ambiguity_is_refused() {
         header.set_path("name").unwrap();
         header
     };
-    refused(&raw(named(b'1', 4), b"data"), "no regular file has content");
-    refused(&raw(named(b'5', 4), b"data"), "no regular file has content");
+    refused(&raw(named(b'1', 4), b"data"), "has content but is not a regular file");
+    refused(&raw(named(b'5', 4), b"data"), "has content but is not a regular file");
     refused(&raw(named(b'S', 0), b""), "sparse");
     refused(&raw(named(b'V', 0), b""), "entry type 'V'");
-    refused(&raw(named(b'x', 0), b""), "belongs to no entry");
-    refused(&raw(named(b'L', 5000), &[b'a'; 5000]), "at most 4097");
-    refused(&raw(named(b'x', 2 << 20), &[b'a'; 2 << 20]), "at most 1048576");
+    refused(&raw(named(b'x', 0), b""), "not followed by an entry");
+    refused(&raw(named(b'L', 5000), &[b'a'; 5000]), "exceeds the limit of 4097");
+    refused(&raw(named(b'x', 2 << 20), &[b'a'; 2 << 20]), "exceeds the limit of 1048576");
     refused(b"this is certainly not a tar archive".repeat(20).as_slice(), "checksum");
     let mut huge = named(b'0', 0);
     huge.set_size(u64::MAX >> 2);
     refused(&raw(huge, b""), "truncated");
     let mut owner = named(b'0', 0);
     owner.set_uid(u64::from(u32::MAX));
-    refused(&raw(owner, b""), "beyond 32 bits");
+    refused(&raw(owner, b""), "UID or GID is out of range");
 }
 
 #[test]

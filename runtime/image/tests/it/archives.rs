@@ -189,22 +189,22 @@ fn refused(bytes: &[u8], says: &str) {
 
 #[test]
 fn garbage_is_refused() {
-    refused(b"", "holds no image");
+    refused(b"", "contains no image");
     refused(b"certainly not an archive", "truncated");
-    refused(&b"certainly not an archive".repeat(100), "no tar archive");
+    refused(&b"certainly not an archive".repeat(100), "not a tar archive");
     refused(&[&[0x1f, 0x8b][..], &[7; 1000]].concat(), "cannot read");
-    refused(&Tar::default().file("hello.txt", b"hi").end(), "holds no image");
+    refused(&Tar::default().file("hello.txt", b"hi").end(), "contains no image");
     refused(&Tar::default().file("manifest.json", b"{").end(), "`manifest.json` in the archive is malformed");
-    refused(&Tar::default().file("manifest.json", b"[]").end(), "lists no image");
+    refused(&Tar::default().file("manifest.json", b"[]").end(), "`manifest.json` in the archive lists no image");
     refused(&Tar::default().file("index.json", b"{}").end(), "`oci-layout` in the archive is missing");
     let image = sample(Compression::None);
     refused(&layout(&image, b"nonsense").end(), "malformed");
-    refused(&layout(&image, &index(&[])).end(), "names no image");
+    refused(&layout(&image, &index(&[])).end(), "`index.json` in the archive lists no image");
     refused(&layout(&image, &named(&image, "Not A Name")).end(), "invalid name");
-    refused(&layout(&image, &named(&image, "a:b")).file("index.json", b"").end(), "there twice");
-    refused(&Tar::default().file("../manifest.json", b"[]").end(), "leads out of the archive");
-    refused(&Tar::default().symlink("x", "../../etc/passwd").end(), "leads out of the archive");
-    refused(&Tar::default().file("manifest.json", &vec![b' '; 5 << 20]).end(), "at most");
+    refused(&layout(&image, &named(&image, "a:b")).file("index.json", b"").end(), "appears twice");
+    refused(&Tar::default().file("../manifest.json", b"[]").end(), "escapes the archive");
+    refused(&Tar::default().symlink("x", "../../etc/passwd").end(), "points outside the archive");
+    refused(&Tar::default().file("manifest.json", &vec![b' '; 5 << 20]).end(), "exceeds the limit");
 }
 
 #[test]
@@ -220,11 +220,11 @@ fn what_is_missing_or_wrong_is_named() {
         .file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)
         .file(&format!("blobs/sha256/{}", layer.hex()), b"other bytes")
         .file("index.json", &good);
-    refused(&damaged.end(), &format!("`blobs/sha256/{}` in the archive has the content", layer.hex()));
+    refused(&damaged.end(), &format!("`blobs/sha256/{}` in the archive has digest", layer.hex()));
 
     let lying = Image::with_diff_ids(&image.layers, &[Digest::of(b"x"), Digest::of(b"y")], Compression::Gzip);
-    refused(&layout(&lying, &named(&lying, "a:b")).end(), "does not match its configuration");
-    refused(&docker_archive(&lying, &json!(["a:b"])), "does not match its configuration");
+    refused(&layout(&lying, &named(&lying, "a:b")).end(), "does not match diff ID");
+    refused(&docker_archive(&lying, &json!(["a:b"])), "does not match diff ID");
 
     let mut list = docker_archive(&image, &json!(["a:b"]));
     list.truncate(list.len() - 1024);
@@ -235,7 +235,7 @@ fn what_is_missing_or_wrong_is_named() {
     refused(&tar.end(), "`no/layer.tar` in the archive is missing");
     let circle = json!([{"Config": "a", "Layers": []}]).to_string();
     let tar = Tar::default().symlink("a", "b").symlink("b", "a").file("manifest.json", circle.as_bytes());
-    refused(&tar.end(), "chain of too many links");
+    refused(&tar.end(), "too many levels of links");
 }
 
 #[test]
@@ -357,5 +357,5 @@ fn frames_that_the_store_has_of_an_earlier_version_are_left_out() {
     let stored = f.dir.path().join("content/blobs/sha256").join(earlier_layer.hex());
     fs::write(stored, vec![0; whole as usize]).unwrap();
     let refused = archive::import_rest(&second[..], &f.store, known()).unwrap_err();
-    assert!(chain(&refused).contains("is damaged"), "{refused}");
+    assert!(chain(&refused).contains("is corrupt"), "{refused}");
 }

@@ -100,12 +100,12 @@ fn refused_bytes(layer: Vec<u8>, says: &str) {
 
 #[test]
 fn paths_with_dots_are_refused() {
-    refused(Tar::default().file("../canary", b"x"), "\"../canary\" leads out of its directory");
-    refused(Tar::default().file("a/../../canary", b"x"), "leads out of its directory");
-    refused(Tar::default().file("/../canary", b"x"), "leads out of its directory");
-    refused(Tar::default().dir("a/.."), "leads out of its directory");
-    refused(Tar::default().pax(&[("path", b"a/../../../canary")]).file("ok", b"x"), "leads out");
-    refused(Tar::default().hardlink("a", "../canary"), "hard link whose target leads out");
+    refused(Tar::default().file("../canary", b"x"), "\"../canary\" has `..` in its path");
+    refused(Tar::default().file("a/../../canary", b"x"), "has `..` in its path");
+    refused(Tar::default().file("/../canary", b"x"), "has `..` in its path");
+    refused(Tar::default().dir("a/.."), "has `..` in its path");
+    refused(Tar::default().pax(&[("path", b"a/../../../canary")]).file("ok", b"x"), "has `..` in its path");
+    refused(Tar::default().hardlink("a", "../canary"), "hard link whose target has `..` in its path");
     refused(Tar::default().file(".", b"x"), "would replace the root");
     refused(Tar::default().symlink("./", "/tmp"), "would replace the root");
 }
@@ -236,14 +236,14 @@ fn the_last_of_several_entries_counts() {
 
 #[test]
 fn impossible_entries_are_refused() {
-    refused(Tar::default().file("f", b"").file("f/x", b""), "below something that is not a directory");
+    refused(Tar::default().file("f", b"").file("f/x", b""), "has a parent that is not a directory");
     refused(Tar::default().hardlink("h", "nothing"), "not in the layer");
     refused(Tar::default().dir("d").hardlink("h", "d"), "hard link to a directory");
     refused(Tar::default().hardlink("h", "/"), "hard link to the root");
-    refused(Tar::default().symlink("l", ""), "symbolic link to nothing");
-    refused(Tar::default().file(".wh.", b""), "whiteout of no file");
-    refused(Tar::default().file("a/.wh...", b""), "whiteout of no file");
-    refused(Tar::default().file(".wh.a/b", b""), "below a whiteout");
+    refused(Tar::default().symlink("l", ""), "symbolic link with an empty target");
+    refused(Tar::default().file(".wh.", b""), "whiteout without a valid file name");
+    refused(Tar::default().file("a/.wh...", b""), "whiteout without a valid file name");
+    refused(Tar::default().file(".wh.a/b", b""), "has a whiteout as a parent");
     refused(
         Tar::default().pax(&[("path", "d/".repeat(300).as_bytes())]).file("x", b""),
         "256 directories deep",
@@ -301,7 +301,7 @@ fn content_that_is_not_what_the_configuration_states_is_refused() {
     let error = host.layers.unpack(&image.store(&host.store), &host.store).unwrap_err();
     assert!(matches!(error, LayerError::WrongDigest { .. }), "{error}");
     assert_eq!(host.leftovers(), Vec::<String>::new());
-    refused_bytes(b"garbage ".repeat(100), "no tar archive");
+    refused_bytes(b"garbage ".repeat(100), "not a tar archive");
 }
 
 #[test]

@@ -208,18 +208,18 @@ async fn manifests_are_checked_before_anything_follows() {
     };
     let digest = Digest::of(b"something else");
     f.server.serves(&format!("/v2/app/manifests/{digest}"), OCI_MANIFEST, &f.image.manifest);
-    bad_answer(&format!("@{digest}"), &format!("asked for {digest}, it gives")).await;
+    bad_answer(&format!("@{digest}"), &format!("requested digest {digest}, but received")).await;
     f.server.serves("/v2/app/manifests/html", "text/html; charset=utf-8", b"<html>");
     bad_answer(":html", "\"text/html\" is not the media type").await;
     f.server.serves("/v2/app/manifests/confused", OCI_INDEX, &f.image.manifest);
-    bad_answer(":confused", "but calls itself").await;
+    bad_answer(":confused", "media type mismatch").await;
     f.server.serves("/v2/app/manifests/garbage", OCI_MANIFEST, b"{");
     bad_answer(":garbage", "malformed").await;
     f.server.serves("/v2/app/manifests/huge", OCI_MANIFEST, &vec![b' '; 5 << 20]);
-    bad_answer(":huge", "more than 4194304 bytes").await;
+    bad_answer(":huge", "exceeds the limit of 4194304 bytes").await;
     let headers = vec![("docker-content-digest", digest.to_string()), ("content-type", OCI_MANIFEST.into())];
     f.server.on("/v2/app/manifests/stated", Reply::Status(200, headers, f.image.manifest.clone()));
-    bad_answer(":stated", "it states the digest").await;
+    bad_answer(":stated", "the response declares digest").await;
     f.server.on("/v2/app/manifests/teapot", Reply::Status(418, vec![], vec![]));
     bad_answer(":teapot", "HTTP status 418").await;
 }
@@ -323,9 +323,9 @@ async fn redirects_are_followed_but_credentials_stay() {
 
     let circle = vec![("location", "/v2/app/manifests/circle".to_owned())];
     f.server.on("/v2/app/manifests/circle", Reply::Status(302, circle, vec![]));
-    assert!(f.refused(":circle").await.to_string().contains("redirects more than 5 times"));
+    assert!(f.refused(":circle").await.to_string().contains("more than 5 redirects"));
     f.server.on("/v2/app/manifests/lost", Reply::Status(302, vec![], vec![]));
-    assert!(f.refused(":lost").await.to_string().contains("redirects to nowhere"));
+    assert!(f.refused(":lost").await.to_string().contains("redirect without a valid Location"));
     let file = vec![("location", "file:///etc/passwd".to_owned())];
     f.server.on("/v2/app/manifests/file", Reply::Status(302, file, vec![]));
     assert!(f.refused(":file").await.to_string().contains("scheme \"file\""));

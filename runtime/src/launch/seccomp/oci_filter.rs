@@ -192,7 +192,7 @@ fn compare(condition: &Condition) -> Result<Vec<sock_filter>, String> {
     const SIZE: u32 = 8;
     let Condition { index, value, value_two, op } = condition;
     if *index >= ARGUMENTS {
-        return Err(format!("system calls have no argument {index}"));
+        return Err(format!("system call argument index {index} is out of range"));
     }
     let low = FIRST + SIZE * index;
     let halves = |value: u64| ((value >> 32) as u32, (value & u64::from(u32::MAX)) as u32);

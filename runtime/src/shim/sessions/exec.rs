@@ -83,7 +83,7 @@ impl Exec {
                     launch.spec.private_users.then(|| UserNamespace::of_process(subject.init.as_raw_pid()));
                 let users = match users.transpose() {
                     Ok(users) => users,
-                    Err(error) => refuse(&report_end, Failure::setup("find the container's users", &error)),
+                    Err(error) => refuse(&report_end, Failure::setup("open the container's user namespace", &error)),
                 };
                 let reaps_orphans = matches!(work, Work::Command(ExecSpec { cares: true, .. }));
                 let parts = exec::Parts { init, users, standard, nothing, reaps_orphans };
@@ -155,7 +155,7 @@ impl Exec {
                 | Request::Resume
                 | Request::Relay(_),
             ) => {
-                client.refuse("this connection is about a command that runs".to_owned());
+                client.refuse("this request is not allowed in an exec session".to_owned());
                 Some(self)
             }
         }

@@ -93,7 +93,7 @@ impl Cpu {
                 counts += 1;
             }
         }
-        if counts == 3 { Ok(lost) } else { Err(io::Error::other("the kernel does not count lost events")) }
+        if counts == 3 { Ok(lost) } else { Err(io::Error::other("the kernel does not report the number of lost trace events")) }
     }
 }
 
