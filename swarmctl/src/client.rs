@@ -55,13 +55,13 @@ impl Client {
         let unusable = |why: String| {
             Failure::failed(format!("context {name:?} cannot be used"))
                 .why(why)
-                .next("an admin makes a new token with: swarmctl cluster operator-token")
+                .next("ask an admin for a new token: swarmctl cluster operator-token")
         };
         let until = credentials.valid_until().map_err(|error| unusable(error.to_string()))?;
         if until < std::time::SystemTime::now() {
             let failure =
                 Failure::new(Code::NotAllowed, format!("the certificate of context {name:?} has expired"));
-            return Err(failure.next("an admin makes a new token with: swarmctl cluster operator-token"));
+            return Err(failure.next("ask an admin for a new token: swarmctl cluster operator-token"));
         }
         let dialler = OperatorDialler::new(credentials, managers.clone());
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
@@ -190,9 +190,9 @@ impl Client {
         match &self.remote {
             None => Ok(v1::local_client::LocalClient::new(self.channel())),
             Some((name, _)) => {
-                Err(Failure::usage(format!("{command} is about one host, not about the cluster"))
-                    .why(format!("context {name:?} talks to managers elsewhere"))
-                    .next(format!("on that host, as root: swarmctl --context default {command}")))
+                Err(Failure::usage(format!("{command} must be run locally on the node"))
+                    .why(format!("context {name:?} connects to remote managers"))
+                    .next(format!("run as root on the node: swarmctl --context default {command}")))
             }
         }
     }
@@ -214,8 +214,8 @@ fn unreachable_failure(path: &Path, error: &(dyn std::error::Error + 'static)) -
         .why(cause.to_string());
     match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::PermissionDenied) => failure.next(
-            "run as root: the local socket is root's only; others need a context: swarmctl context create",
+            "run as root to use the local socket, or create a context: swarmctl context create",
         ),
-        _ => failure.next("start it (systemctl start swarmd), or name a cluster: swarmctl --context dev …"),
+        _ => failure.next("start swarmd (systemctl start swarmd), or select a context, e.g. swarmctl --context dev …"),
     }
 }

@@ -103,22 +103,23 @@ fn unasked() -> Result<Target> {
     if Path::new(LOCAL_SOCKET).exists() {
         return Ok(Target::Socket(LOCAL_SOCKET.into()));
     }
-    let failure = Failure::new(crate::failure::Code::Unreachable, "no cluster is chosen")
-        .why(format!("there is no current context, and no swarmd on this machine ({LOCAL_SOCKET})"));
+    let failure = Failure::new(crate::failure::Code::Unreachable, "no cluster is selected")
+        .why(format!("no current context is set, and the local swarmd socket {LOCAL_SOCKET} does not exist"));
     let known = files.and_then(|files| files.names()).unwrap_or_default();
     Err(match known.first() {
         Some(name) => failure.next(format!("swarmctl context use {name}   or: swarmctl --context {name} …")),
         None => failure.next(
-            "swarmctl cluster operator-token (on a manager) prints the command that makes a context here",
+            "to create a context, run swarmctl cluster operator-token on a manager and follow the \
+             instructions",
         ),
     })
 }
 
 fn socket(endpoint: &str) -> Result<PathBuf> {
     endpoint.strip_prefix("unix://").map(PathBuf::from).ok_or_else(|| {
-        Failure::usage(format!("{endpoint:?} is not a socket"))
+        Failure::usage(format!("invalid socket address {endpoint:?}"))
             .why(
-                "--host takes the local socket of a node, as unix:///path; managers elsewhere need a context",
+                "--host must be a local socket (unix:///path); remote managers require a context",
             )
             .next("swarmctl context create NAME --manager HOST --token TOKEN")
     })

@@ -15,7 +15,8 @@ impl FromStr for DetachKeys {
     fn from_str(text: &str) -> Result<Self, String> {
         let keys = text.split(',').map(key).collect::<Option<Vec<u8>>>();
         let keys = keys.ok_or_else(|| {
-            format!("{text:?}: write single letters or ctrl- with one of a-z @ [ \\ ] ^ _, with commas between: ctrl-p,ctrl-q")
+            format!("invalid detach keys {text:?}: must be a comma-separated list of single letters or \
+                 ctrl-KEY, where KEY is one of a-z @ [ \\ ] ^ _, e.g. ctrl-p,ctrl-q")
         })?;
         Ok(Self { keys, pressed: 0 })
     }

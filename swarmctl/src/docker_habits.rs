@@ -16,33 +16,34 @@ pub fn of_docker(command: &str) -> Option<&'static str> {
 pub fn argument_of_docker(argument: &str) -> Option<(&'static str, &'static str)> {
     Some(match argument {
         "--with-registry-auth" => (
-            "is not needed: nodes pull as the cluster is logged in",
-            "swarmctl registry login REGISTRY, once; then the same command without it",
+            "is not needed: nodes pull images with the cluster's registry credentials",
+            "run swarmctl registry login REGISTRY once, then retry without this flag",
         ),
         "--log-driver" | "--log-opt" => (
-            "is not there: each node keeps the newest 30 MiB that a task wrote",
-            "the same command without it; swarmctl service logs -f SERVICE reads them from all nodes",
+            "is not supported: nodes keep the last 30 MiB of each task's logs",
+            "retry without this flag; to read the logs from all nodes: swarmctl service logs -f SERVICE",
         ),
         "--watch" => (
-            "is for single services: it builds and deploys at every save",
+            "is not supported by this command: use image build to rebuild and deploy one service \
+             when files change",
             "swarmctl image build --deploy SERVICE --watch DIRECTORY",
         ),
         "--abort-on-container-exit" | "--exit-code-from" => (
-            "is not there: what runs on a cluster does not end with a command",
-            "swarmctl run IMAGE COMMAND, which passes its exit code on",
+            "is not supported: services keep running after swarmctl exits",
+            "use swarmctl run IMAGE COMMAND, which returns the container's exit code",
         ),
         "--no-deps" => {
-            ("is not there: services that did not change are left alone", "the same command without it")
+            ("is not supported: unchanged services are not restarted anyway", "retry without this flag")
         }
         "--push" => (
-            "is not there: what is built is in the cluster's store, and needs no registry to run",
-            "the same command without it; then swarmctl image push NAME",
+            "is not supported: built images are stored in the cluster and run without a registry",
+            "retry without this flag, then run swarmctl image push NAME",
         ),
         "--cache-from" | "--cache-to" => {
-            ("is not there: the node that builds keeps the steps", "the same command without it")
+            ("is not supported: the build cache is kept on the build node", "retry without this flag")
         }
-        "--iidfile" => ("is not there", "swarmctl image build -q … > FILE"),
-        "--rmi" => ("is not there: images are the cluster's", "swarmctl image prune"),
+        "--iidfile" => ("is not supported", "swarmctl image build -q … > FILE"),
+        "--rmi" => ("is not supported: images are shared by the whole cluster", "swarmctl image prune"),
         _ => return None,
     })
 }

@@ -131,7 +131,7 @@ async fn ask(helper: &str, registry: &str) -> Result<Option<Login>> {
         secret: String,
     }
     let program = format!("docker-credential-{helper}");
-    let failed = |why: String| Failure::failed(format!("{program} does not answer")).why(why).next(ASK);
+    let failed = |why: String| Failure::failed(format!("credential helper {program} failed")).why(why).next(ASK);
     let server = if is_of(DOCKER_HUB, registry) { DOCKER_HUB } else { registry };
     let asking = async {
         let mut child = Command::new(&program)
@@ -146,7 +146,7 @@ async fn ask(helper: &str, registry: &str) -> Result<Option<Login>> {
         child.wait_with_output().await
     };
     let output = tokio::time::timeout(HELPER_LIMIT, asking).await;
-    let output = output.map_err(|_| failed(format!("not within {} s", HELPER_LIMIT.as_secs())))?;
+    let output = output.map_err(|_| failed(format!("timed out after {} s", HELPER_LIMIT.as_secs())))?;
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
@@ -160,7 +160,7 @@ async fn ask(helper: &str, registry: &str) -> Result<Option<Login>> {
 }
 
 fn only_docker(registry: &str) -> Failure {
-    Failure::failed(format!("docker login has a token for {registry} that only Docker can use")).next(ASK)
+    Failure::failed(format!("docker login stored an identity token for {registry} that only Docker can use")).next(ASK)
 }
 
 #[cfg(test)]

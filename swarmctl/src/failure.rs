@@ -49,11 +49,12 @@ impl Failure {
         let failure = Self::new(Code::Unreachable, error.to_string()).why(lines.join("\n       "));
         if error.0.iter().all(|(_, why)| why.contains("UnknownIssuer")) {
             return failure.next(
-                "the cluster's root was replaced, or it is another cluster: make a new context with a new token \
-                 (swarmctl cluster operator-token)",
+                "the cluster's root CA was rotated, or this is a different cluster; create a new \
+                 context with a new token (swarmctl cluster operator-token)",
             );
         }
-        failure.next("are they up, and are these ports open to here? swarmctl context show has the addresses")
+        failure.next("check that the managers are running and their ports are reachable; to list their \
+             addresses: swarmctl context show")
     }
 
     pub fn why(mut self, why: impl Into<String>) -> Self {
@@ -121,25 +122,27 @@ impl From<tonic::Status> for Failure {
             }
             let text = error.to_string();
             if text.contains("received fatal alert") {
-                return Self::new(Code::NotAllowed, "the managers refuse this context's certificate")
+                return Self::new(Code::NotAllowed, "the managers rejected this context's certificate")
                     .why(text)
-                    .next("an admin makes a new token with: swarmctl cluster operator-token");
+                    .next("ask an admin for a new token: swarmctl cluster operator-token");
             }
             cause = error.source();
         }
         let message = status.message();
         if message == "transport error" {
-            return Self::new(Code::Unreachable, "the connection to the manager broke")
-                .why("it may be restarting, or not accept this context's certificate any more: the cluster's root was replaced")
-                .next("repeat it; then: swarmctl cluster operator-token (on a manager) makes a new context");
+            return Self::new(Code::Unreachable, "lost the connection to the manager")
+                .why("the manager may be restarting, or may no longer accept this context's \
+                     certificate after a root CA rotation")
+                .next("retry; if the error persists, create a new context with swarmctl cluster \
+                     operator-token (on a manager)");
         }
         if message.starts_with("h2 protocol error") {
-            return Self::new(Code::Unreachable, "the connection to swarmd broke off")
-                .why("it was stopped or is restarting, or the network is cut; containers go on without it")
-                .next("repeat it in a moment");
+            return Self::new(Code::Unreachable, "lost the connection to swarmd")
+                .why("swarmd stopped or is restarting, or the network failed; containers keep running")
+                .next("retry in a few seconds");
         }
         let what = if message.is_empty() {
-            format!("the manager answered {:?}", status.code())
+            format!("the manager returned gRPC status {:?}", status.code())
         } else {
             message.to_owned()
         };

@@ -35,7 +35,7 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
 pub async fn require_current(client: &Client, feature: &str) -> Result<()> {
     if are_older(client).await? {
         return Err(Failure::failed(format!("the managers do not support {feature}"))
-            .why("they run an older version than this swarmctl; nothing was changed")
+            .why("the managers run an older version than this swarmctl; nothing was changed")
             .next("upgrade swarmd on all nodes, then repeat the command"));
     }
     Ok(())
@@ -48,6 +48,6 @@ async fn are_older(client: &Client) -> Result<bool> {
 
 fn unsupported(service: &str) -> Failure {
     Failure::failed(format!("service {service} uses an option that the managers do not support"))
-        .why("they run an older version than this swarmctl; nothing was changed")
+        .why("the managers run an older version than this swarmctl; nothing was changed")
         .next("upgrade swarmd on all nodes, then repeat the command")
 }

@@ -99,7 +99,8 @@ impl std::str::FromStr for Format {
             "table" => Ok(Self::Table),
             "json" => Ok(Self::Json),
             _ if !text.contains("{{") => Err(format!(
-                "{text:?} is not a format: use table, json, or a template such as '{{{{.ID}}}} {{{{.Name}}}}'"
+                "invalid format {text:?}: must be table, json, or a template such as '{{{{.ID}}}} \
+                 {{{{.Name}}}}'"
             )),
             _ => {
                 let (table, text) = text.strip_prefix("table ").map_or((false, text), |text| (true, text));
@@ -279,7 +280,7 @@ mod tests {
             filled("table {{.Name}}\\t{{.Replicas}}"),
             "NAME       REPLICAS\nweb        3\ndatabase   3\n"
         );
-        assert!(filled("plain").contains("is not a format"));
+        assert!(filled("plain").contains("invalid format"));
     }
 
     #[test]

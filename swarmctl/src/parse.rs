@@ -39,16 +39,16 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         "m" | "mb" | "mib" => 1 << 20,
         "g" | "gb" | "gib" => 1 << 30,
         "t" | "tb" | "tib" => 1 << 40,
-        _ => return Err(format!("{text:?} is not a size: write 512m, 1.5g or a number of bytes")),
+        _ => return Err(format!("invalid size {text:?}: use e.g. 512m, 1.5g or a number of bytes")),
     };
     scaled(number, factor)
-        .ok_or_else(|| format!("{text:?} is not a size: write 512m, 1.5g or a number of bytes"))
+        .ok_or_else(|| format!("invalid size {text:?}: use e.g. 512m, 1.5g or a number of bytes"))
 }
 
 /// `0.5`, `2`: CPUs as billionths.
 pub fn cpus(text: &str) -> Result<u64, String> {
     scaled(text.trim(), 1_000_000_000)
-        .ok_or_else(|| format!("{text:?} is not a number of CPUs: write 0.5 or 2"))
+        .ok_or_else(|| format!("invalid number of CPUs {text:?}: use e.g. 0.5 or 2"))
 }
 
 /// A decimal number times `factor`, exactly as far as nine decimals go.
@@ -66,7 +66,7 @@ fn scaled(number: &str, factor: u64) -> Option<u64> {
 
 /// Go's durations: `10s`, `1m30s`, `500ms`, `2h`; a bare `0` too.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let refuse = || format!("{text:?} is not a duration: write 10s, 1m30s or 500ms");
+    let refuse = || format!("invalid duration {text:?}: use e.g. 10s, 1m30s or 500ms");
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -97,7 +97,7 @@ pub fn certificate_life(text: &str) -> Result<Duration, String> {
     const HOUR: Duration = Duration::from_secs(60 * 60);
     let life = duration(text)?;
     if life < HOUR || life > 24 * 90 * HOUR {
-        return Err("it is from 1h to 2160h (90 days)".to_owned());
+        return Err("must be from 1h to 2160h (90 days)".to_owned());
     }
     Ok(life)
 }
@@ -119,7 +119,7 @@ pub fn command(text: &str) -> Result<Option<v1::Command>, String> {
 
 /// `/healthz`, `8080/healthz` or `:8080/healthz`.
 pub fn http_check(text: &str) -> Result<v1::health_check::Http, String> {
-    let refuse = || format!("{text:?} is no path: write /healthz or 8080/healthz");
+    let refuse = || format!("invalid health check path {text:?}: use e.g. /healthz or 8080/healthz");
     let slash = text.find('/').ok_or_else(refuse)?;
     let (port, path) = text.split_at(slash);
     let port = port.strip_prefix(':').unwrap_or(port);
@@ -140,7 +140,8 @@ pub fn generic_resource(text: &str) -> Result<(String, u64), String> {
     let (kind, amount) = key_value(text)?;
     match demand(&amount) {
         Some(amount) if amount > 0 => Ok((kind, amount)),
-        _ => Err(format!("{text:?} is not a kind and a number, as gpu=1")),
+        _ => Err(format!("invalid generic resource {text:?}: must be KIND=NUMBER (at least 1) or KIND=all, e.g. \
+             gpu=1")),
     }
 }
 
@@ -152,7 +153,8 @@ pub fn gpus(container: &mut v1::ContainerSpec, text: &str) -> Result<(), String>
         Some(amount) => drop(container.generic_resources.insert(KIND.to_owned(), amount)),
         None => {
             return Err(format!(
-                "{text:?} is neither a number nor all; certain ones: --device nvidia.com/gpu=0"
+                "invalid GPU count {text:?}: must be a number or all; to select a specific GPU, use \
+                 e.g. --device nvidia.com/gpu=0"
             ));
         }
     }
@@ -166,9 +168,9 @@ fn demand(text: &str) -> Option<u64> {
 /// `KEY` or `KEY=VALUE`, as labels are given.
 pub fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
-        Some(("", _)) => Err(format!("{text:?} has no key")),
+        Some(("", _)) => Err(format!("invalid label {text:?}: the key is empty")),
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-        None if text.is_empty() => Err("an empty label".to_owned()),
+        None if text.is_empty() => Err("a label cannot be empty".to_owned()),
         None => Ok((text.to_owned(), String::new())),
     }
 }
@@ -176,7 +178,7 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 /// `KEY=VALUE`, or `KEY` for the value that this process has in its own environment; `None`: it has none.
 pub fn env(text: &str) -> Result<Option<String>, String> {
     match text.split_once('=') {
-        Some(("", _)) => Err(format!("{text:?} has no name")),
+        Some(("", _)) => Err(format!("invalid environment variable {text:?}: the name is empty")),
         Some(_) => Ok(Some(text.to_owned())),
         None => Ok(std::env::var(text).ok().map(|value| format!("{text}={value}"))),
     }
@@ -201,7 +203,7 @@ pub fn ulimit(text: &str) -> Result<v1::Ulimit, String> {
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
     let number = |value: &str| match value {
         "-1" | "unlimited" => Ok(u64::MAX),
-        _ => value.parse().map_err(|_| format!("{text:?}: {value:?} is not a limit")),
+        _ => value.parse().map_err(|_| format!("invalid ulimit {text:?}: {value:?} must be a number, -1 or unlimited")),
     };
     Ok(v1::Ulimit { soft: number(soft)?, hard: number(hard)?, name })
 }
@@ -214,7 +216,7 @@ pub fn any_device(container: &mut v1::ContainerSpec, text: &str) -> Result<(), S
         container.devices.push(device);
     } else if device_name(text).is_none() {
         return Err(format!(
-            "{text:?} is no device: write /dev/fuse, /dev/fuse:/dev/fuse:rwm or nvidia.com/gpu=0"
+            "invalid device {text:?}: use e.g. /dev/fuse, /dev/fuse:/dev/fuse:rwm or nvidia.com/gpu=0"
         ));
     } else if !container.named_devices.iter().any(|old| old == text) {
         container.named_devices.push(text.to_owned());
@@ -234,7 +236,7 @@ pub fn device(text: &str) -> Result<v1::Device, String> {
         [host, permissions] if !permissions.starts_with('/') => Ok(device(host, host, permissions)),
         [host, container] => Ok(device(host, container, "rwm")),
         [host, container, permissions] => Ok(device(host, container, permissions)),
-        _ => Err(format!("{text:?} is no device: write /dev/fuse or /dev/fuse:/dev/fuse:rwm")),
+        _ => Err(format!("invalid device {text:?}: use e.g. /dev/fuse or /dev/fuse:/dev/fuse:rwm")),
     }
 }
 
@@ -248,19 +250,21 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
             Some(("alias", alias)) => network.aliases.push(alias.to_owned()),
             Some(("ip", ipv4)) if ipv4.parse::<Ipv4Addr>().is_ok() => ipv4.clone_into(&mut address.ipv4),
             Some(("ip6", ipv6)) if ipv6.parse::<Ipv6Addr>().is_ok() => ipv6.clone_into(&mut address.ipv6),
-            Some(("ip" | "ip6", _)) => return Err(format!("{text:?}: {field:?} is no such address")),
-            _ => return Err(format!("{text:?}: {field:?} is not known; there are name, alias, ip and ip6")),
+            Some(("ip" | "ip6", _)) => return Err(format!("{text:?}: invalid address in {field:?}: ip must be IPv4, and ip6 must be IPv6")),
+            _ => return Err(format!("{text:?}: unknown option {field:?}; valid keys are name, alias, ip and ip6")),
         }
     }
     match network.name.as_str() {
-        "" => Err(format!("{text:?} names no network: write app, or name=app,alias=db")),
-        "bridge" | "default" | "private" => Err("that is what every container has: leave it out".to_owned()),
-        "service:" => Err("name the service, as service:vpn".to_owned()),
+        "" => Err(format!("{text:?} has no network name: use e.g. app or name=app,alias=db")),
+        "bridge" | "default" | "private" => Err("every container already has the default network; omit this flag".to_owned()),
+        "service:" => Err("a service name is required, e.g. service:vpn".to_owned()),
         other if other.starts_with("service:") && !network.aliases.is_empty() => {
-            Err(format!("{text:?}: others reach it by the names of that service: leave alias out"))
+            Err(format!("{text:?}: alias cannot be used with service:NAME; a sidecar is reachable by its \
+                 primary service's names"))
         }
         other if other.starts_with("container:") => {
-            Err("containers come and go, a service stays: write --network service:NAME, and it is where the tasks of that service are"
+            Err("container:NAME is not supported; use --network service:NAME to share the network \
+                 namespace of a service's tasks"
                 .to_owned())
         }
         name => {
@@ -274,7 +278,7 @@ pub fn endpoint_mode(text: &str) -> Result<v1::EndpointMode, String> {
     match text {
         "vip" => Ok(v1::EndpointMode::Vip),
         "dnsrr" => Ok(v1::EndpointMode::Dnsrr),
-        _ => Err(format!("{text:?} is neither vip nor dnsrr")),
+        _ => Err(format!("invalid endpoint mode {text:?}: must be vip or dnsrr")),
     }
 }
 
@@ -282,7 +286,7 @@ pub fn session_affinity(text: &str) -> Result<v1::SessionAffinity, String> {
     match text {
         "none" => Ok(v1::SessionAffinity::None),
         "client-ip" => Ok(v1::SessionAffinity::ClientIp),
-        _ => Err(format!("{text:?} is neither none nor client-ip")),
+        _ => Err(format!("invalid session affinity {text:?}: must be none or client-ip")),
     }
 }
 
@@ -297,7 +301,8 @@ pub fn security_opt(container: &mut v1::ContainerSpec, text: &str) -> Result<(),
         "seccomp=default" => container.seccomp_unconfined = false,
         _ => {
             return Err(format!(
-                "{text:?} is not known; there are no-new-privileges=true|false and seccomp=unconfined|default"
+                "invalid security option {text:?}: must be no-new-privileges=true|false or \
+                 seccomp=unconfined|default"
             ));
         }
     }
@@ -309,7 +314,7 @@ pub fn host_or(what: &str, other: &str, text: &str) -> Result<bool, String> {
     match text {
         "host" => Ok(true),
         text if text == other => Ok(false),
-        _ => Err(format!("{what} {text:?} is not known; there are host and {other}")),
+        _ => Err(format!("invalid {what} mode {text:?}: must be host or {other}")),
     }
 }
 
@@ -318,12 +323,12 @@ pub fn switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "1" => Ok(true),
         "false" | "f" | "0" => Ok(false),
-        _ => Err(format!("{text:?} is neither true nor false")),
+        _ => Err(format!("invalid value {text:?}: must be true or false")),
     }
 }
 
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is no number that this can be"))
+    text.parse().map_err(|_| format!("{text:?} is not a valid number or is out of range"))
 }
 
 /// `-1` is as much as there is.

@@ -90,7 +90,7 @@ fn is_reached(picture: &Picture, goal: Goal) -> Result<bool> {
             Err(Failure::new(Code::RolledBack, what).why(message))
         }
         Verdict::Failed(reason) => {
-            Err(Failure::failed(format!("{name} does not get there")).why(reason).next(hint(&name, goal)))
+            Err(Failure::failed(format!("{name} failed to reach its desired state")).why(reason).next(hint(&name, goal)))
         }
     }
 }
@@ -181,7 +181,7 @@ impl<'a> Watching<'a> {
                 () = tokio::time::sleep_until(settles_at.unwrap_or(self.until).into()), if settles_at.is_some() => {}
                 () = tokio::time::sleep_until(self.until.into()) => return Err(self.timed_out()),
                 () = &mut self.interrupt => {
-                    let failure = Failure::failed("stopped watching; the operation goes on");
+                    let failure = Failure::failed("stopped watching; the operation continues in the background");
                     return Err(failure.next(&self.subject.hint));
                 }
             }
@@ -248,7 +248,7 @@ impl<'a> Watching<'a> {
 
     fn timed_out(&self) -> Failure {
         let name = &self.subject.name;
-        let failure = Failure::new(Code::Timeout, format!("{name} is not there yet; the operation goes on"));
+        let failure = Failure::new(Code::Timeout, format!("timed out waiting for {name}; the operation continues in the background"));
         let failure = failure.next(&self.subject.hint);
         match self.pictures.iter().find_map(Picture::standstill) {
             Some(reason) => failure.why(reason),

@@ -30,7 +30,7 @@ pub fn write(mut to: impl Write, text: Arguments<'_>) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(Code::NobodyReads as i32),
         // Where even that cannot be told, the exit code has to do.
         Err(error) => {
-            let _ = writeln!(std::io::stderr(), "error: cannot write: {error}");
+            let _ = writeln!(std::io::stderr(), "error: cannot write output: {error}");
             std::process::exit(Code::Failed as i32);
         }
     }

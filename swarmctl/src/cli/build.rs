@@ -104,12 +104,12 @@ fn build_secret(text: &str) -> Result<BuildSecret, String> {
             Some(("src" | "source", value)) => file = Some(PathBuf::from(value)),
             Some(("env", value)) => variable = Some(value.to_owned()),
             Some(("type", "file" | "env")) => {}
-            _ => return Err(format!("{part:?} is none of id=ID, src=FILE and env=NAME")),
+            _ => return Err(format!("invalid option {part:?}: must be id=ID, src=FILE or env=NAME")),
         }
     }
-    let id = id.filter(|id| !id.is_empty()).ok_or("it needs an id, as in id=token,src=FILE")?;
+    let id = id.filter(|id| !id.is_empty()).ok_or("id is required, e.g. id=token,src=FILE")?;
     let source = match (file, variable) {
-        (Some(_), Some(_)) => return Err("it is a file or a variable, not both".to_owned()),
+        (Some(_), Some(_)) => return Err("src and env cannot be used together".to_owned()),
         (Some(file), None) => SecretSource::File(file),
         (None, Some(variable)) => SecretSource::Variable(variable),
         (None, None) if std::env::var_os(&id).is_some() => SecretSource::Variable(id.clone()),
@@ -129,7 +129,7 @@ fn build_ssh(text: &str) -> Result<BuildSsh, String> {
     let (id, paths) = text.split_once('=').unwrap_or((text, ""));
     let paths = paths.split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect();
     match id {
-        "" => Err("it needs an id, as in default or deploy=FILE".to_owned()),
+        "" => Err("an ID is required, e.g. default or deploy=FILE".to_owned()),
         id => Ok(BuildSsh { id: id.to_owned(), paths }),
     }
 }

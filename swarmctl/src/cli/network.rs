@@ -107,7 +107,7 @@ fn network_option(text: &str) -> Result<NetworkOption, String> {
         (MTU, value) => parse::number(value).map(NetworkOption::Mtu),
         ("encrypted", "" | "true") => Ok(NetworkOption::Encrypted(true)),
         ("encrypted", "false") => Ok(NetworkOption::Encrypted(false)),
-        ("encrypted", value) => Err(format!("{value:?} is neither true nor false")),
-        (key, _) => Err(format!("option {key:?} is not known; there are encrypted and {MTU}")),
+        ("encrypted", value) => Err(format!("invalid value {value:?} for encrypted: must be true or false")),
+        (key, _) => Err(format!("unknown option {key:?}: must be encrypted or {MTU}")),
     }
 }

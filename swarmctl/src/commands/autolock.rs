@@ -10,13 +10,13 @@ pub async fn set(client: &Client, autolock: bool) -> Result<()> {
     let before = client.clusters().get_unlock_key(v1::GetUnlockKeyRequest {}).await?.into_inner();
     let key = client.clusters().set_autolock(v1::SetAutolockRequest { autolock }).await?.into_inner();
     match (key.unlock_key.is_empty(), before.id == key.id) {
-        (true, true) => println!("Managers were not locked."),
-        (true, false) => println!("Managers are not locked any more; they start without a key."),
+        (true, true) => println!("Autolock is already disabled."),
+        (true, false) => println!("Autolock is disabled. Managers now start without an unlock key."),
         (false, true) => {
-            println!("Managers are locked already, with key {}: swarmctl cluster unlock-key", key.id)
+            println!("Autolock is already enabled (key ID {}). To show the key: swarmctl cluster unlock-key", key.id)
         }
         (false, false) => {
-            println!("Managers are locked from now on.");
+            println!("Autolock is enabled.");
             print_key(&key);
         }
     }
@@ -30,7 +30,7 @@ pub async fn key(client: &Client, quiet: bool, rotate: bool) -> Result<()> {
         client.clusters().get_unlock_key(v1::GetUnlockKeyRequest {}).await?.into_inner()
     };
     if key.unlock_key.is_empty() {
-        return Err(Failure::failed("the managers are not locked, so there is no unlock key")
+        return Err(Failure::failed("no unlock key is set: autolock is disabled")
             .next("swarmctl cluster update --autolock=true"));
     }
     if quiet {
@@ -39,7 +39,8 @@ pub async fn key(client: &Client, quiet: bool, rotate: bool) -> Result<()> {
     }
     if rotate {
         println!(
-            "The unlock key was rotated. A manager that is down now wants the old key once more: keep it for a while."
+            "The unlock key was rotated. Keep the old key for now: a manager that is currently down \
+             needs it for its next unlock."
         );
     }
     print_key(&key);
@@ -47,9 +48,11 @@ pub async fn key(client: &Client, quiet: bool, rotate: bool) -> Result<()> {
 }
 
 fn print_key(key: &v1::UnlockKey) {
-    println!("After a restart, a manager waits for `swarmctl cluster unlock` and this key ({}):\n", key.id);
+    println!("To unlock a manager after it restarts, run `swarmctl cluster unlock` and enter this key \
+         ({}):\n", key.id);
     println!("    {}\n", key.unlock_key);
-    println!("Keep it where no manager's disk is: without it, nobody can read what a locked manager holds.");
+    println!("Store the key safely, not on a manager. Without it, a locked manager's data cannot be \
+         decrypted.");
 }
 
 pub async fn unlock(client: &Client) -> Result<()> {

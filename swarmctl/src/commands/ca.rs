@@ -28,16 +28,18 @@ pub async fn run(client: &Client, rotate: bool, detach: bool, quiet: bool) -> Re
     let begun = client.clusters().rotate_root(v1::RotateRootRequest {}).await?.into_inner();
     let coming = begun.rotation.map(|rotation| rotation.root_certificate).unwrap_or_default();
     if detach {
-        eprintln!("the root certificate is being replaced; `swarmctl cluster ca` tells how far it is");
+        eprintln!("the root certificate is being replaced; to see the progress: swarmctl cluster ca");
         return Ok(());
     }
     let root = follow(client, &coming, quiet).await?;
     print!("{root}");
     if !quiet {
         eprintln!(
-            "The root certificate was replaced, and with it the join tokens: swarmctl cluster join-token worker"
+            "The root certificate and the join tokens were replaced. To show the new token: \
+             swarmctl cluster join-token worker"
         );
-        eprintln!("Operators whose certificates are older need a new token: swarmctl cluster operator-token");
+        eprintln!("Operators with a certificate from the old CA need a new token: swarmctl cluster \
+             operator-token");
     }
     Ok(())
 }
@@ -59,7 +61,7 @@ async fn follow(client: &Client, coming: &str, quiet: bool) -> Result<String> {
                 answered = Instant::now();
                 let rotation = cluster.rotation.filter(|rotation| rotation.root_certificate == coming);
                 let rotation = rotation.ok_or_else(|| {
-                    Failure::failed("another rotation of the root certificate began")
+                    Failure::failed("this root certificate rotation was superseded by another rotation")
                         .next("swarmctl cluster ca")
                 })?;
                 let mut lines = vec![progress(&rotation)];
@@ -81,7 +83,7 @@ async fn follow(client: &Client, coming: &str, quiet: bool) -> Result<String> {
         tokio::select! {
             () = tokio::time::sleep(LOOK) => {}
             () = &mut interrupt => {
-                return Err(Failure::failed("stopped watching; the rotation goes on").next("swarmctl cluster ca"));
+                return Err(Failure::failed("stopped watching; the rotation continues in the background").next("swarmctl cluster ca"));
             }
         }
     }

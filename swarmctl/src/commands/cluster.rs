@@ -108,7 +108,7 @@ async fn reconnect(
     if !status.connected {
         let tried = status.managers.join(", ");
         return Err(Failure::failed(format!(
-            "this node has not found a leader yet, and keeps trying {tried}"
+            "this node has not found a leader yet; still trying the managers at {tried}"
         ))
         .next("check the addresses, and that a majority of the managers is running"));
     }
@@ -137,7 +137,8 @@ async fn leave(client: &Client, force: bool) -> Result<()> {
         }
     }
     println!(
-        "This node left the cluster. To take it off the list, on a manager: swarmctl node rm {}",
+        "This node left the cluster. To remove it from the node list, run on a manager: swarmctl \
+         node rm {}",
         node.hostname
     );
     Ok(())
@@ -164,7 +165,8 @@ async fn set_privileges(client: &Client, privileges: Option<Privileges>) -> Resu
     };
     client.clusters().set_privileges(v1::SetPrivilegesRequest { profile: profile as i32 }).await?;
     println!(
-        "New tasks get this profile. To apply it to a running service: swarmctl service update --force SERVICE"
+        "New tasks use this privilege profile. To apply it to a running service: swarmctl service \
+         update --force SERVICE"
     );
     Ok(())
 }
@@ -204,9 +206,9 @@ async fn initialise(client: &Client, init: InitArgs) -> Result<()> {
         client.clusters().set_encryption(v1::SetEncryptionRequest { encrypt: true }).await?;
     }
     println!("Cluster initialized: this node ({}) is now a manager.\n", status.node_id);
-    println!("To add a worker to this cluster, run on it:\n");
+    println!("To add a worker to this cluster, run this command on the new node:\n");
     print_join(client, Role::Worker).await?;
-    println!("To add a manager, run 'swarmctl cluster join-token manager' and follow what it says.");
+    println!("To add a manager, run 'swarmctl cluster join-token manager' and follow the instructions.");
     if init.autolock {
         println!();
         autolock::set(client, true).await?;
@@ -218,7 +220,8 @@ async fn update(client: &Client, cert_expiry: Option<Duration>, autolock: Option
     if let Some(cert_expiry) = cert_expiry {
         set_certificate_life(client, cert_expiry).await?;
         println!(
-            "Nodes have certificates of this life from their next renewal on; for one now: swarmctl cluster renew"
+            "The new certificate lifetime applies from each node's next renewal. To renew now, run \
+             on the node: swarmctl cluster renew"
         );
     }
     match autolock {
@@ -260,9 +263,9 @@ async fn join_token(client: &Client, role: Role, quiet: bool, rotate: bool) -> R
     }
     let name = role_name(role);
     if rotate {
-        println!("The {name} token was rotated; the old one is refused from now on.\n");
+        println!("The {name} join token was rotated. The old token is no longer valid.\n");
     }
-    println!("To add a {name} to this cluster, run on it:\n");
+    println!("To add a {name} to this cluster, run this command on the new node:\n");
     print_join(client, role).await
 }
 
@@ -282,7 +285,7 @@ async fn info(client: &Client, format: &Format) -> Result<()> {
     }
     let local = client.local("cluster info")?.status(v1::LocalStatusRequest {}).await?.into_inner();
     if local.cluster_id.is_empty() {
-        return Err(Failure::failed("this node is in no cluster")
+        return Err(Failure::failed("this node is not part of a cluster")
             .next("swarmctl cluster init   or: swarmctl cluster join --token …"));
     }
     if !local.notice.is_empty() {
@@ -291,7 +294,7 @@ async fn info(client: &Client, format: &Format) -> Result<()> {
     if local.locked {
         return Err(Failure::new(Code::Locked, "this manager is locked")
             .why(format!(
-                "node {} of cluster {} waits for its key; its containers go on",
+                "node {} of cluster {} needs the unlock key; its containers keep running",
                 local.node_id, local.cluster_id
             ))
             .next("swarmctl cluster unlock"));

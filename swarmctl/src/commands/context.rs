@@ -37,7 +37,7 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
                 (None, Some(asked)) => asked.to_owned(),
                 (None, None) => files
                     .current()?
-                    .ok_or_else(|| Failure::failed("no context is current").next("swarmctl context ls"))?,
+                    .ok_or_else(|| Failure::failed("no current context is set").next("swarmctl context ls"))?,
             };
             show(&files, &name, format.as_ref())
         }
@@ -54,12 +54,12 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
 async fn create(files: &Files, name: &str, managers: &[String], token: &str, force: bool) -> Result<()> {
     check_name(name)?;
     if !force && files.names()?.iter().any(|known| known == name) {
-        return Err(Failure::failed(format!("there is a context {name:?} already"))
+        return Err(Failure::failed(format!("context {name:?} already exists"))
             .next(format!("choose another name, or: swarmctl context rm {name}")));
     }
     let token: OperatorToken = token
         .parse()
-        .map_err(|error| Failure::usage("the token is not an operator token").why(format!("{error}")))?;
+        .map_err(|error| Failure::usage("invalid operator token").why(format!("{error}")))?;
     let (enrolled, answered) = enrol(&token, managers).await.map_err(|error| refused(&error))?;
     let credentials = enrolled.credentials;
     // Those that were named lead, because they were reachable from here; the cluster may know more.
@@ -76,15 +76,15 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
     }
     let role = credentials.identity().role;
     println!(
-        "Context {name:?}: you are {} ({role}) of cluster {}, until {}.",
+        "Created context {name:?} for operator {} ({role}) in cluster {}, valid until {}.",
         credentials.name(),
         credentials.identity().cluster,
         until(&credentials)
     );
     if first {
-        println!("It is the current context.");
+        println!("This is now the current context.");
     } else {
-        println!("To make it the current one: swarmctl context use {name}");
+        println!("To switch to this context: swarmctl context use {name}");
     }
     Ok(())
 }
@@ -106,7 +106,7 @@ fn update(files: &Files, name: &str, named: &[String]) -> Result<()> {
 }
 
 fn refused(error: &EnrolError) -> Failure {
-    const NEW_TOKEN: &str = "an admin makes a new token with: swarmctl cluster operator-token";
+    const NEW_TOKEN: &str = "ask an admin for a new token: swarmctl cluster operator-token";
     match error {
         EnrolError::Manager(JoinError::Unreachable(tried)) => {
             Failure::unreachable(&Unreachable(tried.clone()))
@@ -118,7 +118,7 @@ fn refused(error: &EnrolError) -> Failure {
             _ => Failure::failed(message.clone()),
         },
         EnrolError::WrongRoot { .. } => {
-            Failure::new(Code::NotAllowed, "the manager is not the one that the token is of")
+            Failure::new(Code::NotAllowed, "the manager's CA certificate does not match the token")
                 .why(error.to_string())
                 .next(NEW_TOKEN)
         }

@@ -22,7 +22,7 @@ pub async fn run(client: &Client, format: &Format) -> Result<()> {
         findings.push(finding(
             "cluster",
             Warning,
-            "this node is in none",
+            "this node is not part of a cluster",
             "swarmctl cluster init, or cluster join",
         ));
     } else if local.role() == v1::NodeRole::Manager && !local.locked {
@@ -59,12 +59,12 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     let managers =
         nodes.iter().filter(|node| node.manager_status() != v1::ManagerStatus::Unspecified).count();
     let mut findings = vec![if managers == 2 {
-        let found = "there are two managers: if either is lost, nothing can be changed";
+        let found = "the cluster has only two managers and loses quorum if either fails";
         finding(
             "quorum",
             Warning,
             found,
-            "make a third one: swarmctl node promote NODE, or cluster join-token manager",
+            "add a third manager: swarmctl node promote NODE, or swarmctl cluster join-token manager",
         )
     } else {
         finding("quorum", Fine, "the managers accept changes", "")
@@ -78,7 +78,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     } else {
         let names: Vec<&str> = down.iter().map(|node| hostname(node)).collect();
         let found = format!("{} of {} not ready: {}", down.len(), nodes.len(), names.join(", "));
-        finding("nodes", Warning, &found, "start swarmd there, or: swarmctl node rm NODE")
+        finding("nodes", Warning, &found, "start swarmd on those nodes, or remove them: swarmctl node rm NODE")
     });
     // Nothing is wrong with them.
     findings.extend(nodes.iter().filter(away).map(|node| {
@@ -136,7 +136,7 @@ fn of_backups(volumes: &[v1::Volume]) -> Vec<v1::Finding> {
     };
     let problems: Vec<v1::Finding> = scheduled.iter().filter_map(problem).collect();
     if problems.is_empty() && !scheduled.is_empty() {
-        return vec![finding("backups", Fine, &format!("{} volumes have a recent one", scheduled.len()), "")];
+        return vec![finding("backups", Fine, &format!("{} volumes have a recent backup", scheduled.len()), "")];
     }
     problems
 }

@@ -19,7 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
     client.clusters().set_encryption(v1::SetEncryptionRequest { encrypt }).await?;
     if !encrypt {
-        println!("Only networks that were made with --opt encrypted are encrypted from now on.");
+        println!("Cluster-wide encryption is disabled. Only networks created with --opt encrypted are \
+             encrypted.");
         return Ok(());
     }
     let end = Instant::now() + PATIENCE;
@@ -27,15 +28,16 @@ pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
         let cluster = get(client).await?;
         match cluster.encryption() {
             On => {
-                println!("Everything that nodes carry for tasks is encrypted from now on.");
+                println!("All container traffic between nodes is now encrypted.");
                 return Ok(());
             }
-            Off => return Err(Failure::failed("somebody turned it off again")),
+            Off => return Err(Failure::failed("cluster-wide encryption was disabled by another command")),
             Starting if Instant::now() < end => tokio::time::sleep(LOOK).await,
             Starting => {
                 let waits = cluster.unencrypted.iter().map(|it| format!("{}: {}", it.hostname, it.reason));
-                let next = "mend that, and it goes on by itself; swarmctl cluster doctor tells how far it is";
-                return Err(Failure::failed("some nodes still speak in the clear with others")
+                let next = "fix these nodes, and encryption setup resumes automatically; to see the \
+                     progress: swarmctl cluster doctor";
+                return Err(Failure::failed("traffic between some nodes is still unencrypted")
                     .why(waits.collect::<Vec<_>>().join("; "))
                     .next(next));
             }
@@ -58,11 +60,12 @@ pub const fn state(encryption: v1::ClusterEncryption) -> &'static str {
 /// For the doctor. Where nothing is to be encrypted, there is nothing to say.
 pub fn findings(cluster: &v1::Cluster) -> Vec<v1::Finding> {
     let (severity, meanwhile) = match cluster.encryption() {
-        Starting => (Warning, "what it exchanges with others may go in the clear"),
-        Off | On => (Failed, "nothing encrypted gets there"),
+        Starting => (Warning, "container traffic to and from this node may be unencrypted"),
+        Off | On => (Failed, "encrypted traffic cannot reach this node"),
     };
     let advice =
-        "what is said there has to be mended; it goes on by itself then: docs/operating.md, Encryption";
+        "fix the reported cause, and encryption setup resumes automatically; see docs/operating.md, \
+         Encryption";
     let problem = |node: &v1::root_rotation::Waiting| {
         let found = format!("{}: {}; {meanwhile}", node.hostname, node.reason);
         finding("encryption", severity, &found, advice)
@@ -70,7 +73,7 @@ pub fn findings(cluster: &v1::Cluster) -> Vec<v1::Finding> {
     let problems: Vec<v1::Finding> = cluster.unencrypted.iter().map(problem).collect();
     match cluster.encryption() {
         On if problems.is_empty() => {
-            vec![finding("encryption", Fine, "everything that nodes carry for tasks is encrypted", "")]
+            vec![finding("encryption", Fine, "all container traffic between nodes is encrypted", "")]
         }
         Off | Starting | On => problems,
     }

@@ -63,7 +63,7 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let ExecArgs { interactive, tty, no_tty, user, workdir, env, detach_keys, task, command } = args;
     let interactive = interactive || no_tty;
     if tty && interactive && !std::io::stdin().is_terminal() {
-        return Err(Failure::usage("-t needs a terminal, and standard input is none").next("leave -t out"));
+        return Err(Failure::usage("cannot use -t: stdin is not a terminal").next("retry without -t"));
     }
     let terminal = tty.then(|| window_size().unwrap_or(v1::WindowSize { columns: 80, rows: 24 }));
     let command = v1::ExecCommand {
@@ -159,7 +159,7 @@ async fn talk(mut hears: Streaming<v1::FromTask>, says: Says, side: Side) -> Res
                 drop((raw, says));
                 // It is the agent that ends the stream once it knows.
                 while let Ok(Some(_)) = hears.message().await {}
-                eprintln!("\nleft {} on {}, which goes on", begun.task_name, begun.node_hostname);
+                eprintln!("\ndetached from {} on {}; the task keeps running", begun.task_name, begun.node_hostname);
                 return Ok(Parting::Left);
             }
             caught = signals.next() => match caught {
@@ -178,9 +178,9 @@ pub fn exit_code(code: i32) -> ExitCode {
 }
 
 pub fn broke_off() -> Failure {
-    Failure::new(Code::Unreachable, "the manager ended the stream before the command had ended")
-        .why("a swarmd on the way was stopped or is restarting; containers go on without it")
-        .next("repeat it in a moment")
+    Failure::new(Code::Unreachable, "the manager closed the connection before the command finished")
+        .why("swarmd on the manager or the target node stopped or is restarting; containers keep running")
+        .next("retry in a few seconds")
 }
 
 /// Writes a piece of output, and makes room for the next one.

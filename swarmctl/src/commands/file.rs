@@ -67,7 +67,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     };
     if path == Path::new("-") {
         if std::io::stdin().is_terminal() {
-            eprintln!("reading standard input; end it with Ctrl-D");
+            eprintln!("reading from stdin; press Ctrl-D to finish");
         }
         read_bytes(std::io::stdin(), MAX_BYTES).map_err(failed)
     } else {
@@ -78,7 +78,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait: &WaitArgs) -> Result<()> {
     if args.file.is_none() && args.label_add.is_empty() && args.label_rm.is_empty() {
         let kind = if kind == v1::FileKind::Secret { "secret" } else { "config" };
-        return Err(Failure::usage("nothing new was given: neither a file nor a label")
+        return Err(Failure::usage("nothing to update: specify a file, --label-add or --label-rm")
             .next(format!("swarmctl {kind} update {} FILE, or - for standard input", args.name)));
     }
     let content = args.file.as_deref().map(read).transpose()?;

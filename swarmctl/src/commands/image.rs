@@ -63,7 +63,7 @@ async fn load(client: &Client, input: Option<PathBuf>, quiet: bool) -> Result<()
             let metadata = file.metadata().await.map_err(open)?;
             if metadata.is_dir() {
                 return Err(Failure::failed(format!("{} is a directory", path.display()))
-                    .next("give a tar archive, as of docker save"));
+                    .next("specify a tar archive, e.g. from docker save"));
             }
             (Box::new(file), Some(metadata.len()))
         }
@@ -119,7 +119,7 @@ fn chunks(
                 }
                 Err(error) => {
                     if let Ok(mut failed) = failed.lock() {
-                        *failed = Some(Failure::failed("the archive cannot be read").why(error.to_string()));
+                        *failed = Some(Failure::failed("cannot read the archive").why(error.to_string()));
                     }
                     None
                 }
@@ -138,11 +138,12 @@ async fn pull(client: &Client, image: String, quiet: bool) -> Result<()> {
         pulled = progress.image.or(pulled);
     }
     drop(drawing);
-    let image = pulled.ok_or_else(|| Failure::failed("the pull ended without an image"))?;
+    let image = pulled.ok_or_else(|| Failure::failed("the pull did not complete: the manager returned no image"))?;
     println!("{}@{}", short_image(&image.name), image.digest);
     if !quiet {
         eprintln!(
-            "services and builds take this copy, not the registry's tag, until it is pulled again or removed"
+            "services and builds use this stored image, even if the tag changes in the registry, \
+             until you pull it again or remove it"
         );
     }
     Ok(())
@@ -160,7 +161,7 @@ async fn push(client: &Client, image: String, quiet: bool) -> Result<()> {
     drop(drawing);
     if digest.is_empty() {
         return Err(
-            Failure::failed("the push broke off").next("repeat it: what has arrived is not sent again")
+            Failure::failed("the push was interrupted").next("retry; layers that were already pushed are skipped")
         );
     }
     println!("{image}@{digest}");
@@ -193,8 +194,8 @@ impl Drop for Drawing {
 
 async fn save(client: &Client, names: Vec<String>, output: Option<&Path>) -> Result<()> {
     if output.is_none() && std::io::stdout().is_terminal() {
-        return Err(Failure::usage("an archive is nothing for a terminal")
-            .next("swarmctl image save -o FILE IMAGE, or IMAGE > FILE"));
+        return Err(Failure::usage("cannot write a tar archive to a terminal")
+            .next("swarmctl image save -o FILE IMAGE, or redirect stdout to a file"));
     }
     let mut stream = client.images().save(v1::SaveImagesRequest { names }).await?.into_inner();
     let Some(path) = output else {
@@ -224,8 +225,8 @@ async fn prune(client: &Client, filter: &[(String, String)], force: bool) -> Res
     });
     if unused.is_empty() {
         println!(
-            "No image is to be removed: services use them{}.",
-            if filter.is_empty() { "" } else { ", or they are newer" }
+            "No images to remove: all images are used by services{}.",
+            if filter.is_empty() { "" } else { " or are newer than --filter until" }
         );
         return Ok(());
     }
@@ -253,8 +254,8 @@ fn newest(filter: &[(String, String)]) -> Result<u64> {
     let mut newest = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0);
     for (key, value) in filter {
         if key != "until" {
-            return Err(Failure::usage(format!("images cannot be chosen by {key:?}"))
-                .next("--filter until=24h removes those that have been there for longer"));
+            return Err(Failure::usage(format!("invalid filter {key:?}: only until is supported"))
+                .next("use e.g. --filter until=24h to remove images stored more than 24 hours ago"));
         }
         newest = newest.min(super::time_flag::micros("--filter until", value)?);
     }

@@ -228,7 +228,7 @@ fn tail(text: &str) -> Result<Option<u64>> {
     }
     text.parse()
         .map(Some)
-        .map_err(|_| Failure::usage(format!("--tail: {text:?} is neither a number nor \"all\"")))
+        .map_err(|_| Failure::usage(format!("invalid --tail {text:?}: must be a number or \"all\"")))
 }
 
 fn print(stderr: bool, text: &[u8]) -> std::io::Result<()> {

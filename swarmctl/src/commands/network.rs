@@ -46,15 +46,16 @@ pub async fn run(client: &Client, command: NetworkCommand) -> Result<()> {
 
 async fn create(client: &Client, args: CreateNetworkArgs) -> Result<()> {
     if args.gateway.contains(':') {
-        let next = "leave it out: it is the IPv6 subnet with the IPv4 gateway at its end";
-        return Err(Failure::usage("the IPv6 gateway cannot be chosen").next(next));
+        let next = "omit the IPv6 --gateway; it is derived from the IPv6 subnet and the IPv4 gateway";
+        return Err(Failure::usage("setting the IPv6 gateway is not supported").next(next));
     }
     let (ipv6, ipv4): (Vec<String>, _) = args.subnet.into_iter().partition(|subnet| subnet.contains(':'));
     let only = |subnets: Vec<String>| match subnets.as_slice() {
         [] => Ok(String::new()),
         [one] => Ok(one.clone()),
         [one, other, ..] => Err(Failure::usage(format!(
-            "a network has one subnet of IPv4 and one of IPv6: {one} and {other} are of the same kind"
+            "cannot use both {one} and {other}: a network can have only one IPv4 subnet and one \
+             IPv6 subnet"
         ))),
     };
     let (mut mtu, mut encrypted) = (args.mtu, false);
@@ -62,7 +63,7 @@ async fn create(client: &Client, args: CreateNetworkArgs) -> Result<()> {
         match option {
             NetworkOption::Encrypted(is_so) => encrypted = is_so,
             NetworkOption::Mtu(bytes) if mtu.is_none_or(|other| other == bytes) => mtu = Some(bytes),
-            NetworkOption::Mtu(_) => return Err(Failure::usage("two sizes of the largest packet are given")),
+            NetworkOption::Mtu(_) => return Err(Failure::usage("conflicting MTU values were specified")),
         }
     }
     let request = v1::CreateNetworkRequest {
@@ -224,12 +225,12 @@ async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
     let names: Vec<String> = rows.iter().filter_map(|row| row.text("Name")).collect();
     if names.is_empty() {
         println!(
-            "There is a service on every network{}.",
-            if args.filter.is_empty() { "" } else { " with such labels" }
+            "No unused networks found{}.",
+            if args.filter.is_empty() { "" } else { " that match the filter" }
         );
         return Ok(());
     }
-    println!("No service is on these networks. They will be removed:");
+    println!("No service uses these networks. They will be removed:");
     names.iter().for_each(|name| println!("  {name}"));
     confirm(args.force)?;
     each(&names, async |name| remove(client, name, true).await).await

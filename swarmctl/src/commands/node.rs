@@ -69,7 +69,7 @@ async fn update(client: &Client, name: &str, change: NodeChange) -> Result<()> {
             spec.set_availability(v1::NodeAvailability::DrainWithData);
         }
         Some(_) if move_data => {
-            return Err(Failure::usage("--move-data is part of a drain: --availability drain --move-data"));
+            return Err(Failure::usage("--move-data requires --availability drain"));
         }
         Some(availability) => {
             if availability == Availability::Drain && spec.availability() != v1::NodeAvailability::Drain {
@@ -105,7 +105,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: Role) -> Result<()>
         let found = get(client, &name).await?;
         let mut spec = found.spec.unwrap_or_default();
         if spec.role == wire_role(role) && is_now(found.manager_status, role) {
-            println!("Node {name} is a {} already.", role_name(role));
+            println!("Node {name} is already a {}.", role_name(role));
             continue;
         }
         spec.role = wire_role(role);
@@ -113,7 +113,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: Role) -> Result<()>
         let update = v1::UpdateNodeRequest { node_id: found.id.clone(), version, spec: Some(spec) };
         client.nodes().update(update).await?;
         wait_role(client, &found.id, &name, role).await?;
-        println!("Node {name} is a {} now.", role_name(role));
+        println!("Node {name} is now a {}.", role_name(role));
     }
     if matches!(role, Role::Worker) {
         warn_of_even_managers(client).await?;
@@ -129,8 +129,8 @@ async fn warn_of_even_managers(client: &Client) -> Result<()> {
         .filter(|node| node.spec.as_ref().is_some_and(|spec| spec.role() == v1::NodeRole::Manager));
     if managers.count() == 2 {
         eprintln!(
-            "Two managers are left: while either of them is down, nothing can be changed. Three can spare one: swarmctl node \
-             promote NODE"
+            "Two managers are left: the cluster loses quorum if either fails. Add a third to \
+             tolerate one failure: swarmctl node promote NODE"
         );
     }
     Ok(())
@@ -147,7 +147,8 @@ async fn wait_role(client: &Client, id: &str, name: &str, role: Role) -> Result<
         }
         if tokio::time::Instant::now() >= end {
             return Err(Failure::failed(format!(
-                "node {name} is to be a {}, but has not got there yet: it may be down",
+                "timed out waiting for node {name} to become a {}; the change is still pending, and \
+                 the node may be down",
                 role_name(role)
             ))
             .next("swarmctl node ls"));
@@ -171,7 +172,7 @@ pub(super) async fn get(client: &Client, name: &str) -> Result<v1::Node> {
         name.to_owned()
     };
     if node.is_empty() {
-        return Err(Failure::failed("this node is in no cluster").next("swarmctl cluster init"));
+        return Err(Failure::failed("this node is not part of a cluster").next("swarmctl cluster init"));
     }
     Ok(client.nodes().get(v1::GetNodeRequest { node }).await?.into_inner())
 }

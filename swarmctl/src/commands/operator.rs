@@ -28,7 +28,7 @@ pub async fn token(
     }
     let operator = answer.operator.unwrap_or_default();
     println!(
-        "To command this cluster as {} ({}), run on your machine, before {}:\n",
+        "To access this cluster as {} ({}), run this command on your machine before {}:\n",
         operator.name,
         role_name(operator.role()),
         rfc3339(operator.token_until)
@@ -38,7 +38,7 @@ pub async fn token(
         answer.managers.join(","),
         answer.token
     );
-    println!("The token works once. 'swarmctl cluster operator rm {}' takes the access back.", operator.name);
+    println!("The token can be used once. To revoke access, run 'swarmctl cluster operator rm {}'.", operator.name);
     Ok(())
 }
 

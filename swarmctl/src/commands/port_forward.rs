@@ -33,7 +33,7 @@ pub async fn run(client: &Client, args: PortForwardArgs) -> Result<()> {
     for forward in &ports {
         let listener = TcpListener::bind(forward.local).await.map_err(|error| {
             Failure::failed(format!("cannot listen on {}: {error}", forward.local))
-                .next(format!("choose another local port, or write :{} for a free one", forward.port))
+                .next(format!("choose another local port, or use :{} to pick a free port", forward.port))
         })?;
         listeners.push((listener, forward.port));
     }

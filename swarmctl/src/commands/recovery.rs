@@ -26,7 +26,7 @@ const MAX_SHOWN: usize = 15;
 pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, images: bool) -> Result<()> {
     let to_stdout = path == Path::new("-");
     if to_stdout && std::io::stdout().is_terminal() {
-        return Err(Failure::usage("a backup is not for a terminal").next("swarmctl cluster backup FILE"));
+        return Err(Failure::usage("cannot write a backup to a terminal").next("swarmctl cluster backup FILE"));
     }
     let key = key_file.as_deref().map(backup_key).transpose()?.unwrap_or_default();
     let mut pieces = client.clusters().backup(v1::BackupRequest { key, images }).await?.into_inner();
@@ -35,19 +35,19 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
     let mut bytes = 0;
     while let Some(piece) = pieces.next().await {
         let data = piece?.data;
-        reader.push(&data).map_err(|error| broken("what the manager sent", &error))?;
+        reader.push(&data).map_err(|error| broken("the data received from the manager", &error))?;
         match &mut file {
             Some(file) => file.write(&data)?,
             None => std::io::stdout().write_all(&data)?,
         }
         bytes += data.len() as u64;
     }
-    let header = reader.finish().map_err(|error| broken("what the manager sent", &error))?;
+    let header = reader.finish().map_err(|error| broken("the data received from the manager", &error))?;
     if key_file.is_some() && header.unlock_key_id.is_empty() {
-        return Err(Failure::failed("the manager did not encrypt the backup").why("its swarmd is too old"));
+        return Err(Failure::failed("the manager did not encrypt the backup").why("the manager's swarmd version is too old"));
     }
     if images && header.images.is_none() {
-        return Err(Failure::failed("the manager did not include the images").why("its swarmd is too old"));
+        return Err(Failure::failed("the manager did not include the images").why("the manager's swarmd version is too old"));
     }
     match file {
         Some(file) => file.finish()?,
@@ -64,12 +64,13 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
     );
     if header.unlock_key_id.is_empty() {
         eprintln!(
-            "It holds the private key of the cluster's CA and all secrets in the clear: keep it as safe as a manager, or encrypt \
-             it with --key-file."
+            "The backup contains the cluster's CA private key and all secrets unencrypted. Store it \
+             securely, or encrypt it with --key-file."
         );
     } else {
         eprintln!(
-            "It is encrypted with key {}: keep that key, too, also after it is rotated. A restore asks for it.",
+            "The backup is encrypted with key {}. Keep that key even after a key rotation: it is \
+             required to restore this backup.",
             header.unlock_key_id
         );
     }
@@ -114,7 +115,7 @@ fn backup_key(path: &Path) -> Result<String> {
 
 pub fn verify(path: &Path) -> Result<()> {
     let header = read_header(path)?;
-    println!("{} is whole.", path.display());
+    println!("{} is a valid backup.", path.display());
     show(&header);
     Ok(())
 }
@@ -137,19 +138,19 @@ fn read_header(path: &Path) -> Result<v1::BackupHeader> {
 }
 
 fn broken(what: &str, error: &BackupError) -> Failure {
-    Failure::failed(format!("{what} is not a whole backup")).why(error.to_string())
+    Failure::failed(format!("{what} is not a valid backup")).why(error.to_string())
 }
 
 fn show(header: &v1::BackupHeader) {
     let state = header.state.clone().unwrap_or_default();
     println!("  cluster     {}", state.cluster_id);
-    println!("  taken       {}, at index {} of term {}", rfc3339(header.taken_at), state.index, state.term);
+    println!("  created     {}, at Raft index {}, term {}", rfc3339(header.taken_at), state.index, state.term);
     println!("  last change {}", rfc3339(state.at));
-    println!("  holds       {}", counts(&state));
+    println!("  contains    {}", counts(&state));
     println!("  images      {}", image_summary(header.images.as_ref()));
     println!("  managers    {}", managers(&state.managers));
     let encrypted = match header.unlock_key_id.as_str() {
-        "" => "no: it holds the CA's key in the clear".to_owned(),
+        "" => "no (contains the CA private key in plain text)".to_owned(),
         id => format!("with unlock key {id}"),
     };
     println!("  encrypted   {encrypted}");
@@ -183,13 +184,14 @@ pub async fn restore(
     println!("Restoring {}:", path.display());
     show(&header);
     let workers = if remove_workers {
-        "All its workers are removed"
+        "All workers will be removed"
     } else {
-        "Its workers come back by themselves with their running tasks"
+        "Workers will reconnect automatically and keep their running tasks"
     };
     println!(
-        "This node becomes the only manager of that cluster. {workers}; the managers above are removed from it, and have to \
-         join again.\nMake sure that none of them runs any more."
+        "This node will become the only manager of the restored cluster. {workers}. The managers \
+         listed above will be removed and must rejoin.\nMake sure that none of those managers is \
+         still running."
     );
     confirm(yes)?;
     let unlock_key = if header.unlock_key_id.is_empty() { String::new() } else { read_key().await? };
@@ -205,8 +207,8 @@ pub async fn restore(
     let known = header.state.unwrap_or_default().managers;
     if !known.iter().any(|manager| manager.address == answer.address) {
         println!(
-            "Workers look for the managers where they were: {}. To point a worker at this node, run on it: swarmctl cluster \
-             join --token TOKEN {}",
+            "Workers still use the old manager addresses: {}. To connect a worker to this node, run \
+             on the worker: swarmctl cluster join --token TOKEN {}",
             managers(&known),
             answer.address
         );
@@ -247,21 +249,22 @@ pub async fn recover(client: &Client, yes: bool) -> Result<()> {
     let plan =
         client.local("cluster recover")?.recover(v1::RecoverRequest { confirmed: false }).await?.into_inner();
     let kept = plan.kept.unwrap_or_default();
-    println!("This manager goes on alone with what its own disk holds:");
+    println!("This node will become the only manager, using the cluster state on its own disk:");
     println!("  cluster  {}", kept.cluster_id);
-    println!("  up to    index {}, {}", kept.index, rfc3339(kept.at));
+    println!("  up to    Raft index {}, {}", kept.index, rfc3339(kept.at));
     if plan.uncommitted > 0 {
-        println!("  and      {} entries after that, which are not known to be committed", plan.uncommitted);
+        println!("  and      {} later Raft log entries that may not have been committed", plan.uncommitted);
     }
     println!("  keeps    {}", counts(&kept));
     println!("  drops    managers {}", managers(&plan.dropped));
     if !plan.stranded_data.is_empty() {
-        println!("  strands  the data of {} on those nodes", plan.stranded_data.join(", "));
+        println!("  loses    access to the data of {} on the dropped managers", plan.stranded_data.join(", "));
     }
     println!(
-        "Changes that only the dropped managers hold are lost, and their nodes are removed. Their tasks are replaced, except \
-         tasks with data, which wait until the node has rejoined or a backup is restored.\nMake sure that none of them is \
-         running. If only their addresses have changed, use `swarmctl cluster reconnect` instead."
+        "Changes stored only on the dropped managers will be lost, and those nodes will be removed. \
+         Their tasks will be replaced, except tasks with local data, which wait until the node \
+         rejoins or a backup is restored.\nMake sure that none of the dropped managers is running. \
+         If only their addresses have changed, use `swarmctl cluster reconnect` instead."
     );
     confirm(yes)?;
     client.local("cluster recover")?.recover(v1::RecoverRequest { confirmed: true }).await?;
@@ -277,15 +280,15 @@ pub fn confirm(yes: bool) -> Result<()> {
     }
     if !std::io::stdin().is_terminal() {
         return Err(
-            Failure::usage("nothing was done: this needs a yes").next("repeat the command with --yes")
+            Failure::usage("confirmation is required, but stdin is not a terminal; nothing was changed").next("repeat the command with --yes")
         );
     }
-    print!("Go on? [y/N] ");
+    print!("Continue? [y/N] ");
     std::io::stdout().flush()?;
     let mut line = String::new();
     std::io::stdin().lock().take(16).read_line(&mut line)?;
     match line.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::failed("nothing was done")),
+        _ => Err(Failure::failed("cancelled; nothing was changed")),
     }
 }

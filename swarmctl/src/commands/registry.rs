@@ -26,7 +26,7 @@ pub async fn run(client: &Client, command: RegistryCommand) -> Result<()> {
             let registry = client.registries().update(request).await?.into_inner();
             let had = |it: &v1::Registry| it.name == registry.name && !it.username.is_empty();
             if known.iter().any(had) {
-                println!("Removed the login of the cluster to {}", registry.name);
+                println!("Removed the cluster's login credentials for {}", registry.name);
             } else {
                 // No error, as with Docker.
                 println!("The cluster was not logged in to {}: see swarmctl registry ls", registry.name);
@@ -53,11 +53,12 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     let known = if username.is_none() { docker_login::find(&registry).await? } else { None };
     let credentials = match (known, username, password) {
         (Some(login), ..) => {
-            println!("Taking over the login of {} from {}", login.username, login.source);
+            println!("Using the credentials of {} from {}", login.username, login.source);
             Credentials { username: login.username, password: login.password }
         }
         (None, Some(username), Some(password)) => {
-            eprintln!("Others on this machine may have seen the password: --password-stdin hides it.");
+            eprintln!("warning: --password may be visible to other users of this machine; use \
+                 --password-stdin");
             Credentials { username, password }
         }
         (None, Some(username), None) if password_stdin => Credentials { username, password: from_stdin()? },
@@ -68,8 +69,8 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     println!("Login Succeeded");
     if registry.expires_at > 0 {
         eprintln!(
-            "This password is a token that ends {}. Nodes cannot pull from {} after that: log in with one that lasts, or again \
-             before then.",
+            "This password is a temporary token (expiry: {}). Nodes cannot pull from {} after it \
+             expires. Log in again before then, or use long-lived credentials.",
             until(registry.expires_at),
             registry.name
         );
@@ -79,7 +80,7 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
 
 async fn typed(registry: &str, username: Option<String>) -> Result<Credentials> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("nobody said who logs in to {registry}"))
+        return Err(Failure::usage(format!("cannot prompt for the credentials for {registry}: stdin is not a terminal"))
             .next(format!("swarmctl registry login --username USER --password-stdin {registry} < FILE")));
     }
     let username = match username {
@@ -89,7 +90,7 @@ async fn typed(registry: &str, username: Option<String>) -> Result<Credentials> 
     let password = prompt::line("Password: ", Echo::Off).await?;
     let password = password.trim_end_matches(['\r', '\n']).to_owned();
     if username.is_empty() || password.is_empty() {
-        return Err(Failure::usage("a user and a password are needed"));
+        return Err(Failure::usage("a username and a password are required"));
     }
     Ok(Credentials { username, password })
 }
@@ -99,7 +100,7 @@ fn from_stdin() -> Result<String> {
     let password = text_file::read_strict(std::io::stdin(), MAX_BYTES)
         .map_err(|error| Failure::failed("cannot read the password from stdin").why(error.to_string()))?;
     match password.trim_end_matches(['\r', '\n']) {
-        "" => Err(Failure::usage("standard input holds no password")),
+        "" => Err(Failure::usage("the password from stdin is empty")),
         password => Ok(password.to_owned()),
     }
 }
@@ -114,8 +115,8 @@ fn said(name: String, RegistryArgs { ca, plain_http }: RegistryArgs) -> Result<v
                 |error: std::io::Error| Failure::failed(format!("cannot read {path}")).why(error.to_string());
             let text = read_pem(path).map_err(unreadable)?;
             if !text.contains("-----BEGIN CERTIFICATE-----") {
-                return Err(Failure::failed(format!("{path} holds no certificate"))
-                    .next("give a file in PEM: it has a line -----BEGIN CERTIFICATE-----"));
+                return Err(Failure::failed(format!("no certificate found in {path}"))
+                    .next("specify a PEM file that contains -----BEGIN CERTIFICATE-----"));
             }
             Some(text)
         }

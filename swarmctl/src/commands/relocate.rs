@@ -37,15 +37,18 @@ pub async fn tell_of_data(client: &Client, node: &v1::Node, loss: &Loss<'_>) -> 
     let hostname = node.engine.as_ref().map_or("", |engine| &engine.hostname);
     let what = match loss {
         Loss::Drained => {
-            "they stop, and start there again once it is active. To take volumes along: drain with --move-data"
+            "These tasks stop until the node is active again. To move their volumes to other nodes, \
+             drain with --move-data"
         }
-        Loss::Removed => "they wait, until they are told to start without it",
+        Loss::Removed => "These tasks will not start on another node until you relocate them",
         Loss::LabelRemoved(_) => {
-            "they go on there, but ask for that label: once they end, they do not start again"
+            "These tasks keep running, but their constraints use the removed label, so they will \
+             not restart after they exit"
         }
     };
     eprintln!(
-        "{} with data on {hostname}: {what}.\nTo start one elsewhere, without that data: swarmctl service relocate SERVICE",
+        "Tasks with data on {hostname}: {}. {what}.\nTo start a task on another node without its \
+         data: swarmctl service relocate SERVICE",
         listed(&named)
     );
     Ok(())
@@ -111,7 +114,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     if wanted.is_empty() {
         let what = match args.slot {
             Some(slot) => format!("{name}.{slot} has no data on any node"),
-            None => format!("no task of {name} is held up by a node that has its data"),
+            None => format!("nothing to relocate: no task of {name} has its data on an unavailable node"),
         };
         return Err(Failure::failed(what).next(format!("swarmctl service ps {name}")));
     }
@@ -122,11 +125,12 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
         let task = format!("{name}.{}", owner.slot);
         match volumes.iter().find(|volume| volume.services.contains(name) && !volume.warm.is_empty()) {
             Some(volume) => println!(
-                "{task} goes on with the newest copy of volume {}, on {}. What was written since stays on {hostname}.",
+                "{task} will fail over to the newest warm copy of volume {}, on {}. Data written \
+                 after that copy remains only on {hostname}.",
                 volume.name,
                 warm_copies::summary(volume)
             ),
-            None => println!("{task} starts elsewhere WITHOUT its data, which stays on {hostname}."),
+            None => println!("{task} will start on another node WITHOUT its data, which stays on {hostname}."),
         }
     }
     for volume in volumes.iter().filter(|it| it.services.contains(name) && it.warm.is_empty()) {
@@ -135,8 +139,9 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
             volume.copies.iter().filter(|it| !it.node_hostname.is_empty() && !is_given_up(&it.node_id));
         for v1::VolumeCopy { node_hostname: host, .. } in older {
             println!(
-                "But {host} has volume {} from EARLIER: if {name} starts there, it goes on with that. To keep it away, first: swarmctl node \
-                 update --availability pause {host}",
+                "{host} has an OUTDATED copy of volume {}, which {name} will use if it starts on \
+                 that node. To prevent this, first run: swarmctl node update --availability pause \
+                 {host}",
                 volume.name
             );
         }
@@ -146,7 +151,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     let slots = wanted.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };
     let answer = client.services().relocate(request).await?.into_inner();
-    let service = answer.service.ok_or_else(|| Failure::failed("the manager answered without a service"))?;
+    let service = answer.service.ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
     if wait.detach { Ok(()) } else { progress::wait(client, &service, Goal::Running, wait).await }
 }
 
@@ -158,14 +163,15 @@ fn tell_of_backups(name: &str, volumes: &[v1::Volume]) {
         let volume = &backed_up.name;
         if is_lost(backed_up) {
             println!(
-                "Volume {volume} has backups, which pause if you relocate. To start with the newest backup instead: swarmctl volume \
-                 restore {volume}"
+                "Relocating pauses the scheduled backups of volume {volume}. To start with the \
+                 newest backup instead: swarmctl volume restore {volume}"
             );
             continue;
         }
         println!(
-            "Volume {volume} has backups, which pause from now on (unless a manager still runs an older swarmd). To go on with the newest one afterwards: swarmctl service scale \
-             {name}=0; swarmctl volume restore {volume}; and scale it up again."
+            "Relocating pauses the scheduled backups of volume {volume} (unless a manager still \
+             runs an older swarmd). To restore the newest backup afterwards: swarmctl service scale \
+             {name}=0; swarmctl volume restore {volume}; then scale the service up again."
         );
     }
 }

@@ -34,7 +34,7 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         spec.name = super::service::generated_name(args.flags.image());
     }
     if args.flags.task.replicas.is_some_and(|replicas| replicas != 1) {
-        return Err(Failure::usage("run starts one container").next("swarmctl service create --replicas …"));
+        return Err(Failure::usage("--replicas must be 1: swarmctl run starts a single container").next("swarmctl service create --replicas …"));
     }
     if args.flags.task.restart_condition.is_none() {
         let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();
@@ -58,7 +58,7 @@ pub struct Session {
 pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &Session) -> Result<ExitCode> {
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     if container.tty && args.interactive && !std::io::stdin().is_terminal() {
-        return Err(Failure::usage("-t needs a terminal, and standard input is none").next("leave -t out"));
+        return Err(Failure::usage("cannot use -t: stdin is not a terminal").next("retry without -t"));
     }
     let joins = args.interactive || container.tty;
     container.open_stdin = joins;
@@ -69,7 +69,7 @@ pub async fn run_once(client: &Client, mut spec: v1::ServiceSpec, args: &Session
     let parted = if joins { joined(client, &service.id, args, &mut ending).await } else { Ok(None) };
     let outcome = match parted {
         Ok(Some(Parting::Left)) => {
-            eprintln!("  back: swarmctl attach {name}\n  end:  swarmctl service rm {name}");
+            eprintln!("  to reattach: swarmctl attach {name}\n  to remove:   swarmctl service rm {name}");
             return Ok(ExitCode::SUCCESS);
         }
         Ok(Some(Parting::Ended(code))) => Ok(exec::exit_code(code)),
@@ -106,7 +106,7 @@ async fn joined(
                 }
             }
             () = &mut started => {
-                return Err(Failure::new(Code::Timeout, "the container did not start in time").why(reason));
+                return Err(Failure::new(Code::Timeout, "timed out waiting for the container to start").why(reason));
             }
             code = ending.wait() => return Ok(Some(Parting::Ended(code.into()))),
         }
@@ -159,7 +159,7 @@ async fn remove(client: &Client, service_id: &str, name: &str) {
         Ok(Ok(_)) => return,
         Ok(Err(status)) if status.code() == tonic::Code::NotFound => return,
         Ok(Err(status)) => status.message().to_owned(),
-        Err(_) => "the managers do not answer".to_owned(),
+        Err(_) => "the managers are not responding".to_owned(),
     };
     eprintln!("warning: service {name} was not removed: {refusal}\n  next: swarmctl service rm {name}");
 }
@@ -200,7 +200,7 @@ async fn attached(
                 None => logs_open = false,
             },
             () = &mut started, if !running => {
-                return Err(Failure::new(Code::Timeout, "the container did not start in time").why(reason));
+                return Err(Failure::new(Code::Timeout, "timed out waiting for the container to start").why(reason));
             }
             code = &mut ending => return Ok(code.into()),
         }
@@ -213,8 +213,8 @@ async fn drain(logs: &mut tonic::Streaming<v1::LogEntry>) -> Result<()> {
             Ok(Some(entry)) => print(&entry?)?,
             Ok(None) => return Ok(()),
             Err(_) => {
-                return Err(Failure::failed("the container has ended, but not all of its output came")
-                    .why(format!("nothing more was sent for {} seconds", DRAIN.as_secs())));
+                return Err(Failure::failed("the container exited, but its output is incomplete")
+                    .why(format!("no output was received for {} seconds", DRAIN.as_secs())));
             }
         }
     }

@@ -75,7 +75,7 @@ pub async fn create(client: &Client, spec: v1::ServiceSpec) -> Result<v1::Servic
     });
     let answer = created.await?.into_inner();
     answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    answer.service.ok_or_else(|| Failure::failed("the manager answered without a service"))
+    answer.service.ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))
 }
 
 /// A name from the image's, made unique enough by the time.
@@ -113,7 +113,7 @@ async fn follow(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitA
         if !wait.quiet {
             let name = service.spec.as_ref().map_or("", |spec| &spec.name);
             eprintln!(
-                "{name} runs when its schedule says so; to run it now: swarmctl service update --force {name}"
+                "{name} runs on a schedule; to run it now: swarmctl service update --force {name}"
             );
         }
         return Ok(());
@@ -176,7 +176,7 @@ async fn change_as(
                 answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
                 return answer
                     .service
-                    .ok_or_else(|| Failure::failed("the manager answered without a service"));
+                    .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"));
             }
             Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_CONFLICTS => {}
             Err(status) => return Err(status.into()),
@@ -189,7 +189,7 @@ async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -
     for (name, count) in targets {
         let replicas: u32 = count
             .parse()
-            .map_err(|_| Failure::usage(format!("{name}={count}: {count:?} is not a number of replicas")))?;
+            .map_err(|_| Failure::usage(format!("{name}={count}: invalid replica count {count:?}")))?;
         counts.insert(name, replicas);
     }
     let mut changed = Vec::new();
@@ -198,7 +198,8 @@ async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -
         println!("{name} scaled to {replicas}");
         if service.update.as_ref().is_some_and(|update| update.state() == v1::update_status::State::Paused) {
             eprintln!(
-                "note: the update of {name} stays paused, and new tasks have the version before it: swarmctl status"
+                "note: the update of {name} stays paused, and new tasks use the previous revision; \
+                 see swarmctl status"
             );
         }
         changed.push(service);
@@ -214,7 +215,7 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
         let spec = get(client, name).await?.spec.unwrap_or_default();
         if flags.changes(&spec) {
             return Err(Failure::usage("--rollback cannot be combined with other changes")
-                .next(format!("swarmctl service rollback {name}, and then the update")));
+                .next(format!("run swarmctl service rollback {name} first, then apply the other changes")));
         }
         return rollback(client, name, None, wait).await;
     }
@@ -248,10 +249,10 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
         && let [before, now] = [before, now].map(|image| super::task::short_image(&image.name))
         && before != now
     {
-        eprintln!("warning: {name} follows {now} from now on, and no longer {before}");
+        eprintln!("warning: {name} now follows the image tag {now} instead of {before}");
     }
     if goal == Goal::Running && now == before.as_ref() && !wait.quiet {
-        eprintln!("{name}: unchanged, it runs this image already");
+        eprintln!("{name}: unchanged, the service already uses this image");
     }
     follow(client, &service, goal, wait).await
 }
@@ -262,7 +263,7 @@ async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs)
     let request =
         v1::RollbackServiceRequest { service_id: service.id, version, to_revision: to.unwrap_or(0) };
     let answer = client.services().rollback(request).await?.into_inner();
-    let service = answer.service.ok_or_else(|| Failure::failed("the manager answered without a service"))?;
+    let service = answer.service.ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
     println!("{name}");
     if let Some(update) =
         service.update.as_ref().filter(|it| !wait.quiet && it.to_revision == service.revision)

@@ -15,13 +15,13 @@ use crate::interrupt::interrupt;
 pub async fn run(client: &Client, place: &Place, args: &UiArgs) -> Result<()> {
     let page = Page::listen(args.port.unwrap_or(0)).await.map_err(|error| {
         let port = args.port.map_or_else(String::new, |port| format!(" {port}"));
-        Failure::failed(format!("cannot listen on port{port} of this machine"))
+        Failure::failed(format!("cannot listen on local port{port}"))
             .why(error.to_string())
-            .next("swarmctl ui takes any free port")
+            .next("run swarmctl ui without --port to use a free port")
     })?;
-    println!("{}\nCtrl-C ends it.", page.address());
+    println!("{}\nPress Ctrl-C to stop.", page.address());
     if !args.no_open && !open(&page.address_to_open()) {
-        println!("No browser was found here: open the address in one.");
+        println!("No browser was found. Open the URL above manually.");
     }
     let operator = Operator {
         cluster: place.name.clone(),
@@ -55,7 +55,7 @@ fn check(words: &[String]) -> std::result::Result<(), String> {
     let parsed = Cli::try_parse_from(std::iter::once("swarmctl").chain(words.iter().map(String::as_str)));
     match parsed {
         Ok(cli) if needs_terminal(&cli.command) => {
-            Err("it needs a terminal, or does not end by itself. Copy it into a terminal".to_owned())
+            Err("this command needs a terminal or runs until interrupted. Run it in a terminal".to_owned())
         }
         Err(error) if error.use_stderr() => Err(error.to_string()),
         Ok(_) | Err(_) => Ok(()),

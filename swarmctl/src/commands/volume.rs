@@ -291,9 +291,9 @@ async fn remove(client: &Client, volume: &v1::Volume) -> Result<()> {
             println!("{}", volume.name);
             for copy in &left {
                 let what = match copy.node_state() {
-                    v1::NodeState::Ready => "is still deleting its data",
+                    v1::NodeState::Ready => "is still deleting the volume's data",
                     v1::NodeState::Unknown | v1::NodeState::Down | v1::NodeState::Away => {
-                        "is not there, and deletes its data when it is back"
+                        "is unavailable and will delete the volume's data when it reconnects"
                     }
                 };
                 eprintln!("{} {what}", hostname(copy));
@@ -329,7 +329,7 @@ async fn remove_copy(client: &Client, name: &str, node: &str, force: bool) -> Re
     let request = v1::RemoveCopyRequest { name: name.to_owned(), node: node.to_owned() };
     client.volumes().remove_copy(request).await?;
     println!("{name}");
-    eprintln!("{node} deletes its old copy in the background, or when it is back");
+    eprintln!("{node} will delete its old copy of the volume in the background, or when it reconnects");
     Ok(())
 }
 
@@ -350,13 +350,14 @@ async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
         println!("No service uses these volumes. Their data will be deleted:");
     } else {
         // As with Docker's `volume prune`, which deletes data that has a name only when told so.
-        println!("Nothing was removed: volumes without a name go with their tasks. No service uses these:");
+        println!("Nothing was removed: named volumes require --all, and anonymous volumes are deleted \
+             with their tasks. Unused named volumes:");
     }
     for volume in volumes.values() {
         println!("  {}  {} {}", volume.name, node(volume), total(volume));
     }
     if !args.all {
-        println!("  next: swarmctl volume prune --all   deletes them and their data");
+        println!("  next: to delete these volumes and their data, run swarmctl volume prune --all");
         return Ok(());
     }
     confirm(args.force)?;

@@ -93,7 +93,7 @@ impl Files {
     /// They cannot be read.
     pub fn credentials(&self, name: &str) -> Result<OperatorCredentials> {
         let path = self.path(name, "pem");
-        let text = read(&path)?.ok_or_else(|| unreadable(name, &path, "it does not exist"))?;
+        let text = read(&path)?.ok_or_else(|| unreadable(name, &path, "file not found"))?;
         OperatorCredentials::parse(&text).map_err(|error| unreadable(name, &path, &error.to_string()))
     }
 
@@ -150,13 +150,14 @@ impl Files {
     }
 
     fn missing(&self, name: &str) -> Failure {
-        let failure = Failure::failed(format!("there is no context {name:?}"));
+        let failure = Failure::failed(format!("context {name:?} not found"));
         let known = self.names().unwrap_or_default();
         match similar(name, known.iter().map(String::as_str)) {
             _ if name == "dev" => failure.next("start a cluster on this machine: swarmd dev"),
             Some(meant) => failure.why(format!("did you mean {meant:?}?")).next("swarmctl context ls"),
             None if known.is_empty() => failure
-                .next("swarmctl cluster operator-token (on a manager) prints the command that makes one"),
+                .next("to create a context, run swarmctl cluster operator-token on a manager and \
+                     follow the instructions"),
             None => failure.next("swarmctl context ls"),
         }
     }
@@ -187,8 +188,9 @@ pub fn check_name(name: &str) -> Result<()> {
     if valid {
         return Ok(());
     }
-    Err(Failure::usage(format!("{name:?} cannot be a context's name"))
-        .why(format!("at most 63 letters, digits and -_; {LOCAL:?} is this machine's own daemon")))
+    Err(Failure::usage(format!("invalid context name {name:?}"))
+        .why(format!("a name must have at most 63 letters, digits, '-' or '_'; {LOCAL:?} is reserved for the \
+             local swarmd")))
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
@@ -207,9 +209,9 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 fn unreadable(name: &str, path: &Path, why: &str) -> Failure {
-    Failure::failed(format!("context {name:?} cannot be read"))
+    Failure::failed(format!("cannot read context {name:?}"))
         .why(format!("{}: {why}", path.display()))
-        .next(format!("swarmctl context rm {name}, and make it again with a new token"))
+        .next(format!("run swarmctl context rm {name}, then recreate the context with a new token"))
 }
 
 #[cfg(test)]

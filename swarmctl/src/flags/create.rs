@@ -42,10 +42,10 @@ impl CreateFlags {
         let mode = self.mode;
         match (mode, self.task.replicas, self.task.max_concurrent) {
             (Mode::Global | Mode::GlobalJob, Some(_), _) => {
-                Err(format!("--replicas is for no {} service, which has a task on each node", mode.name()))
+                Err(format!("--replicas cannot be used with --mode {}, which runs one task per eligible node", mode.name()))
             }
             (Mode::Replicated | Mode::Global | Mode::GlobalJob, _, Some(_)) => {
-                Err("--max-concurrent is for --mode replicated-job".to_owned())
+                Err("--max-concurrent requires --mode replicated-job".to_owned())
             }
             _ => Ok(()),
         }

@@ -244,7 +244,8 @@ impl<const UPDATE: bool> Options<UPDATE> {
             };
             if !remove(spec, text) {
                 missing.push(format!(
-                    "--{name}-rm {text} removes nothing: name the {key} as service inspect shows it"
+                    "--{name}-rm {text} matches no entry: specify the {key} as shown by swarmctl \
+                     service inspect"
                 ));
             }
         }

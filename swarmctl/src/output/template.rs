@@ -14,9 +14,9 @@ pub fn compile(text: &str) -> std::result::Result<Template, String> {
 /// It names a field that the object does not have, or does with one what its value does not allow.
 pub fn fill(template: &Template, object: &serde_json::Value) -> Result<String> {
     template.fill(object).map_err(|error| match error {
-        TemplateError::Unknown { field, known } => Failure::usage(format!("there is no field .{field}"))
+        TemplateError::Unknown { field, known } => Failure::usage(format!("unknown template field .{field}"))
             .why(format!("known fields: {}", known.join(", "))),
-        error => Failure::usage("the template cannot be filled").why(error.to_string()),
+        error => Failure::usage("cannot expand the --format template").why(error.to_string()),
     })
 }
 
@@ -46,7 +46,7 @@ mod tests {
         assert!(
             filled("{{.Nope}}")
                 .unwrap()
-                .contains("there is no field .Nope\n  why: known fields: Name, Replicas")
+                .contains("unknown template field .Nope\n  why: known fields: Name, Replicas")
         );
     }
 }

@@ -15,7 +15,8 @@ pub fn dependency(text: &str) -> Result<v1::Dependency, String> {
             "optional" => dependency.required = false,
             other => {
                 return Err(format!(
-                    "{other:?} is none of started, healthy, completed, restart and optional"
+                    "invalid dependency option {other:?}: must be started, healthy, completed, \
+                     restart or optional"
                 ));
             }
         }
@@ -27,7 +28,7 @@ pub fn overlap(text: &str) -> Result<v1::schedule::Overlap, String> {
     match text {
         "skip" => Ok(v1::schedule::Overlap::Skip),
         "queue" => Ok(v1::schedule::Overlap::Queue),
-        _ => Err("there are skip and queue".to_owned()),
+        _ => Err("must be skip or queue".to_owned()),
     }
 }
 

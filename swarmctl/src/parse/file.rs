@@ -36,7 +36,7 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
     for field in text.split(',') {
         let (key, value) = key_value(field)?;
         let number =
-            || value.parse().map_err(|_| format!("{text:?}: {value:?} is no number of a user or group"));
+            || value.parse().map_err(|_| format!("{text:?}: invalid UID or GID {value:?}: must be a number"));
         match key.as_str() {
             "source" | "src" => usage.source = value,
             "target" | "destination" | "dst" => usage.target = value,
@@ -46,11 +46,12 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
             "gid" => usage.gid = number()?,
             "mode" => {
                 let mode = u32::from_str_radix(&value, 8);
-                usage.mode = Some(mode.map_err(|_| format!("{text:?}: {value:?} is no mode: write 0400"))?);
+                usage.mode = Some(mode.map_err(|_| format!("{text:?}: invalid file mode {value:?}: must be octal, e.g. 0400"))?);
             }
             _ => {
                 return Err(format!(
-                    "{text:?}: unknown key {key:?}; known are source, target, env, uid, gid, mode and writable"
+                    "{text:?}: unknown key {key:?}; valid keys are source, target, env, uid, gid, \
+                     mode and writable"
                 ));
             }
         }
@@ -58,8 +59,8 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
     let is_file =
         !usage.target.is_empty() || usage.mode.is_some() || usage.writable || usage.uid + usage.gid > 0;
     match (usage.source.is_empty(), usage.env.is_empty()) {
-        (true, _) => Err(format!("{text:?} has no source")),
-        (false, false) if is_file => Err(format!("{text:?}: it is either a file or a variable")),
+        (true, _) => Err(format!("{text:?}: source is required")),
+        (false, false) if is_file => Err(format!("{text:?}: env cannot be combined with target, uid, gid, mode or writable")),
         (false, _) => Ok(usage),
     }
 }

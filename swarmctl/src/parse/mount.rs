@@ -67,12 +67,12 @@ impl Words {
             "tmpfs-size" => self.tmpfs.size_bytes = bytes(value)?,
             "tmpfs-mode" => {
                 let mode = u32::from_str_radix(value, 8);
-                self.tmpfs.mode = Some(mode.map_err(|_| format!("{value:?} is no mode: write 1777"))?);
+                self.tmpfs.mode = Some(mode.map_err(|_| format!("invalid tmpfs-mode {value:?}: must be octal, e.g. 1777"))?);
             }
             // What is done anyway.
             "volume-driver" if value == "local" => {}
             "bind-propagation" if value == "rprivate" => {}
-            _ => return Err(format!("unknown key {key:?}; known are {KNOWN}")),
+            _ => return Err(format!("unknown key {key:?}; valid keys are {KNOWN}")),
         }
         Ok(())
     }
@@ -82,24 +82,24 @@ impl Words {
             Some(("type", kind)) => self.volume.kind = Some(kind.to_owned()),
             Some(("device", device)) => device.clone_into(&mut self.volume.device),
             Some(("o", options)) => self.options.push(options.to_owned()),
-            _ => return Err(format!("volume-opt {option:?} is not known; there are type, device and o")),
+            _ => return Err(format!("unknown volume-opt {option:?}; valid keys are type, device and o")),
         }
         Ok(())
     }
 
     fn mount(self) -> Result<v1::Mount, String> {
         if self.target.is_empty() {
-            return Err(" has no target".to_owned());
+            return Err(": target is required".to_owned());
         }
         let is_of = |kind| self.kind.as_deref().unwrap_or("volume") == kind;
         if !is_of("volume") && (self.no_copy || !self.subpath.is_empty() || self.volume.kind.is_some()) {
-            return Err(": volume-nocopy, volume-subpath and volume-opt are for type=volume".to_owned());
+            return Err(": volume-nocopy, volume-subpath and volume-opt require type=volume".to_owned());
         }
         if !is_of("bind") && self.create {
-            return Err(": bind-create-src is for type=bind".to_owned());
+            return Err(": bind-create-src requires type=bind".to_owned());
         }
         if !is_of("tmpfs") && self.tmpfs != v1::mount::Tmpfs::default() {
-            return Err(": tmpfs-size and tmpfs-mode are for type=tmpfs".to_owned());
+            return Err(": tmpfs-size and tmpfs-mode require type=tmpfs".to_owned());
         }
         let kind = match (self.kind.as_deref().unwrap_or("volume"), self.source.is_empty()) {
             ("volume", _) if self.volume.kind.is_some() => self.volume.on_server(&self.options)?,
@@ -107,18 +107,18 @@ impl Words {
                 Kind::Nfs(v1::mount::Nfs { source: self.source, options: self.options.join(",") })
             }
             _ if !self.options.is_empty() || !self.volume.device.is_empty() => {
-                return Err(": these options are for type=nfs, or volume-opt=type=nfs".to_owned());
+                return Err(": NFS options require type=nfs or volume-opt=type=nfs".to_owned());
             }
             ("bind", false) => Kind::BindSource(self.source),
             ("volume", true) if !self.subpath.is_empty() => {
-                return Err(": volume-subpath needs the name of a volume as source".to_owned());
+                return Err(": volume-subpath requires a named volume as source".to_owned());
             }
             // Without a name it goes with its task.
             ("volume", _) => Kind::VolumeName(self.source),
             ("tmpfs", true) => Kind::Tmpfs(self.tmpfs),
-            ("tmpfs", false) => return Err(": a tmpfs has no source".to_owned()),
-            ("bind" | "nfs", true) => return Err(" has no source".to_owned()),
-            _ => return Err(": a mount's type is bind, volume, tmpfs or nfs".to_owned()),
+            ("tmpfs", false) => return Err(": source cannot be used with type=tmpfs".to_owned()),
+            ("bind" | "nfs", true) => return Err(": source is required".to_owned()),
+            _ => return Err(": the mount type must be bind, volume, tmpfs or nfs".to_owned()),
         };
         Ok(v1::Mount {
             bind_create: self.create,
@@ -136,7 +136,7 @@ impl VolumeOptions {
     fn on_server(self, options: &[String]) -> Result<Kind, String> {
         if !matches!(self.kind.as_deref(), Some("nfs" | "nfs4")) {
             return Err(
-                ": of volume-opt=type only nfs can be mounted; a folder of the node is type=bind".to_owned()
+                ": volume-opt=type supports only nfs and nfs4; use type=bind for a host directory".to_owned()
             );
         }
         let options = options.join(",");
@@ -148,7 +148,7 @@ impl VolumeOptions {
         let source = match (self.device.strip_prefix(':'), server) {
             (Some(path), Some(server)) if server.contains(':') => format!("[{server}]:{path}"),
             (Some(path), Some(server)) => format!("{server}:{path}"),
-            (Some(_), None) => return Err(": which server? Write volume-opt=o=addr=SERVER".to_owned()),
+            (Some(_), None) => return Err(": the NFS server address is missing; add volume-opt=o=addr=SERVER".to_owned()),
             (None, _) => self.device,
         };
         Ok(Kind::Nfs(v1::mount::Nfs { source, options: others.join(",") }))
@@ -198,9 +198,9 @@ mod tests {
         let docker = "type=volume,source=data,target=/d,volume-driver=local,volume-opt=type=nfs,volume-opt=device=:/srv";
         check(&format!("{docker},\"volume-opt=o=addr=10.0.0.9,rw,nolock\""), "10.0.0.9:/srv rw,nolock");
         check(&format!("{docker},volume-opt=o=addr=fe80::1"), "[fe80::1]:/srv ");
-        check(docker, "which server?");
+        check(docker, "server address is missing");
         check("target=/d,volume-opt=type=cifs,volume-opt=device=//a/b", "only nfs");
-        check("type=nfs,target=/d", "has no source");
-        check("type=bind,source=/a,target=/d,nfs-opts=soft", "for type=nfs");
+        check("type=nfs,target=/d", "source is required");
+        check("type=bind,source=/a,target=/d,nfs-opts=soft", "require type=nfs");
     }
 }

@@ -70,7 +70,7 @@ pub struct ForwardedPort {
 /// `[ADDRESS:][LOCAL_PORT:]PORT`. An empty local port is any free port.
 pub fn forwarded_port(text: &str) -> Result<ForwardedPort, String> {
     let invalid =
-        || format!("invalid port {text:?}: write 80, 8080:80 or 127.0.0.1:8080:80; only TCP is supported");
+        || format!("invalid port {text:?}: use e.g. 80, 8080:80 or 127.0.0.1:8080:80; only TCP is supported");
     let numbers = text.strip_suffix("/tcp").unwrap_or(text);
     let (front, port) = numbers.rsplit_once(':').unwrap_or((numbers, numbers));
     let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
@@ -88,7 +88,7 @@ pub fn forwarded_port(text: &str) -> Result<ForwardedPort, String> {
 
 fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
     let refuse = || {
-        format!("{text:?} is not a published port: write 8080:80, 8080:80/udp or published=8080,target=80")
+        format!("invalid published port {text:?}: use e.g. 8080:80, 8080:80/udp or published=8080,target=80")
     };
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = port_protocol(protocol).ok_or_else(refuse)?;
@@ -102,7 +102,7 @@ fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
         None => (0, None),
         Some(published) if published.len() == target.len() => (*published.start(), None),
         Some(published) if target.len() == 1 => (0, Some(wire_range(&published))),
-        Some(_) => return Err(format!("{text:?}: both ranges must have the same length")),
+        Some(_) => return Err(format!("{text:?}: the published and target port ranges must have the same length")),
     };
     let port = |(offset, target): (u32, u16)| v1::PortSpec {
         protocol,
@@ -136,7 +136,7 @@ fn address(text: &str) -> Option<IpAddr> {
 /// Empty for `0.0.0.0` and `::`, which mean all addresses.
 fn host_ips(text: &str) -> Result<Vec<String>, String> {
     let address = address(text).ok_or_else(|| {
-        format!("invalid host address {text:?}: write an IP address, e.g. 127.0.0.1 or [::1]")
+        format!("invalid host address {text:?}: must be an IP address, e.g. 127.0.0.1 or [::1]")
     })?;
     Ok(if address.is_unspecified() { Vec::new() } else { vec![address.to_string()] })
 }
@@ -168,7 +168,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                 .ok()
                 .filter(|port| *port > 0)
                 .map(u32::from)
-                .ok_or(format!("{value:?} is not a port"))
+                .ok_or(format!("invalid port {value:?}: must be from 1 to 65535"))
         };
         match key.as_str() {
             "published" if value.contains('-') => {
@@ -179,13 +179,13 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
             "published" => port.published = number()?,
             "target" => port.target = number()?,
             "protocol" => {
-                port.protocol = port_protocol(&value).ok_or(format!("{value:?} is neither tcp nor udp"))?
+                port.protocol = port_protocol(&value).ok_or(format!("invalid protocol {value:?}: must be tcp or udp"))?
             }
             "mode" => {
                 port.mode = match value.as_str() {
                     "ingress" => v1::port_spec::Mode::Ingress as i32,
                     "host" => v1::port_spec::Mode::Host as i32,
-                    _ => return Err(format!("{value:?} is neither ingress nor host")),
+                    _ => return Err(format!("invalid publish mode {value:?}: must be ingress or host")),
                 }
             }
             "traffic" => {
@@ -193,7 +193,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                     "cluster" => v1::port_spec::Traffic::Cluster as i32,
                     "prefer-local" => v1::port_spec::Traffic::PreferLocal as i32,
                     "local-only" => v1::port_spec::Traffic::LocalOnly as i32,
-                    _ => return Err(format!("{value:?} is neither cluster, prefer-local nor local-only")),
+                    _ => return Err(format!("invalid traffic policy {value:?}: must be cluster, prefer-local or local-only")),
                 }
             }
             "proxy-protocol" => {
@@ -202,14 +202,15 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                     "none" => false,
                     _ => {
                         return Err(format!(
-                            "{value:?} is neither v2 nor none: there is only version 2 of the PROXY protocol"
+                            "invalid proxy-protocol {value:?}: must be v2 or none"
                         ));
                     }
                 }
             }
             _ => {
                 return Err(format!(
-                    "{text:?}: unknown key {key:?}; known are published, target, protocol, mode, host_ip, traffic and proxy-protocol"
+                    "{text:?}: unknown key {key:?}; valid keys are published, target, protocol, \
+                     mode, host_ip, traffic and proxy-protocol"
                 ));
             }
         }

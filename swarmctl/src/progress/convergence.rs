@@ -286,14 +286,14 @@ impl Picture {
                 .and_then(|status| status.exit_code)
                 .or(restarts(last).and_then(|it| it.last_exit_code))
             {
-                Some(0) => "it ended by itself".to_owned(),
+                Some(0) => "the container exited".to_owned(),
                 Some(code) => format!("exit code {code}"),
-                None if reason(last).is_empty() => "it ended by itself".to_owned(),
+                None if reason(last).is_empty() => "the container exited".to_owned(),
                 None => reason(last).to_owned(),
             };
             let times = if failures <= 1 { "once".to_owned() } else { format!("{failures} times") };
             (looping || for_good)
-                .then(|| format!("{}.{} ended {times}, last: {why}", task.service_name, task.slot))
+                .then(|| format!("{}.{} terminated {times}, last reason: {why}", task.service_name, task.slot))
         })
     }
 
@@ -334,7 +334,7 @@ impl Picture {
                 let said = legacy::remarks(&self.service).find(|(kind, _)| {
                     matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
                 });
-                let turn = || format!("{of} waits for its turn: the tasks before it are watched first");
+                let turn = || format!("{of} is queued while earlier tasks are monitored for failures");
                 said.map_or_else(turn, |(_, text)| text.to_owned())
             }
             (state, "") => format!("{of} is {}", name(state)),
@@ -512,7 +512,7 @@ mod tests {
     fn a_task_that_ends_well_is_done_only_where_nothing_restarts_it() {
         let mut world = World::new(1).task(1, v1::TaskState::Complete, "", 3);
         let Verdict::Failed(reason) = world.verdict(Duration::ZERO) else { panic!("not failed") };
-        assert_eq!(reason, "web.1 ended 3 times, last: it ended by itself");
+        assert_eq!(reason, "web.1 terminated 3 times, last reason: the container exited");
         let condition = v1::restart_policy::Condition::OnFailure as i32;
         let restart = Some(v1::RestartPolicy { condition, ..Default::default() });
         let task = Some(v1::TaskSpec { restart, ..Default::default() });
@@ -569,7 +569,7 @@ mod tests {
             3,
         );
         let Verdict::Failed(reason) = world.verdict(Duration::ZERO) else { panic!("not failed") };
-        assert!(reason.ends_with("last: exit code 1"), "{reason}");
+        assert!(reason.ends_with("last reason: exit code 1"), "{reason}");
     }
 
     #[test]

@@ -175,7 +175,7 @@ pub fn redrawn(lines_before: usize, frame: &[String]) -> String {
     format!("\x1b[?7l{back}{lines}\x1b[J\x1b[?7h")
 }
 
-/// `   :8080 on any node   :9000 where its tasks run`.
+/// `   :8080 on any node   :9000 on the nodes that run its tasks`.
 fn reached_at(ports: &[v1::PortSpec]) -> String {
     let ports = crate::published_ports::from_wire(ports);
     let (host, mesh): (Vec<_>, Vec<_>) =
@@ -184,7 +184,7 @@ fn reached_at(ports: &[v1::PortSpec]) -> String {
         let ports: String = ranges.iter().flat_map(|range| range.endpoints("")).map(|it| it + " ").collect();
         if ports.is_empty() { String::new() } else { format!("   {ports}{place}") }
     };
-    shown(mesh, "on any node") + &shown(host, "where its tasks run")
+    shown(mesh, "on any node") + &shown(host, "on the nodes that run its tasks")
 }
 
 fn overall(picture: &Picture, goal: Goal) -> String {
@@ -209,7 +209,7 @@ fn overall(picture: &Picture, goal: Goal) -> String {
                 let (done, all) = (picture.done(), picture.replicas());
                 return format!("job progress: {done} out of {all} complete{leaving}");
             }
-            let verify = if verifying { ", verify: watching the new tasks" } else { "" };
+            let verify = if verifying { ", verify: monitoring the new tasks" } else { "" };
             format!("{} out of {} tasks{leaving}{verify}", picture.done(), picture.replicas())
         }
     }
@@ -237,7 +237,7 @@ mod tests {
         let ports = |text: &str| crate::parse::ports(text).expect("a port");
         let mut both = ports("8080-8081:80-81");
         both.extend(ports("published=9000,target=90,mode=host"));
-        assert_eq!(reached_at(&both), "   :8080-8081 on any node   :9000 where its tasks run");
+        assert_eq!(reached_at(&both), "   :8080-8081 on any node   :9000 on the nodes that run its tasks");
         assert_eq!(reached_at(&[]), "");
     }
 

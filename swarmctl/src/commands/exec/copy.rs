@@ -30,11 +30,11 @@ pub async fn run(client: &Client, args: CopyArgs) -> Result<ExitCode> {
         (Some((task, path)), None) => fetch(client, task, path, &args).await,
         (None, Some((task, path))) => bring(client, task, path, &args).await,
         (Some(_), Some(_)) => {
-            Err(Failure::usage("files go between a task and this machine, not between tasks")
-                .next("through a pipe: swarmctl cp web.1:/data - | swarmctl cp - web.2:/"))
+            Err(Failure::usage("copying between tasks is not supported")
+                .next("use a pipe, e.g. swarmctl cp web.1:/data - | swarmctl cp - web.2:/"))
         }
         (None, None) => {
-            Err(Failure::usage("neither of them is in a task").next("swarmctl cp web.1:/etc/hosts ./hosts"))
+            Err(Failure::usage("either the source or the destination must be TASK:PATH").next("swarmctl cp web.1:/etc/hosts ./hosts"))
         }
     }
 }
@@ -81,7 +81,7 @@ async fn receive(mut talk: Talk, take: impl FnOnce(Pieces) -> io::Result<()> + S
 
 pub async fn export(client: &Client, name: String, node: String) -> Result<()> {
     if io::stdout().is_terminal() {
-        return Err(Failure::usage("an archive is nothing for a terminal")
+        return Err(Failure::usage("cannot write a tar archive to a terminal")
             .next(format!("swarmctl volume export {name} > {name}.tar")));
     }
     let talk = begin(client, "", What::ExportVolume(v1::ExportVolume { name, node })).await?;
@@ -159,7 +159,7 @@ async fn bring(client: &Client, task: &str, path: &str, args: &CopyArgs) -> Resu
     talk.take().await;
     let name = String::from_utf8_lossy(&line).trim_end().to_owned();
     if source == "-" && !name.is_empty() {
-        return Err(Failure::usage(format!("{path} is no directory, and an archive needs one")));
+        return Err(Failure::usage(format!("cannot extract the archive: {path} is not a directory")));
     }
     let follow = args.follow_link;
     send(talk, move |mut pieces| {

@@ -82,7 +82,7 @@ async fn running(client: &Client, targets: &[String]) -> Result<BTreeMap<String,
     }
     tasks.retain(|task| (Starting..=Running).contains(&state(task)));
     if tasks.is_empty() {
-        return Err(Failure::failed("nothing of that runs").next("swarmctl service ls"));
+        return Err(Failure::failed("no running tasks found").next("swarmctl service ls"));
     }
     Ok(tasks.into_iter().map(|task| (task.id.clone(), Seen { task, before: None, now: None })).collect())
 }
@@ -116,7 +116,7 @@ async fn look(client: &Client, seen: &BTreeMap<String, Seen>) -> Result<(Vec<Say
         nodes.entry(&task.node_id).or_default().push(id.clone());
     }
     if nodes.len() > MAX_NODES {
-        let what = format!("these tasks run on {} nodes, at most {MAX_NODES} can be looked at", nodes.len());
+        let what = format!("cannot show stats for tasks on {} nodes: the limit is {MAX_NODES} nodes", nodes.len());
         return Err(Failure::usage(what).next("swarmctl stats SERVICE"));
     }
     let (mut all, mut streams) = (Vec::new(), Vec::new());

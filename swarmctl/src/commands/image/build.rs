@@ -130,9 +130,9 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
         let mut drawing = Drawing::one_of_several(args.progress, args.quiet, shown, &screen);
         async move {
             let built = build(client, args, &mut drawing).await;
-            let built = built.map_err(|failure| failure.about(&format!("the image of {name}")))?;
+            let built = built.map_err(|failure| failure.about(&format!("cannot build the image for {name}")))?;
             let image = built.images.into_iter().next();
-            let image = image.ok_or_else(|| Failure::failed(format!("{name}: nothing was built")))?;
+            let image = image.ok_or_else(|| Failure::failed(format!("{name}: the build produced no image")))?;
             Ok(image.digest)
         }
     });
@@ -155,7 +155,7 @@ async fn build(client: &Client, args: BuildArgs, drawing: &mut Drawing) -> Resul
     }
     let text = source.dockerfile.clone();
     for name in swarm_build::unused(&text, wanted.arguments.keys()) {
-        drawing.say(&format!("warning: --build-arg {name} does nothing: the Dockerfile has no ARG {name}"));
+        drawing.say(&format!("warning: --build-arg {name} is unused: the Dockerfile has no ARG {name}"));
     }
     let begin = v1::BeginTaskStream { task: String::new(), what: Some(What::Build(wanted)) };
     let (says, queue) = begin_with(begin).await;
@@ -212,7 +212,8 @@ async fn warn_of_copies(client: &Client, bases: Vec<String>) {
     for name in bases.into_iter().filter(|name| !name.contains('@')) {
         if client.images().inspect(v1::InspectImageRequest { name: name.clone() }).await.is_ok() {
             eprintln!(
-                "warning: --pull does not renew {name}, which is in the cluster's store: `swarmctl image pull {name}` does"
+                "warning: --pull does not update {name}, which is in the cluster's image store; run \
+                 `swarmctl image pull {name}`"
             );
         }
     }
@@ -280,19 +281,19 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
             SecretSource::File(path) => std::fs::File::open(&path)
                 .and_then(|file| read_bytes(file, MAX_SECRET_BYTES))
                 .map_err(|error| {
-                    Failure::failed(format!("secret {id}: {}", path.display())).why(error.to_string())
+                    Failure::failed(format!("secret {id}: cannot read {}", path.display())).why(error.to_string())
                 })?,
             SecretSource::Text(text) => text.into_bytes(),
             SecretSource::Variable(name) => match std::env::var_os(&name) {
                 Some(value) => value.into_encoded_bytes(),
                 None => {
-                    return Err(Failure::failed(format!("secret {id}: there is no variable {name} here")));
+                    return Err(Failure::failed(format!("secret {id}: environment variable {name} is not set")));
                 }
             },
         };
         if value.len() > MAX_SECRET_BYTES {
             return Err(Failure::failed(format!(
-                "secret {id} has {} KiB, at most {} are allowed",
+                "secret {id} ({} KiB) exceeds the limit of {} KiB",
                 value.len() >> 10,
                 MAX_SECRET_BYTES >> 10
             )));
@@ -300,7 +301,7 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
         read.insert(id, Bytes::from(value));
     }
     if read.values().map(Bytes::len).sum::<usize>() > MAX_SECRETS_BYTES {
-        return Err(Failure::failed("the secrets have more than 2 MiB together"));
+        return Err(Failure::failed("the total size of the build secrets exceeds the limit of 2 MiB"));
     }
     Ok(read)
 }

@@ -23,7 +23,7 @@ async fn documents(client: &Client, name: String) -> Result<Documents> {
     let found = client.images().inspect(v1::InspectImageRequest { name }).await?.into_inner();
     let read = |document: &[u8]| {
         let malformed = |error: serde_json::Error| {
-            Failure::failed("what the image says about itself is malformed").why(error.to_string())
+            Failure::failed("the image metadata is malformed").why(error.to_string())
         };
         serde_json::from_slice(document).map_err(malformed)
     };

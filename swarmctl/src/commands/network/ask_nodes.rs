@@ -30,7 +30,7 @@ pub async fn ask(
         let wanted = v1::ExamineNetworks { node: node.id.clone(), ..wanted.clone() };
         let until = end.min(Instant::now() + NODE_LIMIT);
         let answer = timeout_at(until, ask_one(client, wanted)).await;
-        (node, answer.unwrap_or_else(|_| Err("it does not answer in time".to_owned())))
+        (node, answer.unwrap_or_else(|_| Err("timed out waiting for the node to respond".to_owned())))
     };
     futures_util::stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await
 }
@@ -43,6 +43,6 @@ async fn ask_one(client: &Client, wanted: v1::ExamineNetworks) -> Answer {
     match hears.message().await.map_err(told)?.and_then(|message| message.message) {
         Some(Said::Networks(networks)) => Ok(networks),
         Some(Said::Refused(refused)) => Err(refused.reason),
-        _ => Err("its answer broke off".to_owned()),
+        _ => Err("the node's response was incomplete".to_owned()),
     }
 }

@@ -14,7 +14,7 @@ use crate::output::{Format, Row, print};
 pub async fn connections(client: &Client, services: &[String], format: &Format) -> Result<()> {
     let all = client.services().list(v1::ListServicesRequest::default()).await?.into_inner().services;
     if let Some(unknown) = services.iter().find(|wanted| !all.iter().any(|it| name(it) == **wanted)) {
-        return Err(Failure::failed(format!("there is no service {unknown:?}")).next("swarmctl service ls"));
+        return Err(Failure::failed(format!("service {unknown:?} not found")).next("swarmctl service ls"));
     }
     let nodes = client.nodes().list(v1::ListNodesRequest::default()).await?.into_inner().nodes;
     let nodes = nodes.into_iter().filter(|node| node.state() == v1::NodeState::Ready).collect();
@@ -22,7 +22,7 @@ pub async fn connections(client: &Client, services: &[String], format: &Format) 
     let mut sums: BTreeMap<(String, String), v1::ConnectionCount> = BTreeMap::new();
     for (node, answer) in ask(client, nodes, &wanted).await {
         let report = answer.unwrap_or_else(|reason| {
-            eprintln!("{} is not counted: {reason}", hostname(&node));
+            eprintln!("connections on node {} are not counted: {reason}", hostname(&node));
             v1::NodeNetworks::default()
         });
         for count in report.counts {

@@ -42,7 +42,7 @@ pub async fn examine(client: &Client, network: Option<&str>) -> Result<Vec<v1::F
         }
     };
     if asked.is_empty() {
-        return Ok(vec![finding(&format!("network {wanted}"), Fine, "no task is on it", "")]);
+        return Ok(vec![finding(&format!("network {wanted}"), Fine, "no tasks are attached to this network", "")]);
     }
     let before = tables(client).await?;
     let request = v1::ExamineNetworks { network: wanted.clone(), ..Default::default() };
@@ -116,7 +116,7 @@ impl Report {
                     host,
                     (Unspecified, "nodes"),
                     Warning,
-                    format!("not looked at: {reason}"),
+                    format!("not checked: {reason}"),
                     advice,
                 );
             }
@@ -151,22 +151,23 @@ impl Report {
 
     fn take_unreached(&mut self, host: &str, one: &v1::Unreached, other: &str) {
         if one.network.is_empty() {
-            let advice = "let the cluster's UDP port through between them, in both directions: docs/install.md, Firewalls";
+            let advice = "allow the cluster's UDP data path port between these nodes in both directions; see \
+                 docs/install.md, Firewalls";
             return self.add(
                 host,
                 (Tunnel, "tunnel"),
                 Failed,
-                format!("nothing gets through to {other}"),
+                format!("tunnel traffic does not reach {other}"),
                 advice,
             );
         }
-        let found = format!("no answer from {} on {other}", one.tasks.join(", "));
+        let found = format!("no response from {} on {other}", one.tasks.join(", "));
         let advice = if one.others_answer {
-            "others there answer: these tasks may have closed their own network; swarmctl service update --force SERVICE \
-             replaces them"
+            "other tasks on that node respond, so these tasks may have disabled their own \
+             networking; to replace them: swarmctl service update --force SERVICE"
                 .to_owned()
         } else {
-            format!("restart swarmd on {other}; its containers go on")
+            format!("restart swarmd on {other}; its containers keep running")
         };
         self.add(host, (Overlay, &format!("network {}", one.network)), Failed, found, &advice);
     }
@@ -183,13 +184,14 @@ impl Report {
                 // A new leader counts anew.
                 if has < wanted && wanted <= newest {
                     let found =
-                        format!("its kernel has version {has} of the {what}, the managers have {newest}");
+                        format!("the node's configuration of {what} is outdated: version {has} is \
+                             applied, but the latest is {newest}");
                     self.add(
                         &host,
                         (Tables, "tables"),
                         Failed,
                         found,
-                        "its log says why: journalctl -u swarmd",
+                        "check the log on that node: journalctl -u swarmd",
                     );
                 }
             }
@@ -202,10 +204,10 @@ impl Report {
         let of_networks =
             if network.is_empty() { "networks".to_owned() } else { format!("network {network}") };
         let parts = [
-            (Tunnel, "tunnel", "every other node answers through it"),
-            (Tables, "tables", "the kernels have the newest version of what the managers say"),
-            (PublishedPorts, "published ports", "they lead where they should"),
-            (Overlay, &of_networks, "tasks reach each other, names are answered"),
+            (Tunnel, "tunnel", "all other nodes are reachable through the tunnel"),
+            (Tables, "tables", "the latest network configuration is applied in the kernel"),
+            (PublishedPorts, "published ports", "published ports are forwarded correctly"),
+            (Overlay, &of_networks, "tasks can reach each other and DNS names resolve"),
         ];
         // What goes through the tunnel is not well where that is not.
         let is_touched =
@@ -268,9 +270,9 @@ mod tests {
         let shown: Vec<String> =
             report.findings("app").iter().map(|one| format!("{}: {}", one.subject, one.found)).collect();
         let expect = [
-            "nodes: node-1: not looked at: it is away",
-            "tables: node-2: its kernel has version 4 of the published ports, the managers have 6",
-            "tunnel: node-2, node-3, node-4, node-5, node-6 and 3 more: nothing gets through to node-1",
+            "nodes: node-1: not checked: it is away",
+            "tables: node-2: the node's configuration of published ports is outdated: version 4 is applied, but the latest is 6",
+            "tunnel: node-2, node-3, node-4, node-5, node-6 and 3 more: tunnel traffic does not reach node-1",
         ];
         assert_eq!(shown, expect);
     }

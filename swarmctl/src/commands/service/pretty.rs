@@ -65,7 +65,7 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
         let address = own.map(|it| format!(", address {}", it.address)).unwrap_or_default();
         let aliases = network.aliases.iter().map(|alias| format!(", alias {alias}"));
         let chosen = container.iter().flat_map(|container| &container.chosen_addresses);
-        let chosen = chosen.filter(|it| it.network == network.name).map(|it| format!(", task {}", it.ipv4));
+        let chosen = chosen.filter(|it| it.network == network.name).map(|it| format!(", task address {}", it.ipv4));
         let is_primary = container.is_some_and(|container| container.primary_network == network.name);
         let more: String = aliases.chain(chosen).chain(is_primary.then(|| ", primary".to_owned())).collect();
         println!("Network:        {}{address}{more}", network.name);
@@ -78,7 +78,7 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
         &container
             .map(|it| &it.network_of)
             .filter(|it| !it.is_empty())
-            .map_or_else(String::new, |it| format!("that of service {it}")),
+            .map_or_else(String::new, |it| format!("shared with service {it}")),
     );
     let port = |range: &swarm_model::PortRange<'_>| {
         let mapping = crate::published_ports::mapping(range);
@@ -132,9 +132,9 @@ fn container(container: &v1::ContainerSpec) {
     for usage in &container.files {
         let title = if usage.kind() == v1::FileKind::Secret { "Secret:" } else { "Config:" };
         let place = if usage.env.is_empty() { usage.target.clone() } else { format!("${}", usage.env) };
-        println!("{title:<16}{}, version {}, on {place}", usage.source, usage.version);
+        println!("{title:<16}{}, version {}, target {place}", usage.source, usage.version);
     }
-    line("Rights", &rights(container).join(", "));
+    line("Privileges", &rights(container).join(", "));
     for mount in &container.mounts {
         println!("Mount:          {}{}", mount.target, if mount.read_only { " (read-only)" } else { "" });
     }
@@ -144,11 +144,11 @@ fn container(container: &v1::ContainerSpec) {
 fn rights(container: &v1::ContainerSpec) -> Vec<String> {
     let switches = [
         (container.privileged, "privileged"),
-        (container.host_network, "network of the node"),
-        (container.host_pid, "processes of the node"),
-        (container.seccomp_unconfined, "every system call"),
-        (container.new_privileges, "new privileges"),
-        (container.no_new_privileges, "no new privileges"),
+        (container.host_network, "host network"),
+        (container.host_pid, "host PID namespace"),
+        (container.seccomp_unconfined, "seccomp=unconfined"),
+        (container.new_privileges, "no-new-privileges=false"),
+        (container.no_new_privileges, "no-new-privileges"),
     ];
     let switches = switches.into_iter().filter(|(on, _)| *on).map(|(_, name)| name.to_owned());
     let devices = container.devices.iter().map(|device| &device.path_on_host);

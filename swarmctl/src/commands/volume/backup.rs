@@ -27,14 +27,15 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
     let volume = get_any(client, &name).await?;
     if volume.unregistered && (every.is_some() || stop_schedule) {
         return Err(Failure::usage(format!(
-            "volume {name} cannot have a schedule, because only its node records it"
+            "volume {name} cannot have a schedule for backups: it is tracked only by its node, not \
+             by the managers"
         ))
-        .next(format!("run swarmctl volume backup {name} --to PLACE from a timer")));
+        .next(format!("run swarmctl volume backup {name} --to PLACE from cron or a systemd timer")));
     }
     let known = volume.backups;
     if stop_schedule {
         client.volumes().set_backups(v1::SetBackupsRequest { name: name.clone(), backups: None }).await?;
-        println!("volume {name} is not backed up by itself any more; its backups stay");
+        println!("scheduled backups of volume {name} are disabled; existing backups are kept");
         return Ok(());
     }
     let (place, is_same) = place(&name, "--to", to, &store, known.as_ref())?;
@@ -61,7 +62,7 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
         (Some(every), _) => u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
         (None, Some(known)) => known.every_ms,
         (None, None) => {
-            return Err(Failure::usage("--keep is for a schedule: say how often, with --every 6h"));
+            return Err(Failure::usage("--keep requires a backup schedule; add e.g. --every 6h"));
         }
     };
     let keep = keep.or_else(|| known.as_ref().map(|known| known.keep)).unwrap_or(KEEP);
@@ -88,8 +89,8 @@ fn place(
     let known = known.and_then(|known| known.place.clone());
     let Some(to) = to else {
         return known.map(|known| (known, true)).ok_or_else(|| {
-            Failure::usage(format!("volume {name} has no schedule that says where its backups are"))
-                .next(format!("{option} /mnt/nas/backups, or {option} s3://BUCKET/PREFIX --secret NAME"))
+            Failure::usage(format!("a backup location is required: volume {name} has no backup schedule"))
+                .next(format!("add e.g. {option} /mnt/nas/backups, or {option} s3://BUCKET/PREFIX --secret NAME"))
         });
     };
     let named = parse_place(&to, store)?;
@@ -226,7 +227,7 @@ pub(super) async fn find(client: &Client, wanted: v1::ListBackups) -> Result<Vec
 }
 
 pub(super) fn report_restored(volume: &str, backup: &v1::Backup) {
-    println!("volume {volume} holds what it did {}, as {} says", ago(backup.at), backup.name);
+    println!("volume {volume} was restored to its state of {} from backup {}", ago(backup.at), backup.name);
 }
 
 /// Tells how far it is, to the end; the backups that it was about. Who leaves ends it.
@@ -279,7 +280,7 @@ pub fn problem(schedule: &v1::BackupSchedule) -> Option<String> {
     }
     if !schedule.failure.is_empty() {
         let (when, why) = (ago(schedule.failed_at), &schedule.failure);
-        return Some(format!("the backup {when} failed, the last whole one was made {last}: {why}"));
+        return Some(format!("the backup failed {when} (last successful backup: {last}): {why}"));
     }
     let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or(0);
     let is_overdue = now > schedule.made_at.saturating_add(schedule.every_ms.saturating_mul(2_000));

@@ -30,14 +30,14 @@ pub async fn tell(client: &Client, node: &str) -> Result<()> {
     let goes: Vec<String> = data.iter().filter_map(goes).collect();
     if !goes.is_empty() {
         eprintln!(
-            "Volumes leave {node} one after the other, while their services run. Each service is then away for the time that it \
-             takes to stop and to start, and at most 10 s between:\n{}",
+            "Moving volumes off {node} one at a time while their services run. Each service is then \
+             down for its restart plus at most 10 s for the final sync:\n{}",
             goes.join("\n")
         );
     }
     let stays = stays(&data);
     if !stays.is_empty() {
-        eprintln!("This stays on {node}, and runs on:\n{stays}");
+        eprintln!("The following data stays on {node}, where its tasks keep running:\n{stays}");
     }
     Ok(())
 }
@@ -54,7 +54,7 @@ pub async fn follow(client: &Client, node: &v1::Node) -> Result<()> {
                 tokio::time::sleep(LOOK_AGAIN).await;
                 continue;
             }
-            Err(failure) => return Err(Failure::next(failure, "it goes on by itself: swarmctl volume ls")),
+            Err(failure) => return Err(Failure::next(failure, "the drain continues in the background; see swarmctl volume ls")),
         };
         heard = Instant::now();
         let moves = |volume: &&v1::Volume| volume.owner_id == node.id && volume.r#move.is_some();
@@ -70,10 +70,11 @@ pub async fn follow(client: &Client, node: &v1::Node) -> Result<()> {
     if left.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!("some data stays on {hostname}, and its tasks run on there"))
+    Err(Failure::failed(format!("some data could not be moved off {hostname}; the tasks that use it keep running there"))
         .why(stays(&left).trim_start())
         .next(format!(
-            "to try it again, repeat this command; to stop them: swarmctl node update --availability drain {hostname}"
+            "retry this command, or stop those tasks: swarmctl node update --availability drain \
+             {hostname}"
         )))
 }
 
@@ -87,7 +88,7 @@ fn name(data: &v1::LeavingData) -> String {
     match (&data.volumes[..], services.as_str()) {
         ([], _) => services,
         (volumes, "") => volumes.join(", "),
-        (volumes, services) => format!("{} of {services}", volumes.join(", ")),
+        (volumes, services) => format!("{} used by {services}", volumes.join(", ")),
     }
 }
 

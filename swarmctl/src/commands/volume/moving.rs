@@ -47,7 +47,7 @@ pub async fn run(client: &Client, wanted: Move) -> Result<()> {
     });
     let begun = begun.await?.into_inner();
     if detach && begun.r#move.is_some() {
-        println!("volume {name} is on its way; see swarmctl volume inspect {name}");
+        println!("volume {name} is being moved; see swarmctl volume inspect {name}");
         return Ok(());
     }
     follow(client, &begun).await
@@ -64,20 +64,20 @@ pub async fn follow(client: &Client, begun: &v1::Volume) -> Result<()> {
     if arrived.owner_id != *to_id {
         let why = arrived.move_failure.clone();
         let failure =
-            Failure::failed(format!("volume {name} stays on {}, where its service goes on", node(&arrived)));
+            Failure::failed(format!("the move did not complete: volume {name} stays on {} with its service", node(&arrived)));
         return Err(if why.is_empty() { failure } else { failure.why(why) });
     }
     let away = match (stopped, runs(client, &arrived).await) {
         (_, false) => {
             let services = arrived.services.join(", ");
             return Err(Failure::failed(format!(
-                "volume {name} is on {}, but its service does not run yet",
+                "volume {name} was moved to {}, but its service is not running yet",
                 node(&arrived)
             ))
             .next(format!("swarmctl service ps {services}")));
         }
         (Some(stopped), true) if !arrived.services.is_empty() => {
-            format!("; its service was away for {:.1} s", stopped.elapsed().as_secs_f64())
+            format!("; its service was down for {:.1} s", stopped.elapsed().as_secs_f64())
         }
         (Some(_) | None, true) => String::new(),
     };
@@ -96,7 +96,7 @@ async fn watch(client: &Client, name: &str) -> Result<(v1::Volume, Option<Instan
                 continue;
             }
             Err(failure) => {
-                return Err(failure.next(format!("it goes on by itself: swarmctl volume inspect {name}")));
+                return Err(failure.next(format!("the move continues in the background; see swarmctl volume inspect {name}")));
             }
         };
         heard = Instant::now();
@@ -134,17 +134,17 @@ async fn runs(client: &Client, volume: &v1::Volume) -> bool {
 fn stage(moving: &v1::VolumeMove) -> String {
     let to = &moving.to_hostname;
     match &moving.progress {
-        _ if moving.stopping => "its service stops, and the rest is sent".to_owned(),
+        _ if moving.stopping => "stopping the service and copying the remaining data".to_owned(),
         Some(v1::CopyProgress { round: 1.., .. }) => {
-            pause(moving).unwrap_or_else(|| "copying what changed meanwhile".to_owned())
+            pause(moving).unwrap_or_else(|| "copying data that changed since the previous pass".to_owned())
         }
-        Some(_) | None => format!("copying to {to}, while its service runs"),
+        Some(_) | None => format!("copying to {to} while the service is running"),
     }
 }
 
 fn progress(moving: &v1::VolumeMove) -> String {
     match &moving.progress {
-        _ if moving.waits_for_deletion => format!("{} deletes what it had of it", moving.to_hostname),
+        _ if moving.waits_for_deletion => format!("waiting for {} to delete its old copy of the volume", moving.to_hostname),
         Some(v1::CopyProgress { total_bytes: total @ 1.., done_bytes, .. }) if pause(moving).is_none() => {
             let percent = done_bytes.min(total) * 100 / total;
             format!("{}: {} of {} ({percent} %)", stage(moving), size(*done_bytes.min(total)), size(*total))
@@ -163,12 +163,13 @@ fn pause(moving: &v1::VolumeMove) -> Option<String> {
         return None;
     }
     let text = format!(
-        "its service will be away for the time that it takes to stop and to start, and {:.1} s between",
+        "the service will be down for its restart plus {:.1} s for the final sync",
         rest.as_secs_f64()
     );
     Some(match rest > limit {
         true => format!(
-            "{text}: more than the {:.1} s that are allowed, so it runs on; to allow more: swarmctl volume move --max-pause",
+            "{text}; this exceeds the limit of {:.1} s, so the service keeps running for now; to \
+             raise the limit: swarmctl volume move --max-pause",
             limit.as_secs_f64()
         ),
         false => text,

@@ -66,7 +66,7 @@ pub async fn run_all(
             copy.node_id == volume.owner_id && copy.node_state() == v1::NodeState::Unknown
         };
         if let Some(owner) = volume.copies.iter().find(is_unknown).filter(|_| !is_lost(volume)) {
-            eprintln!("volume {}: {} is neither ready nor down yet", volume.name, owner.node_hostname);
+            eprintln!("volume {}: the state of node {} is not known yet", volume.name, owner.node_hostname);
             failed.push(&volume.name);
         }
     }
@@ -163,14 +163,14 @@ async fn with_other_volumes(
         let place = scheduled_place(client, name).await?.or_else(|| named.place.clone());
         let list = v1::ListBackups { name: name.clone(), node: named.node.clone(), place: place.clone() };
         let problem = match place {
-            None => Some("it has no backup schedule, and --from is not set".to_owned()),
+            None => Some("the volume has no backup schedule, and --from is not set".to_owned()),
             Some(_) => match find(client, list).await {
-                Ok(backups) => backups.is_empty().then(|| "its backup location is empty".to_owned()),
+                Ok(backups) => backups.is_empty().then(|| "the backup location is empty".to_owned()),
                 Err(failure) => Some(failure.in_a_line()),
             },
         };
         if let Some(problem) = problem {
-            let next = format!("if it has no backup, add --empty {name} to start with an empty volume");
+            let next = format!("if the volume has no backup, add --empty {name} to start with an empty volume");
             return Err(Failure::failed(format!("found no backup of volume {name}")).why(problem).next(next));
         }
         let (name, of) = (name.clone(), name.clone());
@@ -185,8 +185,10 @@ async fn check_no_old_copy(client: &Client, plan: &v1::RestorePlan) -> Result<()
         let is_old = |copy: &v1::VolumeCopy| copy.node_id == plan.node_id && copy.bytes != Some(0);
         if get_any(client, name).await?.copies.iter().any(is_old) {
             return Err(Failure::failed(format!("{host} already has a copy of volume {name}"))
-                .why("unless it is from an interrupted restore, it may have data that is in no backup")
-                .next(format!("save it with swarmctl volume export --node {host} {name}, then add --force to overwrite it")));
+                .why("that copy may contain data that was never backed up, unless an interrupted \
+                     restore created it")
+                .next(format!("save the copy with swarmctl volume export --node {host} {name}, then add \
+                     --force to overwrite it")));
         }
     }
     Ok(())
@@ -196,8 +198,9 @@ fn confirm_losses(name: &str, plan: &v1::RestorePlan, yes: bool) -> Result<()> {
     let lost = &plan.lost_hostname;
     if !lost.is_empty() {
         println!(
-            "{lost} is down and may have newer data in {}. The services will not use that data, even if {lost} returns. It is \
-             not deleted: swarmctl volume export --node {lost} {name}",
+            "{lost} is down and may have newer data in {}. The services will not use that data, \
+             even if {lost} returns. The data is not deleted; to retrieve it later: swarmctl volume \
+             export --node {lost} {name}",
             plan.volumes.join(", ")
         );
     }

@@ -24,7 +24,7 @@ fn host(copy: &v1::WarmCopy) -> &str {
 pub fn summary(volume: &v1::Volume) -> String {
     let copy = |copy: &v1::WarmCopy| match age(copy) {
         Some(age) => format!("{} ({} s old)", host(copy), age.as_secs()),
-        None => format!("{} (not yet)", host(copy)),
+        None => format!("{} (not synced yet)", host(copy)),
     };
     let missing = (volume.warm_copies as usize).saturating_sub(volume.warm.len());
     let missing = (missing > 0).then(|| format!("{missing} missing"));
@@ -59,8 +59,8 @@ pub fn take_over(take_over: &v1::TakeOver) -> Value {
 pub fn problems(volume: &v1::Volume) -> Vec<String> {
     let late = |copy: &&v1::WarmCopy| age(copy).is_none_or(|age| age > FOLLOWS);
     let text = |copy: &v1::WarmCopy| {
-        let reason = if copy.problem.is_empty() { "it is late" } else { &copy.problem };
-        format!("the copy of volume {} on {} does not follow: {reason}", volume.name, host(copy))
+        let reason = if copy.problem.is_empty() { "replication is lagging" } else { &copy.problem };
+        format!("the warm copy of volume {} on {} is out of sync: {reason}", volume.name, host(copy))
     };
     let missing = (!volume.warm_problem.is_empty())
         .then(|| format!("volume {} has too few warm copies: {}", volume.name, volume.warm_problem));

@@ -59,8 +59,8 @@ impl Source {
             directories.push(directory.to_owned());
         }
         if let Some(missing) = directories.iter().find(|directory| !directory.is_dir()) {
-            return Err(Failure::failed(format!("{} is no directory of this machine", missing.display()))
-                .next("swarmctl image build -t NAME . builds from the current one"));
+            return Err(Failure::failed(format!("build context {} is not a local directory", missing.display()))
+                .next("to build from the current directory: swarmctl image build -t NAME ."));
         }
         let dockerfile = if file == Path::new(STDIN) {
             read_dockerfile(io::stdin().lock(), Path::new("standard input"))?
@@ -68,7 +68,7 @@ impl Source {
             let opened = std::fs::File::open(file).map_err(|error| {
                 let failure =
                     Failure::failed(format!("cannot read {}", file.display())).why(error.to_string());
-                failure.next("-f FILE names another Dockerfile")
+                failure.next("use -f FILE to specify another Dockerfile")
             })?;
             read_dockerfile(opened, file)?
         };

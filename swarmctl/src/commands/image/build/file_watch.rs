@@ -26,7 +26,7 @@ impl Changes {
     /// The files cannot be watched.
     pub fn of(source: Source) -> Result<Self> {
         let Some((dockerfile, directories)) = source.places() else {
-            return Err(Failure::usage("--watch needs files of this machine that can change"));
+            return Err(Failure::usage("--watch requires a local build context and Dockerfile"));
         };
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let (dockerfile, directories) = (real(dockerfile), directories.iter().map(|it| real(it)));
@@ -84,5 +84,5 @@ impl Changes {
 }
 
 fn failed(error: &notify::Error) -> Failure {
-    Failure::failed("the files cannot be watched").why(error.to_string())
+    Failure::failed("cannot watch the build context for changes").why(error.to_string())
 }

@@ -27,7 +27,7 @@ fn check_out(address: &str, reference: &str, below: &str) -> Result<(TempDir, Pa
         top.join(below.trim_start_matches('/')).canonicalize().ok().filter(|directory| directory.is_dir());
     match directory.filter(|directory| top.canonicalize().is_ok_and(|top| directory.starts_with(top))) {
         Some(directory) => Ok((home, directory)),
-        None => Err(Failure::failed(format!("{address} has no directory {below}"))),
+        None => Err(Failure::failed(format!("directory {below} not found in repository {address}"))),
     }
 }
 
@@ -47,12 +47,12 @@ fn git(directory: &Path, arguments: &[&str]) -> Result<()> {
         git.env_remove(name);
     }
     let done = git.arg("-C").arg(directory).args(arguments).output();
-    let done = done.map_err(|error| Failure::failed("git cannot be run").why(error.to_string()))?;
+    let done = done.map_err(|error| Failure::failed("cannot run git").why(error.to_string()))?;
     if done.status.success() {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&done.stderr);
-    Err(Failure::failed("the repository cannot be fetched").why(text.trim().replace('\n', "; ")))
+    Err(Failure::failed("cannot fetch the Git repository").why(text.trim().replace('\n', "; ")))
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl Agent {
         let is_socket = |path: &Path| path.metadata().is_ok_and(|it| it.file_type().is_socket());
         let socket = match paths {
             [] => std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| {
-                Failure::failed("no SSH agent runs here").why("SSH_AUTH_SOCK is not set").next(START)
+                Failure::failed("no SSH agent found").why("SSH_AUTH_SOCK is not set").next(START)
             })?,
             [path] if is_socket(path) => path.clone(),
             keys => return Self::with_keys(keys).await,
@@ -76,7 +76,7 @@ impl Agent {
         match UnixStream::connect(&socket).await {
             Ok(_) => Ok(Self { socket, _own: None }),
             Err(error) => {
-                let what = format!("no SSH agent answers at {}", socket.display());
+                let what = format!("cannot connect to the SSH agent at {}", socket.display());
                 Err(Failure::failed(what).why(error.to_string()).next(START))
             }
         }
@@ -84,7 +84,7 @@ impl Agent {
 
     async fn with_keys(keys: &[PathBuf]) -> Result<Self> {
         let failed = |error: io::Error| {
-            Failure::failed("files with keys need OpenSSH's ssh-agent").why(error.to_string())
+            Failure::failed("cannot run OpenSSH's ssh-agent, which is required for key files").why(error.to_string())
         };
         // By its input `ssh-add` takes a key whatever the file's mode is, as Docker does.
         let script = r#"trap 'kill $SSH_AGENT_PID' EXIT; trap exit INT HUP TERM
@@ -96,8 +96,9 @@ impl Agent {
         let mut lines = BufReader::new(own.stdout.take().expect("it was asked for")).lines();
         match lines.next_line().await.map_err(failed)? {
             Some(socket) => Ok(Self { socket: socket.into(), _own: Some(own) }),
-            None => Err(Failure::failed("ssh-add did not take the keys")
-                .next("name files with private keys; one that has a passphrase belongs into your own agent")),
+            None => Err(Failure::failed("ssh-add failed to load the keys")
+                .next("specify private key files; if a key has a passphrase, add it to your own SSH \
+                     agent instead")),
         }
     }
 }
