@@ -146,24 +146,26 @@ pub(crate) fn refusal(error: ApplyError, subject: &Subject) -> ApiError {
     };
     match error {
         ApplyError::OutOfSequence { given, current } => ApiError::OutOfSequence { kind, given, current },
-        ApplyError::NameTaken(name) => name_taken(&name, &format!("a {kind} created at the same moment")),
+        ApplyError::NameTaken(name) => name_taken(&name, &format!("a {kind} that was created concurrently")),
         ApplyError::InUse(what) => ApiError::FailedPrecondition(format!(
-            "a service that was created or updated at the same moment uses the {what}; nothing was changed"
+            "the {what} is in use by a service that was created or updated concurrently; nothing \
+             was changed"
         )),
         ApplyError::PortTaken(port) => ApiError::AlreadyExists {
             what: format!("published port {port}"),
-            holder: "a service created at the same moment".to_owned(),
+            holder: "a service that was created concurrently".to_owned(),
             advice: "publish another port",
         },
         ApplyError::Gone(what) => ApiError::FailedPrecondition(format!(
-            "the {what} was removed at the same moment; nothing was changed"
+            "the {what} was removed by a concurrent request; nothing was changed"
         )),
         ApplyError::LastManager => ApiError::FailedPrecondition(
-            "it is the last manager by now; without one there is no cluster".to_owned(),
+            "cannot demote or remove the node: it is now the last manager, and a cluster needs at \
+             least one".to_owned(),
         ),
         ApplyError::TokenSpent => operator::token_refused(),
         full @ (ApplyError::NetworkFull(_) | ApplyError::NoSubnet) => {
-            ApiError::FailedPrecondition(format!("{full}; make one with a --subnet of its own"))
+            ApiError::FailedPrecondition(format!("{full}; create a network with an explicit --subnet"))
         }
         other @ (ApplyError::ClusterExists
         | ApplyError::NoCluster
@@ -177,7 +179,7 @@ pub(crate) fn refusal(error: ApplyError, subject: &Subject) -> ApiError {
         | ApplyError::NotSeatable
         | ApplyError::OtherOwner
         | ApplyError::WouldFall) => ApiError::FailedPrecondition(format!(
-            "{other}: something else was changed at the same moment; repeat it"
+            "conflict with a concurrent change: {other}; retry the command"
         )),
     }
 }
@@ -192,6 +194,6 @@ fn name_taken(name: &str, holder: &str) -> ApiError {
 
 fn being_changed(what: &str) -> ApiError {
     ApiError::Unavailable(format!(
-        "{what} is being changed at this moment; nothing was done, repeat the command"
+        "{what} is being changed by another request; nothing was changed, retry the command"
     ))
 }

@@ -263,7 +263,7 @@ pub enum Leadership {
 /// Why a session was ended by the manager.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    #[error("this manager does not lead the cluster")]
+    #[error("this manager is not the leader")]
     NotLeader { leader: Option<u64> },
     #[error("node {0} is not a member of this cluster")]
     UnknownNode(NodeId),
@@ -271,11 +271,11 @@ pub enum CloseReason {
     Removed { node: NodeId, at: Timestamp },
     #[error("node {0} opened a newer session")]
     Superseded(NodeId),
-    #[error("the role of node {0} changed: its certificate has to be renewed")]
+    #[error("the role of node {0} changed, so its certificate must be renewed")]
     RoleChanged(NodeId),
-    #[error("nothing was heard of node {0} for too long")]
+    #[error("timed out waiting for a heartbeat from node {0}")]
     Silent(NodeId),
-    #[error("node {0} leaves the cluster")]
+    #[error("node {0} is leaving the cluster")]
     Left(NodeId),
     #[error("this manager has stopped")]
     Stopped,

@@ -71,9 +71,9 @@ pub const FULL_GROUP: usize = 128;
 /// The manager cannot start on what the disk holds.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("the raft log cannot be used")]
+    #[error("cannot load the Raft log")]
     Log(#[from] RecoverError),
-    #[error("the checkpoint cannot be used")]
+    #[error("cannot load the cluster state checkpoint")]
     Checkpoint(#[from] DecodeError),
 }
 
@@ -140,7 +140,7 @@ impl ManagerCore {
             Event::PeerLost { peer } => self.consensus.peer_lost(peer),
             Event::StepDown => self.consensus.step_down(),
             Event::Persisted { ready } => self.consensus.persisted(ready, effects),
-            Event::PersistFailed => self.stop("the manager's disk cannot be written", effects),
+            Event::PersistFailed => self.stop("cannot write to the manager's disk", effects),
             Event::Checkpointed { index } => self.checkpointed(index, effects),
             Event::SessionOpened { session, node, registration } => {
                 self.session_opened(session, node, registration, effects);
@@ -210,7 +210,7 @@ impl ManagerCore {
 
     fn step(&mut self, message: &[u8], state: Bytes) {
         if let Err(error) = self.consensus.step(message, state, self.now) {
-            tracing::warn!(%error, "a raft message was dropped");
+            tracing::warn!(%error, "dropped a Raft message");
         }
     }
 

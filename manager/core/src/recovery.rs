@@ -50,29 +50,29 @@ pub struct Refounded {
 /// Nothing can be made of it.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    #[error("the state cannot be read")]
+    #[error("cannot read the cluster state")]
     State(#[from] DecodeError),
-    #[error("log entry {index} cannot be read")]
+    #[error("cannot read Raft log entry {index}")]
     Payload {
         index: u64,
         #[source]
         source: PayloadError,
     },
-    #[error("log entry {index} or the hard state cannot be decoded")]
+    #[error("cannot decode Raft log entry {index} or the Raft hard state")]
     Raft {
         index: u64,
         #[source]
         source: prost011::DecodeError,
     },
-    #[error("log entry {found} follows entry {last}: entries between them are missing")]
+    #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },
-    #[error("there is no cluster in it")]
+    #[error("the stored state contains no cluster")]
     NoCluster,
-    #[error("node {0} is no manager in it, so its cluster cannot go on with it")]
+    #[error("cannot recover the cluster on node {0}: it is not a manager in the stored state")]
     NotAManager(NodeId),
-    #[error("the cluster has no room for another node")]
+    #[error("the cluster has reached its maximum number of nodes")]
     Full,
-    #[error("the other managers cannot be taken out")]
+    #[error("cannot remove the other managers from the Raft membership")]
     Apply(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 

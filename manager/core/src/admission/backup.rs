@@ -39,8 +39,9 @@ impl Command for SetBackups {
         admission.check_is_kept(known)?;
         if known.scope == VolumeScope::PerNode {
             return Err(ApiError::FailedPrecondition(format!(
-                "each node has a volume {volume} of its own, and a schedule is for those that exist once: back it up from a timer, \
-                 with swarmctl volume backup {volume} --node NODE"
+                "cannot schedule backups of per-node volume {volume}: only single volumes support a \
+                 schedule. Run this from cron or a systemd timer instead: swarmctl volume backup \
+                 {volume} --node NODE"
             )));
         }
         admission.check_schedule(&schedule)?;
@@ -81,10 +82,10 @@ impl Admission<'_> {
         let invalid = |field, reason| Err(ApiError::Invalid(SpecError::Invalid { field, reason }));
         let BackupSchedule { place, every, keep, before, .. } = schedule;
         if !BackupSchedule::EVERY.contains(every) {
-            return invalid("--every", "from 1s to a year".to_owned());
+            return invalid("--every", "must be between 1 second and 1 year".to_owned());
         }
         if !(1..=BackupSchedule::MAX_KEEP).contains(keep) {
-            return invalid("--keep", format!("from 1 to {}", BackupSchedule::MAX_KEEP));
+            return invalid("--keep", format!("must be between 1 and {}", BackupSchedule::MAX_KEEP));
         }
         if let Some(before) = before {
             let (bytes, limit) = (before.command.to_string().len(), MAX_COMMAND_BYTES);
@@ -121,7 +122,7 @@ pub fn check_backup_place(
             if !endpoint.starts_with("https://") =>
         {
             return Err(ApiError::Denied(format!(
-                "you are {by}; a store without TLS is for operators with the role admin: use https://"
+                "you are {by}; an S3 endpoint without TLS requires the admin role: use https://"
             )));
         }
         (BackupPlace::Bucket { .. }, _) => return Ok(()),
@@ -130,8 +131,8 @@ pub fn check_backup_place(
     match by.lacking(OperatorRole::Admin).filter(|_| !is_allowed) {
         None => Ok(()),
         Some(by) => Err(ApiError::Denied(format!(
-            "you are {by}; {path} of a node is for operators with the role admin. They can allow a path for everybody: swarmctl \
-             cluster update --bind-path-add PATH"
+            "you are {by}; access to host path {path} requires the admin role. An admin can allow \
+             the path for deployers: swarmctl cluster update --bind-path-add PATH"
         ))),
     }
 }

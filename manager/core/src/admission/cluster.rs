@@ -55,7 +55,7 @@ impl Command for Box<CreateCluster> {
                 Ok(Decision::AlreadyDone(Subject::Cluster))
             } else {
                 Err(ApiError::FailedPrecondition(format!(
-                    "this node is part of cluster {} already; `swarmctl cluster leave` ends that",
+                    "this node is already part of cluster {}; run `swarmctl cluster leave` first",
                     cluster.id
                 )))
             };
@@ -63,8 +63,8 @@ impl Command for Box<CreateCluster> {
         let capacity = addresses::node_capacity(create.gateway_pool);
         if capacity == 0 {
             return Err(ApiError::FailedPrecondition(format!(
-                "the gateway pool {} has no room for a node: every node needs a /22 of it, and the first one stays \
-                 unused; give a larger one, as 10.192.0.0/10",
+                "gateway pool {} is too small: each node needs a /22 subnet, and the first /22 is \
+                 reserved; use a larger pool, e.g. 10.192.0.0/10",
                 create.gateway_pool
             )));
         }
@@ -147,7 +147,7 @@ impl Command for SetCertificateLife {
         admission.need_cluster()?;
         if life < Cluster::MIN_CERTIFICATE_LIFE || life > MAX_CERTIFICATE_LIFE {
             return Err(ApiError::TooLarge {
-                what: "the life of a certificate in seconds",
+                what: "the certificate validity period in seconds",
                 size: life.as_secs(),
                 limit: MAX_CERTIFICATE_LIFE.as_secs(),
             });
@@ -176,13 +176,13 @@ impl Command for SetNodeLoss {
         };
         if [loss.host, loss.agent, loss.many].iter().any(|time| !SILENCES.contains(time)) {
             return Err(ApiError::FailedPrecondition(
-                "a node's silence before its tasks are replaced is from 1 s to 1 day".to_owned(),
+                "--host-silence, --agent-silence and --mass-silence must be between 1 second and 1 day".to_owned(),
             ));
         }
         if loss.host > loss.agent || loss.host > loss.many {
             return Err(ApiError::FailedPrecondition(format!(
-                "a silent host ({:?}) is lost before a silent agent ({:?}) and before hosts of which half are silent \
-                 ({:?}): give a longer time for those too",
+                "--host-silence ({:?}) must not exceed --agent-silence ({:?}) or --mass-silence \
+                 ({:?}); increase those too",
                 loss.host, loss.agent, loss.many
             )));
         }
@@ -206,20 +206,21 @@ impl Command for SetBindPaths {
         {
             let shown: String = bad.chars().take(80).collect();
             return Err(ApiError::FailedPrecondition(format!(
-                "{shown:?} is neither a plain absolute path nor SERVER:/PATH"
+                "invalid bind path {shown:?}: must be a normalized absolute path or SERVER:/PATH"
             )));
         }
         let mut paths: BTreeSet<String> = admission.need_cluster()?.bind_paths.iter().cloned().collect();
         if let Some(unknown) = self.remove.iter().find(|path| !paths.contains(*path)) {
             return Err(ApiError::FailedPrecondition(format!(
-                "{unknown:?} is not among the paths that deployers may mount; `swarmctl cluster info` shows them"
+                "{unknown:?} is not in the list of paths that deployers may mount; run `swarmctl \
+                 cluster info` to see the list"
             )));
         }
         paths.retain(|path| !self.remove.contains(path));
         paths.extend(self.add);
         if paths.len() > MAX_BIND_PATHS {
             let (size, limit) = (paths.len() as u64, MAX_BIND_PATHS as u64);
-            return Err(ApiError::TooLarge { what: "the number of paths", size, limit });
+            return Err(ApiError::TooLarge { what: "the number of allowed bind paths", size, limit });
         }
         admission.change_cluster(Action::SetBindPaths { paths: paths.into_iter().collect() })
     }
@@ -243,14 +244,14 @@ impl Command for SetHealthPort {
             });
         }
         if admission.claims.has_port(HostPort { protocol: Protocol::Tcp, published: port }) {
-            let text = format!("port {port} is about to be published by a service: choose another one");
+            let text = format!("port {port} is about to be published by a service; choose another port");
             return Err(ApiError::FailedPrecondition(text));
         }
         let is_held = ports_of_nodes(admission.store)
             .contains_key(&HostPort { protocol: Protocol::Tcp, published: port });
         if is_held && port != admission.need_cluster()?.health_port {
             return Err(ApiError::FailedPrecondition(format!(
-                "port {port} is the managers': choose another one"
+                "port {port} is in use by the managers; choose another port"
             )));
         }
         admission.change_cluster(Action::SetHealthPort { port })
@@ -280,8 +281,9 @@ impl Command for RenewTunnelKeys {
         let of_all = admission.need_cluster()?.encryption != ClusterEncryption::Off;
         if !of_all && !admission.store.networks().any(|network| network.spec.encrypted) {
             return Err(ApiError::FailedPrecondition(
-                "no network is encrypted, so nodes have no keys for that; make one with: swarmctl network create --opt encrypted \
-                 NAME, or encrypt all with: swarmctl cluster update --encrypt-networks=true"
+                "there are no network keys to renew because no network is encrypted. Create one \
+                 with `swarmctl network create --opt encrypted NAME`, or encrypt all networks with \
+                 `swarmctl cluster update --encrypt-networks=true`"
                     .to_owned(),
             ));
         }
@@ -305,8 +307,10 @@ impl Command for SetEncryption {
         if let Some(node) = away.filter(|_| !self.0) {
             let name = &node.engine.hostname;
             return Err(ApiError::FailedPrecondition(format!(
-                "{name} is not there, and would go on to take encrypted packets alone: whatever runs on it would be cut off from \
-                 the others. Nothing was changed; repeat the command when it is back, or remove it: swarmctl node rm {name}"
+                "cannot disable encryption while node {name} is unreachable: the node would still \
+                 accept only encrypted packets, which would cut its tasks off from other nodes. \
+                 Nothing was changed; retry when the node is back, or remove it: swarmctl node rm \
+                 {name}"
             )));
         }
         let encryption = if self.0 { ClusterEncryption::Starting } else { ClusterEncryption::Off };

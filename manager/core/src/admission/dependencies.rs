@@ -40,7 +40,7 @@ fn circle(name: &str, last: &str, found: &BTreeMap<&str, &str>) -> ApiError {
     let mut way: Vec<&str> = way.collect();
     way.reverse();
     way.retain(|at| *at != name);
-    let way: String = way.iter().map(|at| format!(" waits for {at}, which")).collect();
-    let reason = format!("{name}{way} waits for {name}: one of them has to begin");
+    let way: String = way.iter().map(|at| format!(" -> {at}")).collect();
+    let reason = format!("dependency cycle: {name}{way} -> {name}");
     ApiError::Invalid(SpecError::Invalid { field: "depends-on", reason })
 }

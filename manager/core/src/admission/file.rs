@@ -56,7 +56,7 @@ impl Command for CreateFile {
             return Err(ApiError::AlreadyExists {
                 what: format!("the name {name:?}"),
                 holder: format!("{kind} {}", holder.id),
-                advice: "choose another name, or update that one",
+                advice: "choose another name, or update the existing one",
             });
         }
         if admission.store.files().count() >= MAX_FILES {
@@ -239,16 +239,16 @@ impl Admission<'_> {
         }
         if size > limit {
             let what = match kind {
-                FileKind::Secret => "the secret's number of bytes",
-                FileKind::Config => "the config's number of bytes",
-                FileKind::Registry => "the number of bytes of the registry's certificates and password",
+                FileKind::Secret => "the secret size in bytes",
+                FileKind::Config => "the config size in bytes",
+                FileKind::Registry => "the size in bytes of the registry's certificates and password",
             };
             return Err(ApiError::TooLarge { what, size, limit });
         }
         let versions = self.store.files().flat_map(|file| file.versions.values());
         let total = size + versions.map(|version| version.content.0.len() as u64).sum::<u64>();
         if total > MAX_TOTAL_BYTES {
-            let what = "the number of bytes in all secrets and configs";
+            let what = "the total size in bytes of all secrets and configs";
             return Err(ApiError::TooLarge { what, size: total, limit: MAX_TOTAL_BYTES });
         }
         self.check_labels(labels)
@@ -257,14 +257,14 @@ impl Admission<'_> {
     fn check_labels(&self, labels: &BTreeMap<String, String>) -> Result<(), ApiError> {
         let size = labels.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
         if size > MAX_LABEL_BYTES {
-            return Err(ApiError::TooLarge { what: "the labels' size", size, limit: MAX_LABEL_BYTES });
+            return Err(ApiError::TooLarge { what: "the total label size in bytes", size, limit: MAX_LABEL_BYTES });
         }
         Ok(())
     }
 
     fn check_unused_by_writes(&self, file: &FileObject) -> Result<(), ApiError> {
         match self.claims.uses_file(file.kind, &file.name) {
-            true => Err(being_changed("a service that uses it")),
+            true => Err(being_changed("a service that uses this secret or config")),
             false => Ok(()),
         }
     }
@@ -305,7 +305,7 @@ impl Admission<'_> {
             });
         }
         if size > MAX_FOLLOWING_BYTES {
-            let what = "the size of the specs of all services that use it";
+            let what = "the total spec size in bytes of the services that use this secret or config";
             return Err(ApiError::TooLarge { what, size, limit: MAX_FOLLOWING_BYTES });
         }
         Ok(updates)
@@ -319,7 +319,7 @@ fn check_syntax(content: &Content) -> Result<(), ApiError> {
             Ok(()) => return Ok(()),
             Err(error) => error.to_string(),
         },
-        Err(_) => "it is no text".to_owned(),
+        Err(_) => "the content is not valid UTF-8".to_owned(),
     };
     Err(ApiError::Invalid(SpecError::Invalid { field: "template", reason }))
 }
@@ -336,8 +336,8 @@ fn check_replaceable(store: &Store, file: &FileObject) -> Result<(), ApiError> {
     };
     match store.services_with_file(kind, name).find(in_env) {
         Some(service) => Err(ApiError::FailedPrecondition(format!(
-            "service {} has {kind} {name} in its environment, which cannot be changed while it runs; update it without \
-             --signal, which replaces the tasks",
+            "cannot use --signal: service {} uses {kind} {name} as an environment variable, which \
+             cannot change in a running container; omit --signal to replace the tasks instead",
             service.spec.name
         ))),
         None => Ok(()),
@@ -350,7 +350,7 @@ fn signal_name(given: &str) -> Result<String, ApiError> {
     if FileObject::SIGNALS.contains(&name) {
         return Ok(name.to_owned());
     }
-    let reason = format!("{given:?} is none of {}", FileObject::SIGNALS.join(", "));
+    let reason = format!("{given:?} is not supported: must be one of {}", FileObject::SIGNALS.join(", "));
     Err(ApiError::Invalid(SpecError::Invalid { field: "signal", reason }))
 }
 

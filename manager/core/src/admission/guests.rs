@@ -20,7 +20,7 @@ impl Admission<'_> {
     ) -> Result<(), ApiError> {
         let container = &spec.task.container;
         if !container.has_gateway() || container.network_of.is_some() {
-            check_has_no_guests(self.store, &spec.name, "keep a network of its own")?;
+            check_has_no_guests(self.store, &spec.name, "change the network mode of")?;
         }
         let Some(name) = spec.carrier().filter(|name| current.and_then(ServiceSpec::carrier) != Some(name))
         else {
@@ -31,21 +31,22 @@ impl Admission<'_> {
         self.check_input(carrier)?;
         let refuse = |reason: String| Err(ApiError::Invalid(SpecError::Invalid { field: "network", reason }));
         if carrier.spec.name != name {
-            return refuse(format!("write the whole name of the service: service:{}", carrier.spec.name));
+            return refuse(format!("use the full service name: service:{}", carrier.spec.name));
         }
         if let Some(other) = carrier.spec.carrier() {
-            return refuse(format!("{name} itself is in the network of {other}: write service:{other}"));
+            return refuse(format!("service {name} is itself a sidecar of {other}; use service:{other} instead"));
         }
         if carrier.spec.task.container.host_network {
-            return refuse(format!("{name} has the network of its node: write host"));
+            return refuse(format!("service {name} uses the host network; use --network host instead"));
         }
         if carrier.spec.task.container.no_network {
-            return refuse(format!("{name} has no network that one could share"));
+            return refuse(format!("cannot share the network of service {name}, which uses --network none"));
         }
         let (mode, own) = (carrier.spec.mode, spec.mode);
         if mode.is_job() || mode.is_global() != own.is_global() {
             return refuse(format!(
-                "{name} is a {} service, and {} a {} one: both have to be replicated, or both global",
+                "{name} is a {} service and {} is a {} service; to share a network namespace, both \
+                 must be replicated or both global",
                 mode.name(),
                 spec.name,
                 own.name()
@@ -53,8 +54,8 @@ impl Admission<'_> {
         }
         match (self.store.home(&carrier.spec), self.store.home(spec)) {
             (Home::Node(there), Home::Node(here)) if there != here => refuse(format!(
-                "{name} has its data on {}, and {} on {}: they can share a network on one node only; first: swarmctl volume \
-                 move VOLUME NODE",
+                "service {name} has its data on {} and service {} on {}, but sharing a network \
+                 namespace requires the same node; first run: swarmctl volume move VOLUME NODE",
                 self.hostname(there),
                 spec.name,
                 self.hostname(here)
@@ -65,7 +66,7 @@ impl Admission<'_> {
 }
 
 /// Nobody else's network is taken away.
-pub(super) fn check_has_no_guests(store: &Store, name: &str, must: &str) -> Result<(), ApiError> {
+pub(super) fn check_has_no_guests(store: &Store, name: &str, action: &str) -> Result<(), ApiError> {
     let guests: Vec<&Arc<Service>> = store.guests_of(name).filter(|guest| guest.spec.name != name).collect();
     if guests.is_empty() {
         return Ok(());
@@ -75,7 +76,8 @@ pub(super) fn check_has_no_guests(store: &Store, name: &str, must: &str) -> Resu
         names.collect::<Vec<_>>().join(separator)
     };
     Err(ApiError::FailedPrecondition(format!(
-        "service {name} has to {must}: tasks of {} share its network; first: swarmctl service rm {}",
+        "cannot {action} service {name}: its network namespace is shared by sidecars ({}); first \
+         run: swarmctl service rm {}",
         names(", "),
         names(" ")
     )))

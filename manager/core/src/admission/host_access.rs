@@ -16,7 +16,7 @@ impl Admission<'_> {
         if current.is_some_and(|current| keeps_containers(current, spec)) {
             return Ok(());
         }
-        self.refuse_host_access(&spec.task.container, "whoever decides about such a container")
+        self.refuse_host_access(&spec.task.container, "anyone who configures such a container")
     }
 
     /// Whether the caller may run something in a task.
@@ -25,16 +25,16 @@ impl Admission<'_> {
         // Also of a service that is removed: its tasks may take their time to end.
         let record = self.store.service_record(task.service);
         match record.and_then(|record| record.service.task_spec(task.revision)) {
-            Some(spec) => self.refuse_host_access(&spec.container, "whoever gets into such a container"),
+            Some(spec) => self.refuse_host_access(&spec.container, "anyone with access to such a container"),
             None => Err(ApiError::FailedPrecondition(
-                "nothing is known any more of the task's service".to_owned(),
+                "cannot check permissions for the task: its service spec is no longer stored".to_owned(),
             )),
         }
     }
 
     /// Whether the caller may change what tasks of the service read.
     pub(super) fn check_input(&self, service: &Service) -> Result<(), ApiError> {
-        let who = format!("whoever writes what service {} reads", service.spec.name);
+        let who = format!("anyone who controls the inputs of service {}", service.spec.name);
         let mut containers = service.revisions.values().map(|spec| &spec.task.container);
         containers.try_for_each(|container| self.refuse_host_access(container, &who))
     }
@@ -45,15 +45,17 @@ impl Admission<'_> {
         let what = match container.host_access(allowed) {
             None => return Ok(()),
             Some(HostAccess::Option(option)) => {
-                format!("{option} is for operators with the role admin: {who} is root on its node")
+                format!("{option} requires the admin role: {who} has root access to the node")
             }
             Some(HostAccess::Bind(source)) if !source.starts_with('/') => format!(
-                "a mount of {source} is for operators with the role admin: its server may believe whatever a node says. They \
-                 can allow it for everybody: swarmctl cluster update --bind-path-add SERVER:/PATH"
+                "mounting NFS export {source} requires the admin role, because the NFS server may \
+                 trust any request from a node. An admin can allow the export for deployers: \
+                 swarmctl cluster update --bind-path-add SERVER:/PATH"
             ),
             Some(HostAccess::Bind(source)) => format!(
-                "a bind mount of {source} is for operators with the role admin: {who} may be root on its node. They can \
-                 allow a path for everybody: swarmctl cluster update --bind-path-add PATH"
+                "a bind mount of {source} requires the admin role: {who} may gain root access to \
+                 the node. An admin can allow the path for deployers: swarmctl cluster update \
+                 --bind-path-add PATH"
             ),
         };
         Err(ApiError::Denied(format!("you are {by}; {what}")))

@@ -91,7 +91,7 @@ impl Command for MoveVolume {
         let (name, subject) = (&volume.name, Subject::Volume(volume.name.clone()));
         let refuse = |text: String| Err(ApiError::FailedPrecondition(text));
         if volume.scope == VolumeScope::PerNode {
-            return refuse(format!("each node has a volume {name} of its own: there is nothing to move"));
+            return refuse(format!("cannot move volume {name}: it is a per-node volume, so each node has its own"));
         }
         let Some(owner) = volume.owner.node else {
             if volume.moving.is_none() && volume.nodes.contains(&to.id) && store.takes_up_what_was_given_up()
@@ -99,7 +99,8 @@ impl Command for MoveVolume {
                 return admission.take_up(&store.together_with(vec![name.clone()]), to, subject);
             }
             return refuse(format!(
-                "volume {name} holds nothing yet: it will live where its first task runs"
+                "cannot move volume {name}: it has no data yet, and will be created on the node \
+                 where its first task runs"
             ));
         };
         if self.adopt && volume.moving.is_none() && admission.volumes.newer_copy(volume).is_some() {
@@ -107,14 +108,15 @@ impl Command for MoveVolume {
         }
         match &volume.moving {
             Some(moving) if owner == to.id => {
-                let reason = "an operator wants it to stay".to_owned();
+                let reason = "an operator cancelled the move".to_owned();
                 return Ok(Decision::one(Action::GiveUpMove { id: moving.id, reason }, subject));
             }
             None if owner == to.id => return Ok(Decision::AlreadyDone(subject)),
             Some(moving) if moving.to != to.id => {
                 let (there, here) = (admission.hostname(moving.to), admission.hostname(owner));
                 return refuse(format!(
-                    "volume {name} is on its way to {there}; to give that up: swarmctl volume move {name} {here}"
+                    "volume {name} is already being moved to {there}; to cancel that move: swarmctl \
+                     volume move {name} {here}"
                 ));
             }
             Some(_) | None => {}
@@ -169,19 +171,21 @@ impl Admission<'_> {
             (Vec::from_iter(volumes.iter().cloned()).join(", "), self.hostname(owner), &to.engine.hostname);
         let refusal = if let Some(name) = volumes.iter().find(|name| !self.is_kept_on(name, to.id)) {
             format!(
-                "volume {names} can go on at {here} without a copy if {here} has it; of {name} that is not so, \
-                 or not known yet: swarmctl volume inspect {name}"
+                "cannot adopt volume {names} on {here}: that node has no copy of {name}, or has not \
+                 reported one yet; see: swarmctl volume inspect {name}"
             )
         } else if self.store.format() < 11 {
-            format!("what {here} has of volume {names} can be taken up once all nodes are upgraded")
+            format!("cannot adopt the copy of volume {names} on {here} until all nodes are upgraded")
         } else if !is_asked_for {
             format!(
-                "{there} has nothing of volume {names}, so nothing can be copied. If a disk is missing there, mount it. If what {here} \
-                 has is the data, as after a cluster restore, go on with that: repeat it with --adopt"
+                "cannot move volume {names}: its data was not found on {there}. If a disk is \
+                 missing on that node, mount it. If the copy on {here} is the current data (e.g. \
+                 after a cluster restore), retry with --adopt"
             )
         } else if volumes.iter().any(|name| self.store.may_be_mounted_on(owner, name)) {
             format!(
-                "a task with volume {names} runs or is being tried on {there}: scale its service to 0, and repeat it"
+                "a task that mounts volume {names} is running or starting on {there}; scale its \
+                 service to 0, then retry"
             )
         } else {
             return Ok(());
@@ -221,16 +225,17 @@ impl Admission<'_> {
             let there: Vec<&str> = there.map(|node| node.engine.hostname.as_str()).collect();
             let way_out = match there[..] {
                 [] if volume.kept_copies().next().is_some() => {
-                    "it has a warm copy, with which its service goes on after swarmctl service relocate"
+                    "to fail over to the volume's warm copy, run swarmctl service relocate"
                         .to_owned()
                 }
                 [] => {
-                    "no other one has a copy; a backup is brought back by swarmctl volume restore".to_owned()
+                    "no other node has one either, so restore a backup with swarmctl volume restore".to_owned()
                 }
-                _ => format!("{} has a copy", there.join(", ")),
+                _ => format!("a copy exists on {}", there.join(", ")),
             };
             return Err(ApiError::FailedPrecondition(format!(
-                "volume {name} was on a node that was removed, and {hostname} has nothing of it: {way_out}"
+                "volume {name} was on a node that was removed, and {hostname} has no copy of it; \
+                 {way_out}"
             )));
         }
         let actions = vec![Action::TakeUpVolumes { volumes: volumes.iter().cloned().collect(), node: to.id }];

@@ -48,20 +48,20 @@ impl Command for CreateNetwork {
         if RESERVED.contains(&spec.name.as_str()) {
             return Err(invalid(
                 "name",
-                format!("{:?} has a meaning of its own: choose another one", spec.name),
+                format!("{:?} is a reserved network name; choose another name", spec.name),
             ));
         }
         if let Some(holder) = admission.store.network_called(&spec.name) {
             return Err(ApiError::AlreadyExists {
                 what: format!("the name {:?}", spec.name),
                 holder: format!("network {}", holder.id),
-                advice: "choose another name, or use that one",
+                advice: "choose another name, or use the existing network",
             });
         }
         let bytes: usize = spec.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > MAX_LABEL_BYTES {
             let (size, limit) = (bytes as u64, MAX_LABEL_BYTES as u64);
-            return Err(ApiError::TooLarge { what: "the labels' size", size, limit });
+            return Err(ApiError::TooLarge { what: "the total label size in bytes", size, limit });
         }
         if let Some(mtu) = spec.mtu.filter(|mtu| !MTUS.contains(mtu)) {
             let reason = format!("{mtu} is not between {} and {}", MTUS.start(), MTUS.end());
@@ -97,7 +97,8 @@ impl Command for RemoveNetwork {
         let users: Vec<&str> = admission.store.services_on(name).map(|it| it.spec.name.as_str()).collect();
         if !users.is_empty() {
             return Err(ApiError::FailedPrecondition(format!(
-                "network {name} is used by {}; first: swarmctl service update --network-rm {name} {}, or remove them",
+                "network {name} is used by {}; remove those services, or first run: swarmctl \
+                 service update --network-rm {name} {}",
                 named(&users),
                 users[0]
             )));
@@ -107,13 +108,13 @@ impl Command for RemoveNetwork {
         if !ending.is_empty() {
             let ending: Vec<&str> = ending.into_iter().collect();
             return Err(ApiError::FailedPrecondition(format!(
-                "tasks of {} are still ending on network {name}; repeat the command in a moment",
+                "tasks of {} are still shutting down on network {name}; retry shortly",
                 named(&ending)
             )));
         }
         if admission.claims.writes_with_network(name) > 0 {
             return Err(ApiError::Unavailable(format!(
-                "a service is being put on network {name} at this moment; nothing was done"
+                "another request is attaching a service to network {name}; nothing was changed"
             )));
         }
         let actions = vec![Action::RemoveNetwork { network: network.id }];
@@ -127,59 +128,61 @@ impl Admission<'_> {
             return match spec.gateway {
                 None => Ok(()),
                 Some(gateway) => {
-                    Err(invalid("gateway", format!("{gateway} needs --subnet, in which it lies")))
+                    Err(invalid("gateway", format!("{gateway} requires a --subnet that contains it")))
                 }
             };
         };
         let pool = self.need_cluster()?.gateway_pool;
         let refuse = |reason: String| Err(invalid("subnet", reason));
         if !PREFIXES.contains(&subnet.prefix_len()) {
-            return refuse(format!("{subnet} is not between /{} and /{}", PREFIXES.start(), PREFIXES.end()));
+            return refuse(format!("the prefix length of {subnet} must be between /{} and /{}", PREFIXES.start(), PREFIXES.end()));
         }
         if subnet != subnet.trunc() {
-            return refuse(format!("{subnet} is an address in a subnet: write {}", subnet.trunc()));
+            return refuse(format!("{subnet} has host bits set; use {}", subnet.trunc()));
         }
         let first = subnet.network();
         if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.is_unspecified() {
-            return refuse(format!("{subnet} has a meaning of its own: take a part of 10.0.0.0/8"));
+            return refuse(format!("{subnet} is a reserved address range; use a subnet of 10.0.0.0/8"));
         }
         if overlap(subnet.into(), pool.into()) {
             return refuse(format!(
-                "{subnet} overlaps {pool}, where every task has an address for published ports"
+                "{subnet} overlaps the gateway pool {pool}, which provides task addresses for \
+                 published ports"
             ));
         }
         if let Some(node) = self.store.nodes().find(|node| subnet.contains(&node.engine.data_address)) {
             return refuse(format!(
-                "{} has the address {} in {subnet}: tasks would answer neither it nor its neighbours; choose another subnet, or \
-                 none",
+                "node {} has address {}, which is inside {subnet}, so tasks could not reach that \
+                 node or other hosts in the subnet; choose another subnet, or omit --subnet",
                 node.engine.hostname, node.engine.data_address
             ));
         }
         let gateway = spec.gateway.unwrap_or(Ipv4Addr::from_bits(first.to_bits() + 1));
         let is_host = subnet.contains(&gateway) && gateway != first && gateway != subnet.broadcast();
-        if is_host { Ok(()) } else { Err(invalid("gateway", format!("{gateway} is no host of {subnet}"))) }
+        if is_host { Ok(()) } else { Err(invalid("gateway", format!("{gateway} is not a usable host address in {subnet}"))) }
     }
 
     fn check_ipv6(&self, spec: &NetworkSpec) -> Result<(), ApiError> {
         if let Some(mtu) = spec.mtu.filter(|mtu| spec.ipv6 && *mtu < IPV6_MTU) {
-            return Err(invalid("mtu", format!("{mtu} is less than the {IPV6_MTU} that IPv6 needs")));
+            return Err(invalid("mtu", format!("{mtu} is below the IPv6 minimum of {IPV6_MTU}")));
         }
         let Some(subnet) = spec.ipv6_subnet else { return Ok(()) };
         let gateways = Network::default_ipv6_subnet(self.need_cluster()?.id, 0);
         let refuse = |reason: String| Err(invalid("subnet", reason));
         if !IPV6_PREFIXES.contains(&subnet.prefix_len()) {
             let (first, last) = (IPV6_PREFIXES.start(), IPV6_PREFIXES.end());
-            return refuse(format!("{subnet} is not between /{first} and /{last}"));
+            return refuse(format!("the prefix length of {subnet} must be between /{first} and /{last}"));
         }
         if subnet != subnet.trunc() {
-            return refuse(format!("{subnet} is an address in a subnet: write {}", subnet.trunc()));
+            return refuse(format!("{subnet} has host bits set; use {}", subnet.trunc()));
         }
         if !IPV6_HOSTS.iter().any(|hosts| hosts.contains(&subnet)) {
-            return refuse(format!("{subnet} has a meaning of its own: take a part of fd00::/8"));
+            return refuse(format!("{subnet} is a reserved address range; use a subnet of fd00::/8"));
         }
         if overlap(subnet.into(), gateways.into()) {
             return refuse(format!(
-                "{subnet} overlaps {gateways}, where every task has an address for published ports"
+                "{subnet} overlaps the gateway network {gateways}, which provides task addresses \
+                 for published ports"
             ));
         }
         Ok(())
@@ -201,7 +204,8 @@ impl Admission<'_> {
             });
             if let Some((other, one, two)) = pairs.into_iter().find(|(_, one, two)| overlap(*one, *two)) {
                 return Err(ApiError::FailedPrecondition(format!(
-                    "a task cannot be on both {name} and {}: their subnets overlap ({one} and {two})",
+                    "cannot attach a task to both networks {name} and {}: their subnets overlap \
+                     ({one} and {two})",
                     other.spec.name
                 )));
             }
@@ -227,8 +231,8 @@ impl Admission<'_> {
             return Err(invalid(
                 "network",
                 format!(
-                    "ip={ipv4} is for one task, and {} may have several: add --replicas 1, or leave it out, as the service \
-                     itself has an address there that stays",
+                    "ip={ipv4} requires a single task, but service {} can have several; use \
+                     --replicas 1, or omit ip= and use the service's stable virtual IP",
                     spec.name
                 ),
             ));
@@ -237,16 +241,17 @@ impl Admission<'_> {
         if !network.may_give(*ipv4) {
             let (subnet, gateway) = (network.subnet, network.gateway);
             let reason =
-                format!("ip={ipv4} is for no task of {name}, which has {subnet} with the gateway {gateway}");
+                format!("ip={ipv4} is not a usable task address in network {name} (subnet {subnet}, \
+                     gateway {gateway})");
             return Err(invalid("network", reason));
         }
         let holder = match self.store.rival(network, *ipv4, current.map(|service| service.id)) {
             None => return Ok(()),
-            Some(Rival::Service) => "a service, which is found there".to_owned(),
-            Some(Rival::Chooser(service)) => format!("service {}, which chose it", service.spec.name),
+            Some(Rival::Service) => "a service as its virtual IP".to_owned(),
+            Some(Rival::Chooser(service)) => format!("service {} as a static address", service.spec.name),
             Some(Rival::Task(task)) => {
                 let (service, slot) = (name_of(self.store, task.service), task.slot);
-                let ends = if task.desired > DesiredState::Running { ", which is ending" } else { "" };
+                let ends = if task.desired > DesiredState::Running { ", which is shutting down" } else { "" };
                 format!("task {service}.{slot}{ends}")
             }
         };
@@ -254,7 +259,7 @@ impl Admission<'_> {
         Err(ApiError::AlreadyExists {
             what,
             holder,
-            advice: "choose another address: swarmctl network inspect shows who has which",
+            advice: "choose another address (swarmctl network inspect lists the addresses in use)",
         })
     }
 
@@ -284,8 +289,9 @@ impl Admission<'_> {
             return Ok(());
         }
         Err(ApiError::FailedPrecondition(format!(
-            "network {name} ({}) has {free} free addresses, and {} needs {needed}: one for each task, its own, and one for \
-             updates; start fewer tasks, or make a network with a larger --subnet",
+            "network {name} ({}) has {free} free addresses, but service {} needs {needed}: one per \
+             task, one virtual IP and one spare for updates; use fewer replicas, or create a network \
+             with a larger --subnet",
             network.subnet, spec.name
         )))
     }
@@ -315,13 +321,14 @@ fn check_ipv6(network: &Network, ipv4: Ipv4Addr, ipv6: Option<Ipv6Addr>) -> Resu
     let (Some(ipv6), name) = (ipv6, &network.spec.name) else { return Ok(()) };
     let refuse = |reason: String| Err(invalid("network", format!("ip6={ipv6}: {reason}")));
     match network.ipv6_subnet {
-        None => refuse(format!("{name} has no IPv6 addresses; they come with network create --ipv6")),
+        None => refuse(format!("IPv6 is not enabled on network {name}; create the network with --ipv6")),
         Some(_) if !network.may_give(ipv4) => refuse(format!(
-            "an address ends with the IPv4 one here, which is in {}: give that alone, as ip=…",
+            "a task's IPv6 address is derived from its IPv4 address, which must be in {}; specify \
+             only ip=ADDRESS",
             network.subnet
         )),
         Some(subnet) if in_ipv6(subnet, ipv4) != ipv6 => refuse(format!(
-            "an address ends with the IPv4 one here: with {ipv4} goes {}",
+            "a task's IPv6 address is derived from its IPv4 address; for {ipv4} it must be {}",
             in_ipv6(subnet, ipv4)
         )),
         Some(_) => Ok(()),

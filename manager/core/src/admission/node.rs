@@ -44,14 +44,15 @@ impl Command for AdmitNode {
                 Ok(Decision::AlreadyDone(Subject::Node(new.id)))
             } else {
                 Err(ApiError::FailedPrecondition(format!(
-                    "node {} is a member with another role; let it leave before it joins again",
+                    "node {} is already a member with a different role; run `swarmctl cluster \
+                     leave` on it before joining again",
                     new.id
                 )))
             };
         }
         if admission.store.removed_nodes().get(new.id).is_some() {
             return Err(ApiError::FailedPrecondition(format!(
-                "node {} was removed from this cluster; it joins again with a new key, and so as a new node",
+                "node {} was removed from this cluster; it can rejoin only as a new node with a new key",
                 new.id
             )));
         }
@@ -147,10 +148,12 @@ impl Command for RemoveNode {
             if reachable || !self.force {
                 return Err(ApiError::FailedPrecondition(match reachable {
                     true => format!(
-                        "node {name} is a manager that answers: `swarmctl node demote {name}` first, then repeat this"
+                        "cannot remove node {name}: it is a reachable manager; run `swarmctl node \
+                         demote {name}` first, then retry"
                     ),
                     false => format!(
-                        "node {name} is a manager; if it is lost for good: `swarmctl node rm --force {name}`"
+                        "node {name} is a manager; if it is permanently lost, run `swarmctl node rm \
+                         --force {name}`"
                     ),
                 }));
             }
@@ -167,8 +170,9 @@ impl Command for RemoveNode {
         let data: Vec<String> = data.map(|(_, what)| what).take(MAX_NAMED).collect();
         if !data.is_empty() {
             return Err(ApiError::FailedPrecondition(format!(
-                "node {name} has data ({}), which is there again when it is back; a node that was removed is not let in again. If it \
-                 is lost for good: `swarmctl node rm --force {name}`",
+                "node {name} has data ({}) that becomes available again when the node returns, and \
+                 a removed node cannot rejoin. If the node is permanently lost, run `swarmctl node \
+                 rm --force {name}`",
                 data.join(", ")
             )));
         }
@@ -195,7 +199,7 @@ impl Command for SeatManager {
         let node = lookup::node(admission.store, &id.to_string())?;
         if node.spec.role != NodeRole::Manager {
             return Err(ApiError::FailedPrecondition(format!(
-                "node {} is not to be a manager; `swarmctl node promote` makes it one",
+                "node {} does not have the manager role; run `swarmctl node promote` first",
                 node.engine.hostname
             )));
         }
@@ -248,7 +252,7 @@ impl Admission<'_> {
             return Ok(());
         }
         Err(ApiError::FailedPrecondition(format!(
-            "node {} runs an older swarmd, which cannot read what the managers keep: upgrade it first",
+            "node {} runs an older swarmd that cannot read the cluster state; upgrade it first",
             node.engine.hostname
         )))
     }
@@ -269,8 +273,8 @@ impl Admission<'_> {
         let others = managers.filter(|other| other.id != node.id && other.raft_id.is_some()).count();
         if others == 0 && node.raft_id.is_some() {
             return Err(ApiError::FailedPrecondition(format!(
-                "node {name} is the last manager; without one there is no cluster. Add another manager first: \
-                 `swarmctl cluster join-token manager` tells how"
+                "node {name} is the last manager, and a cluster needs at least one. Add another \
+                 manager first; `swarmctl cluster join-token manager` prints the join command"
             )));
         }
         let Some(leaving) = node.raft_id.filter(|id| self.raft_status.membership.voters.contains(id)) else {
@@ -283,8 +287,9 @@ impl Admission<'_> {
         }
         let reachable = staying.intersection(&self.raft_status.reachable).count();
         Err(ApiError::FailedPrecondition(format!(
-            "without node {name}, {reachable} of {} managers that vote could be reached, which is no majority: nothing \
-             could be changed any more. Bring the others back, or add a manager first; `swarmctl node ls` shows them",
+            "without node {name}, the cluster would have no quorum: only {reachable} of {} voting \
+             managers would be reachable. Bring the unreachable managers back (see `swarmctl node \
+             ls`), or add a manager first",
             staying.len()
         )))
     }
@@ -298,7 +303,7 @@ fn check_labels(spec: &NodeSpec) -> Result<(), ApiError> {
     let size = spec.labels.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
     if size > MAX_NODE_LABEL_BYTES {
         return Err(ApiError::TooLarge {
-            what: "the text of the node's labels",
+            what: "the total size in bytes of the node's labels",
             size,
             limit: MAX_NODE_LABEL_BYTES,
         });

@@ -36,13 +36,14 @@ impl Command for InviteOperator {
         }
         if !OperatorAccount::is_name(&name) {
             return Err(ApiError::FailedPrecondition(format!(
-                "{:?} cannot be an operator's name: at most 63 letters, digits and -_. that begin with a letter or digit",
+                "invalid operator name {:?}: must be at most 63 letters, digits, '-', '_' or '.', \
+                 and start with a letter or digit",
                 name.chars().take(64).collect::<String>()
             )));
         }
         if token_life.is_zero() || token_life > OperatorAccount::MAX_TOKEN_LIFE {
             return Err(ApiError::FailedPrecondition(format!(
-                "a token may live for {} h at most",
+                "invalid token lifetime: must be greater than 0 and at most {} h",
                 OperatorAccount::MAX_TOKEN_LIFE.as_secs() / 3_600
             )));
         }
@@ -52,12 +53,14 @@ impl Command for InviteOperator {
             return Err(ApiError::AlreadyExists {
                 what: format!("the name {name:?}"),
                 holder: "an operator with a valid certificate".to_owned(),
-                advice: "choose another one with --name, or remove that operator first (swarmctl cluster operator rm)",
+                advice: "choose another name with --name, or remove that operator first (swarmctl \
+                     cluster operator rm)",
             });
         }
         if former.is_none() && operators.count() >= MAX_OPERATORS {
             return Err(ApiError::FailedPrecondition(format!(
-                "there are {MAX_OPERATORS} operators, removed ones with valid certificates among them: no more are possible"
+                "cannot add an operator: the limit of {MAX_OPERATORS} is reached (removed operators \
+                 count until their certificates expire)"
             )));
         }
         let account = OperatorAccount {
@@ -156,8 +159,8 @@ impl Admission<'_> {
 /// Which of the reasons it is would tell a stranger too much.
 pub(super) fn token_refused() -> ApiError {
     ApiError::Denied(
-        "the operator token is not valid here: it was used, has expired, was withdrawn, or is of another cluster; \
-         `swarmctl cluster operator-token` on a manager makes a new one"
+        "invalid operator token: it was already used, has expired, was revoked, or belongs to \
+         another cluster; run `swarmctl cluster operator-token` on a manager to create a new one"
             .to_owned(),
     )
 }

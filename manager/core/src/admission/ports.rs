@@ -55,8 +55,8 @@ pub(super) fn ports_of_nodes(store: &Store) -> BTreeMap<HostPort, &'static str> 
     let managers = managers.map(|number| (port(Protocol::Tcp, number), "the managers"));
     // Behind the open one are those of encrypted networks, one for each key that a node may have.
     let tunnels = (0..=TunnelKey::PLACES).filter_map(|behind| cluster.data_port.0.checked_add(behind));
-    let tunnels = tunnels.map(|number| (port(Protocol::Udp, number), "the tunnels between the nodes"));
-    let balancers = "what nodes answer load balancers on (cluster update --health-port)";
+    let tunnels = tunnels.map(|number| (port(Protocol::Udp, number), "the overlay network tunnels between nodes"));
+    let balancers = "the nodes' health endpoint for load balancers (cluster update --health-port)";
     managers.chain(tunnels).chain([(port(Protocol::Tcp, cluster.health_port), balancers)]).collect()
 }
 
@@ -113,7 +113,7 @@ impl Ports<'_> {
             what: format!("published port {port}"),
             holder,
             advice: if spec.host_ips.is_empty() {
-                "publish another port, or leave the number out to get a free one"
+                "publish another port, or omit the published port to get a free one"
             } else {
                 "a port number cannot be shared, even at different host addresses, so publish another port"
             },
@@ -125,7 +125,7 @@ impl Ports<'_> {
         match self.of_tasks.get(&number) {
             Some(holder) => Err(ApiError::AlreadyExists {
                 what: format!("port {number}"),
-                holder: format!("tasks of service {:?}, each on its node", holder.spec.name),
+                holder: format!("service {:?} in host mode", holder.spec.name),
                 advice: "publish another port",
             }),
             None => Ok(()),
@@ -157,7 +157,8 @@ impl Ports<'_> {
             ApiError::FailedPrecondition(match port.published_range {
                 Some(_) => format!("all {protocol} ports from {first} to {last} are in use; publish a larger range"),
                 None => format!(
-                    "all automatic {protocol} ports ({first} to {last}) are published; name a port outside of them"
+                    "all automatically assigned {protocol} ports ({first} to {last}) are in use; \
+                     specify a port outside that range"
                 ),
             })
         })

@@ -23,7 +23,8 @@ impl Command for RelocateService {
         let name = &service.spec.name;
         if service.spec.mode.is_global() {
             return Err(ApiError::FailedPrecondition(format!(
-                "service {name:?} has a task on each node, which stays there"
+                "cannot relocate service {name:?}: it is a global service, so each task stays on \
+                 its node"
             )));
         }
         let volumes = admission.store.home(&service.spec);
@@ -32,15 +33,15 @@ impl Command for RelocateService {
             guests.map(|it| &it.spec).find(|it| it.keeps_data() && !service.spec.keeps_data())
         {
             return Err(ApiError::FailedPrecondition(format!(
-                "service {name:?} is where the data of {guest} is, whose tasks share its network: swarmctl service relocate \
-                 {guest}",
+                "service {name:?} runs on the node that has the data of its sidecar {guest}; \
+                 relocate the sidecar instead: swarmctl service relocate {guest}",
                 guest = guest.name
             )));
         }
         if volumes == Home::Anywhere && !service.spec.keeps_data() {
             return Err(ApiError::FailedPrecondition(format!(
-                "service {name:?} keeps no data: its tasks start elsewhere by themselves; to replace them now: swarmctl \
-                 service update --force {name}"
+                "service {name:?} has no persistent data, so its tasks are rescheduled \
+                 automatically; to replace them now: swarmctl service update --force {name}"
             )));
         }
         let mut actions = Vec::with_capacity(self.slots.len());
@@ -95,12 +96,13 @@ impl Admission<'_> {
         match (self.node_state)(node.id) {
             NodeState::Down => Ok(()),
             NodeState::Unknown => Err(ApiError::FailedPrecondition(format!(
-                "the data of {name}.{slot} is on {hostname}, and whether that is lost is not known yet: repeat it in a \
-                 moment"
+                "the data of {name}.{slot} is on node {hostname}, whose state is not known yet; \
+                 retry shortly"
             ))),
             NodeState::Ready => Err(ApiError::FailedPrecondition(format!(
-                "{name}.{slot} can run where its data is: {hostname} is up; to leave that data all the same, first: \
-                 swarmctl node update --availability drain {hostname}"
+                "cannot relocate {name}.{slot}: node {hostname}, which has its data, is up; to \
+                 abandon that data anyway, first run: swarmctl node update --availability drain \
+                 {hostname}"
             ))),
         }
     }

@@ -39,7 +39,7 @@ impl Command for RemoveCopy {
                 "the copy on {hostname} may be the only or the newest data of volume {name}; see swarmctl status"
             )
         } else if volume.moving.is_some() {
-            format!("volume {name} is being moved; repeat the command when the move has ended")
+            format!("volume {name} is being moved; retry when the move has finished")
         } else if volume.copies.contains_key(&node.id) {
             format!(
                 "{hostname} also has a warm copy of volume {name}, which would be deleted too; pause that node until the warm \

@@ -50,7 +50,7 @@ impl Command for RollbackService {
             state: UpdateState::RollbackStarted,
             started_at: admission.now,
             completed_at: None,
-            message: format!("rolling back to revision {to}, as asked{replicas}"),
+            message: format!("manual rollback to revision {to}{replicas}"),
             from_revision: service.revision,
             to_revision: service.revision + 1,
             at_once: false,
@@ -84,12 +84,12 @@ fn rollback_target(service: &Service, asked: Option<u64>) -> Result<u64, ApiErro
     };
     let before = before.filter(|before| *before != service.revision).ok_or_else(|| {
         let name = &service.spec.name;
-        ApiError::FailedPrecondition(format!("service {name:?} has no earlier revision to return to"))
+        ApiError::FailedPrecondition(format!("service {name:?} has no earlier revision to roll back to"))
     })?;
     let Some(spec) = service.revisions.get(&before) else { return Err(unknown_revision(service, before)) };
     if restored_spec(service, spec) == service.spec {
         let name = &service.spec.name;
-        let reason = format!("service {name:?} is as revision {before} already; nothing was changed");
+        let reason = format!("service {name:?} already matches revision {before}; nothing was changed");
         return Err(ApiError::FailedPrecondition(reason));
     }
     Ok(before)
@@ -98,8 +98,8 @@ fn rollback_target(service: &Service, asked: Option<u64>) -> Result<u64, ApiErro
 fn rolled_back(service: &Service, from: u64) -> ApiError {
     let name = &service.spec.name;
     ApiError::FailedPrecondition(format!(
-        "service {name:?} was rolled back from revision {from} already; to return to another one, name it: swarmctl \
-         service rollback --to REVISION {name} (kept are: {})",
+        "service {name:?} was already rolled back from revision {from}; to roll back again, specify \
+         a revision: swarmctl service rollback --to REVISION {name} (available revisions: {})",
         kept_revisions(service)
     ))
 }
@@ -153,7 +153,7 @@ pub(crate) fn automatic_rollback(
 
 fn unknown_revision(service: &Service, revision: u64) -> ApiError {
     ApiError::FailedPrecondition(format!(
-        "service {:?} cannot return to revision {revision}; kept are: {}",
+        "cannot roll back service {:?} to revision {revision}; available revisions: {}",
         service.spec.name,
         kept_revisions(service)
     ))

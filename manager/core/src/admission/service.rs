@@ -42,14 +42,14 @@ impl Command for CreateService {
                 Ok(Decision::AlreadyDone(Subject::Service(id)))
             } else {
                 Err(ApiError::FailedPrecondition(format!(
-                    "request id {id} was used for service {:?}; use a new one",
+                    "request ID {id} was already used for service {:?}; use a new ID",
                     known.service.spec.name
                 )))
             };
         }
         if admission.store.was_service(id) {
             return Err(ApiError::FailedPrecondition(format!(
-                "request id {id} was used for a service that was removed since; use a new one"
+                "request ID {id} was already used for a service that has been removed; use a new ID"
             )));
         }
         if let Some(holder) = admission.store.service_called(&spec.name) {
@@ -121,7 +121,7 @@ impl Command for UpdateService {
             return Err(ApiError::Invalid(SpecError::Invalid {
                 field: "name",
                 reason: format!(
-                    "a service keeps its name, {:?}; create a new one instead",
+                    "cannot rename service {:?}; create a new service instead",
                     service.spec.name
                 ),
             }));
@@ -131,7 +131,7 @@ impl Command for UpdateService {
             return Err(ApiError::Invalid(SpecError::Invalid {
                 field: "mode",
                 reason: format!(
-                    "a service keeps its mode, {}; remove it and create a new one instead",
+                    "cannot change the mode of a {} service; remove the service and create it again",
                     service.spec.mode.name()
                 ),
             }));
@@ -189,7 +189,7 @@ impl Command for RemoveService {
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let service = lookup::service(admission.store, &self.0)?;
-        check_has_no_guests(admission.store, &service.spec.name, "stay")?;
+        check_has_no_guests(admission.store, &service.spec.name, "remove")?;
         let service = service.id;
         Ok(Decision::Propose(Admitted {
             actions: vec![Action::RemoveService { service }],
@@ -203,7 +203,7 @@ impl Admission<'_> {
     fn check_size(&self, spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result<(), ApiError> {
         let size = rmp_serde::to_vec_named(spec).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_SPEC_BYTES {
-            return Err(ApiError::TooLarge { what: "the service's spec", size, limit: MAX_SPEC_BYTES });
+            return Err(ApiError::TooLarge { what: "the service spec size in bytes", size, limit: MAX_SPEC_BYTES });
         }
         let backends = |spec: &ServiceSpec| {
             let is_balanced = spec.ports.iter().any(|port| port.mode == PortMode::Ingress);
@@ -218,7 +218,7 @@ impl Admission<'_> {
         let wanted = others - u64::from(replicas_before) + u64::from(replicas);
         if replicas > replicas_before && wanted > MAX_TASKS {
             return Err(ApiError::TooLarge {
-                what: "the number of tasks wanted",
+                what: "the total number of desired tasks in the cluster",
                 size: wanted,
                 limit: MAX_TASKS,
             });
@@ -240,8 +240,10 @@ impl Admission<'_> {
                     [node] => _ = owners.entry(slot).or_insert(DataOwner { node: Some(node), epoch: 0 }),
                     [one, other, ..] => {
                         return Err(ApiError::FailedPrecondition(format!(
-                            "both {} and {} have a volume {name} of an earlier service, and only one can be the data of slot {slot}. \
-                             Move the other out of volumes/ in its node's data directory, or remove that node if it is gone",
+                            "nodes {} and {} both have a volume {name} left by an earlier service, \
+                             but slot {slot} can use only one. Move the unwanted copy out of \
+                             volumes/ in its node's data directory, or remove that node if it is \
+                             permanently lost",
                             self.hostname(one),
                             self.hostname(other)
                         )));
@@ -288,8 +290,8 @@ impl Admission<'_> {
             Some((port, holder)) => Err(ApiError::AlreadyExists {
                 what: format!("port {port}"),
                 holder,
-                advice: "publish another port, or add --force: such nodes leave the port to their program, and the \
-                         service answers on the others (on an update, --force also replaces its tasks)",
+                advice: "publish another port, or add --force to publish it only on the nodes where it \
+                     is free (on an update, --force also replaces the service's tasks)",
             }),
             None => Ok(()),
         }
@@ -327,7 +329,8 @@ fn check_follow_tag(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result
         return Ok(());
     }
     let reason = format!(
-        "{} has no tag that could be followed, and a digest stands for one image for ever: name the image by a tag, as web:1",
+        "image {} has no tag to follow, and a digest never changes; specify the image by tag, e.g. \
+         web:1",
         spec.task.container.image.name
     );
     Err(ApiError::Invalid(SpecError::Invalid { field: "follow-tag", reason }))

@@ -133,7 +133,7 @@ impl Trial<'_, '_> {
             if let Some(current) = current.filter(|current| has_given_up(current, &self.store)) {
                 let forced = current.spec.task.force_update + 1;
                 spec.task.force_update = spec.task.force_update.max(forced);
-                self.warnings.push(format!("service {} has failed, and is tried again", spec.name));
+                self.warnings.push(format!("service {} failed earlier and will be redeployed", spec.name));
             }
         }
         services
@@ -170,7 +170,7 @@ impl Trial<'_, '_> {
         for (kind, name, user) in networks.chain(files) {
             match user {
                 Some(user) => {
-                    self.warnings.push(format!("{kind} {name} stays: service {} uses it", user.spec.name));
+                    self.warnings.push(format!("{kind} {name} is not removed: service {} uses it", user.spec.name));
                 }
                 None => self.changes.push(StackChange::of(ChangeAct::Remove, kind, name.clone())),
             }
@@ -203,8 +203,8 @@ fn check(spec: &StackSpec) -> Result<(), ApiError> {
     service_name(&spec.name).map_err(|error| ApiError::Invalid(SpecError::Name(error)))?;
     let others = spec.networks.len() + spec.volumes.len() + spec.files.len();
     for (what, size, limit) in [
-        ("the number of the stack's services", spec.services.len(), MAX_SERVICES),
-        ("the number of the stack's networks, volumes, secrets and configs", others, MAX_OTHERS),
+        ("the number of services in the stack", spec.services.len(), MAX_SERVICES),
+        ("the number of networks, volumes, secrets and configs in the stack", others, MAX_OTHERS),
     ] {
         if size > limit {
             return Err(ApiError::TooLarge { what, size: size as u64, limit: limit as u64 });
@@ -223,7 +223,7 @@ fn check(spec: &StackSpec) -> Result<(), ApiError> {
         .find(|(kind, name)| !seen.insert((kind.to_string(), *name)))
     {
         Some((kind, name)) => {
-            let reason = format!("{kind} {name} is there twice");
+            let reason = format!("{kind} {name} is defined twice");
             Err(ApiError::Invalid(SpecError::Invalid { field: "stack", reason }))
         }
         None => Ok(()),

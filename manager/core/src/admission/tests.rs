@@ -130,7 +130,7 @@ fn only_a_tag_can_be_followed() {
     followed.task.container.image.name = "docker.io/library/web@sha256:00".to_owned();
     let create = CreateService { spec: Arc::new(followed.clone()), request_id: None };
     let refused = format!("{:?}", bench.admit(create).expect_err("it has no tag"));
-    assert!(refused.contains("no tag that could be followed"), "{refused}");
+    assert!(refused.contains("has no tag to follow"), "{refused}");
     followed.task.container.image.name = "docker.io/library/web:1".to_owned();
     bench.create(followed);
 }
@@ -240,10 +240,10 @@ fn after_a_rollback_the_next_one_needs_the_revision_s_number() {
     for state in [UpdateState::RollbackStarted, UpdateState::RollbackPaused, UpdateState::RollbackCompleted] {
         bench.end_update(state);
         let refused = bench.roll_back(None).expect_err("2 has failed").to_string();
-        assert!(refused.contains("was rolled back from revision 2") && refused.contains("--to"), "{refused}");
+        assert!(refused.contains("was already rolled back from revision 2") && refused.contains("--to"), "{refused}");
     }
     let refused = bench.roll_back(Some(1)).expect_err("it is what runs").to_string();
-    assert!(refused.contains("is as revision 1 already"), "{refused}");
+    assert!(refused.contains("already matches revision 1"), "{refused}");
     bench.roll_back(Some(2)).expect("it is what the operator wants");
     assert_eq!(bench.service().spec.task, newer.task);
 }
@@ -296,15 +296,15 @@ fn immutable_and_oversized_things_are_refused() {
         spec: Arc::new(spec),
         at_once: false,
     };
-    refused(bench.admit(update(spec("other"))), "keeps its name");
+    refused(bench.admit(update(spec("other"))), "cannot rename service");
     let mut large = spec("web");
     large.task.container.env = vec![format!("A={}", "x".repeat(1 << 20))];
-    refused(bench.admit(update(large)), "at most 1048576 is allowed");
+    refused(bench.admit(update(large)), "exceeds the limit of 1048576");
     let mut many = spec("web");
     many.mode = swarm_model::ServiceMode::Replicated { replicas: 1_000_001 };
-    refused(bench.admit(update(many)), "number of tasks wanted");
+    refused(bench.admit(update(many)), "number of desired tasks");
     let reused = CreateService { spec: Arc::new(spec("third")), request_id: Some(service.id.0) };
-    refused(bench.admit(reused), "was used for service \"web\"");
+    refused(bench.admit(reused), "was already used for service \"web\"");
 }
 
 fn publishing(name: &str, mode: PortMode, published: u16) -> ServiceSpec {
@@ -327,7 +327,10 @@ fn a_port_that_a_program_of_a_node_has_is_refused_unless_forced() {
     let mut web = publishing("web", PortMode::Ingress, 22);
     let create = |spec: &ServiceSpec| CreateService { spec: Arc::new(spec.clone()), request_id: None };
     let refused = bench.admit(create(&web)).unwrap_err().to_string();
-    assert!(refused.starts_with("port 22/tcp is taken by sshd on node a; publish another port"), "{refused}");
+    assert!(
+        refused.starts_with("port 22/tcp is already in use by sshd on node a; publish another port"),
+        "{refused}"
+    );
     web.task.force_update = 1;
     bench.admit(create(&web)).unwrap();
 }

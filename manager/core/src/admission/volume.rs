@@ -44,7 +44,7 @@ impl Command for CreateVolume {
         let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         if labels.len() > MAX_LABELS || bytes > MAX_LABEL_BYTES {
             let (size, limit) = (bytes as u64, MAX_LABEL_BYTES as u64);
-            return Err(ApiError::TooLarge { what: "the size of all labels", size, limit });
+            return Err(ApiError::TooLarge { what: "the total label size in bytes", size, limit });
         }
         check_warm_copies(scope, warm_copies)?;
         if let Some(known) = admission.store.volume(&name) {
@@ -52,7 +52,7 @@ impl Command for CreateVolume {
             return if (known.scope, &known.labels, known.warm_copies) == (scope, &labels, warm_copies) {
                 Ok(Decision::AlreadyDone(Subject::Volume(name)))
             } else {
-                Err(name_taken(&name, "a volume with other labels or warm copies, or of the other scope"))
+                Err(name_taken(&name, "a volume with different labels, scope or number of warm copies"))
             };
         }
         admission.check_volume_count(1)?;
@@ -95,7 +95,8 @@ impl Command for UpdateVolume {
         if let Some(service) = store.services_mounting(&name).find(needing).filter(|_| copies == 0) {
             let name = &service.spec.name;
             return Err(ApiError::FailedPrecondition(format!(
-                "service {name} is to go on with a warm copy; first: swarmctl service update --on-node-loss wait {name}"
+                "service {name} needs a warm copy for failover; first run: swarmctl service update \
+                 --on-node-loss wait {name}"
             )));
         }
         let services = store.services_mounting(&name).map(|service| service.id).collect();
@@ -110,7 +111,8 @@ impl Command for UpdateVolume {
 fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
     match scope {
         VolumeScope::PerNode if copies > 0 => Err(ApiError::FailedPrecondition(
-            "warm copies are of volumes that exist once: with --per-node, each node has a content of its own"
+            "warm copies are not supported for --per-node volumes, which have different data on \
+             each node"
                 .to_owned(),
         )),
         _ if copies > MAX_WARM_COPIES => Err(ApiError::TooLarge {
@@ -125,8 +127,8 @@ fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
 /// Copies of two volumes are of two moments, and what a program wrote to both would not fit together.
 fn mounted_alone(warm: &str, other: &str) -> ApiError {
     ApiError::FailedPrecondition(format!(
-        "volume {warm} has warm copies, so no task can mount it together with {other}: put both into one volume, with \
-         volume-subpath"
+        "volume {warm} has warm copies, so a task cannot mount it together with volume {other}; \
+         keep all data in one volume and mount its directories with volume-subpath"
     ))
 }
 
@@ -153,7 +155,8 @@ impl Command for RemoveVolume {
         let users = admission.store.users_of(&name);
         if !users.is_empty() {
             return Err(ApiError::FailedPrecondition(format!(
-                "volume {name} is used by {}; remove or update that first: its data would be deleted",
+                "volume {name} is used by {}; remove or update those services first. Removing a \
+                 volume deletes its data",
                 users.join(", ")
             )));
         }
@@ -209,13 +212,13 @@ impl Command for VisitVolume {
         }
         if fills && known.moving.is_some() {
             return Err(ApiError::FailedPrecondition(format!(
-                "volume {volume} is on its way to another node"
+                "volume {volume} is being moved to another node"
             )));
         }
         if fills && store.may_be_mounted_on(node, &volume) {
             let users = store.users_of(&volume);
             return Err(ApiError::FailedPrecondition(format!(
-                "tasks of {} mount volume {volume}: let them end first, with swarmctl service scale {}=0",
+                "tasks of {} are using volume {volume}; stop them first: swarmctl service scale {}=0",
                 users.join(", "),
                 users.first().unwrap_or(&"SERVICE")
             )));
@@ -267,9 +270,10 @@ impl Admission<'_> {
         let way_out = match down {
             Some(node) => {
                 let node = self.hostname(*node);
-                format!("{node}, which still has some, is down: take another name, or remove that node")
+                format!("node {node} still has some of the data and is down, so choose another name or \
+                     remove that node")
             }
-            None => "repeat the command in a moment".to_owned(),
+            None => "retry shortly".to_owned(),
         };
         Err(ApiError::FailedPrecondition(format!("the data of volume {name} is being deleted; {way_out}")))
     }
@@ -286,8 +290,9 @@ impl Admission<'_> {
                 Ok(Some(Volume { owner, nodes: [node].into(), ..Volume::new(name.to_owned(), scope) }))
             }
             [one, other, ..] => Err(ApiError::FailedPrecondition(format!(
-                "both {} and {} have a volume {name} that the cluster does not know of, and only one can be its data. Move the other \
-                 out of volumes/ in its node's data directory, or take another name",
+                "nodes {} and {} both have an unregistered volume {name}, but only one can be used. \
+                 Move the unwanted copy out of volumes/ in its node's data directory, or choose \
+                 another name",
                 self.hostname(one),
                 self.hostname(other)
             ))),
@@ -325,8 +330,8 @@ impl Admission<'_> {
         let volumes: Vec<&str> = spec.task.container.volumes().collect();
         if let (Some(OnNodeLoss::Fence), [volume, ..]) = (on_node_loss, &volumes[..]) {
             return Err(ApiError::FailedPrecondition(format!(
-                "--on-node-loss fence is for storage that the nodes share, and volume {volume} lies on the disk of one: mount the \
-                 shared directory with --mount type=bind"
+                "--on-node-loss fence requires shared storage, but volume {volume} is on one node's \
+                 local disk; mount the shared directory with --mount type=bind"
             )));
         }
         let new = self.new_volumes(spec);
@@ -346,21 +351,24 @@ impl Admission<'_> {
         let Some(single) = self.store.single_volumes(spec).next() else { return Ok(()) };
         if spec.mode.is_global() {
             return Err(ApiError::FailedPrecondition(format!(
-                "volume {} exists once, and a {} service has a task on each node: mount a volume that was made with --per-node",
+                "volume {} exists on only one node, but a {} service runs a task on every node; \
+                 mount a volume created with --per-node",
                 single.name,
                 spec.mode.name()
             )));
         }
         if on_node_loss == Some(OnNodeLoss::Replace) {
             return Err(ApiError::FailedPrecondition(format!(
-                "--on-node-loss replace contradicts volume {}: that exists once, so a task that starts elsewhere would \
-                 not have it; leave it out, or mount a volume that was made with --per-node",
+                "--on-node-loss replace cannot be used with volume {}: the volume exists on only \
+                 one node, so a replacement task on another node could not mount it; omit the \
+                 option, or mount a volume created with --per-node",
                 single.name
             )));
         }
         if self.store.is_torn_by_move(spec) {
             return Err(ApiError::FailedPrecondition(format!(
-                "of the volumes that {} mounts together, one is on its way to another node: repeat it when that has arrived",
+                "one of the volumes of service {} is being moved to another node; retry when the \
+                 move has finished",
                 spec.name
             )));
         }
@@ -404,8 +412,8 @@ impl Admission<'_> {
         let is_warm = spec.on_node_loss() == OnNodeLoss::Warm;
         let Some(volume) = warm else {
             return if is_warm {
-                refuse("--on-node-loss warm needs a volume with warm copies; first: swarmctl volume create --warm-copy 1 NAME, or swarmctl \
-                        volume update --warm-copy 1 NAME".to_owned())
+                refuse("--on-node-loss warm requires a volume with warm copies; first run: swarmctl \
+                     volume create --warm-copy 1 NAME, or swarmctl volume update --warm-copy 1 NAME".to_owned())
             } else {
                 Ok(())
             };
@@ -414,8 +422,8 @@ impl Admission<'_> {
         if let Some(mount) = mounts.iter().find(|it| is_warm && it.holds_data() && !self.store.is_single(it))
         {
             return refuse(format!(
-                "with --on-node-loss warm, a task goes on with its copy of volume {} alone, and {} would stay behind: mount that \
-                 read-only, or put it into the volume",
+                "with --on-node-loss warm, only volume {} fails over, and the data in {} would be \
+                 left behind; make that mount read-only, or move its data into the volume",
                 volume.name, mount.target
             ));
         }
@@ -424,7 +432,8 @@ impl Admission<'_> {
         };
         match self.store.services_mounting(&volume.name).find(differs) {
             Some(other) => refuse(format!(
-                "service {} mounts volume {}, too: either both or none of them can have --on-node-loss warm",
+                "service {} also mounts volume {}; --on-node-loss warm must be set on both services \
+                 or on neither",
                 other.spec.name, volume.name
             )),
             None => Ok(()),
@@ -436,7 +445,7 @@ impl Admission<'_> {
         let places = self.store.single_volumes(spec).filter_map(place);
         let places: Vec<String> = places.map(|(name, node)| format!("{name} is on {node}")).collect();
         ApiError::FailedPrecondition(format!(
-            "no task can mount these volumes together: {}; each exists once",
+            "a task cannot mount volumes that are on different nodes: {}",
             places.join(", ")
         ))
     }
@@ -451,7 +460,7 @@ impl Admission<'_> {
         let Some((slot, node)) = elsewhere.into_iter().find(|(_, node)| *node != home) else { return Ok(()) };
         match spec.task.container.mounts.iter().find(kept) {
             Some(mount) => Err(ApiError::FailedPrecondition(format!(
-                "{}.{slot} has its data of {} on {}, and the volumes that it is to mount are on {}",
+                "task {}.{slot} has its data for {} on node {}, but the volumes to mount are on node {}",
                 service.spec.name,
                 mount.target,
                 self.hostname(node),

@@ -17,25 +17,26 @@ const KEPT_BYTES: usize = 8 << 20;
 /// What the disk held does not fit together. The manager must not start on it.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    #[error("log entry {index} cannot be decoded")]
+    #[error("cannot decode Raft log entry {index}")]
     Entry {
         index: u64,
         #[source]
         source: prost011::DecodeError,
     },
-    #[error("log entry {index} has an unknown type, or says that it is entry {says}")]
+    #[error("Raft log entry {index} has an unknown type or a mismatched index (stored index: {says})")]
     BadEntry { index: u64, says: u64 },
-    #[error("log entry {found} follows entry {last}: entries between them are missing")]
+    #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },
     #[error(
-        "the checkpoint is at index {checkpoint}, but the log begins at {first}: entries between them are missing"
+        "Raft log entries are missing: the checkpoint is at index {checkpoint}, but the log starts \
+         at index {first}"
     )]
     LogBehind { checkpoint: u64, first: u64 },
-    #[error("the hard state or the membership cannot be decoded")]
+    #[error("cannot decode the Raft hard state or membership")]
     State(#[source] prost011::DecodeError),
-    #[error("the hard state says that index {commit} is committed, but the log ends at {last}")]
+    #[error("the Raft commit index is {commit}, but the log ends at index {last}")]
     CommitAhead { commit: u64, last: u64 },
-    #[error("raft refused the recovered state")]
+    #[error("cannot start Raft from the recovered state")]
     Raft(#[source] raft::Error),
 }
 
@@ -331,9 +332,9 @@ mod tests {
         check(Some(checkpoint(4, 2)), 2..=9, 3, "3..=9 commit 4");
         check(Some(checkpoint(9, 2)), 2..=6, 6, "10..=9 commit 9");
         check(Some(checkpoint(4, 3)), 2..=9, 3, "5..=4 commit 4");
-        check(Some(checkpoint(4, 2)), 6..=9, 4, "at index 4, but the log begins at 6");
-        check(None, 2..=3, 2, "at index 0, but the log begins at 2");
-        check(None, 1..=3, 4, "index 4 is committed, but the log ends at 3");
+        check(Some(checkpoint(4, 2)), 6..=9, 4, "at index 4, but the log starts at index 6");
+        check(None, 2..=3, 2, "at index 0, but the log starts at index 2");
+        check(None, 1..=3, 4, "commit index is 4, but the log ends at index 3");
     }
 
     #[test]
@@ -341,9 +342,9 @@ mod tests {
         let refused = |entries: Vec<LogEntry>| {
             Log::recover(Recovered { entries, ..Recovered::default() }).unwrap_err().to_string()
         };
-        assert!(refused(vec![record(1, 1), record(3, 1)]).contains("entry 3 follows entry 1"));
+        assert!(refused(vec![record(1, 1), record(3, 1)]).contains("missing between index 1 and index 3"));
         let lie = LogEntry { index: 2, ..record(7, 1) };
-        assert!(refused(vec![record(1, 1), lie]).contains("says that it is entry 7"));
+        assert!(refused(vec![record(1, 1), lie]).contains("stored index: 7"));
     }
 
     #[test]

@@ -17,23 +17,23 @@ pub(super) struct Received {
 /// Why a peer's message was dropped.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("raft message cannot be decoded")]
+    #[error("cannot decode Raft message")]
     Decode(#[source] prost011::DecodeError),
-    #[error("raft message has the unknown type {0}")]
+    #[error("Raft message has unknown type {0}")]
     UnknownType(i32),
-    #[error("raft message of type {0:?} must not come from a peer")]
+    #[error("received local-only Raft message type {0:?} from a peer")]
     Local(MessageType),
-    #[error("raft message asks for a read without its context")]
+    #[error("Raft read index request has no context")]
     NoContext,
-    #[error("raft message holds an entry of the unknown type {0}")]
+    #[error("Raft message contains an entry of unknown type {0}")]
     UnknownEntry(i32),
-    #[error("raft message has a damaged snapshot")]
+    #[error("Raft message contains a corrupt snapshot")]
     Snapshot(#[source] Truncated),
-    #[error("raft message has a snapshot without its state, or a state without its snapshot")]
+    #[error("Raft message has snapshot metadata without snapshot data, or data without metadata")]
     NoState,
-    #[error("raft message from {from} to {to} is not for this member")]
+    #[error("Raft message from {from} to {to} is not addressed to this manager")]
     Misrouted { from: u64, to: u64 },
-    #[error("raft refused the message")]
+    #[error("Raft rejected the message")]
     Refused(#[source] raft::Error),
 }
 
@@ -92,9 +92,9 @@ mod tests {
         };
         assert!(decode(&good.encode_to_vec(), Bytes::new(), 1).is_ok());
         check(&|m| m.msg_type = 99, "unknown type 99");
-        check(&|m| m.msg_type = MessageType::MsgHup as i32, "must not come");
-        check(&|m| m.msg_type = MessageType::MsgPropose as i32, "must not come");
-        check(&|m| m.msg_type = MessageType::MsgReadIndex as i32, "without its context");
+        check(&|m| m.msg_type = MessageType::MsgHup as i32, "local-only");
+        check(&|m| m.msg_type = MessageType::MsgPropose as i32, "local-only");
+        check(&|m| m.msg_type = MessageType::MsgReadIndex as i32, "has no context");
         check(
             &|m| m.entries = vec![raft::eraftpb::Entry { entry_type: 7, ..Default::default() }],
             "unknown type 7",
@@ -104,9 +104,9 @@ mod tests {
             m.msg_type = MessageType::MsgSnapshot as i32;
             m.snapshot = Some(snapshot);
         };
-        check(&|m| snapshot(m, damaged.clone()), "damaged snapshot");
-        check(&|m| snapshot(m, raft::eraftpb::Snapshot::default()), "without its state");
-        check(&|m| m.to = 3, "not for this member");
+        check(&|m| snapshot(m, damaged.clone()), "corrupt snapshot");
+        check(&|m| snapshot(m, raft::eraftpb::Snapshot::default()), "without snapshot data");
+        check(&|m| m.to = 3, "not addressed to this manager");
         assert!(decode(b"\xff\xff\xff", Bytes::new(), 1).is_err());
     }
 }

@@ -85,7 +85,7 @@ impl Leader {
         let leaves_data = said == Some(Departure::Leave) && data_on(node, store).next().is_some();
         let departure = said.filter(|_| !leaves_data);
         if self.observed.fleet.note_departure(node, departure, now) {
-            tracing::info!(node.id = %node, ?departure, "a node says whether it goes");
+            tracing::info!(node.id = %node, ?departure, "node announced or cancelled a restart, shutdown or cluster leave");
             self.departures.moved.insert(node);
             self.node_changed_state(node, store, watch);
         }
@@ -207,7 +207,7 @@ impl Leader {
         watch: &mut Watch,
         effects: &mut Vec<Effect>,
     ) {
-        tracing::info!(node.id = %node, "node leaves");
+        tracing::info!(node.id = %node, "node is leaving the cluster");
         let Lost { session, .. } = self.observed.fleet.lose(node, AbsenceCause::Left, now);
         self.departures.going.remove(&node);
         self.departures.farewells.extend(session.map(|session| (node, session)));

@@ -21,7 +21,7 @@ impl Leader {
             let unmet = self.unmet(dependency, other.map(|other| &**other), store);
             // Written in one entry, they begin in order.
             let is_first = |other: &Service| other.version == service.version && is_updated(other);
-            let first = other.filter(|other| is_first(other)).map(|_| "it is updated first");
+            let first = other.filter(|other| is_first(other)).map(|_| "that service must finish updating first");
             if unmet.or(first).is_some() || dependency.restart {
                 self.awaited.entry(name.clone()).or_default().insert(service.id);
             }
@@ -49,27 +49,27 @@ impl Leader {
     /// Why the other service is not so far; `None`: it is, or is not waited for.
     fn unmet(&self, dependency: &Dependency, other: Option<&Service>, store: &Store) -> Option<&'static str> {
         let Some(other) = other else {
-            return dependency.required.then_some("there is no such service");
+            return dependency.required.then_some("service not found");
         };
         let tasks = || store.tasks_of_service(other.id).map(|task| &**task);
         let unmet = match dependency.condition {
-            Condition::Started => (!tasks().any(|task| self.runs(task))).then_some("it does not run yet"),
+            Condition::Started => (!tasks().any(|task| self.runs(task))).then_some("that service is not running yet"),
             Condition::Healthy => {
                 let is_healthy = |task: &Task| self.runs(task) && !self.observed.tasks.is_unhealthy(task.id);
-                (!tasks().any(is_healthy)).then_some("it is not healthy yet")
+                (!tasks().any(is_healthy)).then_some("that service is not healthy yet")
             }
             Condition::Completed => {
                 let wanted = self.plan.slots_wanted(other, store, &self.observed);
                 let is_over = || tasks().all(|task| !task.is_live()) && tasks().next().is_some();
                 match ended_well(other, tasks()) >= wanted {
                     true => None,
-                    false if is_over() => Some("it ended, but not well"),
-                    false => Some("it has not ended yet"),
+                    false if is_over() => Some("that service did not complete successfully"),
+                    false => Some("that service has not completed yet"),
                 }
             }
         };
         if other.spec.stopped {
-            return unmet.filter(|_| dependency.required).map(|_| "it is stopped");
+            return unmet.filter(|_| dependency.required).map(|_| "that service is stopped");
         }
         // What is not required is waited for as long as it is on its way.
         let is_there = |node| self.observed.fleet.state(node) == NodeState::Ready;

@@ -51,22 +51,22 @@ impl Leader {
             match self.observed.reads_format(node.id) {
                 Some(reads) if reads >= novelty.since => None,
                 Some(_) => Some(name.clone()),
-                None => Some(format!("{name} (not heard of)")),
+                None => Some(format!("{name} (version unknown)")),
             }
         });
         let missing: Vec<String> = missing.collect();
         let name = novelty.name;
         if missing.is_empty() {
             return ApiError::FailedPrecondition(format!(
-                "{name} is possible in a moment: the last node was upgraded just now; repeat the command"
+                "cannot use {name} yet: the last node was only just upgraded; retry shortly"
             ));
         }
         let named = missing[..missing.len().min(MAX_NAMED)].join(", ");
         let more = missing.len().saturating_sub(MAX_NAMED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         ApiError::FailedPrecondition(format!(
-            "{name} needs a version of swarmd on every node that knows it, and some run an older one: {named}{more}. \
-             Nothing was changed; upgrade them, then repeat the command"
+            "cannot use {name} until all nodes are upgraded; these nodes run an older swarmd: \
+             {named}{more}. Nothing was changed; upgrade them, then retry"
         ))
     }
 }

@@ -24,7 +24,7 @@ impl Leader {
         if away > super::GAP {
             tracing::warn!(
                 away.ms = away.as_millis(),
-                "this manager was away; all silences are counted anew"
+                "this manager was stalled or suspended; resetting the heartbeat timeouts of all nodes"
             );
             self.observed.fleet.begin_anew(now, return_time(store.nodes().len()));
         }
@@ -43,13 +43,13 @@ impl Leader {
             self.silence_changed(node, store, watch);
         }
         for node in found.overdue {
-            tracing::warn!(node.id = %node, "node is not back from its shutdown");
+            tracing::warn!(node.id = %node, "timed out waiting for node to return after its shutdown");
             self.recheck_absence(node);
             watch.changed(node);
         }
         for lost in found.lost {
             let cause = self.observed.fleet.absence(lost.node).flatten();
-            tracing::warn!(node.id = %lost.node, ?cause, "node is down: nothing was heard of it");
+            tracing::warn!(node.id = %lost.node, ?cause, "node is down: heartbeat timed out");
             self.node_lost(&lost, CloseReason::Silent(lost.node), store, watch, effects);
         }
     }
@@ -114,7 +114,7 @@ impl Leader {
         // One that restarts said so.
         let announced = silence < Silence::Host && self.observed.fleet.departure(id).is_some();
         if silence != Silence::Nothing && !announced {
-            tracing::warn!(node.id = %id, hostname = node.engine.hostname, silent = ?silence, "a node is not heard");
+            tracing::warn!(node.id = %id, hostname = node.engine.hostname, silent = ?silence, "node is not sending heartbeats");
         }
         match self.observed.fleet.session(id).filter(|_| silence == Silence::Nothing) {
             Some(session) if !self.mesh.is_connected(id) => self.connect_tables(id, session),

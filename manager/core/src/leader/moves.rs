@@ -60,7 +60,7 @@ impl Leader {
         }
         match stage {
             MoveStage::Copying if !is_active(*to, store) => {
-                let reason = "the other node takes no tasks any more".to_owned();
+                let reason = "the target node no longer accepts tasks".to_owned();
                 vec![Action::GiveUpMove { id: *id, reason }]
             }
             MoveStage::Copying
@@ -76,7 +76,7 @@ impl Leader {
             }
             // Nobody is there to take the rest, and its tasks stand still.
             MoveStage::Stopping if self.observed.fleet.state(*to) == NodeState::Down => {
-                let reason = "the other node went down before its tasks would have started there".to_owned();
+                let reason = "the target node went down before the move finished".to_owned();
                 vec![Action::GiveUpMove { id: *id, reason }]
             }
             // A node that says so while a task of it may still write is wrong.
@@ -93,7 +93,7 @@ impl Leader {
 
     /// What the tasks need may have been given to others while the volumes were copied.
     fn check_room(&self, volumes: &[&Volume], from: NodeId, to: NodeId, store: &Store) -> Result<(), String> {
-        let to = store.node(to).ok_or("the other node was removed")?;
+        let to = store.node(to).ok_or("the target node was removed")?;
         let names = volumes.iter().map(|volume| volume.name.clone()).collect();
         let destinations = Destinations {
             store,

@@ -26,15 +26,16 @@ impl Leader {
         store.single_volumes(spec).find_map(|volume| {
             let name = &volume.name;
             if reports.newer_copy(volume).is_some() {
-                return Some(Reason::of(format!("another node has newer data of volume {name}")));
+                return Some(Reason::of(format!("another node has a newer copy of volume {name}")));
             }
             let holder = node_name(store.node(reports.awaited_copy(volume)?)?);
             let why = format!(
-                "waiting for {holder}, whose warm copy of volume {name} may have taken over after the cluster backup was made"
+                "waiting for node {holder}: volume {name} may have failed over to its warm copy \
+                 there after the cluster backup was made"
             );
             let remove = format!("swarmctl node rm --force {holder}");
-            let reason = Reason::of(why).or("to see whether it is up", "swarmctl node ls");
-            Some(reason.or_at_a_loss("if it is lost for good", remove, "abandons any newer data on that node"))
+            let reason = Reason::of(why).or("to check whether the node is up", "swarmctl node ls");
+            Some(reason.or_at_a_loss("if the node is permanently lost", remove, "abandons any newer data on that node"))
         })
     }
 }

@@ -138,7 +138,7 @@ impl Leader {
             self.plan.under_way = None;
         } else {
             // Nothing may come between. Should it, all is looked at again.
-            tracing::warn!(errors = errors.len(), first = %errors[0].1, "actions of a plan came too late");
+            tracing::warn!(errors = errors.len(), first = %errors[0].1, "some scheduling decisions were outdated and could not be applied; rescheduling");
             self.plan_lost(store);
         }
     }

@@ -280,7 +280,7 @@ impl Leader {
         let (state, error) = if task.desired > DesiredState::Running {
             (TaskState::Shutdown, "")
         } else if self.observed.tasks.state(task.id) >= Some(TaskState::Accepted) {
-            (TaskState::Failed, "its node no longer knows the task")
+            (TaskState::Failed, "the node no longer has a record of this task")
         } else {
             return None;
         };

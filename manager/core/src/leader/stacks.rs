@@ -105,7 +105,7 @@ impl Leader {
             (StackState::RollingBack, Progress::Done) => end(StackState::RolledBack, message.clone()),
             (StackState::Failed, Progress::Failed(_)) => None,
             (StackState::RollingBack, Progress::Failed(reason)) => {
-                end(StackState::Failed, format!("{message}; and on the way back: {reason}"))
+                end(StackState::Failed, format!("{message}; the rollback also failed: {reason}"))
             }
             (StackState::Deploying, Progress::Failed(reason)) => {
                 if *keep_failed || stack.proven.is_none() || self.has_slow_start(stack, store) {
@@ -247,11 +247,11 @@ impl Leader {
             (true, _) => Progress::Done,
             (false, true) => {
                 let why = self.plan.refusal(service).map_or_else(
-                    || "`swarmctl service ps` shows what it waits for".to_owned(),
+                    || "run `swarmctl service ps` to see why".to_owned(),
                     |reason| reason.to_string(),
                 );
                 let minutes = DEADLINE.as_secs() / 60;
-                Progress::Failed(format!("not all of its tasks ran within {minutes} minutes: {why}"))
+                Progress::Failed(format!("timed out after {minutes} minutes waiting for all tasks to run: {why}"))
             }
             (false, false) => Progress::UnderWay,
         }
@@ -271,7 +271,7 @@ impl Leader {
             let crash = observed.and_then(|observed| observed.crash).filter(|_| runs.is_none());
             if let Some(crash) = crash.filter(|crash| crash.restarts.short_runs >= max_restarts) {
                 let times = crash.restarts.short_runs;
-                return Progress::Failed(format!("ended {times} times in a row: {}", crash_reason(&crash)));
+                return Progress::Failed(format!("exited {times} times in a row: {}", crash_reason(&crash)));
             }
             return match runs {
                 // A long one does not hold the deployment open: what fails hours later is no fault of it.
@@ -285,7 +285,7 @@ impl Leader {
                         store.tasks_of_slot(service.id, task.slot).filter_map(|it| it.outcome.as_ref());
                     let last = ended.max_by_key(|outcome| outcome.at).map(reason);
                     let last = last.unwrap_or_default();
-                    Progress::Failed(format!("ended {} times in a row: {last}", task.restarts))
+                    Progress::Failed(format!("exited {} times in a row: {last}", task.restarts))
                 }
                 Some(_) | None => Progress::UnderWay,
             };
@@ -305,7 +305,7 @@ impl Leader {
 fn reason(outcome: &Outcome) -> String {
     match (outcome.reason.as_str(), outcome.exit_code) {
         ("", Some(code)) => format!("exit code {code}"),
-        ("", None) => "it ended".to_owned(),
+        ("", None) => "the task exited".to_owned(),
         (reason, _) => reason.to_owned(),
     }
 }

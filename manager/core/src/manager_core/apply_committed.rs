@@ -43,10 +43,11 @@ impl ManagerCore {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "the leader's snapshot cannot be read"
+                    "cannot read the leader's snapshot"
                 );
                 return self
-                    .stop("a snapshot of the leader cannot be read: this manager is older than it", effects);
+                    .stop("cannot read the leader's snapshot: this manager is older than the leader; \
+                         upgrade swarmd", effects);
             }
         }
         self.tell_removed(effects);
@@ -64,10 +65,11 @@ impl ManagerCore {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
                     raft.index = entry.index,
-                    "a committed log entry cannot be read"
+                    "cannot read a committed Raft log entry"
                 );
                 return self.stop(
-                    "a committed log entry cannot be read: this manager is older than its leader",
+                    "cannot read a committed Raft log entry: this manager is older than the leader; \
+                     upgrade swarmd",
                     effects,
                 );
             }
@@ -130,7 +132,7 @@ impl ManagerCore {
             self.end_leadership(effects);
         }
         if leads && self.leader.is_none() {
-            tracing::info!(raft.term = term, "this manager leads");
+            tracing::info!(raft.term = term, "this manager is now the leader");
             self.leader = Some(Leader::new(term, &self.store, &self.config, self.now));
             self.unseated();
         }
@@ -150,7 +152,7 @@ impl ManagerCore {
     fn end_leadership(&mut self, effects: &mut Vec<Effect>) {
         let Some(leader) = self.leader.take() else { return };
         self.consensus.withdraw_snapshot();
-        tracing::info!(raft.term = leader.term(), "this manager no longer leads");
+        tracing::info!(raft.term = leader.term(), "this manager is no longer the leader");
         let reason = CloseReason::NotLeader { leader: self.consensus.leader() };
         effects.extend(
             leader.sessions().map(|session| Effect::CloseSession { session, reason: reason.clone() }),

@@ -26,7 +26,7 @@ impl ManagerCore {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "the first log entry cannot be made"
+                    "cannot create the first Raft log entry"
                 );
                 return false;
             }

@@ -40,11 +40,11 @@ impl ManagerCore {
         };
         match situation.next_step() {
             Some(Step::Change(change)) => {
-                tracing::info!(?change, "changing the members");
+                tracing::info!(?change, "changing Raft membership");
                 self.consensus.change_members(change);
             }
             Some(Step::HandOver { to }) => {
-                tracing::info!(raft.to = to, "handing leadership over: this node is to be no manager");
+                tracing::info!(raft.to = to, "transferring leadership because this node is being demoted");
                 self.consensus.hand_over(to);
             }
             None => self.unseat(),
@@ -83,7 +83,7 @@ impl ManagerCore {
         let Some(to) = leader.readable_format(&self.store) else { return };
         match self.propose(vec![Action::RaiseFormat { to }]) {
             Ok(proposal) => {
-                tracing::info!(format = to, "every node is upgraded: the new state format is written");
+                tracing::info!(format = to, "all nodes are upgraded; switching to the new state format");
                 self.writes.add(proposal, Proposer::Format);
             }
             Err(_) => {
@@ -110,7 +110,7 @@ impl ManagerCore {
                     tracing::warn!(
                         stack.name = stack.name,
                         reason,
-                        "a deployment failed: the stack goes back"
+                        "deployment failed; rolling back the stack"
                     );
                     // With the rights of whose deployment it was: what its services read may be another's by now.
                     let by = stack.current().and_then(|revision| revision.by.clone());

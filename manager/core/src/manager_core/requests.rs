@@ -153,7 +153,8 @@ impl ManagerCore {
         let proposal = self.consensus.propose(payload.encode()).map_err(|error| match error {
             ProposeError::NotLeader => ApiError::NotLeader { leader: self.consensus.leader() },
             ProposeError::Busy => ApiError::Unavailable(
-                "too many writes wait for the managers' disks; nothing was changed, repeat the command"
+                "too many changes are waiting to be written to the managers' disks; nothing was \
+                 changed, retry the command"
                     .to_owned(),
             ),
         })?;
@@ -235,7 +236,7 @@ impl ManagerCore {
     pub(super) fn answer(&self, subject: &Subject) -> Result<AnyAnswer, ApiError> {
         let (store, view) = (&self.store, self.leader_view()?);
         let gone =
-            |what: &str| ApiError::FailedPrecondition(format!("the {what} was removed at the same moment"));
+            |what: &str| ApiError::FailedPrecondition(format!("the {what} was removed by a concurrent request"));
         Ok(match subject {
             Subject::Nothing => ().into(),
             Subject::Cluster => view.cluster().ok_or_else(lookup::no_cluster)?.into(),
@@ -310,6 +311,7 @@ impl ManagerCore {
 
 pub(super) fn stopped() -> ApiError {
     ApiError::Unavailable(
-        "this manager has stopped, because it cannot write or read its log; its own log says why".to_owned(),
+        "this manager has stopped because it cannot read or write its Raft log; see its swarmd log \
+         for the cause".to_owned(),
     )
 }

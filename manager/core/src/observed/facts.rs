@@ -81,18 +81,18 @@ impl ObservedState {
     fn why_unencrypted(&self, node: NodeId, names: &BTreeMap<u16, &str>, store: &Store) -> Option<String> {
         let report = self.facts.get(&node).and_then(|facts| facts.encryption.as_ref());
         if let Some(failure) = report.and_then(|report| report.failure.as_ref()) {
-            return Some(format!("it cannot encrypt: {failure}"));
+            return Some(format!("the node cannot encrypt traffic: {failure}"));
         }
         let cluster = store.cluster().filter(|it| it.encryption == ClusterEncryption::Starting)?;
         let Some(in_clear) = report.and_then(|report| report.in_clear.as_ref()) else {
-            return Some("it has not begun yet".to_owned());
+            return Some("the node has not started encrypting yet".to_owned());
         };
         let others = in_clear.iter().filter_map(|index| names.get(index).copied());
         let others: Vec<&str> = others.take(MAX_OTHERS).collect();
         let port = cluster.data_port.0;
         (!others.is_empty()).then(|| {
             format!(
-                "it has no encrypted session with {} yet: UDP {} and {} have to pass between them",
+                "no encrypted session with {} yet; UDP ports {} and {} must be open between the nodes",
                 others.join(", "),
                 port + 1,
                 port + 2

@@ -394,15 +394,17 @@ pub(crate) struct Payload {
 /// A payload that this version cannot read. It is committed, so to go on without it would split the stores: fatal.
 #[derive(Debug, thiserror::Error)]
 pub enum PayloadError {
-    #[error("log entry has format {0}, this version knows {FORMAT}: a newer manager wrote it")]
+    #[error("Raft log entry has format {0}, but this swarmd supports format {FORMAT}: a newer manager \
+         wrote it")]
     Format(u8),
-    #[error("log entry has no format byte")]
+    #[error("Raft log entry has no format byte")]
     Empty,
     #[error(
-        "from a log entry on, the state has format {0}, this version knows {STATE_FORMAT}: a newer manager wrote it"
+        "Raft log entry requires state format {0}, but this swarmd supports up to {STATE_FORMAT}: a \
+         newer manager wrote it"
     )]
     State(u32),
-    #[error("log entry cannot be decoded")]
+    #[error("cannot decode Raft log entry")]
     Decode(#[source] rmp_serde::decode::Error),
 }
 

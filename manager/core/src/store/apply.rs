@@ -62,47 +62,47 @@ pub(crate) enum Changed {
 /// Why an action changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ApplyError {
-    #[error("there is a cluster already")]
+    #[error("cluster already exists")]
     ClusterExists,
-    #[error("there is no cluster")]
+    #[error("cluster is not initialized")]
     NoCluster,
-    #[error("there is a {0} with this id already")]
+    #[error("{0} with this ID already exists")]
     IdTaken(&'static str),
-    #[error("node number {0} is taken")]
+    #[error("node number {0} is already in use")]
     NodeIndexTaken(u16),
-    #[error("{0} is gone")]
+    #[error("{0} no longer exists")]
     Gone(&'static str),
-    #[error("update out of sequence: version {given} is not the current {current}")]
+    #[error("update out of sequence: based on version {given}, but the current version is {current}")]
     OutOfSequence { given: u64, current: u64 },
-    #[error("name {0:?} is taken")]
+    #[error("name {0:?} is already in use")]
     NameTaken(String),
-    #[error("published port {0} is taken")]
+    #[error("published port {0} is already in use")]
     PortTaken(HostPort),
     #[error("service still has tasks")]
     HasTasks,
     #[error("{0} is in use")]
     InUse(&'static str),
-    #[error("service moved on to another revision")]
+    #[error("service revision has changed")]
     OtherRevision,
-    #[error("address is taken or lies outside the node's block")]
+    #[error("address is already in use or outside the node's subnet")]
     BadAddress,
-    #[error("task already has a node, or may not get one any more")]
+    #[error("task is already assigned to a node or can no longer be scheduled")]
     NotPlaceable,
-    #[error("the data has another owner by now")]
+    #[error("the data is now owned by another node")]
     OtherOwner,
-    #[error("states only rise")]
+    #[error("cannot revert to an earlier state")]
     WouldFall,
-    #[error("it is the last manager")]
+    #[error("node is the last manager")]
     LastManager,
-    #[error("it is not to be a manager, or is one already")]
+    #[error("node does not have the manager role or is already a Raft member")]
     NotSeatable,
-    #[error("address {0} is taken")]
+    #[error("address {0} is already in use")]
     AddressTaken(Ipv4Addr),
     #[error("network {0} has no free address")]
     NetworkFull(String),
-    #[error("all {} networks exist, or their subnets are in use", swarm_model::Network::MAX_NUMBER)]
+    #[error("the limit of {} networks is reached, or all automatic subnets are in use", swarm_model::Network::MAX_NUMBER)]
     NoSubnet,
-    #[error("the token was used, or has expired")]
+    #[error("the token was already used or has expired")]
     TokenSpent,
 }
 

@@ -212,12 +212,12 @@ enums! {
         CreateNode(node),
         UpdateNode { node, base, spec },
         DescribeNode { node, engine },
-        #[since(10, "keys of encrypted tunnels")] SetTunnelKeys { node, keys },
+        #[since(10, "network encryption keys")] SetTunnelKeys { node, keys },
         SeatManager { node, address, raft_id },
         #[since(13, "a new manager address")] SetManagerAddress { node, address },
         UnseatManager { node, raft_id },
         RemoveNode { node },
-        #[since(3, "events of nodes")] NoteAbsence { node, cause, running },
+        #[since(3, "node events")] NoteAbsence { node, cause, running },
         CreateService(service),
         UpdateService(update),
         SetUpdateStatus { service, revision, update },
@@ -236,7 +236,7 @@ enums! {
         RenewOperator { operator, valid_until },
         RemoveOperator { operator, by },
         PutImage(image),
-        #[since(9, "events of failed builds")] NoteFailedBuild { names, reason },
+        #[since(9, "build failure events")] NoteFailedBuild { names, reason },
         RemoveImage { name },
         #[since(3, "secrets and configs")] CreateFile { file, content },
         #[since(3, "secrets and configs")] UpdateFile { file, base, labels, content },
@@ -247,8 +247,8 @@ enums! {
         #[since(5, "volume backup --every")] NoteBackup { volume, failure },
         #[since(3, "volumes")] RemoveVolume { name },
         #[since(3, "volumes")] ForgetCopy { volume, node, epoch },
-        #[since(6, "volumes that nodes bring along")] NoteCopy { volume, node },
-        #[since(6, "volumes that nodes bring along")] TakeUpVolumes { volumes, node },
+        #[since(6, "existing volumes on joining nodes")] NoteCopy { volume, node },
+        #[since(6, "existing volumes on joining nodes")] TakeUpVolumes { volumes, node },
         #[since(13, "volume rm --node")] DiscardCopy { volume, node },
         #[since(13, "volume restore of a lost per-slot volume")] RestoreSlot { service, slot, from, to },
         #[since(3, "volumes")] BeginMove {
@@ -312,7 +312,7 @@ structs! {
         #[since(3, "--blkio-weight")] blkio_weight,
         #[since(3, "run --interactive")] open_stdin,
         #[since(4, "--generic-resource")] generic_resources,
-        #[since(5, "--device by name")] named_devices,
+        #[since(5, "--device with a CDI name")] named_devices,
         #[since(8, "--network NAME")] networks,
         #[since(10, "--network service:NAME")] network_of,
         #[since(10, "--network ip=…")] chosen_addresses,
@@ -338,7 +338,7 @@ structs! {
     }
     Placement {
         constraints, preferences, max_replicas_per_node, platforms,
-        #[since(5, "--device by name")] devices,
+        #[since(5, "--device with a CDI name")] devices,
         #[since(13, "--placement-group")] group
     }
     Constraint { key, operator, value }
@@ -353,8 +353,8 @@ structs! {
     UpdatePolicy { parallelism, delay, failure_action, monitor, max_failure_ratio_millionths, order }
     Service {
         id, version, created_at, updated_at, spec, revision, revisions, ports, update,
-        #[since(2, "owners of data")] data,
-        #[since(8, "addresses in networks")] addresses
+        #[since(2, "tracking of the nodes that hold task data")] data,
+        #[since(8, "overlay network addresses")] addresses
     }
     ServiceRecord { service, removed }
     ServiceUpdate { service, base, spec, revision, ports, update }
@@ -383,7 +383,7 @@ enums! {
             #[since(4, "volume-nocopy")] no_copy,
             #[since(3, "volume-subpath")] subpath
         },
-        #[since(4, "a volume without a name")] Anonymous { no_copy },
+        #[since(4, "an anonymous volume")] Anonymous { no_copy },
         #[since(5, "type=nfs")] Nfs { source, options },
         Tmpfs { size_bytes, #[since(4, "tmpfs-mode")] mode }
     }
@@ -410,7 +410,7 @@ structs! {
         #[since(4, "leases")] unleased,
         outcome,
         #[since(4, "--generic-resource")] given_names,
-        #[since(8, "addresses in networks")] networks,
+        #[since(8, "overlay network addresses")] networks,
         #[since(10, "--network service:NAME")] network_of
     }
     NewTask { id, service, slot, revision, desired, place, not_before, restarts }
@@ -429,8 +429,8 @@ structs! {
     Cluster {
         id, version, created_at, updated_at, root_certificate, root_key, join, gateway_pool, heartbeat_ms,
         certificate_life, rotation, autolock,
-        #[since(1, "limits of silence")] node_loss,
-        #[since(1, "the format itself")] format,
+        #[since(1, "node heartbeat timeouts")] node_loss,
+        #[since(1, "state format versioning")] format,
         #[since(3, "paths that deployers may mount")] bind_paths,
         #[since(9, "cluster update --health-port")] health_port,
         #[since(10, "cluster init --data-path-port")] data_port,
@@ -445,15 +445,15 @@ structs! {
     RemovedNode { at, until }
     Node {
         id, version, created_at, updated_at, spec, engine, index, next_address, manager_address, raft_id,
-        #[since(3, "why a node is away")] absence,
-        #[since(10, "keys of encrypted tunnels")] tunnel_keys
+        #[since(3, "recorded causes of node downtime")] absence,
+        #[since(10, "network encryption keys")] tunnel_keys
     }
     Absence { since, cause, running }
     NodeSpec { role, availability, labels }
     EngineDescription {
         hostname, platform, resources, labels, data_address, version,
         #[since(4, "swarmd --node-generic-resource")] generic_resources,
-        #[since(5, "devices of nodes")] devices
+        #[since(5, "CDI devices on nodes")] devices
     }
     Actor { name, role }
     OperatorAccount { id, name, role, created_at, created_by, invitation, enrolment }
@@ -472,7 +472,7 @@ structs! {
     }
     WarmCopy { id, dropped }
     TakeOver { from, at, lost_at, copied_at }
-    BackupSchedule { place, every, keep, before, by, made_at, failure, #[since(11, "backups that pause")] is_paused }
+    BackupSchedule { place, every, keep, before, by, made_at, failure, #[since(11, "paused backup schedules")] is_paused }
     BackupCommand { command, service }
     BackupFailure { at, reason }
     VolumeMove { id, to, stage, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes }

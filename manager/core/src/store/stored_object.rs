@@ -20,11 +20,12 @@ pub struct StoredObject {
 /// A stored object that this version cannot read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("stored object {0:02x?} belongs to no known table: a newer manager wrote it")]
+    #[error("stored object {0:02x?} belongs to an unknown table: a newer manager wrote it")]
     Table(Vec<u8>),
-    #[error("the state has format {0}, this version knows {STATE_FORMAT}: a newer manager wrote it")]
+    #[error("the cluster state has format {0}, but this swarmd supports up to {STATE_FORMAT}: a newer \
+         manager wrote it")]
     Format(u32),
-    #[error("stored object {key:02x?} cannot be decoded")]
+    #[error("cannot decode stored object {key:02x?}")]
     Value {
         key: Vec<u8>,
         #[source]

@@ -53,7 +53,7 @@ fn a_schedule_is_kept_with_its_volume_and_knows_what_became_of_it() {
             .command(of_cache)
             .expect_err("it is refused")
             .to_string()
-            .contains("has a volume cache of its own")
+            .contains("cannot schedule backups of per-node volume cache")
     );
 
     let began = set(&mut world, Some(every(6, "/mnt/nas", ""))).expect("it is set").expect("a schedule");
@@ -94,7 +94,7 @@ fn a_directory_is_for_who_may_mount_it_and_a_store_needs_its_secret() {
     let dora = Actor { name: "dora".to_owned(), role: OperatorRole::Deployer };
     world.by = Principal::Operator(dora.clone());
     let denied = set(&mut world, Some(every(6, "/mnt/nas", ""))).expect_err("it is refused");
-    assert!(denied.contains("/mnt/nas of a node is for operators with the role admin"), "{denied}");
+    assert!(denied.contains("host path /mnt/nas requires the admin role"), "{denied}");
     let place = BackupPlace::parse("s3://bucket", "http://169.254.169.254", "", "s3").expect("a place");
     let denied = check_backup_place(&world.by, &place, &[]).expect_err("it is refused").to_string();
     assert!(denied.contains("without TLS"), "{denied}");
@@ -102,7 +102,7 @@ fn a_directory_is_for_who_may_mount_it_and_a_store_needs_its_secret() {
         set(&mut world, Some(every(6, "/srv/backups", ""))).expect("it is set").expect("a schedule");
     assert_eq!(allowed.by, Some(dora), "it may do what she may");
     let never = BackupSchedule { every: Duration::ZERO, ..every(6, "/srv/backups", "") };
-    assert!(set(&mut world, Some(never)).expect_err("it is refused").contains("from 1s to a year"));
+    assert!(set(&mut world, Some(never)).expect_err("it is refused").contains("between 1 second and 1 year"));
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn a_database_waits_for_its_lost_node_until_an_operator_gives_the_data_up() {
     let (mut world, home) = with_database(52);
     let relocate = || RelocateService { service: "db".to_owned(), slots: vec![1] };
     let refused = world.command(relocate()).unwrap_err().to_string();
-    assert!(refused.contains("can run where its data is"), "{refused}");
+    assert!(refused.contains("which has its data, is up"), "{refused}");
     let task = world.running("db")[0].task.id;
     let host = host_of(&world, home);
     world.vanish(host);
@@ -202,7 +202,7 @@ fn a_database_whose_agent_hangs_is_reached_as_long_as_its_host_answers() {
     world.run_for(Duration::from_secs(60));
     assert_eq!(backends(&world), 1);
     let said = world.tasks("db")[0].status.message.clone();
-    assert!(said.contains("goes on there"), "{said}");
+    assert!(said.contains("the task stays there"), "{said}");
     let leader = world.leader().expect("there is one");
     world.crash(leader);
     world.run_until("another one leads", |world| world.leader().is_some_and(|new| new != leader));

@@ -70,7 +70,7 @@ fn a_restart_that_takes_minutes_costs_no_task_whoever_leads() {
     world.run_for(Duration::from_secs(400));
     assert_eq!(tasks(&mut world, "web"), before);
     let seen = view(&mut world, 4);
-    assert!(seen.away.is_some() && seen.message.contains("restarts"), "{seen:?}");
+    assert!(seen.away.is_some() && seen.message.contains("is restarting"), "{seen:?}");
     world.agents[4].departure = None;
     world.restart_agent(4);
     world.run_until("it is back", |world| view(world, 4).away.is_none());
@@ -129,7 +129,7 @@ fn before_a_reboot_tasks_move_and_databases_stop_and_come_back_without_a_penalty
     assert!(seen.away.is_some() && seen.message.contains("shut down"), "{seen:?}");
     let waiting = world.tasks("db").into_iter().find(|view| view.task.is_live()).expect("its successor");
     assert_eq!((waiting.task.node, waiting.status.state), (None, TaskState::Pending));
-    assert!(waiting.status.message.contains("shut down for a while"), "{}", waiting.status.message);
+    assert!(waiting.status.message.contains("temporarily shut down"), "{}", waiting.status.message);
     world.agents[host].departure = None;
     world.revive(host);
     let took = world.wait_running("db", 1);

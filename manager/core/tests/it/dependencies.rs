@@ -40,7 +40,7 @@ fn services_begin_in_order_and_say_what_they_wait_for() {
     create(&mut world, &after(specs::service("web", 2), "db", Condition::Healthy));
     world.run_for(Duration::from_secs(1));
     let waiting = world.tasks("web");
-    assert!(waiting.iter().all(|task| task.status.message == "waits for db: there is no such service"));
+    assert!(waiting.iter().all(|task| task.status.message == "waits for db: service not found"));
     let written = world.entries_written;
     world.run_for(Duration::from_secs(600));
     assert_eq!(world.entries_written, written, "waiting costs nothing");
@@ -191,7 +191,7 @@ fn nothing_waits_for_itself() {
     let refused = world.command(CreateService { spec, request_id: None }).expect_err("a circle");
     let refused = std::error::Error::source(&refused).map_or(refused.to_string(), ToString::to_string);
     assert!(
-        refused.contains("c waits for a, which waits for b, which waits for c: one of them has to begin"),
+        refused.contains("dependency cycle: c -> a -> b -> c"),
         "{refused}"
     );
 }

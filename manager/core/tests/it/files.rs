@@ -79,7 +79,7 @@ fn a_node_knows_a_secret_while_a_task_there_needs_it() {
     let spec = Arc::new(with_key("web"));
     let service_create = CreateService { spec, request_id: None };
     let refused = world.command(service_create.clone()).expect_err("there is no secret").to_string();
-    assert_eq!(refused, "no secret is called \"key\"; `swarmctl secret ls` shows all");
+    assert_eq!(refused, "secret \"key\" not found; run `swarmctl secret ls` to list them");
     world.command(create("key", "one")).expect("it is done");
     assert!(world.command(create("key", "two")).is_err(), "the name is taken");
     world.command(service_create).expect("it is done");
@@ -158,9 +158,9 @@ fn another_leader_and_a_new_session_tell_all_again() {
 fn what_is_too_large_or_empty_is_refused() {
     let mut world = World::with_agents(93, 1, 1);
     let mut refused = |text: &str| world.command(create("key", text)).expect_err("refused").to_string();
-    assert!(refused("").contains("refused"));
+    assert!(refused("").contains("invalid spec"));
     let large = "x".repeat(KIND.max_bytes() + 1);
-    assert_eq!(refused(&large), "the secret's number of bytes is 512001, at most 512000 is allowed");
+    assert_eq!(refused(&large), "the secret size in bytes is 512001, which exceeds the limit of 512000");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn what_a_privileged_container_reads_is_for_admins() {
     let update =
         UpdateFile { kind: KIND, file, version, labels: [].into(), content, signal: Some("HUP".to_owned()) };
     let text = world.command(update).unwrap_err().to_string();
-    assert!(text.contains("--privileged is for operators with the role admin"), "{text}");
+    assert!(text.contains("--privileged requires the admin role"), "{text}");
     // What runs in it, and who reaches its loopback.
     let service = world.query(GetService("web".to_owned())).expect("it is there").service;
     let mut refused = |change: &dyn Fn(&mut ServiceSpec)| {
@@ -188,7 +188,7 @@ fn what_a_privileged_container_reads_is_for_admins() {
         let (service, version) = ("web".to_owned(), service.version);
         let update = UpdateService { service, version, spec: Arc::new(spec), at_once: false };
         let text = world.command(update).unwrap_err().to_string();
-        assert!(text.contains("--privileged is for"), "{text}");
+        assert!(text.contains("--privileged requires the admin role"), "{text}");
     };
     refused(&|spec| spec.follow_tag = true);
     refused(&|spec| spec.labels = [("a".to_owned(), "b".to_owned())].into());
@@ -198,10 +198,10 @@ fn what_a_privileged_container_reads_is_for_admins() {
     guest.task.container.network_of = Some("web".to_owned());
     let text =
         world.command(CreateService { spec: Arc::new(guest), request_id: None }).unwrap_err().to_string();
-    assert!(text.contains("--privileged is for"), "{text}");
+    assert!(text.contains("--privileged requires the admin role"), "{text}");
     // Its tasks stop slowly.
     world.command(RemoveService("web".to_owned())).expect("it is removed");
     let visit = NoteVisit { task, verb: "exec", command: "sh".to_owned() };
     let text = world.command(visit).unwrap_err().to_string();
-    assert!(text.contains("--privileged is for operators with the role admin"), "{text}");
+    assert!(text.contains("--privileged requires the admin role"), "{text}");
 }

@@ -200,11 +200,11 @@ fn a_disk_limit_was_lost_in_a_rolling_upgrade() {
     let create = CreateService { spec: Arc::new(spec), request_id: None };
     let mut refused =
         || world.command(create.clone()).expect_err("somebody would drop the limit").to_string();
-    assert!(refused().starts_with("--limit-disk needs"), "{}", refused());
-    assert!(refused().contains("run an older one: host-0, host-1."), "{}", refused());
+    assert!(refused().starts_with("cannot use --limit-disk until"), "{}", refused());
+    assert!(refused().contains("run an older swarmd: host-0, host-1."), "{}", refused());
     upgrade(&mut world, 0);
     let refused = world.command(create.clone()).expect_err("a worker would drop it").to_string();
-    assert!(refused.contains("run an older one: host-1."), "{refused}");
+    assert!(refused.contains("run an older swarmd: host-1."), "{refused}");
     upgrade(&mut world, 1);
     let logs = world.command(create).expect("every node knows it");
     assert_eq!(logs.service.spec.task.limits.disk_bytes, Some(1 << 30));
@@ -263,8 +263,8 @@ fn a_port_at_a_host_address_is_refused_while_older_nodes_remain() {
     let mut deploy = loopback_stack();
     deploy.spec.services[0].ports[0].host_ips = vec![[192, 168, 1, 5].into()];
     let refused = world.command(deploy).expect_err("host-1 would open the port").to_string();
-    assert!(refused.starts_with("a port published at a host address needs"), "{refused}");
-    assert!(refused.contains("run an older one: host-1."), "{refused}");
+    assert!(refused.starts_with("cannot use a port published at a host address until"), "{refused}");
+    assert!(refused.contains("run an older swarmd: host-1."), "{refused}");
 }
 
 #[test]

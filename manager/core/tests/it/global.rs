@@ -100,7 +100,7 @@ fn nothing_starts_elsewhere_and_a_host_that_returns_has_its_task_again() {
     world.run_for(Duration::from_secs(60));
     assert_eq!(world.tasks("agent").len(), 3);
     let told = get(&mut world, "agent").remarks;
-    assert!(told.iter().any(|remark| remark.to_string().ends_with("its node is down")), "{told:?}");
+    assert!(told.iter().any(|remark| remark.to_string().ends_with("the task's node is down")), "{told:?}");
     world.revive(2);
     world.run_until("all three run", |world| {
         let now = running(world);

@@ -78,7 +78,7 @@ fn a_guest_is_with_its_carrier_and_goes_with_it() {
     wait_together(&mut world, "vpn", "app", 2);
 
     let refused = world.command(RemoveService("vpn".to_owned())).expect_err("it is used").to_string();
-    assert!(refused.contains("tasks of app share its network; first: swarmctl service rm app"), "{refused}");
+    assert!(refused.contains("shared by sidecars (app); first run: swarmctl service rm app"), "{refused}");
     world.command(RemoveService("app".to_owned())).expect("nobody needs it");
     world.command(RemoveService("vpn".to_owned())).expect("nobody needs it any more");
 }
@@ -146,8 +146,8 @@ fn what_cannot_share_a_network_is_refused_with_the_way_out() {
         assert!(format!("{error} {cause}").contains(expect), "{error} {cause}");
     };
     refused(guest("web", 1, "vqn"), "vpn");
-    refused(guest("web", 1, "app"), "write service:vpn");
+    refused(guest("web", 1, "app"), "use service:vpn");
     let mut global = guest("web", 1, "vpn");
     global.mode = swarm_model::ServiceMode::Global;
-    refused(global, "both have to be replicated");
+    refused(global, "both must be replicated");
 }

@@ -57,7 +57,7 @@ fn as_many_end_well_as_were_asked_for_and_no_more_run_at_a_time_than_may() {
     update(&mut world, "job", specs::with_image(&spec, "2"));
     assert_eq!((work(&mut world), ended_well(&mut world)), (2, 14));
     let status = get(&mut world, "job").service.update.clone().expect("it ran again");
-    assert_eq!((status.state, &*status.message), (UpdateState::Completed, "completed: 7 of 7 ended well"));
+    assert_eq!((status.state, &*status.message), (UpdateState::Completed, "completed: 7 of 7 succeeded"));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_schedule_runs_it_each_time_and_once_for_what_was_missed() {
     let spec = scheduled(Overlap::Skip);
     create(&mut world, &spec);
     let told: Vec<_> = get(&mut world, "job").remarks.iter().map(ToString::to_string).collect();
-    assert_eq!(told, ["runs next at 2023-11-14 22:15 UTC"]);
+    assert_eq!(told, ["next run at 2023-11-14 22:15 UTC"]);
     world.run_for(minutes(1));
     assert_eq!(world.tasks("job").len(), 0);
     world.run_for(minutes(1));
@@ -205,5 +205,5 @@ fn a_schedule_that_never_comes_is_refused() {
     let spec = std::sync::Arc::new(spec);
     let refused = world.command(CreateService { spec, request_id: None }).expect_err("never");
     let why = std::error::Error::source(&refused).map(ToString::to_string).unwrap_or_default();
-    assert!(why.contains("never comes"), "{why}");
+    assert!(why.contains("matches no future date"), "{why}");
 }

@@ -219,9 +219,11 @@ fn a_slot_that_was_given_up_says_so() {
     world.agents[0].end(task.id, 1);
     world.run_until("the watcher is told", |world| {
         let task = &world.mirror.tasks[&task.id];
-        task.status.error.ends_with("exited with an error; ended, and its restart condition wants no other")
+        task.status
+            .error
+            .ends_with("exited with an error; task exited; its restart condition does not allow a restart")
     });
-    let expect = format!("slot {}: ended, and its restart condition wants no other", task.slot);
+    let expect = format!("slot {}: task exited; its restart condition does not allow a restart", task.slot);
     let remarks: Vec<_> = get(&mut world, "web").remarks.iter().map(ToString::to_string).collect();
     assert_eq!(remarks, [expect]);
 }
@@ -318,11 +320,11 @@ fn refusals_name_what_is_wrong_and_change_nothing() {
         assert!(error.contains(expect), "{error}");
     }
     let again = CreateService { spec: Arc::new(spec.clone()), request_id: None };
-    refused(world.command(again), "the name \"web\" is taken by service");
+    refused(world.command(again), "the name \"web\" is already in use by service");
     let mut other = spec.clone();
     other.name = "other".to_owned();
     let other = CreateService { spec: Arc::new(other), request_id: None };
-    refused(world.command(other), "published port 8080/tcp is taken by service \"web\"");
+    refused(world.command(other), "published port 8080/tcp is already in use by service \"web\"");
     refused(world.query(GetService("wbe".to_owned())), "did you mean web?");
     let stale = UpdateService {
         service: "web".to_owned(),
@@ -334,8 +336,8 @@ fn refusals_name_what_is_wrong_and_change_nothing() {
     refused(world.command(RemoveNode { node: "host-0".to_owned(), force: true }), "last manager");
     let rollback =
         RollbackService { service: "web".to_owned(), version: view.service.version, to_revision: Some(9) };
-    refused(world.command(rollback), "cannot return to revision 9");
-    refused(world.query(GetTask("web.4".to_owned())), "no task is called \"web.4\"");
+    refused(world.command(rollback), "cannot roll back service \"web\" to revision 9");
+    refused(world.query(GetTask("web.4".to_owned())), "task \"web.4\" not found");
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn a_learner_does_not_count_before_it_has_the_log() {
     world.run_for(Duration::from_secs(5));
     assert_eq!(node(&mut world, 1).manager, Some(ManagerStatus::Unreachable));
     write(&mut world, "second");
-    refused(try_demote(&mut world, 0), "which is no majority");
+    refused(try_demote(&mut world, 0), "would have no quorum");
     world.managers[1].is_cut = false;
     world.run_until("it votes", |world| world.voting() == 2);
     try_demote(&mut world, 0).expect("the other one can go on alone");
@@ -157,7 +157,7 @@ fn a_dead_manager_is_removed_and_replaced() {
         world
             .run_until("it is missed", |world| node(world, dead).manager == Some(ManagerStatus::Unreachable));
         // Two of three are left: without one of them there is no majority.
-        refused(try_demote(&mut world, other), "which is no majority");
+        refused(try_demote(&mut world, other), "would have no quorum");
         try_remove(&mut world, dead).unwrap();
         admit(&mut world, 3);
         world.run_until("three vote again", |world| world.voting() == 3);

@@ -180,10 +180,10 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
     };
     assert_eq!(
         refused(on("web", 9, &["small"])),
-        "network small (10.9.0.0/29) has 5 free addresses, and web needs 11: one for each task, its own, and one for updates; \
-         start fewer tasks, or make a network with a larger --subnet"
+        "network small (10.9.0.0/29) has 5 free addresses, but service web needs 11: one per task, one virtual IP \
+         and one spare for updates; use fewer replicas, or create a network with a larger --subnet"
     );
-    assert_eq!(refused(on("web", 1, &["smal"])), "no network is called \"smal\"; did you mean small?");
+    assert_eq!(refused(on("web", 1, &["smal"])), "network \"smal\" not found; did you mean small?");
     let mut remove = |name: &str| world.command(RemoveNetwork(name.to_owned()));
     assert!(remove("none").is_err());
     remove("small").expect("nobody is there");
@@ -192,7 +192,7 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
     create(&mut world, on("web", 3, &["small"]));
     world.wait_running("web", 3);
     let refused = world.command(RemoveNetwork("small".to_owned())).expect_err("it is used").to_string();
-    assert!(refused.starts_with("network small is used by web; first: swarmctl service update"), "{refused}");
+    assert!(refused.starts_with("network small is used by web; remove those services, or first run: swarmctl service update"), "{refused}");
     // One after the other gets the last free address.
     update(&mut world, (*specs::with_image(&on("web", 3, &["small"]), "2")).clone());
     world.run_until("all are replaced", |world| {
@@ -223,7 +223,7 @@ fn a_task_went_on_waiting_for_an_address_that_a_service_had_given_back() {
     world.run_for(Duration::from_secs(5));
     assert_eq!(world.running("late").len(), 1);
     let said: Vec<String> = world.tasks("late").into_iter().map(|view| view.status.message).collect();
-    assert!(said.iter().any(|it| it.contains("network small has no free address")), "{said:?}");
+    assert!(said.iter().any(|it| it.contains("network small has no free IP address")), "{said:?}");
     // It keeps its address for as long as it could be rolled back to the network.
     for version in 0..20 {
         update(&mut world, (*specs::with_image(&on("idle", 0, &[]), &version.to_string())).clone());
@@ -251,7 +251,7 @@ fn a_network_took_the_subnet_of_the_hosts() {
         ..NetworkSpec::default()
     };
     let refused = format!("{:?}", world.command(CreateNetwork(spec)).expect_err("it is refused"));
-    assert!(refused.contains("host-0 has the address 192.168.0.1 in 192.168.0.0/24"), "{refused}");
+    assert!(refused.contains("host-0 has address 192.168.0.1, which is inside 192.168.0.0/24"), "{refused}");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn more_tasks_were_taken_than_a_published_port_leads_to() {
     let refused = world.command(CreateService { spec, request_id: None }).expect_err("it is refused");
     assert_eq!(
         refused.to_string(),
-        "the number of tasks behind a published port is 4097, at most 4096 is allowed"
+        "the number of tasks behind a published port is 4097, which exceeds the limit of 4096"
     );
 }
 
@@ -293,7 +293,9 @@ fn a_service_returns_to_its_address() {
     assert_eq!(world.command(back).expect("it is done").addresses, before.addresses);
     let taken =
         world.command(CreateNetwork(NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() }));
-    assert!(taken.expect_err("the name is taken").to_string().contains("\"app\" is taken by network"));
+    assert!(
+        taken.expect_err("the name is taken").to_string().contains("\"app\" is already in use by network")
+    );
 }
 
 #[test]
@@ -340,9 +342,9 @@ fn a_task_keeps_the_address_that_was_chosen_for_it_wherever_it_goes() {
     create(&mut world, on("web", 5, &["app"]));
     world.wait_running("web", 5);
     for (replicas, address, reason) in [
-        (1, "10.9.0.5", "10.9.0.5 in network app is taken by task db.1"),
-        (1, "10.9.0.2", "10.9.0.2 in network app is taken by a service"),
-        (1, "10.9.0.1", "with the gateway 10.9.0.1"),
+        (1, "10.9.0.5", "10.9.0.5 in network app is already in use by task db.1"),
+        (1, "10.9.0.2", "10.9.0.2 in network app is already in use by a service"),
+        (1, "10.9.0.1", "gateway 10.9.0.1)"),
         (1, "10.9.1.5", "10.9.0.0/28"),
         (2, "10.9.0.9", "--replicas 1"),
     ] {

@@ -9,7 +9,7 @@ use crate::lifecycle::create;
 use crate::overview::{check, overview};
 use crate::sim::{World, specs};
 
-const WELL: &str = "All is well. There is no service yet. All 3 nodes are ready.";
+const WELL: &str = "All is well. No services yet. All 3 nodes are ready.";
 
 fn report(world: &mut World, agent: usize, faults: &[(NodeCheck, FaultScope)], ahead: Duration) {
     let faults =
@@ -45,7 +45,7 @@ fn a_wrong_clock_is_a_warning() {
     report(&mut world, 2, &[], Duration::from_secs(7_300));
     check(
         &mut world,
-        "One node will soon need you. There is no service yet. All 3 nodes are ready.",
+        "One node will soon need attention. No services yet. All 3 nodes are ready.",
         &[
             "soon host-2: clock is wrong\nthe clock is two hours ahead of the leader's (host-0)\n$ host-2: timedatectl set-ntp true",
         ],
@@ -74,7 +74,7 @@ fn tasks_wait_for_a_node_that_can_start_them() {
     assert_eq!(world.tasks("web")[0].task.node, None);
     let problems = overview(&mut world).problems.clone();
     assert!(
-        problems.iter().any(|it| !it.is_warning && it.cause == "it gets no new tasks: it broke"),
+        problems.iter().any(|it| !it.is_warning && it.cause == "not accepting new tasks: it broke"),
         "{problems:?}"
     );
     assert!(problems.iter().any(|it| it.cause.contains("unable to start containers")), "{problems:?}");

@@ -182,7 +182,7 @@ fn what_failed_for_good_is_done_again_by_the_next_deployment() {
         get(world).stack.status.state == StackState::Failed
     });
     let done = deploy(&mut world, &spec);
-    assert_eq!(done.warnings, ["service shop_db has failed, and is tried again"]);
+    assert_eq!(done.warnings, ["service shop_db failed earlier and will be redeployed"]);
     wait_for(&mut world, StackState::Done);
     world.wait_running("shop_db", 1);
     assert_eq!(told(&deploy(&mut world, &spec)), [""; 0]);
@@ -214,7 +214,7 @@ fn what_belongs_to_others_is_left_alone() {
     let mut theirs = shop();
     theirs.name = "theirs".to_owned();
     let refused = world.command(asked(&theirs)).expect_err("it is the shop's").to_string();
-    assert!(refused.starts_with("network shop_net is taken by stack shop;"), "{refused}");
+    assert!(refused.starts_with("network shop_net is already in use by stack shop;"), "{refused}");
 }
 
 #[test]
@@ -428,7 +428,7 @@ fn a_first_deployment_that_fails_stays_for_people_to_look_at() {
     let view = get(&mut world);
     assert_eq!(
         view.stack.status.message,
-        "shop_db: slot 1: ended 4 times in a row: exit code 3: exited with an error"
+        "shop_db: slot 1: exited 4 times in a row: exit code 3: exited with an error"
     );
     assert_eq!(view.services.len(), 2);
     deployed(&mut world, &shop());
@@ -620,12 +620,12 @@ fn a_stack_with_a_missing_task_does_not_run_as_deployed() {
         world.run_for(Duration::from_secs(1));
         world.query(Explain { object: "shop".to_owned(), kind: None }).unwrap().verdict
     };
-    assert_eq!(verdict(&mut world), "runs as deployed");
+    assert_eq!(verdict(&mut world), "deployed and running");
     world.run_for(Duration::from_secs(60));
     break_tasks(&mut world, ":bad");
     assert_eq!(verdict(&mut world), "deployed, but not all tasks are running");
     world.wait_running("shop_db", 1);
-    assert_eq!(verdict(&mut world), "runs as deployed");
+    assert_eq!(verdict(&mut world), "deployed and running");
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn services_that_mount_the_same_volume_run_on_the_same_node() {
     assert_eq!((view.volume.scope, view.volume.owner.node), (VolumeScope::Single, home.first().copied()));
     assert_eq!(view.services, ["backup", "db", "web"].map(str::to_owned));
     let scaled = update(&mut world, "web", Arc::new(mounting("web", 3, &["data"])));
-    assert!(scaled.together.contains("volume data exists once"), "{}", scaled.together);
+    assert!(scaled.together.contains("volume data, which exists only on that node"), "{}", scaled.together);
     world.wait_running("web", 3);
     assert_eq!(world.hosts("web"), home);
 }
@@ -146,7 +146,7 @@ fn volumes_that_no_task_can_have_together_are_refused() {
     let mut spec = mounting("other", 1, &["a"]);
     spec.on_node_loss = Some(OnNodeLoss::Replace);
     let text = refused(&mut world, spec);
-    assert!(text.contains("--on-node-loss replace contradicts volume a"), "{text}");
+    assert!(text.contains("--on-node-loss replace cannot be used with volume a"), "{text}");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_removed_volume_is_deleted_wherever_it_is_and_its_name_is_taken_until_then()
     world.run_until("all others have deleted it", |world| volume(world, "data").copies.len() == 1);
     world.run_for(Duration::from_secs(90));
     let text = refused(&mut world, spec.clone());
-    assert!(text.contains("which still has some, is down"), "{text}");
+    assert!(text.contains("still has some of the data and is down"), "{text}");
     world.revive(host);
     world.run_until("it is gone", |world| is_gone(world, "data"));
     create(&mut world, &spec);
@@ -223,7 +223,7 @@ fn a_volume_that_was_made_before_stays_as_it_was_made() {
     let made = world.command(make(VolumeScope::Single)).unwrap();
     assert_eq!(world.command(make(VolumeScope::Single)).unwrap(), made);
     let text = world.command(make(VolumeScope::PerNode)).unwrap_err().to_string();
-    assert!(text.contains("is taken by a volume with other labels"), "{text}");
+    assert!(text.contains("is already in use by a volume with different labels"), "{text}");
     create(&mut world, &mounting("web", 3, &["data"]));
     world.wait_running("web", 3);
     assert_eq!(world.hosts("web").len(), 1);
@@ -262,7 +262,7 @@ fn volumes_that_are_mounted_together_move_together_and_their_tasks_with_them() {
     let begun = world.command(move_to("wal", to)).unwrap();
     assert!(begun.moving.is_some_and(|moving| !moving.hostname.is_empty()));
     let text = refused(&mut world, mounting("late", 1, &["data", "other"]));
-    assert!(text.contains("one is on its way to another node"), "{text}");
+    assert!(text.contains("volumes of service late is being moved to another node"), "{text}");
     world.run_until("both run there", |world| {
         world.hosts("db") == BTreeSet::from([to]) && world.hosts("backup") == BTreeSet::from([to])
     });
@@ -299,7 +299,7 @@ fn a_move_that_cannot_end_well_is_refused_and_one_under_way_can_be_given_up() {
     world.run_for(Duration::from_secs(5));
     assert_eq!((world.running("db").len(), world.hosts("db")), (1, BTreeSet::from([home])));
     let running = world.running("db").remove(0);
-    assert!(running.status.message.contains("volume data is on its way to"), "{:?}", running.status);
+    assert!(running.status.message.contains("volume data is moving to"), "{:?}", running.status);
     let before = volume(&mut world, "data").volume;
     let stays = world.command(move_to("data", home)).unwrap().volume;
     assert!(stays.moving.is_none() && stays.owner.epoch > before.owner.epoch, "{stays:?}");
@@ -393,7 +393,7 @@ fn what_a_node_brings_along_is_named_before_older_copies() {
     let (db, kv) = (said("db"), said("kv"));
     let [new, old] = ["host-3", "host-1"].map(|host| db.find(&format!("swarmctl volume move data {host}")));
     assert!(new.is_some() && new < old && db.contains("may differ in age"), "{db}");
-    assert!(kv.contains("kv-1, perhaps an older one, is on host-3"), "{kv}");
+    assert!(kv.contains("a possibly outdated copy of volume kv-1 is on host-3"), "{kv}");
     assert!(kv.contains("swarmctl volume move --adopt kv-1 host-3"), "{kv}");
     let (volume, node) = ("kv-1".to_owned(), "host-3".to_owned());
     let adopt = MoveVolume { volume, node, max_pause: None, max_rate_bytes: None, force: false, adopt: true };
@@ -422,7 +422,10 @@ fn a_move_from_a_node_that_has_nothing_deleted_the_only_copy() {
     // The other node has not told yet.
     let forced = MoveVolume { force: true, ..move_to("data", holder) };
     let text = world.command(forced).unwrap_err().to_string();
-    assert!(text.contains("has nothing of volume data") && text.contains("service relocate"), "{text}");
+    assert!(
+        text.contains("volume data: its data was not found") && text.contains("service relocate"),
+        "{text}"
+    );
     world.agents[to].volumes.insert("data".to_owned());
     world.run_for(Duration::from_secs(2));
     let text = world.command(move_to("data", third)).unwrap_err().to_string();
@@ -449,7 +452,7 @@ fn a_new_service_began_with_an_empty_volume_while_a_node_had_its_data() {
         world.wait_running(service, 1);
         assert_eq!(world.hosts(service), BTreeSet::from([specs::node_id(host)]));
     }
-    assert!(refused(&mut world, mounting("other", 1, &["twice"])).contains("only one can be its data"));
+    assert!(refused(&mut world, mounting("other", 1, &["twice"])).contains("only one can be used"));
 }
 
 /// `--force` was proposed for the bind mount alone, and deleted the other node's copy too.
@@ -487,7 +490,7 @@ fn two_services_made_at_once_gave_a_global_one_a_single_volume() {
     world.run_for(Duration::from_secs(1));
     let made = [first, second].map(|id| world.take_reply(id).expect("it is answered").is_ok());
     assert_eq!(made, [true, false]);
-    assert!(refused(&mut world, global).contains("volume data exists once"));
+    assert!(refused(&mut world, global).contains("volume data exists on only one node"));
 }
 
 #[test]
@@ -561,10 +564,10 @@ fn a_node_is_drained_with_its_data_while_leaders_come_and_go_and_what_cannot_mov
         told,
         [
             "db, backup: goes",
-            "bound: service bound may not run on host-0",
+            "bound: service bound cannot run on host-0:",
             "shop: goes",
             "wiki: goes",
-            "files.1: its data at /files is in no volume ",
+            "files.1: the data at /files cannot move: onl",
         ]
     );
     set_availability(&mut world, *home, Availability::DrainWithData);
@@ -626,7 +629,10 @@ fn a_move_whose_tasks_find_no_room_any_more_stops_nothing() {
     world.run_until("the move is given up", |world| volume(world, "data").volume.moving.is_none());
     let stays = volume(&mut world, "data").volume;
     let failure = stays.move_failure.clone().expect("it says why");
-    assert!(stays.owner.node == Some(home) && failure.contains("has no room"), "{failure}");
+    assert!(
+        stays.owner.node == Some(home) && failure.contains("has insufficient CPU or memory"),
+        "{failure}"
+    );
     assert_eq!(world.running("db").remove(0).task.id, task, "it was not stopped");
 }
 
@@ -679,7 +685,7 @@ fn an_update_that_finds_no_room_beside_the_data_stops_nothing() {
     world.run_for(Duration::from_secs(60));
     let now = world.running("db").remove(0);
     assert_eq!(now.task.id, before.task.id, "it goes on");
-    assert!(now.status.message.contains("has no room now"), "{:?}", now.status);
+    assert!(now.status.message.contains("currently cannot fit the replacement"), "{:?}", now.status);
     // All of it, which is free once the old task has left.
     large.task.reservations.memory_bytes -= 1;
     update(&mut world, "db", Arc::new(large.clone()));

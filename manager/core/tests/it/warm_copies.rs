@@ -91,7 +91,7 @@ fn a_service_goes_on_with_the_newest_copy_once_its_lost_node_cannot_write() {
     let view = volume(&mut world, "data");
     assert_eq!((view.volume.owner.node, view.volume.nodes.contains(&home)), (newest, true));
     let message = world.running("db")[0].status.message.clone();
-    assert!(message.contains("goes on with a copy of volume data that was"), "{message}");
+    assert!(message.contains("failed over to a warm copy of volume data that was"), "{message}");
     world.revive(host);
     world.run_until("there are two again", |world| holders(world, "data").len() == 2);
     assert_eq!(world.running("db")[0].task.node, newest);
@@ -164,16 +164,16 @@ fn what_a_warm_copy_cannot_save_is_refused() {
     create_copied(&mut world, "data", 1);
     create_copied(&mut world, "wal", 0);
     let text = refused(&mut world, mounting("db", 1, &["data", "wal"]));
-    assert!(text.contains("no task can mount it together with wal"), "{text}");
+    assert!(text.contains("cannot mount it together with volume wal"), "{text}");
     let mut bound = warm("db", "data");
     let kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
     bound.task.container.mounts.push(Mount { kind, target: "/srv".to_owned(), read_only: false });
     let text = refused(&mut world, bound);
-    assert!(text.contains("/srv would stay behind"), "{text}");
+    assert!(text.contains("/srv would be left behind"), "{text}");
     create(&mut world, &warm("db", "data"));
     let text = refused(&mut world, mounting("backup", 1, &["data"]));
-    assert!(text.contains("either both or none of them"), "{text}");
+    assert!(text.contains("on both services or on neither"), "{text}");
     let none = UpdateVolume { name: "data".to_owned(), warm_copies: 0 };
     let text = world.command(none).expect_err("it is needed").to_string();
-    assert!(text.contains("service db is to go on with a warm copy"), "{text}");
+    assert!(text.contains("service db needs a warm copy for failover"), "{text}");
 }

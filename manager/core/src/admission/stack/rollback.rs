@@ -44,7 +44,7 @@ impl Admission<'_> {
             if is_over_soon(&error) {
                 return Decision::AlreadyDone(Subject::Nothing);
             }
-            let message = format!("{reason}; it cannot go back: {}", in_full(&error));
+            let message = format!("{reason}; cannot roll back: {}", in_full(&error));
             let status = StackStatus { state: StackState::Failed, message, ..stack.status.clone() };
             let (stack, version) = (stack.name.clone(), stack.version);
             Decision::one(Action::SetStackStatus { stack, version, status }, Subject::Nothing)
@@ -118,8 +118,8 @@ fn target(stack: &Stack, asked: Option<u64>) -> Result<(u64, &StackRevision), Ap
     let went_back = stack.current().and_then(|current| current.back_to);
     if let (None, Some(before)) = (asked, went_back) {
         return Err(ApiError::FailedPrecondition(format!(
-            "stack {name} was returned to revision {before} already; to return to another one, name it: swarmctl stack \
-             rollback --to REVISION {name} (kept are: {})",
+            "stack {name} was already rolled back to revision {before}; to roll back again, specify \
+             a revision: swarmctl stack rollback --to REVISION {name} (available revisions: {})",
             kept()
         )));
     }
@@ -127,13 +127,13 @@ fn target(stack: &Stack, asked: Option<u64>) -> Result<(u64, &StackRevision), Ap
     let proven = stack.proven.filter(|proven| *proven < stack.revision);
     let Some(to) = asked.or(proven).or_else(last) else {
         return Err(ApiError::FailedPrecondition(format!(
-            "stack {name} has no earlier revision to return to"
+            "stack {name} has no earlier revision to roll back to"
         )));
     };
     match stack.revisions.get(&to) {
         Some(revision) => Ok((to, revision)),
         None => Err(ApiError::FailedPrecondition(format!(
-            "stack {name} cannot return to revision {to}; kept are: {}",
+            "cannot roll back stack {name} to revision {to}; available revisions: {}",
             kept()
         ))),
     }

@@ -80,7 +80,7 @@ fn changed(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
     };
     let mut changes: Vec<FieldChange> = names.into_iter().filter_map(change).collect();
     if old == new {
-        changes.push(FieldChange::new("update", "paused", "goes on"));
+        changes.push(FieldChange::new("update", "paused", "resumed"));
     } else if changes.is_empty() {
         changes.push(FieldChange::new("other settings", "", "changed"));
     }
@@ -144,7 +144,7 @@ impl Fields {
         }
         for (name, dependency) in &spec.depends_on {
             let restart = if dependency.restart { ", restart" } else { "" };
-            let required = if dependency.required { "" } else { ", if it is there" };
+            let required = if dependency.required { "" } else { ", optional" };
             let condition = word(&dependency.condition);
             fields.put(&format!("depends-on.{name}"), format!("{condition}{restart}{required}"));
         }
@@ -363,7 +363,7 @@ fn familiar(name: &str) -> &str {
 fn port(range: &PortRange<'_>) -> String {
     let port = range.first;
     let published = range.published().map(|published| format!("{published}:")).unwrap_or_default();
-    let mode = if port.mode == PortMode::Host { " on its node" } else { "" };
+    let mode = if port.mode == PortMode::Host { " in host mode" } else { "" };
     let traffic = if port.traffic == swarm_model::Traffic::default() {
         String::new()
     } else {
@@ -384,7 +384,7 @@ fn source(mount: &Mount) -> String {
         MountKind::Bind { source, create: true } => format!("{source}, created if missing"),
         MountKind::Volume { name, subpath, .. } if subpath.is_empty() => format!("volume {name}"),
         MountKind::Volume { name, subpath, .. } => format!("volume {name}/{subpath}"),
-        MountKind::Anonymous { .. } => "a volume of the task's own".to_owned(),
+        MountKind::Anonymous { .. } => "anonymous volume".to_owned(),
         MountKind::Nfs { source, options } => format!("nfs {source} {options}").trim_end().to_owned(),
         MountKind::Tmpfs { size_bytes, .. } => match size_bytes {
             Some(bytes) => format!("tmpfs of {bytes} bytes"),

@@ -94,7 +94,7 @@ impl<'a, 'b> Trial<'a, 'b> {
                 && let Some(service) = self.admission.store.service(*service)
                 && self.store.service_called(&service.spec.name).is_none()
             {
-                check_has_no_guests(&self.store, &service.spec.name, "stay")?;
+                check_has_no_guests(&self.store, &service.spec.name, "remove")?;
             }
         }
         let current = self.store.stack(&self.stack);
@@ -121,7 +121,7 @@ impl<'a, 'b> Trial<'a, 'b> {
         let deployment = StackDeployment { stack, base, revision: revision.map(Arc::new), status, parts };
         let size = rmp_serde::to_vec_named(&deployment).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_BYTES {
-            let what = "the size of all that is deployed together";
+            let what = "the total size in bytes of the stack deployment";
             return Err(ApiError::TooLarge { what, size, limit: MAX_BYTES });
         }
         let (changes, warnings) = (self.changes, self.warnings);
@@ -193,15 +193,16 @@ impl<'a, 'b> Trial<'a, 'b> {
     fn check_owner(&self, kind: Kind, name: &str, labels: &BTreeMap<String, String>) -> Result<(), ApiError> {
         let (holder, advice) = match stack_of(labels) {
             Some(owner) if owner == self.stack => return Ok(()),
-            Some(owner) => (format!("stack {owner}"), "choose another name, or remove it from there first"),
+            Some(owner) => (format!("stack {owner}"), "choose another name, or remove it from that stack first"),
             None if kind == Kind::Service => (
-                "nobody's stack".to_owned(),
-                "remove it first, or take it in: swarmctl service update --label-add com.docker.stack.namespace=STACK \
-                 SERVICE",
+                "an object outside any stack".to_owned(),
+                "remove the existing service first, or add it to the stack: swarmctl service update \
+                 --label-add com.docker.stack.namespace=STACK SERVICE",
             ),
             None => (
-                "nobody's stack".to_owned(),
-                "say that it is external to use it as it is, choose another name, or remove it first",
+                "an object outside any stack".to_owned(),
+                "set `external: true` to use the existing object, choose another name, or remove \
+                 the object first",
             ),
         };
         Err(ApiError::AlreadyExists { what: format!("{kind} {name}"), holder, advice })
@@ -243,8 +244,8 @@ impl<'a, 'b> Trial<'a, 'b> {
                 let labels = known.spec.labels.clone();
                 if known.spec != (NetworkSpec { labels, ..spec.clone() }) {
                     return Err(ApiError::FailedPrecondition(format!(
-                        "network {name} is there with other options, and a network keeps those that it was made with: choose \
-                         another name for it, or remove the stack first"
+                        "network {name} already exists with different options, which cannot be \
+                         changed; choose another name, or remove the stack first"
                     )));
                 }
             } else {
@@ -273,13 +274,14 @@ impl<'a, 'b> Trial<'a, 'b> {
                     self.check_owner(Kind::Volume, &name, &known.labels)?;
                 } else if !self.has_volume(&name) {
                     self.warnings.push(format!(
-                        "volume {name} was there before, and belongs to no stack: it is used, and stays when the stack is removed"
+                        "using existing volume {name}, which belongs to no stack and will be kept \
+                         when this stack is removed"
                     ));
                 }
                 if known.scope != scope {
                     return Err(ApiError::FailedPrecondition(format!(
-                        "volume {name} is there already, and whether each node has its own cannot be changed: choose another \
-                         name for it"
+                        "volume {name} already exists with a different scope (single or per-node), \
+                         which cannot be changed; choose another name"
                     )));
                 }
             } else {

@@ -62,7 +62,7 @@ impl Leader {
         spec.task.container.chosen_addresses.iter().find_map(|(name, chosen)| {
             let (network, address) = (store.network_called(name)?.id, chosen.ipv4);
             self.is_held(network, address, store).then(|| {
-                let reason = format!("the task before still has the address {address} in network {name}");
+                let reason = format!("the previous task still holds address {address} in network {name}");
                 Full::Network(reason, Lack::Chosen(network, address))
             })
         })

@@ -161,7 +161,7 @@ fn volumes_apart(store: &Store, spec: &ServiceSpec) -> Reason {
     };
     let places: Vec<String> = store.single_volumes(spec).filter_map(place).collect();
     let what = if places.len() == 1 { "volume is on another node" } else { "volumes are on different nodes" };
-    Reason::of(format!("its {what}: {}", places.join(", ")))
+    Reason::of(format!("the task's {what}: {}", places.join(", ")))
 }
 
 fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
@@ -171,23 +171,23 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
             let copies = volume.kept_copies().filter_map(|(node, _)| store.node(node));
             let hosts: Vec<&str> = copies.map(|node| node.engine.hostname.as_str()).collect();
             let reason =
-                Reason::of(format!("it waits for a warm copy of volume {name}, on {}", hosts.join(", ")))
-                    .or("to begin without", format!("swarmctl volume update --warm-copy 0 {name}"));
+                Reason::of(format!("the task waits for a warm copy of volume {name} on {}", hosts.join(", ")))
+                    .or("to start without a warm copy", format!("swarmctl volume update --warm-copy 0 {name}"));
             return (!hosts.is_empty()).then(|| {
                 match volume.nodes.iter().find_map(|node| store.node(*node)) {
                     None => reason,
                     Some(before) => {
                         let hostname = node_name(before);
                         let back = format!("swarmctl volume move {name} {hostname}");
-                        reason.or(format!("to begin with what {hostname} has"), back)
+                        reason.or(format!("to start with the data on {hostname}"), back)
                     }
                 }
             });
         };
         let hostname = &store.node(moving.to)?.engine.hostname;
         Some(match volume.is_taken_over() {
-            true => Reason::of(format!("the copy of volume {name} on {hostname} takes its place")).passing(),
-            false => Reason::of(format!("the rest of volume {name} is being sent to {hostname}")).passing(),
+            true => Reason::of(format!("volume {name} is failing over to its warm copy on {hostname}")).passing(),
+            false => Reason::of(format!("the remaining data of volume {name} is being copied to {hostname}")).passing(),
         })
     });
     way.unwrap_or_default()

@@ -68,7 +68,7 @@ impl Leader {
             draft.unfinished.push(id);
         }
         if plan.begins_anew {
-            let update = again(&record.service, record.service.spec.clone(), "run under way".to_owned(), now);
+            let update = again(&record.service, record.service.spec.clone(), "job run in progress".to_owned(), now);
             draft.actions.push(Action::UpdateService(Box::new(update)));
         }
         let forgotten =
@@ -87,7 +87,7 @@ impl Leader {
         let name = self.restarts_after(service, store)?;
         let mut spec = Arc::clone(&service.spec);
         Arc::make_mut(&mut spec).task.force_update += 1;
-        Some(again(service, spec, format!("begins anew after {name}"), now))
+        Some(again(service, spec, format!("restarting because dependency {name} was updated"), now))
     }
 
     /// Whether all that the view leaves out is as it should be.

@@ -133,67 +133,74 @@ impl Fleet {
 
     /// For operators: why the node is in its state.
     pub fn explain(&self, node: NodeId) -> String {
-        let Some(member) = self.members.get(&node) else { return "not a member".to_owned() };
+        let Some(member) = self.members.get(&node) else { return "not a member of the cluster".to_owned() };
         if let Some((departure, _)) = member.departure().filter(|_| member.silence < Silence::Host) {
             return of_departure(departure, member.state).to_owned();
         }
         match (member.silence, member.state, member.session) {
             (_, NodeState::Down, _) if matches!(member.absence, Some((AbsenceCause::Left, _))) => {
-                "it left the cluster: swarmctl node rm".to_owned()
+                "the node left the cluster; remove it with swarmctl node rm".to_owned()
             }
             (Silence::Agent, NodeState::Down, _) => {
-                "its agent is silent, its host answers: what has data there goes on, the rest is replaced"
+                "swarmd is not responding, but the host is reachable; tasks with local data keep \
+                 running, and other tasks are replaced"
                     .to_owned()
             }
             (_, NodeState::Down, _) => {
                 format!(
-                    "it was given up after {} s of silence",
+                    "marked down after {} s without a heartbeat",
                     member.since.since(member.last_heard).as_secs()
                 )
             }
             (Silence::AgentOverdue, ..) => format!(
-                "its agent is silent, as half of all or more are, and its host answers: its tasks go on, and are replaced after {} min",
+                "swarmd is not responding on at least half of the nodes, including this one, but \
+                 the host is reachable; its tasks keep running and are replaced after {} min",
                 MANY_AGENTS.as_secs() / 60
             ),
             (Silence::Agent, ..) => format!(
-                "its agent is silent, its host answers: its tasks go on, and are replaced after {} s",
+                "swarmd is not responding, but the host is reachable; its tasks keep running and \
+                 are replaced after {} s",
                 self.loss.agent.as_secs()
             ),
-            (Silence::Host, ..) => "its host does not answer: no new connections go there".to_owned(),
+            (Silence::Host, ..) => "the host is unreachable; no new connections are routed to it".to_owned(),
             (Silence::Held, ..) => format!(
-                "held: {} of {} nodes do not answer; a switch, or this manager, may be cut off",
+                "task replacement is delayed: {} of {} nodes are unreachable, so a switch may have \
+                 failed or this manager may be disconnected",
                 self.unanswered, self.expected
             ),
             (Silence::Nothing, NodeState::Ready, Some(_)) => {
                 match member.disk_shortage.as_ref().or(member.cannot_start.as_ref()) {
-                    Some(shortage) => format!("it gets no new tasks: {shortage}"),
+                    Some(shortage) => format!("not accepting new tasks: {shortage}"),
                     None if member.cannot_encrypt => {
-                        "it gets no new tasks: it cannot encrypt, and all others do: swarmctl cluster doctor"
+                        "not accepting new tasks: the node cannot encrypt traffic, which the \
+                         cluster requires; run swarmctl cluster doctor"
                             .to_owned()
                     }
                     None if member.outdated => {
-                        "it gets no new tasks: its swarmd is older than that of all others; upgrade it"
+                        "not accepting new tasks: swarmd is older than on all other nodes; upgrade it"
                             .to_owned()
                     }
                     None => String::new(),
                 }
             }
             (Silence::Nothing, NodeState::Ready, None) => {
-                "its agent is not connected at the moment".to_owned()
+                "the node's swarmd is not connected to the leader".to_owned()
             }
-            (Silence::Nothing, NodeState::Unknown, _) => "not heard of since the leader took over".to_owned(),
+            (Silence::Nothing, NodeState::Unknown, _) => "no heartbeat since the current leader was elected".to_owned(),
         }
     }
 }
 
 fn of_departure(departure: Departure, state: NodeState) -> &'static str {
     match (departure, state) {
-        (Departure::Restart, _) => "its swarmd restarts: its tasks go on, for ten minutes without it",
-        (Departure::Shutdown, NodeState::Down) => "its host was shut down: tasks with data wait for it",
+        (Departure::Restart, _) => "swarmd is restarting; tasks keep running, and are not replaced if it returns within 10 \
+             minutes",
+        (Departure::Shutdown, NodeState::Down) => "the host was shut down; tasks with local data are waiting for it to return",
         (Departure::Shutdown, NodeState::Ready | NodeState::Unknown) => {
-            "its host shuts down: its tasks move away, those with data stop until it is back"
+            "the host is shutting down; tasks with local data stop until it returns, and other \
+             tasks are rescheduled"
         }
-        (Departure::Leave, _) => "it leaves the cluster: its tasks move away",
+        (Departure::Leave, _) => "the node is leaving the cluster; its tasks are being rescheduled",
     }
 }
 

@@ -159,7 +159,7 @@ fn what_runs_under_half_of_the_agents_goes_on_without_them() {
     scene.run_to(200_000);
     assert_eq!(scene.lost(), [0; 0]);
     assert_eq!(scene.fleet.silence(node(2)), Silence::AgentOverdue);
-    assert!(scene.fleet.explain(node(2)).contains("as half of all or more are"));
+    assert!(scene.fleet.explain(node(2)).contains("on at least half of the nodes"));
     // They come back one by one.
     for number in 2..=4 {
         scene.hung.remove(&number);
@@ -211,7 +211,7 @@ fn when_half_of_the_nodes_fall_silent_each_is_held_until_its_own_time_is_over() 
     scene.run_to(3_000);
     assert_eq!(scene.lost(), [0; 0]);
     let why = scene.fleet.explain(node(3));
-    assert!(why.starts_with("held: 3 of 5 nodes do not answer"), "{why}");
+    assert!(why.starts_with("task replacement is delayed: 3 of 5 nodes are unreachable"), "{why}");
     // The next one does not begin a new time for the others.
     scene.gone.insert(2);
     scene.run_to(30_000);
@@ -312,7 +312,7 @@ fn a_node_with_a_full_disk_gets_nothing_new_and_says_why() {
     assert!(fleet.note_disk(node(1), Some("3 MiB free".to_owned())));
     assert!(!fleet.note_disk(node(1), Some("2 MiB free".to_owned())), "no news");
     assert!(!fleet.takes_new_tasks(node(1)) && fleet.state(node(1)) == NodeState::Ready);
-    assert_eq!(fleet.explain(node(1)), "it gets no new tasks: 2 MiB free");
+    assert_eq!(fleet.explain(node(1)), "not accepting new tasks: 2 MiB free");
     assert!(fleet.note_disk(node(1), None));
     assert!(fleet.takes_new_tasks(node(1)));
 }
