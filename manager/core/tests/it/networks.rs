@@ -311,7 +311,7 @@ fn an_ipv6_subnet_is_chosen_or_checked() {
     };
     for (subnet, mtu, reason) in [
         ("fd00:9::/112", None, "between /16 and /96"),
-        ("fd00:9::5/64", None, "write fd00:9::/64"),
+        ("fd00:9::5/64", None, "use fd00:9::/64"),
         ("fe80::/64", None, "fd00::/8"),
         ("fd00::/16", Some(1_000), "1280"),
     ] {
