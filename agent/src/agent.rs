@@ -167,7 +167,7 @@ impl Agent {
         if let Err(error) = self.driver.await
             && error.is_panic()
         {
-            tracing::error!("the agent ended by a panic");
+            tracing::error!("the agent panicked");
         }
         self.executor
     }
@@ -235,7 +235,7 @@ impl Driver {
         tokio::select! {
             () = self.executor.stop() => {}
             () = drain => {}
-            () = tokio::time::sleep(STOP_LIMIT) => tracing::warn!("operations are still under way"),
+            () = tokio::time::sleep(STOP_LIMIT) => tracing::warn!("timed out waiting for pending operations during agent shutdown"),
         }
     }
 

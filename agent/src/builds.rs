@@ -213,7 +213,7 @@ impl Builds {
         // Nobody has to wait for it.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = store.shrink() {
-                tracing::warn!(%error, "old layers of builds are left for now");
+                tracing::warn!(%error, "cannot prune old build cache layers");
             }
         });
         built.unwrap_or_else(|error| Err(BuildError::node("build")(io::Error::other(error))))
@@ -227,7 +227,7 @@ impl Builds {
     /// Gives back the space of what was not used for longest. Blocks.
     pub(crate) fn settle(&self) {
         if let Err(error) = self.store.settle() {
-            tracing::warn!(%error, "the layers of builds cannot be looked after");
+            tracing::warn!(%error, "cannot clean up the build cache");
         }
     }
 
@@ -255,7 +255,7 @@ impl Builds {
                 images.insert(name, image);
             }
         }
-        Err(BuildError::Image("images that build on one another ask for more and more of them".to_owned()))
+        Err(BuildError::Image("cannot resolve base images: too many levels of images that reference other images".to_owned()))
     }
 }
 
@@ -320,7 +320,7 @@ impl Build {
             packing_ms = (began.elapsed() - done_after).as_millis(),
             "built an image"
         );
-        packed.map_err(BuildError::node("pack the image"))
+        packed.map_err(BuildError::node("export the image"))
     }
 
     fn step(&self, number: usize, step: &Step, done: &Done) -> Result<Finished, Failed> {
@@ -372,7 +372,7 @@ impl Build {
             CopyFrom::Context => vec![self.request.context.clone()],
             CopyFrom::NamedContext(name) => {
                 let directory = self.request.contexts.get(name);
-                vec![directory.ok_or_else(|| format!("the context {name} did not come"))?.clone()]
+                vec![directory.ok_or_else(|| format!("build context {name} was not uploaded"))?.clone()]
             }
             CopyFrom::Source(source) => self.layers(source, done),
         })

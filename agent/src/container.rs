@@ -40,13 +40,14 @@ pub(crate) struct NodeFacts {
 /// Why a spec and an image do not make a container; the cause, for the operator.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ContainerError {
-    #[error("image {image} has no command: give one with the service")]
+    #[error("image {image} has no command: specify a command for the service")]
     NoCommand { image: String },
     #[error("{field}: {source}")]
     Template { field: &'static str, source: TemplateError },
     #[error(transparent)]
     Mount(#[from] MountError),
-    #[error("health check: which port? The service does not publish exactly one over TCP")]
+    #[error("the health check must specify a port, because the service does not publish exactly one TCP \
+         port")]
     HealthPort,
     #[error("{0}")]
     Device(String),

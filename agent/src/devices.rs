@@ -63,7 +63,8 @@ impl Devices {
         }
         while devices.known.len() > MAX_DEVICE_NAMES {
             if let Some((name, _)) = devices.known.pop_last() {
-                devices.problems.push(format!("{name} is left out: there are more than {MAX_DEVICE_NAMES}"));
+                devices.problems.push(format!("device {name} is ignored: the node exceeds the limit of {MAX_DEVICE_NAMES} CDI \
+                     devices"));
             }
         }
         devices
@@ -113,7 +114,7 @@ impl Devices {
         for name in names {
             let device = self.known.get(name).ok_or_else(|| {
                 let of_files = self.problems.iter().map(|problem| format!("; {problem}")).collect::<String>();
-                format!("this node has no device {name}{of_files}")
+                format!("device {name} not found on this node{of_files}")
             })?;
             if !files.iter().any(|file| Arc::ptr_eq(file, &device.file)) {
                 device.file.container_edits.apply(spec);
@@ -138,8 +139,8 @@ fn add(devices: &mut BTreeMap<String, Described>, file: DeviceFile) -> Result<()
     let named = |device: &cdi_file::DeviceEntry| {
         let whole = format!("{}={}", file.kind, device.name);
         match device_name(&whole) {
-            None => Err(format!("{whole:?} is no name of a device")),
-            Some(_) if devices.contains_key(&whole) => Err(format!("another file has {whole}, too")),
+            None => Err(format!("invalid CDI device name {whole:?}")),
+            Some(_) if devices.contains_key(&whole) => Err(format!("device {whole} is already defined in another CDI file")),
             Some(_) => {
                 Ok((whole, Described { edits: device.container_edits.clone(), file: Arc::clone(&file) }))
             }
@@ -191,7 +192,7 @@ impl DeviceWatch {
         self.seen = seen;
         let devices = Devices::read(&self.directories);
         for problem in &devices.problems {
-            tracing::warn!("a description of devices cannot be used: {problem}");
+            tracing::warn!("cannot load a CDI device spec: {problem}");
         }
         let engine = devices.describe(&self.bare);
         let is_new = engine != self.engine;
@@ -204,7 +205,7 @@ impl DeviceWatch {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
             if self.look() {
-                tracing::info!(devices = self.engine.devices.len(), "the node's devices have changed");
+                tracing::info!(devices = self.engine.devices.len(), "the node's CDI devices changed");
                 answers.send(Event::Described { engine: Box::new(self.engine.clone()) }).await;
             }
         }

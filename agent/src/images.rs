@@ -150,7 +150,7 @@ pub enum OpenImagesError {
     Content(#[source] StoreError),
     #[error("cannot open the layer store")]
     Layers(#[source] LayerError),
-    #[error("cannot make {path}", path = path.display())]
+    #[error("cannot create {path}", path = path.display())]
     Records {
         path: PathBuf,
         #[source]
@@ -199,7 +199,7 @@ impl Images {
         let serving = Arc::clone(&self.shared.spread).serve(call);
         tokio::spawn(async move {
             if let Err(error) = serving.await {
-                tracing::debug!(%error, "a node's call for an image ended");
+                tracing::debug!(%error, "image transfer to another node ended with an error");
             }
         });
     }
@@ -309,14 +309,14 @@ impl Store {
         progress.send_replace("unpacking".to_owned());
         let mut layers = self.unpack(&manifest, renewals.clone()).await;
         if let Err(error @ UnpackError::Layer(LayerError::Renewal { .. })) = &layers {
-            tracing::warn!(image = image.name, error = chain(error), "an image is fetched as a whole");
+            tracing::warn!(image = image.name, error = chain(error), "incremental pull failed; pulling the full image");
             self.fetch_from_source(image, digest, progress).await?;
             layers = self.unpack(&manifest, Renewals::new()).await;
         }
         let layers = layers.map_err(|error| Cause::stays(chain(&error)))?;
         // A record only spares work later and dates the last use, so failing to write one is no failure.
         if let Err(error) = self.records.write(&image.name, &target) {
-            tracing::warn!(image = image.name, %error, "the use of an image cannot be recorded");
+            tracing::warn!(image = image.name, %error, "cannot record when the image was last used");
         }
         let ready = Arc::new(ReadyImage { manifest, layers });
         self.ready.lock().insert(image.clone(), Arc::clone(&ready));
@@ -400,7 +400,7 @@ impl Store {
     /// What came from other nodes.
     fn find_fetched(&self, digest: Digest) -> Result<(Descriptor, ImageManifest), Cause> {
         let target = stored_document(&self.content, digest);
-        let target = target.ok_or_else(|| Cause::may_pass(format!("{digest} was removed while it came")))?;
+        let target = target.ok_or_else(|| Cause::may_pass(format!("{digest} was removed during the download")))?;
         let manifest = ImageManifest::load(&self.content, &target, &Platform::current());
         Ok((target, manifest.map_err(|error| Cause::stays(chain(&error)))?))
     }
@@ -414,7 +414,7 @@ impl Store {
         match (image.source, digest) {
             (PullSource::Cluster, Some(digest)) => self.fetch_from_cluster(digest, progress).await,
             (PullSource::Cluster, None) => {
-                Err(Cause::stays("it has no digest, which the cluster's image store needs"))
+                Err(Cause::stays("cannot pull from the cluster's image store without a digest"))
             }
             (PullSource::Registry, digest) => self.fetch_from_registry(&image.name, digest, progress).await,
         }

@@ -52,7 +52,7 @@ impl LogStreams {
         if streams.len() >= SUBSCRIPTIONS_LIMIT {
             tracing::warn!(
                 subscription = subscription.id,
-                "too many log subscriptions; this one is not served"
+                "too many open log streams; ignoring the new request"
             );
             return;
         }
@@ -74,7 +74,7 @@ impl LogStreams {
         // A connection of its own: whoever reads slowly holds up nothing else.
         let channel = match self.managers.dial(manager).await {
             Ok(channel) => channel,
-            Err(error) => return tracing::warn!(%error, "logs cannot be sent"),
+            Err(error) => return tracing::warn!(%error, "cannot send logs to the manager"),
         };
         let (batches, outbound) = mpsc::channel(BATCHES_LIMIT);
         let id = subscription.id;
@@ -97,7 +97,7 @@ impl LogStreams {
         drop(batches);
         let mut client = LogsClient::new(channel);
         if let Err(status) = client.publish(ReceiverStream::new(outbound)).await {
-            tracing::debug!(subscription = id, code = ?status.code(), "a log stream was ended by the manager");
+            tracing::debug!(subscription = id, code = ?status.code(), "the manager closed a log stream");
         }
     }
 }

@@ -86,7 +86,7 @@ impl Managers {
     pub(crate) async fn dial(&self, manager: &str) -> Result<Channel, UnreachableError> {
         let slow = |_| UnreachableError {
             manager: manager.to_owned(),
-            reason: format!("no connection within {} s", DIAL_LIMIT.as_secs()),
+            reason: format!("connection timed out after {} s", DIAL_LIMIT.as_secs()),
         };
         tokio::time::timeout(DIAL_LIMIT, (self.dial)(manager.to_owned())).await.map_err(slow)?
     }

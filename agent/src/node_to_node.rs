@@ -137,7 +137,7 @@ impl Moves {
         };
         self.0.expected.lock().remove(key);
         let call =
-            call.ok_or_else(|| format!("node {from} did not call within {} s", CALL_LIMIT.as_secs()))?;
+            call.ok_or_else(|| format!("timed out after {} s waiting for node {from} to connect", CALL_LIMIT.as_secs()))?;
         Ok(BlockingStream::new(call, given_up))
     }
 
@@ -174,7 +174,7 @@ impl Shared {
         }
         let mut expected = self.expected.lock();
         if expected.get(&key).is_none_or(|expected| expected.from != caller.node) {
-            return tracing::info!(node.id = %caller.node, volume = key.volume, "refused a volume that nobody waits for");
+            return tracing::info!(node.id = %caller.node, volume = key.volume, "rejected an unexpected volume transfer");
         }
         if let Some(expected) = expected.remove(&key) {
             // Who waited may have given up just now.

@@ -86,7 +86,7 @@ impl Sessions {
         };
         if let Err(mpsc::error::TrySendError::Full(_)) = current.outbound.try_send(message) {
             self.disconnect(session);
-            let reason = Closed::Failed("the manager does not take this node's messages".to_owned());
+            let reason = Closed::Failed("send queue is full: the manager is not reading this node's messages".to_owned());
             self.answers.post(Event::SessionClosed { session, reason });
         }
     }
@@ -139,10 +139,10 @@ async fn run(
         () = report(managers.encryption(), AgentMessage::Encryption, &outbound) => Ok(()),
     };
     match ended {
-        Ok(()) => Closed::Failed(format!("manager {manager} ended the session")),
+        Ok(()) => Closed::Failed(format!("manager {manager} closed the connection")),
         Err(SessionError::Status(status)) => reason(manager, &status, managers),
         Err(SessionError::Message(error)) => {
-            Closed::Failed(format!("manager {manager} sent a message that is not valid: {error}"))
+            Closed::Failed(format!("manager {manager} sent an invalid message: {error}"))
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum StateError {
         #[source]
         source: io::Error,
     },
-    #[error("{path} is damaged; move it away to start with an empty state", path = path.display())]
+    #[error("{path} is corrupt; move it elsewhere to start with an empty state", path = path.display())]
     Damaged {
         path: PathBuf,
         #[source]
@@ -124,7 +124,7 @@ impl StateStore {
                     stored.tasks.push(record);
                 }
                 Ok(None) => {}
-                Ok(Some(_)) => self.set_aside(&path, "it is about another task"),
+                Ok(Some(_)) => self.set_aside(&path, "the task ID in the file does not match the file name"),
                 Err(error) => self.set_aside(&path, &error.to_string()),
             }
         }
@@ -159,7 +159,7 @@ impl StateStore {
     }
 
     fn set_aside(&self, path: &Path, error: &str) {
-        tracing::warn!(path = %path.display(), error, "a record is damaged and set aside");
+        tracing::warn!(path = %path.display(), error, "state file is corrupt; renaming it to *.damaged");
         let _ = fs::rename(path, path.with_extension("damaged"));
     }
 

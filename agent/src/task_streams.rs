@@ -87,13 +87,13 @@ impl TaskStreams {
         let mut open = if call.looks { self.looking.lock() } else { self.open.lock() };
         while open.try_join_next().is_some() {}
         if open.len() >= STREAMS_LIMIT {
-            tracing::warn!("too many operators talk with tasks of this node; one more is not answered");
+            tracing::warn!("too many client streams (e.g. exec, attach, cp) on this node; ignoring the new request");
             return;
         }
         let node = self.node.clone();
         open.spawn(async move {
             if let Err(status) = node.answer(call).await {
-                tracing::debug!(%status, "a stream of a task broke");
+                tracing::debug!(%status, "client stream to a task failed");
             }
         });
     }
@@ -110,7 +110,7 @@ impl Node {
         let mut client = TaskStreamsClient::new(channel);
         let mut inbound = client.answer(ReceiverStream::new(messages)).await?.into_inner();
         let Some(wire::ToTask { message: Some(Heard::Begin(begin)) }) = inbound.message().await? else {
-            return Err(Status::invalid_argument("the stream begins without saying what is wanted"));
+            return Err(Status::invalid_argument("protocol error: the stream did not start with a request"));
         };
         let ends = (inbound, outbound);
         if let Some(What::BackUpVolume(wanted)) = begin.what {
@@ -128,7 +128,7 @@ impl Node {
                     let manager = build::Manager { client, stream: call.stream };
                     build::build(self, manager, wanted, ends).await
                 }
-                _ => refuse(ends, not_tried("this version of swarmd cannot do that".to_owned())).await,
+                _ => refuse(ends, not_tried("this operation is not supported by the node's swarmd version".to_owned())).await,
             };
         };
         match begin.what {
@@ -146,7 +146,7 @@ impl Node {
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
             Some(What::Restart(_)) => match self.questions.restart(task).await {
                 true => confirm(ends).await,
-                false => refuse(ends, not_tried("the task does not restart in place".to_owned())).await,
+                false => refuse(ends, not_tried("the task cannot be restarted in place".to_owned())).await,
             },
             Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
                 Ok(signal) => {
@@ -167,7 +167,7 @@ impl Node {
                 | What::FetchLayers(_)
                 | What::ExamineNetworks(_),
             )
-            | None => refuse(ends, not_tried("this version of swarmd cannot do that".to_owned())).await,
+            | None => refuse(ends, not_tried("this operation is not supported by the node's swarmd version".to_owned())).await,
         }
     }
 
@@ -234,7 +234,7 @@ impl Node {
 
     async fn find(&self, task: TaskId) -> Result<(TaskAnswer, Arc<Container>), Refusal> {
         let Some(known) = self.questions.task(task).await else {
-            return Err(not_tried(format!("{} does not know this task, or not any more", self.hostname)));
+            return Err(not_tried(format!("task not found on node {}", self.hostname)));
         };
         match self.executor.container(task) {
             Some(container) => Ok((known, container)),
@@ -242,7 +242,7 @@ impl Node {
                 let TaskAnswer { state, service_name, slot, checks: _ } = known;
                 let state = state.to_string().to_lowercase();
                 let reason =
-                    format!("{service_name}.{slot} does not run on {}: it is {state}", self.hostname);
+                    format!("{service_name}.{slot} is not running on {}: its state is {state}", self.hostname);
                 Err(not_tried(reason))
             }
         }
@@ -306,10 +306,10 @@ fn explain(error: SessionError, task: &str, service: &str) -> Refusal {
     match error {
         SessionError::Refused { code, reason, .. } => Refusal { code, reason },
         SessionError::OldShim { .. } => not_tried(format!(
-            "{task} was started by an older version of swarmd, which lets nobody in; to start it anew: swarmctl service \
-             update --force {service}"
+            "{task} was started by an older version of swarmd that does not support this operation; \
+             recreate the task with: swarmctl service update --force {service}"
         )),
-        SessionError::NotRunning { .. } => not_tried(format!("{task} has just ended")),
+        SessionError::NotRunning { .. } => not_tried(format!("{task} has just exited")),
         error @ (SessionError::Invalid { .. } | SessionError::Shim { .. }) => not_tried(chain(&error)),
     }
 }

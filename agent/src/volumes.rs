@@ -70,7 +70,7 @@ impl Sizes {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
-                tracing::debug!(error = chain(&error), "the volumes of this node cannot be listed");
+                tracing::debug!(error = chain(&error), "cannot list the volumes on this node");
                 return self.known();
             }
         };
@@ -153,7 +153,7 @@ pub(crate) fn delete_taken(volumes: &Path, name: &str) -> io::Result<()> {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(&taken_prefix(name)) {
             remove_tree(entry.path())?;
-            tracing::info!(volume = name, "what was left of a volume is deleted");
+            tracing::info!(volume = name, "deleted the leftover data of a volume");
         }
     }
     // It must not be back after a power cut.

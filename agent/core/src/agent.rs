@@ -252,7 +252,7 @@ impl AgentCore {
         match timer {
             Timer::Connect => self.connect(now, effects),
             Timer::Welcome => {
-                self.hang_up(now, "the manager did not answer the registration".to_owned(), effects)
+                self.hang_up(now, "timed out registering with the manager".to_owned(), effects)
             }
             Timer::Heartbeat => self.beat(now, effects),
             Timer::Ping => self.ping(effects),
@@ -330,7 +330,7 @@ impl AgentCore {
                 self.networks.kernel.begin_anew();
             }
             Err(error) => {
-                tracing::error!(error, "the node's network cannot be opened");
+                tracing::error!(error, "cannot set up the node's network");
                 self.network = Network::Closed;
                 self.timers.set(Timer::Network, now + NETWORK_RETRY);
             }
@@ -365,7 +365,7 @@ impl AgentCore {
                 }
             }
             Err(error) => {
-                tracing::error!(error, "published ports cannot be programmed");
+                tracing::error!(error, "cannot configure published ports");
                 self.mesh.kernel.failed();
                 self.timers.set(Timer::Mesh, now + NETWORK_RETRY);
             }

@@ -188,7 +188,7 @@ impl Dialer {
             }
             Closed::NotLeader { .. } => {
                 self.redirects = 0;
-                Some(self.pause(now, 1, "the managers have no leader now".to_owned()))
+                Some(self.pause(now, 1, "the cluster has no leader".to_owned()))
             }
             Closed::Removed => {
                 self.last_error = "this node was removed from the cluster".to_owned();

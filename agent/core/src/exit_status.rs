@@ -32,14 +32,15 @@ pub(crate) fn status_of(exit: &Exit, asked: bool, limits: &Limits, at: Timestamp
 fn out_of_memory(limits: &Limits) -> String {
     match limits.memory_bytes {
         Some(limit) => format!("killed by the kernel: out of memory (limit {})", binary_size(limit)),
-        None => "killed by the kernel: out of memory (the node's; the service has no limit)".to_owned(),
+        None => "killed by the kernel: out of memory (on the node; the service has no memory limit)".to_owned(),
     }
 }
 
 fn wrote_too_much(limit_bytes: u64) -> String {
     let limit = binary_size(limit_bytes);
     format!(
-        "wrote more than its limit of {limit} to its own file system: raise --limit-disk, or write to a volume"
+        "the container's writable layer exceeded the limit of {limit}: raise --limit-disk, or write \
+         to a volume"
     )
 }
 
@@ -75,7 +76,7 @@ mod tests {
         check(&code(139, Some("SIGSEGV"), false), false, "failed 139 killed by SIGSEGV");
         let oom = "failed 137 killed by the kernel: out of memory (limit 64 MiB)";
         check(&code(137, Some("SIGKILL"), true), false, oom);
-        let disk = "failed - wrote more than its limit of 20 MiB to its own file system: raise --limit-disk, or write to a \
+        let disk = "failed - the container's writable layer exceeded the limit of 20 MiB: raise --limit-disk, or write to a \
                     volume";
         check(&Exit::WroteTooMuch { limit_bytes: 20 << 20 }, false, disk);
         check(&Exit::Lost { reason: "node was rebooted".to_owned() }, false, "failed - node was rebooted");

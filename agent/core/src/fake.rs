@@ -109,7 +109,7 @@ impl FakeNode {
             | Operation::RefreshCopy { key, .. }
             | Operation::TakeOver(key)
             | Operation::DropCopy(key) => {
-                let result = Err(MoveFailure::Final("its volumes exist only in memory".to_owned()));
+                let result = Err(MoveFailure::Final("volume transfers are not supported on a simulated node".to_owned()));
                 self.schedule(now, Event::MoveEnded { key, result });
             }
             Operation::DeleteVolume { volume, .. } => {
@@ -187,7 +187,7 @@ impl FakeNode {
     pub fn reboot(&mut self) -> Recovered {
         for found in self.containers.values_mut() {
             if matches!(found, Found::Running { .. }) {
-                *found = Found::Exited(Exit::Lost { reason: "nobody saw how it ended".to_owned() });
+                *found = Found::Exited(Exit::Lost { reason: "exit status unknown".to_owned() });
             }
         }
         let before_reboot = self.records.keys().copied().collect();

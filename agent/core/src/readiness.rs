@@ -162,10 +162,10 @@ impl Readiness {
         let failure = || self.results.last().filter(|last| !last.passed).map(|last| last.reason());
         match (self.given_up.as_ref().or(self.unhealthy.as_ref()), &self.check) {
             (Some(reason), _) => reason.clone(),
-            (None, _) if self.awaits_hook => "its post-start hook runs".to_owned(),
+            (None, _) if self.awaits_hook => "running the post-start hook".to_owned(),
             (None, Some(check)) if self.failures > 0 => {
                 let reason = failure().unwrap_or_default();
-                format!("health check failed, {} of {} times: {reason}", self.failures, check.retries)
+                format!("health check failed (attempt {} of {}): {reason}", self.failures, check.retries)
             }
             (None, Some(_)) => {
                 failure().map(|reason| format!("not healthy yet: {reason}")).unwrap_or_default()
@@ -179,7 +179,7 @@ impl Readiness {
         if result.passed {
             (self.awaits_hook, self.given_up) = (false, None);
         } else {
-            self.given_up = Some(format!("its post-start hook failed: {}", result.reason()));
+            self.given_up = Some(format!("post-start hook failed: {}", result.reason()));
         }
     }
 
@@ -264,7 +264,7 @@ impl CheckResult {
         match self.exit_code {
             Some(code) if last.is_empty() => format!("exit code {code}"),
             Some(code) => format!("exit code {code}: {last}"),
-            None if last.is_empty() => "for no known reason".to_owned(),
+            None if last.is_empty() => "unknown cause".to_owned(),
             None => last.to_owned(),
         }
     }

@@ -23,7 +23,7 @@ fn main() -> Outcome {
     let outcome = network.within(1, || measure(&network));
     let start = Instant::now();
     network.destroy()?;
-    print("its removal", &mut [start.elapsed()]);
+    print("remove the development network", &mut [start.elapsed()]);
     outcome?
 }
 
@@ -35,11 +35,11 @@ fn measure(network: &DevNetwork) -> Outcome {
     let start = Instant::now();
     let node = open(0)?;
     print("open", &mut [start.elapsed()]);
-    attach("attach, nothing prepared", &node)?;
+    attach("attach, new namespace", &node)?;
     drop(node);
     let node = open(ATTACHMENTS as usize)?;
     std::thread::sleep(Duration::from_secs(2));
-    attach("attach, prepared", &node)?;
+    attach("attach, pre-created namespace", &node)?;
     for (protocol, ports, backends) in
         [(Protocol::Udp, 1, 10), (Protocol::Tcp, 1, 10), (Protocol::Tcp, 1000, 10)]
     {
@@ -89,19 +89,19 @@ fn change(node: &NodeNetwork, protocol: Protocol, ports: u16, backends: u32) -> 
     let start = Instant::now();
     node.apply_mesh(&mesh)?;
     print(
-        &format!("apply_mesh, {ports} {protocol} ports of {backends} backends from nothing"),
+        &format!("initial apply_mesh, {ports} {protocol} ports of {backends} backends"),
         &mut [start.elapsed()],
     );
     let (mut replace, mut scale) = (Vec::new(), Vec::new());
     for n in 0..CHANGES {
-        let list = mesh.ports.get_mut(&(protocol, 10_000)).ok_or("the port is there")?;
+        let list = mesh.ports.get_mut(&(protocol, 10_000)).ok_or("port 10000 not found")?;
         list[0] = SocketAddrV4::new(task_address(200, u32::try_from(n % 900)?), 80);
         let start = Instant::now();
         node.apply_mesh(&mesh)?;
         replace.push(start.elapsed());
     }
     for n in 0..CHANGES {
-        let list = mesh.ports.get_mut(&(protocol, 10_000)).ok_or("the port is there")?;
+        let list = mesh.ports.get_mut(&(protocol, 10_000)).ok_or("port 10000 not found")?;
         if n % 2 == 0 {
             list.pop();
         } else {
@@ -112,7 +112,7 @@ fn change(node: &NodeNetwork, protocol: Protocol, ports: u16, backends: u32) -> 
         scale.push(start.elapsed());
     }
     print("  one backend replaced", &mut replace);
-    print("  one backend more or less", &mut scale);
+    print("  one backend added or removed", &mut scale);
     Ok(())
 }
 

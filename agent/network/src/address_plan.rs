@@ -26,10 +26,10 @@ pub const MAX_INDEX: u16 = 4095;
 /// A pool or an index that the plan has no room for.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlanError {
-    #[error("the gateway pool {0} is smaller than two node blocks: it must be a /{max} or larger", max = BLOCK_PREFIX - 1)]
+    #[error("gateway pool {0} is too small: must be a /{max} or larger", max = BLOCK_PREFIX - 1)]
     PoolTooSmall(Ipv4Net),
     #[error(
-        "node index {index} is not between 1 and {max}, which is what the gateway pool {pool} has room for"
+        "invalid node index {index}: must be between 1 and {max} to fit in gateway pool {pool}"
     )]
     IndexOutOfRange { index: u16, max: u16, pool: Ipv4Net },
 }

@@ -193,7 +193,7 @@ fn list_family(
             a.u32(FILTER_REPLY_FLAGS, FLAG_PROTO_NUMBER | narrow);
         });
     };
-    socket.dump("list tracked connections", GET, &header(family), filter, |body| {
+    socket.dump("list conntrack entries", GET, &header(family), filter, |body| {
         Connection::parse(family, body).into_iter().for_each(&mut each);
     })
 }
@@ -203,7 +203,7 @@ fn forget(socket: &mut Socket, connections: &[Connection]) -> Result<usize, Netl
     for connection in connections {
         let flags = 0;
         let header = header(connection.family);
-        batch.push_tolerating("forget a connection", &[libc::ENOENT], DELETE, flags, &header, |a| {
+        batch.push_tolerating("delete a conntrack entry", &[libc::ENOENT], DELETE, flags, &header, |a| {
             a.bytes(TUPLE_ORIGINAL, &connection.original);
             if let Some(id) = &connection.id {
                 a.bytes(ID, id);

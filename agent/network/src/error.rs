@@ -11,115 +11,117 @@ use crate::netlink::NetlinkError;
 /// Opening, reading or removing a node's network.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    #[error("the address plan does not fit")]
+    #[error("cannot allocate this node's subnet from the gateway pool")]
     Plan(#[from] PlanError),
-    #[error("the data address {address} is inside the gateway pool {pool}: choose another pool")]
+    #[error("data path address {address} is inside the gateway pool {pool}: choose another pool")]
     DataAddressInPool { address: Ipv4Addr, pool: ipnet::Ipv4Net },
     #[error(
-        "no device of this machine has the data address {address}: configure the address that other nodes reach"
+        "no interface on this host has the data path address {address}: set --data-path-addr to a \
+         local address that other nodes can reach"
     )]
     NoDevice { address: Ipv4Addr },
-    #[error("the underlay's MTU of {mtu} bytes is too small: a tunnel needs at least {least}")]
+    #[error("the host network's MTU of {mtu} bytes is too small: the VXLAN tunnel needs at least {least}")]
     MtuTooSmall { mtu: u16, least: u16 },
     #[error("kernel {release} is too old: the routing mesh needs Linux 5.16 or later")]
     OldKernel { release: String },
     #[error("cannot read the kernel's version")]
     Kernel(#[source] io::Error),
-    #[error("cannot let the machine forward packets ({path})")]
+    #[error("cannot enable IP forwarding ({path})")]
     Forwarding { path: &'static str, source: io::Error },
-    #[error("not permitted to change the network: run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")]
+    #[error("cannot configure the network: permission denied; run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")]
     Permission(#[source] NetlinkError),
     #[error(
-        "the firewall's tables belong to another process: end the one that `ps` lists as \"swarm-shim (keeps the firewall's \
-         tables)\""
+        "swarmd's nftables tables are owned by another process: kill the process that `ps` lists as \
+         \"swarm-shim (keeps the firewall's tables)\""
     )]
     Kept(#[source] NetlinkError),
     #[error("the kernel lacks {feature}: use a kernel with it, or load the module")]
     KernelFeature { feature: &'static str, source: NetlinkError },
     #[error("cannot set up the node's network")]
     Netlink(#[source] NetlinkError),
-    #[error("cannot watch over the node's network")]
+    #[error("cannot monitor the node's network for changes")]
     Watcher(#[source] io::Error),
-    #[error("cannot prepare task networks")]
+    #[error("cannot prepare network namespaces for tasks")]
     Prepare(#[from] PrepareError),
 }
 
 /// Making the network namespace of a task.
 #[derive(Debug, Error)]
 pub enum PrepareError {
-    #[error("cannot make a network namespace")]
+    #[error("cannot create a network namespace")]
     Namespace(#[source] io::Error),
     #[error("cannot set {path}")]
     Setting { path: &'static str, source: io::Error },
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    #[error("the veth pair of a new namespace has vanished")]
+    #[error("veth pair of the new network namespace not found")]
     Vanished,
 }
 
 /// Programming the routing mesh.
 #[derive(Debug, Error)]
 pub enum MeshError {
-    #[error("the mesh names a node that the address plan has no room for")]
+    #[error("a node in the routing mesh does not fit in the gateway pool")]
     Node(#[source] PlanError),
-    #[error("port {port} has {count} backends, more than the {limit} that one port can have")]
+    #[error("port {port} has {count} backends, which exceeds the limit of {limit}")]
     TooManyBackends { port: u16, count: usize, limit: usize },
-    #[error("cannot program the routing mesh")]
+    #[error("cannot configure the routing mesh")]
     Netlink(#[from] NetlinkError),
 }
 
 /// Giving a task its network, changing it or taking it away.
 #[derive(Debug, Error)]
 pub enum TaskError {
-    #[error("task {name} has a network already")]
+    #[error("task {name} is already attached to the network")]
     Attached { name: String },
     #[error("task {name} has no network on this node")]
     Unknown { name: String },
-    #[error("task {name}: {address} is not a task address of this node (block {block})")]
+    #[error("task {name}: address {address} is not a valid task address in this node's subnet {block}")]
     ForeignAddress { name: String, address: Ipv4Addr, block: ipnet::Ipv4Net },
     #[error("task {name}: address {address} is in use by task {holder}")]
     AddressInUse { name: String, address: Ipv4Addr, holder: String },
     #[error("task {name}: port {port} of this node is in use by the task with address {holder}")]
     PortInUse { name: String, port: u16, holder: Ipv4Addr },
-    #[error("task {name}: {program} listens on port {port} of this node: end it, or publish another port")]
+    #[error("task {name}: port {port} on this node is in use by {program}: stop that program, or \
+         publish another port")]
     PortTaken { name: String, port: u16, program: String },
-    #[error("{name}: this node has no address left for what only reaches out")]
+    #[error("{name}: no free IP address for build containers on this node")]
     Full { name: String },
-    #[error("task {name}: cannot make a network namespace")]
+    #[error("task {name}: cannot create a network namespace")]
     Prepare { name: String, source: PrepareError },
     #[error("task {name}: cannot use its network namespace")]
     Namespace { name: String, source: io::Error },
-    #[error("task {name}: its namespace has no gateway device of this node: start the task anew")]
+    #[error("task {name}: gateway interface not found in its network namespace: restart the task")]
     NoDevice { name: String },
-    #[error("task {name}: cannot program its network")]
+    #[error("task {name}: cannot configure its network")]
     Netlink { name: String, source: NetlinkError },
-    #[error("cannot remove what tasks have left behind")]
+    #[error("cannot clean up the networking of removed tasks")]
     Sweep(#[source] NetlinkError),
 }
 
 /// Making or removing the networks of a development cluster.
 #[derive(Debug, Error)]
 pub enum DevError {
-    #[error("{name:?} is no name for a development network: use 1 to {most} characters of a-z and 0-9")]
+    #[error("invalid development network name {name:?}: must be 1 to {most} characters of a-z and 0-9")]
     Name { name: String, most: usize },
-    #[error("a development network has 1 to {most} nodes, not {nodes}")]
+    #[error("invalid node count {nodes}: a development network must have 1 to {most} nodes")]
     Nodes { nodes: u16, most: u16 },
-    #[error("there is no node {node} in this development network of {nodes}")]
+    #[error("node {node} not found: the development network has {nodes} nodes")]
     NoNode { node: u16, nodes: u16 },
-    #[error("a development network {name} exists already: stop the cluster that uses it, or clean it up")]
+    #[error("development network {name} already exists: stop the cluster that uses it, or clean it up")]
     Exists { name: String },
-    #[error("every subnet in {candidates} overlaps a route of this machine")]
+    #[error("no free subnet: every subnet in {candidates} overlaps a route on this host")]
     NoSubnet { candidates: ipnet::Ipv4Net },
-    #[error("cannot look at this machine's network")]
+    #[error("cannot read the host's network configuration")]
     Open(#[source] NetlinkError),
-    #[error("cannot prepare this machine")]
+    #[error("cannot set up packet forwarding on this host")]
     Forwarding(#[source] OpenError),
     #[error("cannot use network namespace {name}")]
     Namespace { name: String, source: io::Error },
     #[error("cannot start a process on node {node}")]
     Spawn { node: u16, source: io::Error },
-    #[error("cannot list the processes of this machine")]
+    #[error("cannot list the host's processes")]
     Processes { source: io::Error },
-    #[error("cannot program the development network {name}")]
+    #[error("cannot configure development network {name}")]
     Netlink { name: String, source: NetlinkError },
 }

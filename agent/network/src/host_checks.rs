@@ -51,9 +51,9 @@ fn missing(route: &mut Socket, netfilter: &mut Socket) -> Result<Vec<String>, Ne
     let rules = rule::own(route)?;
     let tables = read::structure(netfilter, Family::Inet, TABLE)?;
     let parts = [
-        (!tunnel.up, "the device sw-mesh is down"),
-        (rules.is_empty(), "the routing rules of protocol 83 are gone"),
-        (tables.is_empty(), "the firewall's table inet swarm is gone"),
+        (!tunnel.up, "interface sw-mesh is down"),
+        (rules.is_empty(), "swarmd's routing rules (ip rule, protocol 83) are missing"),
+        (tables.is_empty(), "nftables table inet swarm is missing"),
     ];
     Ok(parts.into_iter().filter(|(lacks, _)| *lacks).map(|(_, text)| text.to_owned()).collect())
 }

@@ -120,7 +120,7 @@ impl Listeners {
                 each(port, listener);
             }
         };
-        match self.socket.dump("list listening programs", BY_FAMILY, &request, |_| {}, each) {
+        match self.socket.dump("list listening sockets", BY_FAMILY, &request, |_| {}, each) {
             // A kernel without that family has no such sockets.
             Err(error) if error.refusal() == Some(libc::ENOENT) => Ok(()),
             outcome => outcome,

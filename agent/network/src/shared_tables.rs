@@ -43,11 +43,11 @@ pub fn enlarge() {
 pub fn too_small() -> io::Result<Vec<(String, String)>> {
     let sysctl = Sysctl::open()?;
     let command = |name: &str, value: u32| {
-        format!("sysctl -w {}={value}, and the same in /etc/sysctl.d", name.replace('/', "."))
+        format!("sysctl -w {}={value}, and persist the setting in /etc/sysctl.d", name.replace('/', "."))
     };
     let of_neighbours =
         LIMITS.into_iter().filter(|limit| limit.0 != MOST_CONNECTIONS && is_below(&sysctl, *limit));
-    let text = "the kernel's table of neighbours is too small for many tasks that speak to each other";
+    let text = "the kernel's ARP/NDP neighbour table is too small for traffic between many tasks";
     let mut found: Vec<_> =
         of_neighbours.map(|(name, least)| (text.to_owned(), command(name, least))).collect();
     if let Some((count, most)) = number(&sysctl, CONNECTIONS).zip(number(&sysctl, MOST_CONNECTIONS))
@@ -55,7 +55,8 @@ pub fn too_small() -> io::Result<Vec<(String, String)>> {
         && count >= most - most / 10
     {
         let text = format!(
-            "the kernel tracks {count} connections of {most} that it has room for, and drops those beyond"
+            "the conntrack table is nearly full ({count} of {most} entries); the kernel drops new \
+             connections when it is full"
         );
         found.push((text, command(MOST_CONNECTIONS, most.saturating_mul(4))));
     }

@@ -55,7 +55,7 @@ impl Build {
                 })
             };
             let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
-            let fetched = fetched.unwrap_or_else(|_| Err(io::Error::other("it was interrupted")));
+            let fetched = fetched.unwrap_or_else(|_| Err(io::Error::other("the download was interrupted")));
             fetched.map_err(|error| format!("{url}: {error}"))?;
         }
         Ok(())
@@ -102,7 +102,7 @@ impl Build {
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             bytes += chunk.len() as u64;
             if bytes > LIMIT_BYTES {
-                return Err(io::Error::other(format!("it has more than {LIMIT_BYTES} bytes")));
+                return Err(io::Error::other(format!("the download exceeds the limit of {LIMIT_BYTES} bytes")));
             }
             self.store.ensure_room()?;
             hasher.update(&chunk);
@@ -111,7 +111,7 @@ impl Build {
         let actual = hasher.finish().to_string();
         match checksum {
             Some(wanted) if wanted != actual => {
-                Err(io::Error::other(format!("digest mismatch {actual}: {wanted} was asked for")))
+                Err(io::Error::other(format!("digest mismatch {actual}: expected {wanted}")))
             }
             _ => Ok(()),
         }

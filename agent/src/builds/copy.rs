@@ -71,7 +71,7 @@ impl Search<'_> {
         (self.proceed)()?;
         let Some((part, rest)) = parts.split_first() else {
             if self.found.len() >= MATCHES_LIMIT {
-                return Err(format!("its patterns match more than {MATCHES_LIMIT} paths").into());
+                return Err(format!("the source patterns match more than {MATCHES_LIMIT} paths").into());
             }
             if open(self.root, &path, OFlags::PATH).is_ok() {
                 self.found.insert(path);
@@ -296,14 +296,14 @@ fn unpacked(
 
 fn problem(error: &LayerError) -> String {
     match error {
-        LayerError::Refused { entry, problem, .. } => format!("the archive's entry {entry:?} {problem}"),
+        LayerError::Refused { entry, problem, .. } => format!("archive entry {entry:?} {problem}"),
         LayerError::Entry { action, entry, source, .. } => {
-            format!("cannot {action} {entry:?} of the archive: {source}")
+            format!("cannot {action} {entry:?} from the archive: {source}")
         }
         LayerError::Archive { source, .. } if source.is_truncated_stream() => {
             "the compressed archive is truncated".to_owned()
         }
-        LayerError::Archive { source, .. } => format!("the archive cannot be read: {}", chain(source)),
+        LayerError::Archive { source, .. } => format!("cannot read the archive: {}", chain(source)),
         error => chain(error),
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn kind(found: &Stat) -> FileType {
 pub(super) fn real_path(root: impl AsFd, file: impl AsFd) -> io::Result<PathBuf> {
     let name = |file: BorrowedFd<'_>| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let (root, file) = (name(root.as_fd())?, name(file.as_fd())?);
-    let outside = |_| io::Error::other("it leads out of its directory");
+    let outside = |_| io::Error::other("the path resolves outside the build context or root file system");
     file.strip_prefix(root).map(Path::to_owned).map_err(outside)
 }
 
@@ -163,7 +163,7 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
         let size = file.metadata()?.len();
         self.bytes = self.bytes.saturating_add(size);
         if self.bytes > MAX_LAYER_BYTES {
-            return Err(io::Error::other(format!("its files have more than {} GiB", MAX_LAYER_BYTES >> 30)));
+            return Err(io::Error::other(format!("the files to copy exceed the limit of {} GiB", MAX_LAYER_BYTES >> 30)));
         }
         let mut hasher = swarm_image::Hasher::default();
         let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(size).unwrap_or(BUFFER_BYTES) + 1)];
@@ -195,7 +195,7 @@ fn digest_of_attributes(file: impl AsFd) -> io::Result<String> {
 fn check_level(level: u32) -> io::Result<()> {
     match level < LEVELS {
         true => Ok(()),
-        false => Err(io::Error::other(format!("there are directories more than {LEVELS} levels deep"))),
+        false => Err(io::Error::other(format!("directories are nested more than {LEVELS} levels deep"))),
     }
 }
 
@@ -417,7 +417,7 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::ISDIR | Errno::PERM) if self.archive.is_some() => remove_directory(to, new_name, 0)?,
             Err(Errno::ISDIR | Errno::PERM) => {
-                return Err(io::Error::other("there is a directory of that name at the target"));
+                return Err(io::Error::other("a directory with the same name already exists at the destination"));
             }
             Err(error) => return Err(error.into()),
         }
@@ -545,7 +545,7 @@ mod tests {
         let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let file = File::create(from.path().join("sparse")).unwrap();
         file.set_len(MAX_LAYER_BYTES + 1).unwrap();
-        assert!(digest(from.path(), || Ok(())).unwrap_err().to_string().contains("more than 64 GiB"));
+        assert!(digest(from.path(), || Ok(())).unwrap_err().to_string().contains("exceed the limit of 64 GiB"));
         file.set_len(8 * COPY_BYTES).unwrap();
         let asked = std::cell::Cell::new(0);
         let proceed =

@@ -83,7 +83,7 @@ impl Build {
         }
         if image.layers.len() > MAX_LAYERS {
             return Err(io::Error::other(format!(
-                "it has more than {MAX_LAYERS} layers: join some RUN lines with &&"
+                "the image has more than {MAX_LAYERS} layers: combine RUN instructions with &&"
             )));
         }
         image.config = config(plan, &diff_ids, own.iter().map(|layer| layer.made_s).max())?;

@@ -56,7 +56,7 @@ pub(super) fn end_leftovers(runtime: &Runtime) {
     let found = runtime.adopt().unwrap_or_default();
     for container in found.iter().filter(|container| container.id.starts_with(PREFIX)) {
         if let Err(error) = runtime.remove(&container.id) {
-            tracing::warn!(container.id, error = chain(&error), "a command of an earlier build is left");
+            tracing::warn!(container.id, error = chain(&error), "cannot remove a container left by an earlier build");
         }
     }
 }
@@ -71,10 +71,10 @@ pub(super) struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.runtime.remove(&self.id) {
-            tracing::warn!(container.id = self.id, error = chain(&error), "a build's command is left");
+            tracing::warn!(container.id = self.id, error = chain(&error), "cannot remove the build container");
         }
         if let Err(error) = self.network.detach(&self.id) {
-            tracing::warn!(container.id = self.id, error = chain(&error), "a build's network is left");
+            tracing::warn!(container.id = self.id, error = chain(&error), "cannot remove the build container's network");
         }
     }
 }
@@ -92,7 +92,7 @@ struct Surroundings {
 impl Surroundings {
     fn add_socket(&mut self, socket: Socket, target: String) -> Result<(), Failed> {
         if self.sockets.len() == MAX_SOCKETS {
-            return Err(format!("a command can have {MAX_SOCKETS} SSH agents at the most").into());
+            return Err(format!("a RUN instruction can mount at most {MAX_SOCKETS} SSH agents").into());
         }
         self.mounts.push(Mount::Bind {
             source: socket.path.clone(),
@@ -198,10 +198,11 @@ impl Build {
         let reason = match container.exit_status().map_err(|error| chain(&error))? {
             Some(Outcome::Exited(Exit { code: 0, .. })) => return Ok(()),
             Some(Outcome::Exited(Exit { oom: true, .. })) => {
-                "killed by the kernel: it needs more memory than this node gives to builds".to_owned()
+                "killed by the kernel: out of memory (exceeded the memory available to builds on \
+                 this node)".to_owned()
             }
-            Some(Outcome::Exited(Exit { code, .. })) => format!("ended with exit code {code}"),
-            Some(Outcome::Lost) | None => "it was killed from outside".to_owned(),
+            Some(Outcome::Exited(Exit { code, .. })) => format!("failed with exit code {code}"),
+            Some(Outcome::Lost) | None => "the build container was killed by another process".to_owned(),
         };
         Err(Failed { reason, output: output.last })
     }
@@ -212,13 +213,13 @@ impl Build {
         let begun = Instant::now();
         while !has_ended(container)? && !stopped.is_cancelled() {
             if begun.elapsed() > TIME_LIMIT {
-                return Err(format!("it did not end within {} hours", TIME_LIMIT.as_secs() / 3600).into());
+                return Err(format!("timed out after {} hours", TIME_LIMIT.as_secs() / 3600).into());
             }
             if let Some(shortage) = self.store.shortage()? {
                 // It would go on writing while room is made.
                 container.kill().map_err(|error| chain(&error))?;
                 return Err(Failed::from(match self.store.ensure_room() {
-                    Ok(()) => format!("{shortage}; what earlier builds left was removed: build again"),
+                    Ok(()) => format!("{shortage}; the build cache was pruned to free space: retry the build"),
                     Err(_) => shortage,
                 }));
             }
@@ -290,7 +291,7 @@ impl Build {
             let (target, readonly) = (mount.target.clone(), mount.read_only);
             let secret = |id: &str, required: bool| match self.request.secrets.get(id) {
                 None if required => Err(format!(
-                    "secret {id}: not found; it is required: give it with --secret id={id},src=FILE"
+                    "secret {id}: not found; pass this required secret with --secret id={id},src=FILE"
                 )),
                 secret => Ok(secret),
             };
@@ -333,7 +334,8 @@ impl Build {
                     if let Some(content) = secret(id, *required)? {
                         let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'));
                         let text =
-                            text.ok_or_else(|| format!("secret {id} is no text, as a variable has to be"))?;
+                            text.ok_or_else(|| format!("cannot use secret {id} as an environment variable: must be UTF-8 \
+                                 text without NUL bytes"))?;
                         around.confidential.env.push(format!("{name}={text}"));
                     }
                 }
@@ -354,7 +356,7 @@ impl Build {
         match self.request.ssh_agents.as_ref().filter(|agents| agents.has(id)) {
             Some(agents) => Ok(Some(agents.listen(id, &scratch.directory()?, access)?)),
             None if required => {
-                Err(format!("SSH agent {id}: not found; it is required: give it with --ssh {id}").into())
+                Err(format!("SSH agent {id}: not found; pass this required agent with --ssh {id}").into())
             }
             None => Ok(None),
         }

@@ -88,7 +88,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.path) {
-            tracing::warn!(%error, path = %self.path.display(), "files of a build are left until the agent starts again");
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove temporary build files; they remain until swarmd restarts");
         }
     }
 }

@@ -33,7 +33,8 @@ pub(crate) fn confidential(files: &[TaskFile]) -> Result<Confidential, String> {
         match std::str::from_utf8(content) {
             Ok(text) if !text.contains('\0') => Ok(format!("{name}={text}")),
             Ok(_) | Err(_) => {
-                Err(format!("variable {name} cannot have what is in its secret: that is no text"))
+                Err(format!("cannot set environment variable {name}: its secret must be UTF-8 text without \
+                     NUL bytes"))
             }
         }
     });

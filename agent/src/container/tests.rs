@@ -66,7 +66,7 @@ fn an_image_without_a_command_is_refused_by_name() {
     let nothing = ImageConfig { entrypoint: Vec::new(), cmd: Vec::new(), ..image() };
     let volumes = tempfile::tempdir().unwrap();
     let error = container_spec(&assigned(|_| {}), &nothing, Vec::new(), &node(volumes.path())).unwrap_err();
-    assert_eq!(error.to_string(), "image shop/web:1 has no command: give one with the service");
+    assert_eq!(error.to_string(), "image shop/web:1 has no command: specify a command for the service");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_task_is_told_what_it_got() {
 #[test]
 fn an_unknown_placeholder_names_itself() {
     let error = build(|spec| spec.env = vec!["X={{.Nope}}".to_owned()]).unwrap_err().to_string();
-    assert!(error.starts_with("env: there is no field .Nope; there are .Service.ID"), "{error}");
+    assert!(error.starts_with("env: unknown field .Nope; known fields: .Service.ID"), "{error}");
     let error = build(|spec| spec.env = vec!["X={{.Task".to_owned()]).unwrap_err().to_string();
     assert!(error.starts_with("env: template"), "{error}");
 }

@@ -94,7 +94,7 @@ pub fn read(path: &Path) -> Result<DeviceFile, String> {
     let file = File::open(path).map_err(|error| error.to_string())?;
     file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(|error| error.to_string())?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20));
+        return Err(format!("the file exceeds the limit of {} MiB", MAX_FILE_BYTES >> 20));
     }
     let file: DeviceFile = if path.extension().is_some_and(|ending| ending == "json") {
         serde_json::from_str(&text).map_err(|error| error.to_string())?
@@ -109,10 +109,10 @@ impl DeviceFile {
     fn check(&self) -> Result<(), String> {
         let major = self.cdi_version.trim_start_matches('v').split('.').next().unwrap_or_default();
         if !matches!(major, "0" | "1") {
-            return Err(format!("cdiVersion {:?} is not known, but 0.x and 1.x are", self.cdi_version));
+            return Err(format!("cdiVersion {:?} is not supported: must be 0.x or 1.x", self.cdi_version));
         }
         if !is_device_kind(&self.kind) {
-            return Err(format!("kind {:?} is not of the form vendor.com/class", self.kind));
+            return Err(format!("invalid kind {:?}: must be of the form vendor.com/class", self.kind));
         }
         self.container_edits.check()?;
         self.devices.iter().try_for_each(|device| device.container_edits.check())
@@ -125,23 +125,23 @@ impl Edits {
         let is_below_dev = |path: &Path| path.starts_with("/dev");
         for node in &self.device_nodes {
             if !is_below_dev(&node.path) || !node.host_path.iter().all(|path| is_below_dev(path)) {
-                return Err(format!("device node {} is not below /dev", node.path.display()));
+                return Err(format!("device node {} must be under /dev", node.path.display()));
             }
             if !node.permissions.chars().all(|one| "rwm".contains(one)) {
-                return Err(format!("permissions {:?} are not made of r, w and m", node.permissions));
+                return Err(format!("invalid permissions {:?}: must contain only r, w and m", node.permissions));
             }
         }
         for mount in &self.mounts {
             let is_bind = mount.options.iter().any(|option| option == "bind" || option == "rbind");
             if !is_bind && !matches!(mount.kind.as_str(), "" | "bind" | "none") {
-                return Err(format!("a mount of type {:?} is not supported", mount.kind));
+                return Err(format!("mount type {:?} is not supported", mount.kind));
             }
         }
         let is_known = |hook: &&NamedHook| {
             ["prestart", "createRuntime", "createContainer", "startContainer"].contains(&&*hook.hook_name)
         };
         match self.hooks.iter().find(|hook| !is_known(hook)) {
-            Some(hook) => Err(format!("a hook {:?} is not supported", hook.hook_name)),
+            Some(hook) => Err(format!("hook {:?} is not supported", hook.hook_name)),
             None => Ok(()),
         }
     }

@@ -81,7 +81,7 @@ fn a_container_gets_what_belongs_to_its_devices_and_what_they_share_once() {
     assert_eq!((spec.env.len(), spec.mounts.len(), spec.hooks.create_container.len()), (1, 1, 1));
     assert_eq!(spec.additional_groups, ["44"]);
     let error = devices.add_to(&mut spec, &["nvidia.com/gpu=7".to_owned()]).unwrap_err();
-    assert!(error.contains("no device nvidia.com/gpu=7"), "{error}");
+    assert!(error.contains("device nvidia.com/gpu=7 not found"), "{error}");
 }
 
 #[test]
@@ -100,10 +100,10 @@ fn a_file_that_cannot_be_used_takes_nothing_else_away() {
     };
     check("[torn", "b.yaml");
     check(&file("gpu", ""), "vendor.com/class");
-    check(&file("a.com/fpga", ""), "another file has a.com/fpga=x");
+    check(&file("a.com/fpga", ""), "a.com/fpga=x is already defined in another CDI file");
     check(&file("b.com/x", "netDevices: []"), "netDevices");
     check(&file("b.com/x", "hooks: [{hookName: poststop, path: /x}]"), "poststop");
-    check(&file("b.com/x", "deviceNodes: [{path: /etc/shadow}]"), "not below /dev");
+    check(&file("b.com/x", "deviceNodes: [{path: /etc/shadow}]"), "must be under /dev");
     check(&file("b.com/x", "").replace("0.5.0", "2.0.0"), "cdiVersion");
     // Names that stand for a thousand others each.
     let bomb: String =

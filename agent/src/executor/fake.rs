@@ -124,7 +124,7 @@ impl Executor for FakeExecutor {
     }
 
     fn build_files(&self, _id: &[u8]) -> io::Result<BuildFiles> {
-        Err(io::Error::other("this node is not real, and builds nothing"))
+        Err(io::Error::other("builds are not supported on a simulated node"))
     }
 
     fn build(
@@ -133,7 +133,7 @@ impl Executor for FakeExecutor {
         _events: mpsc::Sender<BuildEvent>,
         _cancel: CancellationToken,
     ) -> BoxFuture<'static, Result<BuiltImage, BuildError>> {
-        let source = io::Error::other("this node has no containers");
+        let source = io::Error::other("a simulated node cannot run containers");
         std::future::ready(Err(BuildError::Node { action: "build", source })).boxed()
     }
 

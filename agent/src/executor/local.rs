@@ -104,21 +104,21 @@ pub struct LocalConfig {
 /// Why the node cannot be made ready for containers.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLocalError {
-    #[error("cannot make {path}", path = path.display())]
+    #[error("cannot create {path}", path = path.display())]
     Directory {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot open the agent's state")]
+    #[error("cannot open the agent's state directory")]
     State(#[from] StateError),
-    #[error("cannot open the images of this node")]
+    #[error("cannot open this node's image storage")]
     Images(#[from] OpenImagesError),
-    #[error("cannot open what builds have left")]
+    #[error("cannot open the build cache")]
     Builds(#[source] io::Error),
-    #[error("cannot open the container runtime")]
+    #[error("cannot initialize the container runtime")]
     Runtime(#[from] swarm_runtime::OpenError),
-    #[error("cannot find the containers of this node")]
+    #[error("cannot list the existing containers on this node")]
     Adopt(#[from] swarm_runtime::AdoptError),
 }
 
@@ -468,7 +468,7 @@ fn answer_blocking<T: Send + 'static>(
     tracker.spawn(async move {
         let worker = Arc::clone(&node);
         let result = tokio::task::spawn_blocking(move || work(&worker)).await;
-        let result = result.unwrap_or_else(|error| Err(format!("it was interrupted: {error}")));
+        let result = result.unwrap_or_else(|error| Err(format!("the operation was interrupted: {error}")));
         node.answers.send(event(result)).await;
     });
 }

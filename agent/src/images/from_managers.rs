@@ -88,7 +88,7 @@ impl Store {
             };
             self.fetch_blobs(missing, &meter).await?;
         }
-        Err(Cause::stays(format!("{} names more and more content", target.digest)))
+        Err(Cause::stays(format!("manifest {} has too many levels of nested references", target.digest)))
     }
 }
 
@@ -107,7 +107,7 @@ async fn document(managers: &Managers, content: &ContentStore, digest: Digest) -
     let bytes = from_any(managers, digest, |channel| read_document(channel, digest).boxed()).await?;
     let media_type = media_type_of(&bytes);
     let media_type =
-        media_type.map_err(|error| Cause::stays(format!("its manifest is malformed: {error}")))?;
+        media_type.map_err(|error| Cause::stays(format!("invalid manifest: {error}")))?;
     content.write_bytes(&media_type, &bytes).map_err(|error| Cause::stays(chain(&error)))
 }
 
@@ -117,12 +117,12 @@ async fn read_document(channel: Channel, digest: Digest) -> Result<Vec<u8>, Stat
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk.data);
         if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
-            return Err(Status::data_loss(format!("{digest} is larger than any manifest may be")));
+            return Err(Status::data_loss(format!("{digest} exceeds the size limit for manifests")));
         }
     }
     match Digest::of(&bytes) {
         actual if actual == digest => Ok(bytes),
-        actual => Err(Status::data_loss(format!("{digest} was asked for, {actual} came"))),
+        actual => Err(Status::data_loss(format!("digest mismatch: expected {digest}, received {actual}"))),
     }
 }
 
@@ -154,7 +154,7 @@ async fn open(
     digest: Digest,
 ) -> Result<BoxStream<'static, Result<BlobChunk, Status>>, Status> {
     let request = GetBlobRequest { digest: digest.to_string(), own_only: false, parts: Vec::new() };
-    let silent = move |_| Status::deadline_exceeded(format!("it does not send {digest}"));
+    let silent = move |_| Status::deadline_exceeded(format!("timed out downloading {digest}"));
     let mut client = ImagesClient::new(channel);
     let chunks = timeout(ANSWER_LIMIT, client.get_blob(request)).await.map_err(silent)??.into_inner();
     let next = move |(mut chunks, limit): (Streaming<BlobChunk>, Duration)| async move {
@@ -172,7 +172,7 @@ async fn from_any<'a, T>(
     match ask_any(managers, attempt).await {
         Ok(Some(answer)) => Ok(answer),
         Ok(None) => {
-            Err(Cause::stays(format!("no manager has {digest}: build, load or pull the image again")))
+            Err(Cause::stays(format!("no manager stores {digest}: build, load or pull the image again")))
         }
         Err(failure) => Err(Cause::may_pass(format!("cannot fetch {digest}: {failure}"))),
     }

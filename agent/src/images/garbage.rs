@@ -50,8 +50,8 @@ impl Images {
         let collected = tokio::task::spawn_blocking(move || store.collect(needed, SystemTime::now())).await;
         match collected {
             Ok(Ok(0)) => {}
-            Ok(Ok(removed)) => tracing::info!(images = removed, "removed images that were not used for long"),
-            Ok(Err(error)) => tracing::warn!(error, "unused images cannot be removed"),
+            Ok(Ok(removed)) => tracing::info!(images = removed, "removed old unused images"),
+            Ok(Err(error)) => tracing::warn!(error, "cannot remove unused images"),
             Err(error) => tracing::error!(%error, "removing unused images was interrupted"),
         }
     }
@@ -96,7 +96,7 @@ impl Store {
                 self.layers.remove_unused(&layers).map_err(|error| chain(&error))?;
             }
             Err(error) => {
-                tracing::warn!(%error, "layers are kept, because a container's files do not say which it has");
+                tracing::warn!(%error, "skipping layer cleanup: cannot determine which layers a container uses");
             }
         }
         for (digest, _) in self.content.list().map_err(|error| chain(&error))? {

@@ -74,14 +74,14 @@ impl Store {
             match self.renew_layer(layer, &earlier, room).await {
                 Ok(Some(renewal)) => {
                     let fetched: u64 = renewal.fetched.values().map(|bytes| bytes.len() as u64).sum();
-                    tracing::info!(layer = %layer.digest, bytes = layer.size, fetched, "a layer was made of an earlier one");
+                    tracing::info!(layer = %layer.digest, bytes = layer.size, fetched, "pulled a layer incrementally, reusing its earlier version");
                     room -= fetched;
                     renewals.insert(layer.digest, Arc::new(renewal));
                 }
                 Ok(None) => {}
                 Err(error) => {
                     // The managers would do no better for the next one.
-                    tracing::debug!(layer = %layer.digest, error, "layers are fetched as a whole");
+                    tracing::debug!(layer = %layer.digest, error, "incremental pull failed; pulling full layers");
                     break;
                 }
             }
@@ -139,7 +139,7 @@ impl Store {
         let fetch = |channel| fetch_parts(channel, digest, &new, changed).boxed();
         let fetched =
             if new.is_empty() { Some(Vec::new()) } else { in_time(ask_any(&self.managers, fetch)).await? };
-        let mut fetched = Bytes::from(fetched.ok_or("no manager sends parts of it")?);
+        let mut fetched = Bytes::from(fetched.ok_or("no manager can serve a partial download of the layer")?);
         let fetched =
             new.iter().map(|it| (it.frame.digest, fetched.split_to(it.frame.bytes as usize))).collect();
         let (here, earlier) = (Arc::clone(&earlier.frames), earlier.layers[&most].clone());
@@ -151,7 +151,7 @@ impl Store {
         for renewal in renewals.into_values() {
             let (content, layer) = (self.content.clone(), renewal.blob.digest);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || renewal.assemble(&content)).await {
-                tracing::warn!(%layer, error = chain(&error), "a layer cannot be made of its earlier version");
+                tracing::warn!(%layer, error = chain(&error), "cannot reconstruct the layer from its earlier version");
             }
         }
     }
@@ -187,7 +187,7 @@ impl Store {
 }
 
 async fn in_time<T>(asking: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    timeout(ANSWER_LIMIT, asking).await.unwrap_or_else(|_| Err("the managers take too long".to_owned()))
+    timeout(ANSWER_LIMIT, asking).await.unwrap_or_else(|_| Err("timed out waiting for the managers".to_owned()))
 }
 
 async fn list_frames(channel: Channel, digest: Digest) -> Result<Vec<Frame>, Status> {
@@ -221,9 +221,9 @@ async fn fetch_parts(
     while let Some(chunk) = chunks.message().await? {
         // An earlier version sends all of the blob.
         if (fetched.len() + chunk.data.len()) as u64 > total {
-            return Err(Status::not_found("it does not send parts"));
+            return Err(Status::not_found("the manager does not support partial layer downloads"));
         }
         fetched.extend_from_slice(&chunk.data);
     }
-    if fetched.len() as u64 == total { Ok(fetched) } else { Err(Status::data_loss("not all parts came")) }
+    if fetched.len() as u64 == total { Ok(fetched) } else { Err(Status::data_loss("the download of the layer's changed parts is incomplete")) }
 }

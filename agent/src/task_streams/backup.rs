@@ -59,7 +59,7 @@ pub async fn back_up(
             tracing::warn!(
                 volume = wanted.name,
                 reason,
-                "a volume is backed up, and takes more space each time"
+                "backed up the volume, but cannot delete its old backups"
             );
             say(&outbound, Said::Notice(reason)).await;
         }
@@ -130,10 +130,10 @@ async fn until_gone(
 /// Runs a command in a task, to its end.
 async fn prepare(node: &Node, task: TaskId, before: wire::BackupCommand) -> io::Result<()> {
     let failed = |why: String| {
-        Err(io::Error::other(format!("the command before the backup {why}; nothing was copied")))
+        Err(io::Error::other(format!("the pre-backup command {why}; no backup was created")))
     };
     let Some(container) = node.executor.container(task) else {
-        return failed("cannot run: its task is just starting, or has ended".to_owned());
+        return failed("cannot run: the task is still starting or has exited".to_owned());
     };
     let before = BackupCommand::try_from(before).map_err(io::Error::other)?;
     let arguments = arguments(&before.command, None);
@@ -145,7 +145,7 @@ async fn prepare(node: &Node, task: TaskId, before: wire::BackupCommand) -> io::
             let code = result.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
             failed(format!("failed{code}: {}", result.output.trim_end()))
         }
-        Err(_) => failed(format!("took longer than {} s", COMMAND_LIMIT.as_secs())),
+        Err(_) => failed(format!("timed out after {} s", COMMAND_LIMIT.as_secs())),
     }
 }
 
@@ -208,7 +208,7 @@ impl<'a> Reported<'a> {
 }
 
 fn destination(node: &Node, place: Option<wire::BackupPlace>) -> io::Result<Destination> {
-    let place = place.ok_or_else(|| io::Error::other("the call names no place for backups"))?;
+    let place = place.ok_or_else(|| io::Error::other("the request has no backup destination"))?;
     match BackupPlace::try_from(&place).map_err(io::Error::other)? {
         BackupPlace::Directory { path } => Ok(Destination::Directory {
             path: path.into(),
@@ -223,7 +223,8 @@ fn destination(node: &Node, place: Option<wire::BackupPlace>) -> io::Result<Dest
             let credentials = std::str::from_utf8(&place.credentials).ok().and_then(Credentials::parse);
             let credentials = credentials.ok_or_else(|| {
                 io::Error::other(format!(
-                    "secret {secret} holds no credentials of a store: lines with aws_access_key_id = … and aws_secret_access_key = …"
+                    "secret {secret} does not contain S3 credentials: expected the lines \
+                     aws_access_key_id = … and aws_secret_access_key = …"
                 ))
             })?;
             Ok(Destination::Bucket { endpoint, region, bucket, prefix, credentials })

@@ -62,7 +62,7 @@ pub async fn build(
     let files = match files.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(files) => files,
         Err(error) => {
-            let reason = format!("{} has no place for the build's files: {error}", node.hostname);
+            let reason = format!("cannot store the build context on {}: {error}", node.hostname);
             return refuse(ends, not_tried(reason)).await;
         }
     };
@@ -110,7 +110,7 @@ async fn run(
     let _files = match receive(inbound, outbound, update).await? {
         Some(Ok(files)) => files,
         Some(Err(error)) => {
-            return Ok(Some(Err(failure(0, format!("the files for the build: {}", chain(&error))))));
+            return Ok(Some(Err(failure(0, format!("cannot receive the build context: {}", chain(&error))))));
         }
         None => return Ok(None),
     };
@@ -271,7 +271,7 @@ impl Manager {
             layers = sizes.len(),
             bytes = sizes.iter().sum::<u64>(),
             ms = began.elapsed().as_millis(),
-            "sent what managers lacked of an image"
+            "uploaded missing image layers to the managers"
         );
         Ok(())
     }
@@ -300,7 +300,7 @@ impl Manager {
                     let news = Some(News::FinishedLayers(image.into_inner()));
                     say(outbound, Said::Build(wire::BuildNews { news })).await;
                 }
-                Err(status) => return tracing::debug!(%status, "finished layers are not sent ahead"),
+                Err(status) => return tracing::debug!(%status, "cannot upload finished layers while the build is running"),
             }
         }
     }
@@ -315,7 +315,7 @@ impl Manager {
         };
         let answer =
             tokio::time::timeout(ANSWER_LIMIT, self.client.find_missing_layers(request)).await.ok()?;
-        let answer = answer.inspect_err(|status| tracing::debug!(%status, "all layers of an image are sent"));
+        let answer = answer.inspect_err(|status| tracing::debug!(%status, "cannot query the manager for missing layers; uploading all layers"));
         let wire::FindMissingLayersResponse { missing, frames } = answer.ok()?.into_inner();
         let layers =
             image.layers().map(|blob| blob.digest).filter(|blob| !missing.contains(&blob.to_string()));
@@ -346,7 +346,7 @@ pub async fn fetch_layers(node: &Node, wanted: wire::FetchLayers, ends: Ends) ->
         () = gone(&mut inbound) => return Ok(()),
     };
     if fetched.is_ok() {
-        tracing::info!(image = name, "the finished layers of an image that is being built are here");
+        tracing::info!(image = name, "pre-pulled the finished layers of an image that is still being built");
     }
     end(fetched.map_err(io::Error::other), (inbound, outbound)).await
 }
@@ -361,7 +361,7 @@ fn news(event: BuildEvent) -> News {
     let number = |step: usize| u32::try_from(step).unwrap_or(u32::MAX);
     match event {
         BuildEvent::Image { name, progress } => {
-            News::Work(wire::BuildWork { what: format!("getting {name}"), progress })
+            News::Work(wire::BuildWork { what: format!("fetching image {name}"), progress })
         }
         BuildEvent::Begun { step, of: _, name } => {
             News::Begun(wire::BuildStep { number: number(step), name })
@@ -378,7 +378,7 @@ fn news(event: BuildEvent) -> News {
             progress: String::new(),
         }),
         BuildEvent::Packing => {
-            News::Work(wire::BuildWork { what: "packing the image".to_owned(), progress: String::new() })
+            News::Work(wire::BuildWork { what: "exporting the image".to_owned(), progress: String::new() })
         }
     }
 }

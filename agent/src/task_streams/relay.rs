@@ -53,7 +53,7 @@ pub async fn run(
             message = inbound.message() => match message?.and_then(|message| message.message) {
                 Some(Heard::Input(piece)) => {
                     if let Some(Err(mpsc::error::TrySendError::Full(_))) = input.as_ref().map(|input| input.try_send(piece)) {
-                        return Err(Status::resource_exhausted("more input came than may be on its way"));
+                        return Err(Status::resource_exhausted("the input exceeds the flow control window"));
                     }
                 }
                 Some(Heard::InputEnd(_)) => input = None,
@@ -64,7 +64,7 @@ pub async fn run(
                     drop(signal.map(|signal| session.signal(signal)));
                 }
                 Some(Heard::Detach(_)) => return session.detach().map_err(failed),
-                Some(Heard::Begin(_)) => return Err(Status::invalid_argument("the stream has begun already")),
+                Some(Heard::Begin(_)) => return Err(Status::invalid_argument("protocol error: the stream has already started")),
                 Some(Heard::SshAnswer(_)) => {}
                 // The operator is gone. Whatever runs for them is hung up with the session.
                 None => return Ok(()),
@@ -75,11 +75,12 @@ pub async fn run(
                     ended.cancel();
                 }
                 SessionEvent::Skipped => {
-                    let notice = "some output was left out, as it was read too slowly; the task's log has all of it";
+                    let notice = "some output was skipped because the client read it too slowly; the task's \
+                         log has the full output";
                     say(&outbound, Said::Notice(notice.to_owned())).await;
                 }
                 SessionEvent::Lost => {
-                    say(&outbound, Said::Notice("the task was ended, and nobody saw how".to_owned())).await;
+                    say(&outbound, Said::Notice("the task was stopped; its exit status is unknown".to_owned())).await;
                     return Ok(());
                 }
             },

@@ -112,7 +112,7 @@ pub async fn receive<T: Send + 'static>(
             message = inbound.message() => match message?.and_then(|message| message.message) {
                 Some(Heard::Input(piece)) => {
                     if let Some(Err(mpsc::error::TrySendError::Full(_))) = input.as_ref().map(|input| input.try_send(Some(piece))) {
-                        return Err(Status::resource_exhausted("more input came than may be on its way"));
+                        return Err(Status::resource_exhausted("the input exceeds the flow control window"));
                     }
                 }
                 Some(Heard::InputEnd(_)) => if let Some(input) = input.take() {
@@ -131,7 +131,7 @@ impl Node {
         let known = self.executor.volumes().filter(|_| volume_or_aside_name(name).is_ok());
         known.map_or(Ok(()), |known| known.check(name)).map_err(|error| not_tried(error.to_string()))?;
         let volume = known.map(|known| known.directory().join(name)).filter(|volume| volume.is_dir());
-        volume.ok_or_else(|| not_tried(format!("{} has no volume {name}", self.hostname)))
+        volume.ok_or_else(|| not_tried(format!("volume {name} not found on {}", self.hostname)))
     }
 }
 
@@ -166,7 +166,7 @@ pub fn import_from(
     name: &str,
     filled: Filled,
 ) -> io::Result<()> {
-    let known = executor.volumes().ok_or_else(|| io::Error::other("this node has no volumes"))?;
+    let known = executor.volumes().ok_or_else(|| io::Error::other("volumes are not supported on this node"))?;
     let volumes = known.directory();
     volume_name(name).map_err(io::Error::other)?;
     let import = executor.exclusive_uses().begin(name, Use::Import)?;
@@ -181,14 +181,14 @@ pub fn import_from(
     let is_free = || -> io::Result<()> {
         if executor.mounted()?.iter().any(|source| source.starts_with(&volume)) {
             return Err(io::Error::other(format!(
-                "a task that runs mounts volume {name}: nothing was changed"
+                "volume {name} is in use by a running task: nothing was changed"
             )));
         }
         if filled == Filled::Replaced || is_empty()? {
             Ok(())
         } else {
             Err(io::Error::other(format!(
-                "volume {name} is not empty; to replace what it holds, add --force"
+                "volume {name} is not empty; to replace its contents, add --force"
             )))
         }
     };
@@ -202,7 +202,7 @@ pub fn import_from(
     import.without_starts(|| {
         is_free()?;
         if !beside.0.exists() {
-            return Err(io::Error::other(format!("volume {name} was removed meanwhile")));
+            return Err(io::Error::other(format!("volume {name} was removed during the operation")));
         }
         known.forget(name)?;
         if volume.exists() {
@@ -232,7 +232,7 @@ impl Beside {
 impl Drop for Beside {
     fn drop(&mut self) {
         if let Err(error) = remove_tree(&self.0) {
-            tracing::warn!(%error, path = %self.0.display(), "what an import left cannot be removed");
+            tracing::warn!(%error, path = %self.0.display(), "cannot remove the temporary files of a volume import");
         }
     }
 }
@@ -264,7 +264,7 @@ impl Read for PieceReader {
                     }
                 }
                 Some(None) => self.is_whole = true,
-                None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the archive broke off")),
+                None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "unexpected end of the archive")),
             }
         }
         let length = bytes.len().min(self.piece.len());

@@ -46,7 +46,7 @@ pub(crate) fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
     let own = id(&directory.metadata()?);
     match fs::symlink_metadata(volume) {
         Ok(named) if id(&named) == own => Ok(()),
-        _ => Err(io::Error::other("the volume was moved, replaced or removed meanwhile")),
+        _ => Err(io::Error::other("the volume was moved, replaced or removed while it was being read")),
     }
 }
 
@@ -60,7 +60,7 @@ impl<W: Write> Packer<W> {
     fn add_directory(&mut self, directory: &File, name: &Path, level: u32) -> io::Result<()> {
         if level == LEVELS {
             return Err(io::Error::other(format!(
-                "directories are more than {LEVELS} levels deep: {}",
+                "directories are nested more than {LEVELS} levels deep: {}",
                 name.display()
             )));
         }
@@ -160,7 +160,7 @@ pub(crate) struct Rationed<'a, R> {
 impl<R: Read> Read for Rationed<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.left.get() == 0 {
-            return Err(io::Error::other("a file's name and attributes take too much room"));
+            return Err(io::Error::other("an archive entry's name and attributes exceed the size limit"));
         }
         let most = usize::try_from(self.left.get()).unwrap_or(usize::MAX).min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;
@@ -185,7 +185,7 @@ impl<R: Read> Read for Careful<'_, R> {
             let disk = fstatvfs(&self.disk)?;
             if disk.f_bavail.saturating_mul(disk.f_frsize) < KEEP_FREE_BYTES {
                 let text = format!(
-                    "the disk of the volumes has less than {} MiB left: free some, or add space",
+                    "the disk that stores volumes has less than {} MiB left: free up or add disk space",
                     KEEP_FREE_BYTES >> 20
                 );
                 return Err(io::Error::new(io::ErrorKind::StorageFull, text));
@@ -211,7 +211,7 @@ fn reason(error: &io::Error) -> String {
 pub(crate) fn unpack(input: impl Read, directory: &Path) -> io::Result<()> {
     let is_exhausted = Cell::new(false);
     match (unpack_entries(input, directory, &is_exhausted), is_exhausted.get()) {
-        (Ok(false), _) => Err(io::Error::other("this is no archive: it is empty")),
+        (Ok(false), _) => Err(io::Error::other("invalid archive: the input is empty")),
         // One that is cut between two files would look whole else.
         (_, true) => Err(io::Error::other("the archive is truncated: its end marker is missing")),
         (unpacked, false) => unpacked.map(drop),
@@ -238,9 +238,9 @@ fn unpack_entries(input: impl Read, directory: &Path, is_exhausted: &Cell<bool>)
         let path = entry.path()?.display().to_string();
         if path.contains("GNUSparseFile.") {
             // It would be stored with its list of holes as its content.
-            let advice = "make the archive with --format=gnu, or without --sparse";
+            let advice = "create the archive with tar --format=gnu, or without --sparse";
             return Err(io::Error::other(format!(
-                "{path}: sparse files of the pax format are not read; {advice}"
+                "{path}: sparse files in pax format are not supported; {advice}"
             )));
         }
         unpacker
@@ -282,7 +282,7 @@ impl Unpacker<'_> {
             fchown(&self.root, Some(id(header.uid()?)?), Some(id(header.gid()?)?))?;
             self.root.set_permissions(fs::Permissions::from_mode(header.mode()?))?;
         } else if !entry.unpack_in(self.directory)? {
-            return Err(io::Error::other("it would lie outside of the volume"));
+            return Err(io::Error::other("the path is outside of the volume"));
         }
         if is_volume || kind.is_dir() {
             self.enter(Entered { path, attributes, modified_seconds })
@@ -298,7 +298,7 @@ impl Unpacker<'_> {
         let held = self.entered.iter().flat_map(|entered| &entered.attributes);
         let held_bytes: usize = held.map(|(name, value)| name.len() + value.len()).sum();
         match held_bytes as u64 > HEADERS_LIMIT {
-            true => Err(io::Error::other("the attributes of the directories above it take too much room")),
+            true => Err(io::Error::other("the extended attributes of the parent directories exceed the size limit")),
             false => Ok(()),
         }
     }

@@ -64,13 +64,14 @@ impl KnownVolumes {
         let path = self.directory.join(name);
         let Some(noted) = self.noted(name) else { return Ok(()) };
         let found = match made_at(&path) {
-            Ok(Some(made)) if made != noted => "is another directory than before",
+            Ok(Some(made)) if made != noted => "is not the volume's original directory",
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing",
             Err(error) => return Err(error),
         };
         Err(io::Error::other(format!(
-            "{} {found}: is its disk mounted? To go on with what is there now, type on this node: rm {}",
+            "{} {found}: is its disk mounted? To use the path in its current state, run on this \
+             node: rm {}",
             path.display(),
             self.note_path(name).display()
         )))
@@ -91,9 +92,10 @@ impl KnownVolumes {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "it left this node after the backup that the managers were restored from. If it moved: swarmctl volume \
-             move --adopt {name} NODE (volume inspect lists them). If it was removed: scale its service to 0, then swarmctl volume \
-             restore {name}. To begin with an empty one, type on this node: rm {}",
+            "the managers were restored from a backup taken before the volume was moved or removed \
+             from this node. If it was moved: swarmctl volume move --adopt {name} NODE (volume \
+             inspect lists the nodes). If it was removed: scale its service to 0, then swarmctl \
+             volume restore {name}. To start with an empty volume, run on this node: rm {}",
             self.gone_path(name).display()
         )))
     }
@@ -141,7 +143,7 @@ impl KnownVolumes {
         let names = names(&self.directory).unwrap_or_default();
         for name in names.iter().filter(|name| self.noted(name).is_none()) {
             if let Err(error) = self.note_one(name) {
-                tracing::debug!(volume = name, %error, "it is not noted which directory a volume is");
+                tracing::debug!(volume = name, %error, "cannot record the creation time of the volume's directory");
             }
         }
     }
@@ -218,7 +220,7 @@ mod tests {
         fs::create_dir(&data).unwrap();
         known.note();
         let replaced = known.check("data").unwrap_err().to_string();
-        assert!(replaced.contains("is another directory than before"), "{replaced}");
+        assert!(replaced.contains("is not the volume's original directory"), "{replaced}");
 
         fs::remove_dir_all(&volumes).unwrap();
         fs::rename(&disk, &volumes).unwrap();

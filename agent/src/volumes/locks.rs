@@ -40,10 +40,10 @@ impl ExclusiveUses {
         let uses = &mut self.0.0.lock().exclusive;
         match uses.get(volume) {
             Some(Use::Import) => {
-                Err(io::Error::other(format!("something is being imported into volume {volume}")))
+                Err(io::Error::other(format!("an import into volume {volume} is in progress")))
             }
             Some(Use::Move) => {
-                Err(io::Error::other(format!("volume {volume} is on its way to another node")))
+                Err(io::Error::other(format!("volume {volume} is being moved to another node")))
             }
             None => {
                 uses.insert(volume.to_owned(), wanted);
@@ -75,7 +75,7 @@ impl ExclusiveUse {
             let mut uses = uses.lock();
             if uses.starting.contains_key(&self.volume) {
                 return Err(io::Error::other(format!(
-                    "a task that starts mounts volume {}: nothing was changed",
+                    "volume {} is in use by a starting task: nothing was changed",
                     self.volume
                 )));
             }

@@ -73,7 +73,7 @@ impl<'a, R: Read> WithoutAttributes<'a, R> {
         let mut rest = Vec::new();
         while !records.is_empty() {
             let (key, value, more) = swarm_image::pax_record(records)
-                .ok_or_else(|| io::Error::other("an extended header of the archive is damaged"))?;
+                .ok_or_else(|| io::Error::other("an extended header of the archive is corrupt"))?;
             if let Some(name) = key.strip_prefix(PREFIX.as_bytes()) {
                 self.found.borrow_mut().push((name.to_vec(), value.to_vec()));
             } else {
@@ -118,13 +118,13 @@ impl<R: Read> Read for WithoutAttributes<'_, R> {
 
 fn whole_blocks(bytes: u64) -> io::Result<u64> {
     let whole = bytes.checked_next_multiple_of(BLOCK_BYTES);
-    whole.ok_or_else(|| io::Error::other("the archive says that something is larger than any file can be"))
+    whole.ok_or_else(|| io::Error::other("invalid archive: an entry's size is too large"))
 }
 
 pub(super) fn set(file: impl AsFd, attributes: &Attributes) -> io::Result<()> {
     for (name, value) in attributes {
         fsetxattr(&file, &**name, value, XattrFlags::empty()).map_err(|error| {
-            io::Error::other(format!("cannot set its attribute {}: {error}", String::from_utf8_lossy(name)))
+            io::Error::other(format!("cannot set extended attribute {}: {error}", String::from_utf8_lossy(name)))
         })?;
     }
     Ok(())

@@ -58,7 +58,7 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ),
     (
         "replace-symlink-with-directory-subdir",
-        "Dockerfile: line 3: [2/2] COPY tree1/ /tree/: /maybe-directory: there is a directory of that name at the target",
+        "Dockerfile: line 3: [2/2] COPY tree1/ /tree/: /maybe-directory: a directory with the same name already exists at the destination",
     ),
     // Its file was not renamed after the first build.
     ("WildcardRenameCache-2", "the build succeeded"),
@@ -69,7 +69,7 @@ const NO_PROGRAM: &str = r#"Dockerfile: line 4: [builder 2/4] COPY true /true/: 
 /// A part of the error, for cases that must fail and do not say how.
 const ERRORS: &[(&str, &str)] = &[
     // The mount is refused before its source could lead out of the cache.
-    ("CacheMountSourceEscape", "line 9: source= of a cache needs from="),
+    ("CacheMountSourceEscape", "line 9: a cache mount with source= also requires from="),
     ("DockerignoreInvalid", r#"illegal exclusion pattern: "!""#),
     ("HistoryError", r#"line 3: [1/1] COPY notexist /foo: "notexist": not found"#),
 ];

@@ -218,7 +218,7 @@ fn a_failure_names_the_line_and_the_last_output() {
         let (failed, _) = builder.try_build(request).await;
         let Err(BuildError::Step { line, reason, mut output, .. }) = failed else { panic!("{failed:?}") };
         output.sort();
-        assert_eq!((line, reason.as_str()), (3, "ended with exit code 7"));
+        assert_eq!((line, reason.as_str()), (3, "failed with exit code 7"));
         assert_eq!(output, ["one", "two"]);
         let (failed, _) = builder.try_build(builder.request("FROM busybox\nCOPY missing /\n")).await;
         let text = failed.unwrap_err().to_string();
@@ -345,7 +345,7 @@ fn mounts_are_of_use_as_they_are_asked_for_and_each_projects_own() {
         assert!(built.is_ok() && !events.contains(&BuildEvent::Cached { step: 1 }), "{events:?}");
         let (giant, _) =
             builder.try_build(builder.request("FROM busybox\nRUN busybox truncate -s 100G /large\n")).await;
-        assert!(format!("{giant:?}").contains("64 GiB at the most"), "{giant:?}");
+        assert!(format!("{giant:?}").contains("exceeds the limit of 64 GiB"), "{giant:?}");
     });
 }
 

@@ -247,7 +247,7 @@ fn a_volume_without_a_name_goes_with_its_task_and_no_link_leads_out_of_a_part_of
             }
         }
         assert_eq!(states[&id(1)], TaskState::Complete, "{error}");
-        assert!(error.contains("leads out of a directory that other containers write to"), "{error}");
+        assert!(error.contains("link out of a directory that other containers can write to"), "{error}");
         let logs = logs_of(&session, &mut manager, id(1)).await;
         assert_eq!(logs, ["/bin/busybox", "750", "touch: /x: Read-only file system", "0"]);
         assert!(host.volumes().join("data/app/logs/x").exists());
@@ -286,7 +286,7 @@ fn failures_name_what_failed() {
             }
         }
         let text = |number| format!("{} {}", ends[&id(number)].state, ends[&id(number)].error);
-        assert!(text(1).starts_with("rejected image shop/web:9: no manager has sha256:aaa"), "{}", text(1));
+        assert!(text(1).starts_with("rejected image shop/web:9: no manager stores sha256:aaa"), "{}", text(1));
         assert!(
             text(2).starts_with("failed command not found: \"/nope\" does not exist in the image"),
             "{}",
@@ -294,7 +294,7 @@ fn failures_name_what_failed() {
         );
         assert_eq!(text(3), "failed killed by the kernel: out of memory (limit 16 MiB)");
         assert!(ends[&id(3)].oom_killed);
-        let wrote = "failed wrote more than its limit of 16 MiB to its own file system";
+        let wrote = "failed the container's writable layer exceeded the limit of 16 MiB";
         assert!(text(4).starts_with(wrote), "{}", text(4));
         let files = host.directory().join("containers").join(id(4).to_string()).join("upper");
         wait_until(|| !files.exists()).await;

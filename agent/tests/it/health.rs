@@ -151,7 +151,7 @@ fn hooks_run_in_the_container() {
             }
         }
         assert_eq!(ends[&id(1)].state, TaskState::Running, "{ends:?}");
-        assert_eq!(ends[&id(2)].error, "its post-start hook failed: exit code 3: no such table");
+        assert_eq!(ends[&id(2)].error, "post-start hook failed: exit code 3: no such table");
         hooked.desired = DesiredState::Shutdown;
         session.assign(vec![hooked, failing]).await;
         let status = session.status(id(1), TaskState::Complete).await;

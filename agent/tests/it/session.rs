@@ -212,7 +212,7 @@ async fn a_host_goes_down_after_its_containers_ended_and_the_manager_has_heard_o
     assert!(node.running().is_empty());
     let stopped = tokio::spawn(agent.stop());
     let status = session.status(TASK, TaskState::Shutdown).await;
-    assert_eq!(status.error, "its host was shut down");
+    assert_eq!(status.error, "the host was shut down");
     session.wait_for(&AgentMessage::Leaving).await;
     session.end(Status::cancelled("noted")).await;
     stopped.await.unwrap();

@@ -74,19 +74,19 @@ pub fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("the kernel has no WireGuard, and no process can do it instead: {error:#}");
+            eprintln!("the kernel does not support WireGuard, and userspace WireGuard failed: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
 fn run() -> anyhow::Result<()> {
-    let outside = own_namespace().context("cannot find the own network namespace")?;
+    let outside = own_namespace().context("cannot open the current network namespace")?;
     let inside = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     // The process itself stays where it began, so that who looks for a node's processes finds it.
     let enter = move || {
         if let Err(error) = setns(&inside, CloneFlags::CLONE_NEWNET) {
-            eprintln!("cannot enter the namespace of the tunnels: {error}");
+            eprintln!("cannot enter the network namespace of the WireGuard tunnels: {error}");
             std::process::exit(1);
         }
     };
@@ -99,9 +99,9 @@ async fn encrypt(outside: File) -> anyhow::Result<()> {
     let mut served = tokio::task::JoinSet::new();
     for name in DEVICES {
         let address = UnixAddress::from_abstract_name(name)?;
-        let listener = StdListener::bind_addr(&address).context("another process encrypts there")?;
+        let listener = StdListener::bind_addr(&address).context("cannot bind the control socket; another userspace WireGuard process may be running")?;
         listener.set_nonblocking(true)?;
-        let tun = TunDevice::from_name(name).context("cannot make a TUN device (/dev/net/tun)")?;
+        let tun = TunDevice::from_name(name).context("cannot create a TUN device (/dev/net/tun)")?;
         let sockets = UdpSocketFactory {
             recv_buffer_size: Some(SOCKET_BUFFER_BYTES),
             send_buffer_size: Some(SOCKET_BUFFER_BYTES),
@@ -112,7 +112,7 @@ async fn encrypt(outside: File) -> anyhow::Result<()> {
     }
     // Who waits for the devices waits for the end of this.
     nix::unistd::dup2_stderr(File::options().write(true).open("/dev/null")?)?;
-    Ok(served.join_next().await.context("nothing is served")??)
+    Ok(served.join_next().await.context("no WireGuard interfaces are configured")??)
 }
 
 async fn serve(mut tunnel: Tunnel, listener: UnixListener) {
@@ -140,7 +140,7 @@ async fn answer(tunnel: &Tunnel, mut stream: UnixStream) -> io::Result<()> {
 
 async fn apply(tunnel: &Tunnel, Change { own, set, remove }: Change) -> anyhow::Result<Found> {
     let has_key = own.is_some() || tunnel.read(async |device| device.private_key().is_some()).await;
-    anyhow::ensure!(has_key || set.is_empty(), "a device without a key has no peers");
+    anyhow::ensure!(has_key || set.is_empty(), "cannot add peers to a WireGuard interface that has no private key");
     tunnel
         .write(async |device| {
             for key in remove {

@@ -81,7 +81,7 @@ impl AgentCore {
     pub(super) fn departure_due(&mut self, now: Timestamp) {
         match &mut self.going {
             Some(going) if going.stops => {
-                tracing::warn!("some containers do not end");
+                tracing::warn!("timed out waiting for containers to stop");
                 going.is_over = true;
             }
             Some(_) | None => self.stop_what_is_left(now),
@@ -110,8 +110,8 @@ impl AgentCore {
     /// Of a task that was told to stop and did, or never began. The managers hear why, where they did not ask for it.
     pub(super) fn stopped(&self, entry: &Entry, at: Timestamp) -> TaskStatus {
         let reason = match self.going.as_ref().filter(|_| entry.desired() <= DesiredState::Running) {
-            Some(Going { departure: Departure::Shutdown, .. }) => "its host was shut down",
-            Some(Going { departure: Departure::Leave, .. }) => "its node left the cluster",
+            Some(Going { departure: Departure::Shutdown, .. }) => "the host was shut down",
+            Some(Going { departure: Departure::Leave, .. }) => "the node left the cluster",
             Some(Going { departure: Departure::Restart, .. }) | None => "",
         };
         TaskStatus { error: reason.to_owned(), ..status(TaskState::Shutdown, at) }

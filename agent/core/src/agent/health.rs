@@ -184,7 +184,7 @@ impl AgentCore {
             return;
         };
         if self.dialer.up().is_some() {
-            tracing::warn!(task.id = %task, reason, "a container is stopped");
+            tracing::warn!(task.id = %task, reason, "stopping a container that failed its health check or post-start hook");
             self.stop(now, task);
         }
     }
@@ -230,9 +230,9 @@ impl AgentCore {
     fn pre_stopped(&mut self, now: Timestamp, task: TaskId, result: &CheckResult) {
         if !result.passed {
             let reason = result.reason();
-            tracing::warn!(task.id = %task, reason, "a pre-stop hook failed; its container is stopped all the same");
+            tracing::warn!(task.id = %task, reason, "pre-stop hook failed; stopping the container anyway");
             if let Some(entry) = self.tasks.get_mut(&task) {
-                entry.complaint = format!("its pre-stop hook failed: {reason}");
+                entry.complaint = format!("pre-stop hook failed: {reason}");
             }
         }
         self.send_stop(now, task);
@@ -244,7 +244,7 @@ fn judged(now: Timestamp, run: Run, result: ProbeResult) -> CheckResult {
     let ProbeResult { passed, exit_code, mut output } = result;
     let took = now.since(run.began);
     if run.overdue && !passed {
-        output.push_str(&format!("\nno answer within {:?}", run.timeout));
+        output.push_str(&format!("\ntimed out after {:?}", run.timeout));
         return CheckResult { at: run.began, took, passed: false, exit_code: None, output };
     }
     CheckResult { at: run.began, took, passed, exit_code, output }

@@ -110,7 +110,7 @@ impl AgentCore {
         let (Some(held), Some(entry)) = (self.held_exits.remove(&task), self.tasks.get_mut(&task)) else {
             return;
         };
-        tracing::warn!(task.id = %task, code = held.end.exit_code, "no manager responds; restarting an exited container");
+        tracing::warn!(task.id = %task, code = held.end.exit_code, "no manager is responding; restarting the exited container locally");
         entry.restarts = held.restarts;
         let ran = entry.status.ran;
         self.await_restart(now, task, Duration::ZERO);

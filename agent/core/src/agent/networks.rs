@@ -52,7 +52,7 @@ impl AgentCore {
                 }
             }
             Err(error) => {
-                tracing::error!(error, "networks cannot be programmed");
+                tracing::error!(error, "cannot configure overlay networks");
                 self.networks.kernel.failed();
                 self.timers.set(Timer::Mesh, now + NETWORK_RETRY);
             }

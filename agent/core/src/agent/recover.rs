@@ -90,7 +90,7 @@ impl AgentCore {
     /// Takes in a container that has no record, but is assigned.
     pub(super) fn take_in(&mut self, now: Timestamp, assignment: Assignment, found: Found) {
         let task = assignment.task;
-        tracing::info!(task.id = %task, "took over a container whose record was lost");
+        tracing::info!(task.id = %task, "resumed managing a container whose local state file was lost");
         let is_running = matches!(found, Found::Running { .. });
         // What its image asks of it was lost with the record: that it runs is enough.
         let record = TaskRecord::new(Arc::new(assignment));
@@ -164,7 +164,7 @@ fn recovered_entry(record: &TaskRecord, found: Option<Found>, rebooted: bool, no
                 && assignment.desired >= DesiredState::Running
                 && !is_done(assignment, found.as_ref()) =>
         {
-            let error = if asked { String::new() } else { "its host was rebooted".to_owned() };
+            let error = if asked { String::new() } else { "the host was rebooted".to_owned() };
             ended(TaskStatus { error, ..status(TaskState::Shutdown, now) })
         }
         Some(Found::Exited(exit)) => {

@@ -50,7 +50,7 @@ impl AgentCore {
                 None => return false,
             }
         };
-        tracing::info!(task.id = %task, code, ?delay, "a container exited and is restarted");
+        tracing::info!(task.id = %task, code, ?delay, "container exited; restarting it");
         self.await_restart(now, task, delay);
         self.mark_sidecars(task);
         true

@@ -55,8 +55,8 @@ impl AgentCore {
     pub(super) fn session_closed(&mut self, now: Timestamp, session: SessionId, reason: Closed) {
         let was_up = self.dialer.up().is_some();
         match (was_up, self.dialer.current() == Some(session)) {
-            (true, true) => tracing::info!(?reason, "the session with the manager ended"),
-            (false, true) => tracing::debug!(?reason, "no session with the manager"),
+            (true, true) => tracing::info!(?reason, "disconnected from the manager"),
+            (false, true) => tracing::debug!(?reason, "cannot connect to the manager"),
             (_, false) => {}
         }
         if let Some(retry_at) = self.dialer.closed(now, session, reason) {
@@ -88,7 +88,7 @@ impl AgentCore {
             effects.push(Effect::Send { session, message });
             self.timers.set(Timer::Heartbeat, now + self.heartbeat);
         } else {
-            self.hang_up(now, "the manager does not answer".to_owned(), effects);
+            self.hang_up(now, "the manager is not responding".to_owned(), effects);
         }
     }
 
@@ -116,7 +116,8 @@ impl AgentCore {
             | ManagerMessage::Volumes(_)
                 if !welcomed =>
             {
-                self.hang_up(now, "the manager sent orders before its welcome".to_owned(), effects);
+                self.hang_up(now, "protocol error: the manager sent updates before confirming this node's \
+                     registration".to_owned(), effects);
             }
             ManagerMessage::Assignments(delta) => self.receive_assignments(now, session, delta, effects),
             ManagerMessage::Mesh(delta) => self.receive_mesh(now, session, delta, effects),
@@ -157,7 +158,8 @@ impl AgentCore {
         if (welcome.cluster, welcome.node) != (cluster, node) {
             let (other_cluster, other_node) = (welcome.cluster, welcome.node);
             let error = format!(
-                "the manager is of cluster {other_cluster} and takes this node for {other_node}; this is node {node} of cluster {cluster}"
+                "identity mismatch: the manager identifies this node as node {other_node} of \
+                 cluster {other_cluster}, but it is node {node} of cluster {cluster}"
             );
             return self.hang_up(now, error, effects);
         }
@@ -288,7 +290,8 @@ impl AgentCore {
             Verdict::Stale => {}
             Verdict::Deposed => {
                 let newest = self.node.epoch;
-                let error = format!("the manager led in term {epoch}, but {newest} has begun");
+                let error = format!("the manager is no longer the leader: its Raft term {epoch} is older than term \
+                     {newest}");
                 self.hang_up(now, error, effects);
             }
         }

@@ -147,7 +147,8 @@ impl AgentCore {
             Step::QueueStart => match self.holder(task) {
                 Some(holder) => self.block(
                     task,
-                    format!("waits for task {holder} of this node to give up its port, address or data"),
+                    format!("waiting for task {holder} on this node to release its port, IP address or \
+                         mounts"),
                 ),
                 None => self.queue_start(task),
             },
@@ -249,11 +250,11 @@ impl AgentCore {
         while let Some(task) = self.start.next() {
             let Some(assignment) = self.begin(task, Phase::StartQueued, Phase::Starting) else { continue };
             if self.awaits_primary(task) {
-                self.block(task, "waits for the restart of the task whose network it shares".to_owned());
+                self.block(task, "waiting for the primary service's task to restart".to_owned());
                 continue;
             }
             if !self.networks.are_there_for(&assignment) {
-                self.block(task, "waits for its networks on this node".to_owned());
+                self.block(task, "waiting for the task's networks to be set up on this node".to_owned());
                 continue;
             }
             match self.files.of(&assignment) {
@@ -265,7 +266,7 @@ impl AgentCore {
                     self.rise(task, status(TaskState::Starting, now));
                 }
                 Err(FileKey { kind, name, .. }) => {
-                    self.block(task, format!("waits for a manager to send {kind} {name}"));
+                    self.block(task, format!("waiting for a manager to send {kind} {name}"));
                 }
             }
         }
@@ -305,7 +306,7 @@ impl AgentCore {
                 entry.phase = Phase::PreparePaused;
                 self.timers.set(Timer::Prepare(task), now + FIRST_PREPARE_PAUSE * 2u32.pow(entry.failures));
                 entry.failures += 1;
-                entry.status.message = format!("trying again: {error}");
+                entry.status.message = format!("retrying: {error}");
                 self.tell(task);
             }
             (Phase::Preparing, Err(PrepareFailure::Transient(error) | PrepareFailure::Final(error))) => {
@@ -405,7 +406,7 @@ impl AgentCore {
                 self.forgotten.insert(task);
             }
             (Err(error), Some(removal)) => {
-                tracing::warn!(task.id = %task, error, "a task is not wholly removed; trying again");
+                tracing::warn!(task.id = %task, error, "cannot fully remove the task; retrying");
                 let pause = FIRST_REMOVAL_PAUSE * 2u32.pow(removal.failures.min(10));
                 removal.failures = removal.failures.saturating_add(1);
                 self.timers.set(Timer::Remove(task), now + pause.min(LONGEST_REMOVAL_PAUSE));

@@ -74,7 +74,7 @@ impl AgentCore {
             let address = self.mesh.nodes().get(index).map(Ipv4Addr::to_string);
             tracing::warn!(
                 host.address = address,
-                "a host does not answer in the tunnel: it gets no connections from here"
+                "a node is unreachable over the VXLAN tunnel; no longer routing connections to it"
             );
         }
         let pause = PAUSE_PER_HOST.saturating_mul(u32::try_from(asked).unwrap_or(u32::MAX));

@@ -245,7 +245,7 @@ impl AgentCore {
         let it = self.volumes.moves.entry(key.clone()).or_default();
         match it.phase {
             MovePhase::Idle if it.end.is_none() => {
-                it.end = Some(Err("the copy was interrupted just when its tasks stopped".to_owned()));
+                it.end = Some(Err("the volume transfer was interrupted while the volume's tasks were stopping".to_owned()));
             }
             MovePhase::UnderWay if stage == SendStage::Finish && !may_be_written => {
                 it.phase = MovePhase::Finishing;
@@ -282,7 +282,7 @@ impl AgentCore {
     pub(super) fn pre_moved(&mut self, task: TaskId, result: &CheckResult) {
         if !result.passed {
             let reason = result.reason();
-            tracing::warn!(task.id = %task, reason, "a pre-stop hook failed before a volume's move, which goes on");
+            tracing::warn!(task.id = %task, reason, "pre-stop hook failed; moving the volume anyway");
         }
         for it in self.volumes.moves.values_mut() {
             if let Preparation::Running(tasks) = &mut it.preparation
@@ -330,7 +330,7 @@ impl AgentCore {
                     tracing::info!(
                         volume = key.volume,
                         reason,
-                        "a warm copy is interrupted, and goes on soon"
+                        "warm copy sync was interrupted; retrying"
                     );
                     let problem = cut(reason);
                     it.stands = Some(match matches!(order, MoveOrder::Refresh { .. }) {
@@ -340,7 +340,7 @@ impl AgentCore {
                 }
             }
             (Err(MoveFailure::Transient(reason)), None) if it.failures < RETRIES && !was_last => {
-                tracing::info!(volume = key.volume, reason, "a volume's copy begins anew");
+                tracing::info!(volume = key.volume, reason, "volume transfer failed; restarting the transfer");
                 it.next_try = now + (FIRST_PAUSE * 2u32.pow(it.failures)).min(LONGEST_PAUSE);
                 it.failures += 1;
             }
@@ -372,7 +372,7 @@ impl AgentCore {
         match (result, epoch) {
             (Ok(()), Some(epoch)) => drop(self.volumes.deleted.insert(volume, epoch)),
             // The managers ask for it again.
-            (Err(error), _) => tracing::error!(volume, error, "a volume's data cannot be deleted"),
+            (Err(error), _) => tracing::error!(volume, error, "cannot delete the volume's data"),
             (Ok(()), None) => {}
         }
     }

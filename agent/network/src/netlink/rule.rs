@@ -44,7 +44,7 @@ impl Rule {
                 (*family, preference, FR_ACT_TO_TABLE, "for marked packets")
             }
             Self::UdpForRootOnly { preference, .. } => {
-                (IpFamily::V4, preference, FR_ACT_PROHIBIT, "for the tunnel's port")
+                (IpFamily::V4, preference, FR_ACT_PROHIBIT, "for the VXLAN port")
             }
         };
         let header = [family as u8, 0, 0, 0, 0, 0, 0, act, 0, 0, 0, 0];

@@ -37,11 +37,11 @@ pub enum Subsystem {
 pub enum NetlinkError {
     #[error("cannot open a netlink socket for {subsystem:?}")]
     Open { subsystem: Subsystem, source: io::Error },
-    #[error("cannot talk to the kernel to {action}")]
+    #[error("cannot {action}: netlink I/O failed")]
     Talk { action: String, source: io::Error },
     #[error("the kernel refused to {action}{}", hint(.detail))]
     Refused { action: String, intent: Intent, detail: Option<String>, source: io::Error },
-    #[error("the kernel's tables keep changing while asked to {action}")]
+    #[error("cannot {action}: concurrent changes repeatedly interrupted the netlink dump")]
     Unsettled { action: String },
 }
 

@@ -99,7 +99,7 @@ impl Family {
         let mut number = None;
         let name = |a: &mut Attributes<'_>| a.text(FAMILY_NAME, "wireguard");
         let header = [GET_FAMILY, 1, 0, 0];
-        let found = socket.get("look for WireGuard", CONTROLLER, &header, name, |body| {
+        let found = socket.get("check for WireGuard support", CONTROLLER, &header, name, |body| {
             let id = Attribute::find(body.get(4..).unwrap_or_default(), FAMILY_ID);
             number = id.and_then(|id| Some(u16::from_ne_bytes(id.value.try_into().ok()?)));
         });
@@ -113,7 +113,7 @@ impl Family {
     pub fn look(self, socket: &mut Socket, device: &str) -> Result<Option<Found>, NetlinkError> {
         let mut found = Found::default();
         let name = |a: &mut Attributes<'_>| a.text(DEVICE_NAME, device);
-        let action = format!("look at WireGuard device {device}");
+        let action = format!("query WireGuard interface {device}");
         // A device with many peers takes several messages.
         let asked = socket.dump(&action, self.0, &[GET_DEVICE, VERSION, 0, 0], name, |body| {
             let attributes = body.get(4..).unwrap_or_default();
@@ -144,18 +144,18 @@ impl Family {
             batch.push(action, self.0, 0, &[SET_DEVICE, VERSION, 0, 0], ask);
         };
         if let Some(own) = &change.own {
-            push(format!("give WireGuard device {device} a key and port {}", own.port), &|a| {
+            push(format!("set the key and port {} of WireGuard interface {device}", own.port), &|a| {
                 a.bytes(DEVICE_PRIVATE_KEY, &own.private_key);
                 a.bytes(DEVICE_PORT, &own.port.to_ne_bytes());
             });
         }
         for peers in change.set.chunks(PEERS_PER_MESSAGE) {
-            push(format!("set peers of WireGuard device {device}"), &|a| {
+            push(format!("set peers of WireGuard interface {device}"), &|a| {
                 a.nest(DEVICE_PEERS, |a| peers.iter().for_each(|peer| a.nest(0, |a| encode_peer(a, peer))));
             });
         }
         for peers in change.remove.chunks(PEERS_PER_MESSAGE) {
-            push(format!("remove peers of WireGuard device {device}"), &|a| {
+            push(format!("remove peers of WireGuard interface {device}"), &|a| {
                 let removed = |a: &mut Attributes<'_>, key: &Key| {
                     a.bytes(PEER_KEY, key);
                     a.u32(PEER_FLAGS, REMOVE_PEER);

@@ -14,7 +14,7 @@ pub fn table_comment(
     name: &str,
 ) -> Result<Option<String>, NetlinkError> {
     let mut comment = None;
-    let action = format!("read table {} {name}", family.word());
+    let action = format!("read nftables table {} {name}", family.word());
     let message = Message::GetTable.number();
     socket
         .dump(
@@ -61,7 +61,7 @@ const PARTS: [Part; 3] = [
 /// Empty if there is no such table.
 pub fn structure(socket: &mut Socket, family: Family, name: &str) -> Result<Structure, NetlinkError> {
     let mut structure = Structure::new();
-    let action = format!("read table {} {name}", family.word());
+    let action = format!("read nftables table {} {name}", family.word());
     for part in &PARTS {
         let each = |body: &[u8]| {
             let find = |kind| Attribute::find(body.get(4..).unwrap_or_default(), kind);
@@ -100,7 +100,7 @@ fn dump_elements(
     set: &str,
     mut each: impl FnMut(Attribute<'_>),
 ) -> Result<(), NetlinkError> {
-    let action = format!("read set {} {table} {set}", family.word());
+    let action = format!("read nftables set {} {table} {set}", family.word());
     let outcome = socket.dump(
         &action,
         Message::GetElement.number(),
@@ -164,7 +164,7 @@ pub struct ListedChain {
 pub fn base_chains(socket: &mut Socket) -> Result<Vec<ListedChain>, NetlinkError> {
     let mut chains = Vec::new();
     let message = Message::GetChain.number();
-    socket.dump("list chains", message, &header(0), |_| {}, |body| chains.extend(parse_chain(body)))?;
+    socket.dump("list nftables chains", message, &header(0), |_| {}, |body| chains.extend(parse_chain(body)))?;
     Ok(chains)
 }
 
@@ -191,7 +191,7 @@ pub fn rules_from(socket: &mut Socket, chain: &ListedChain) -> Result<Vec<Vec<u8
         }
     };
     socket.dump(
-        &format!("read table {}", chain.table),
+        &format!("read nftables table {}", chain.table),
         Message::GetRule.number(),
         &header(chain.family),
         |_| {},

@@ -54,7 +54,7 @@ impl Default for Transaction {
 impl Transaction {
     pub fn new() -> Self {
         let mut batch = Batch::new();
-        batch.push("begin a transaction", BATCH_BEGIN, 0, &batch_header(), |_| {});
+        batch.push("begin an nftables transaction", BATCH_BEGIN, 0, &batch_header(), |_| {});
         Self { batch, sets: 0 }
     }
 
@@ -63,7 +63,7 @@ impl Transaction {
         if self.batch.len() == 1 {
             return Ok(());
         }
-        self.batch.push("end the transaction", BATCH_END, 0, &batch_header(), |_| {});
+        self.batch.push("commit the nftables transaction", BATCH_END, 0, &batch_header(), |_| {});
         socket.transact(self.batch)
     }
 

@@ -17,7 +17,7 @@ impl State {
         self.write_nodes(&mut text)?;
         self.write_tasks(&mut text)?;
         write_ports(&mut text, &held);
-        line(&mut text, format_args!("\nleft to programs of this machine"));
+        line(&mut text, format_args!("\nports in use by host programs"));
         for (protocol, port) in self.programs.left.keys() {
             line(&mut text, format_args!("  {protocol}/{port}"));
         }
@@ -36,7 +36,7 @@ impl State {
         let plan = self.tunnel.parameters.plan;
         let own = self.tunnel.parameters.index;
         let device = self.tunnel.device;
-        line(text, format_args!("\nnodes (tunnel device {TUNNEL}, number {device})"));
+        line(text, format_args!("\nnodes (tunnel interface {TUNNEL}, index {device})"));
         line(
             text,
             format_args!("  {own:>4}  {:<15}  block {}  this node", self.data_address, plan.block(own)),
@@ -48,7 +48,7 @@ impl State {
         }
         let set = ruleset::PEER_MARK;
         let marked = read::elements(&mut self.netfilter, family_of(set), TABLE, set)?.len();
-        line(text, format_args!("  nodes that answers can go back through: {marked}"));
+        line(text, format_args!("  nodes with a return route: {marked}"));
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl State {
             let task = self.tasks.values().find(|task| task.device == link.index);
             match task {
                 Some(task) => line(text, format_args!("  {:<15}  {}  {name}", task.address, link.name)),
-                None => line(text, format_args!("  {:<15}  {}  {name}", "not adopted", link.name)),
+                None => line(text, format_args!("  {:<15}  {}  {name}", "unmanaged", link.name)),
             }
         }
         Ok(())

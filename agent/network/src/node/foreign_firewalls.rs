@@ -100,7 +100,7 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Drop
         } else {
             open_chain(&place, devices)
         };
-        found.push(DroppingChain { problem, advice: format!("let them pass with: {commands}") });
+        found.push(DroppingChain { problem, advice: format!("allow the traffic with: {commands}") });
     }
     Ok(found)
 }

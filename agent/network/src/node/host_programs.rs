@@ -38,7 +38,7 @@ impl Programs {
     pub fn look(&mut self, host_ips: &HostIps) -> BTreeMap<Port, Listener> {
         self.listeners.look(host_ips).unwrap_or_else(|error| {
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot see which ports programs of this machine have");
+            tracing::warn!(error, "cannot list the host's listening ports");
             BTreeMap::new()
         })
     }

@@ -131,7 +131,7 @@ impl State {
         if let Err(error) = transaction.commit(&mut self.netfilter) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "the kernel's tables are not as they were left; loading them anew"
+                "cannot update the nftables tables incrementally; reloading them"
             );
             return self.reload();
         }

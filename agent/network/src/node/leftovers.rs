@@ -21,7 +21,7 @@ pub fn list() -> Result<Vec<String>, OpenError> {
     let mut found = Vec::new();
     for link in link::list(&mut route)? {
         if link.group == TASK_GROUP || [TUNNEL, SEALED].contains(&link.name.as_str()) {
-            found.push(format!("device {}", link.name));
+            found.push(format!("interface {}", link.name));
         }
     }
     for route in route::routes(&mut route)? {

@@ -174,7 +174,7 @@ impl State {
             Ok(()) => true,
             Err(error) if error.refusal().is_some() => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "clients are not kept with a task: the kernel lacks CONFIG_NFT_HASH");
+                tracing::warn!(error, "session affinity is disabled: the kernel lacks CONFIG_NFT_HASH");
                 false
             }
             Err(error) => return Err(error),
@@ -215,7 +215,7 @@ impl State {
 
 pub fn warn_of_captives(error: &NetlinkError) {
     let error = error as &dyn std::error::Error;
-    tracing::warn!(error, "cannot release senders from backends that are gone");
+    tracing::warn!(error, "cannot delete conntrack entries for removed backends");
 }
 
 /// Notes the change of a port's backends; `None`: it was not published.

@@ -68,8 +68,9 @@ const TCP_OVERHEAD: u16 = 60;
 /// In place of a task's name, for what the node itself serves.
 const SERVICE: &str = "node";
 
-const NO_IPV6: &str = "IPv6 or its forwarding is switched off on this machine, or its network takes only small packets: published ports \
-                       answer over IPv4 alone here, and who asks other nodes for them over IPv6 may be led to tasks here in vain";
+const NO_IPV6: &str = "IPv6 or IPv6 forwarding is disabled on this host, or the MTU is too small: this node serves \
+     published ports over IPv4 only, and IPv6 connections that other nodes route to its tasks may \
+     fail";
 
 /// Everything that this node has in its kernel for the cluster. Dropping it leaves all of that in force, as the end of its
 /// process does; only namespaces without a process go. The next one of the same version goes on with it.

@@ -82,8 +82,8 @@ impl State {
                 };
                 let (protocol, port, program) = (port.0, port.1, program.program());
                 tracing::warn!(
-                    "port {port}/{protocol} of this node stays with {program}, which listens on it; the service that \
-                     publishes it answers on other nodes"
+                    "port {port}/{protocol} on this node is in use by {program}; the service that \
+                     publishes it is reachable only through other nodes"
                 );
             }
             self.programs.left.insert(port, backends.clone());
@@ -148,7 +148,7 @@ impl State {
             note(&mut senders, port, None, &backends);
             changes.port(port, by_client, None, Some(&backends));
             self.tables.ports.insert(port, backends);
-            tracing::info!("port {}/{} of this node is free and serves the cluster", port.1, port.0);
+            tracing::info!("port {}/{} became free and is now published on this node", port.1, port.0);
         }
         let published: Vec<Port> = self.tables.ports.keys().copied().collect();
         self.keep_loopback(&listening, published.into_iter(), &abandoned, &mut changes);

@@ -16,7 +16,7 @@ impl State {
     /// To be called in the node's network namespace.
     pub fn repair(&mut self) -> Result<Vec<String>, OpenError> {
         let forwarding = |changed| match changed {
-            true => vec!["switch the machine's forwarding on".to_owned()],
+            true => vec!["enable IP forwarding".to_owned()],
             false => Vec::new(),
         };
         let ipv6 = if self.serves_ipv6() { forwarding::enable_ipv6_forwarding() } else { Ok(false) };
@@ -42,12 +42,12 @@ impl State {
             .for_each(|entry| entry.set(&mut batch));
         let mut differences = batch.actions();
         differences.extend(
-            self.without_device(&links).iter().map(|task| format!("make the device of task {task} anew")),
+            self.without_device(&links).iter().map(|task| format!("recreate the interface of task {task}")),
         );
         if !self.has_tables()? {
-            differences.push("load the firewall's tables".to_owned());
+            differences.push("load the nftables tables".to_owned());
         }
-        Ok(differences)
+        Ok(differences.iter().map(|action| format!("swarmd needs to {action}")).collect())
     }
 
     /// An operator may switch IPv6 off at any time.
@@ -61,14 +61,14 @@ impl State {
         let wanted = self.tunnel_device();
         if !links.iter().any(|link| link.index == self.tunnel.device && wanted.is(link)) {
             self.tunnel = Tunnel::open(&mut self.route, &wanted)?;
-            restored.push("make the tunnel device anew".to_owned());
+            restored.push("recreate the VXLAN interface".to_owned());
             links = link::list(&mut self.route)?;
         }
         for task in self.without_device(&links) {
             match self.reconnect(&task) {
-                Ok(()) => restored.push(format!("make the device of task {task} anew")),
+                Ok(()) => restored.push(format!("recreate the interface of task {task}")),
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "a task has lost its device")
+                    tracing::error!(error = &error as &dyn std::error::Error, "cannot recreate a task's missing network interface")
                 }
             }
             links = link::list(&mut self.route)?;
@@ -119,7 +119,7 @@ impl State {
             return Ok(Vec::new());
         }
         self.reload()?;
-        Ok(vec!["load the firewall's tables anew".to_owned()])
+        Ok(vec!["reload the nftables tables".to_owned()])
     }
 
     fn has_tables(&mut self) -> Result<bool, NetlinkError> {

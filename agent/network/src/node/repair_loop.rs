@@ -108,7 +108,7 @@ fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch, mut con
         if changed || Instant::now() >= programs {
             if let Err(error) = state.lock().follow_programs() {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "cannot give free ports to the cluster; trying again");
+                tracing::warn!(error, "cannot publish ports that host programs have released; retrying");
             }
             programs = Instant::now() + PROGRAMS_INTERVAL;
         }
@@ -147,12 +147,12 @@ fn look(state: &Mutex<State>) -> (bool, Option<Duration>) {
         Ok(restored) if restored.is_empty() => (true, Some(AUDIT_INTERVAL)),
         Ok(restored) => {
             let (count, first) = (restored.len(), &restored[..restored.len().min(5)]);
-            tracing::warn!(count, ?first, "other software had changed the node's network; restored it");
+            tracing::warn!(count, ?first, "restored the node's network configuration after other software changed it");
             (false, Some(AUDIT_INTERVAL))
         }
         Err(error) => {
             let error = &error as &dyn std::error::Error;
-            tracing::error!(error, "the node's network cannot be repaired; trying again");
+            tracing::error!(error, "cannot repair the node's network; retrying");
             (false, None)
         }
     }
@@ -163,10 +163,10 @@ fn look_at_overlays(overlays: &Mutex<Overlays>) {
     let repaired = overlays.lock().repair();
     match repaired {
         Ok(0) => {}
-        Ok(tasks) => tracing::warn!(tasks, "a network had lost the way to some of its tasks; restored it"),
+        Ok(tasks) => tracing::warn!(tasks, "restored missing forwarding entries for tasks on an overlay network"),
         Err(error) => {
             let error = &error as &dyn std::error::Error;
-            tracing::error!(error, "a network cannot be repaired; trying again");
+            tracing::error!(error, "cannot repair an overlay network; retrying");
         }
     }
 }

@@ -102,7 +102,7 @@ impl State {
         self.inet = Table { ownership: self.inet.ownership, ..ruleset::inet_table(parameters) };
         self.netdev = Table { ownership: self.netdev.ownership, ..ruleset::netdev_table(parameters) };
         self.stale = true;
-        tracing::info!(?before, now = ?encryption, "encryption of published ports and all networks");
+        tracing::info!(?before, now = ?encryption, "cluster-wide traffic encryption setting changed");
         Ok(())
     }
 

@@ -82,17 +82,17 @@ impl Overlay {
 /// Programming a network, or joining a task to one.
 #[derive(Debug, Error)]
 pub enum OverlayError {
-    #[error("network {number} is not programmed on this node")]
+    #[error("network {number} is not configured on this node")]
     Unknown { number: u16 },
     #[error(transparent)]
     Task(#[from] TaskError),
     #[error("cannot use a network namespace")]
     Namespace(#[source] io::Error),
-    #[error("a device of the network has vanished")]
+    #[error("an interface of the overlay network is missing")]
     Vanished,
-    #[error("this node has no encrypted tunnels")]
+    #[error("WireGuard tunnels are not set up on this node")]
     NoTunnels,
-    #[error("cannot program the network")]
+    #[error("cannot configure the network")]
     Netlink(#[from] NetlinkError),
 }
 
@@ -271,7 +271,7 @@ impl Overlays {
                 // It may have locked its tables itself. That is its own loss, and is to hold up nobody else's change.
                 Err(error) if was_whole => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(task, error, "a task's service addresses cannot be changed");
+                    tracing::warn!(task, error, "cannot update the task's nftables rules for service virtual IPs");
                 }
                 Err(_) => {}
             }
@@ -373,10 +373,10 @@ impl Overlays {
             self.members.iter_mut().partition(|(task, _)| **task > self.audited);
         for (task, member) in later.into_iter().chain(earlier) {
             if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
-                tracing::warn!(task, "a task had changed its table of service addresses; restored it");
+                tracing::warn!(task, "restored the nftables rules for service virtual IPs after the task modified them");
             }
             if member.repair_primary().is_ok_and(|was_changed| was_changed) {
-                tracing::warn!(task, "restored the tables and routes of a task's primary network");
+                tracing::warn!(task, "restored the nftables rules and routes of a task's primary network");
             }
             if Instant::now() >= end {
                 return self.audited.clone_from(task);
@@ -389,7 +389,7 @@ impl Overlays {
         self.segments.iter().map(|(number, segment)| {
             let members = self.members.iter().filter(|(_, member)| member.ports.contains_key(number));
             let members: Vec<&str> = members.map(|(task, _)| task.as_str()).collect();
-            format!("{number:>4}  {segment}  tasks here: {}", members.join(" "))
+            format!("{number:>4}  {segment}  local tasks: {}", members.join(" "))
         })
     }
 

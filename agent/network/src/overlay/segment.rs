@@ -211,9 +211,9 @@ impl Segment {
         let is_up = |device| links.iter().any(|link| link.index == device && link.up);
         let lost = wanted.iter().filter(|&(address, node)| self.remote.get(address) != Some(node)).count();
         let parts = [
-            (!is_up(self.bridge), "its bridge is gone or down".to_owned()),
-            (!self.tunnel.is_some_and(is_up), "its tunnel device is gone or down".to_owned()),
-            (lost > 0, format!("the way to {lost} tasks on other nodes is missing")),
+            (!is_up(self.bridge), "the bridge is missing or down".to_owned()),
+            (!self.tunnel.is_some_and(is_up), "the VXLAN interface is missing or down".to_owned()),
+            (lost > 0, format!("forwarding entries for {lost} tasks on other nodes are missing")),
         ];
         Ok(parts.into_iter().filter_map(|(is_so, text)| is_so.then_some(text)).collect())
     }
@@ -334,7 +334,7 @@ impl Display for Segment {
             Some(Overlay { subnet, services, .. }) => {
                 write!(formatter, "{subnet}  services: {}  tasks on other nodes: {remote}", services.len())
             }
-            None => write!(formatter, "of an earlier process  tasks on other nodes: {remote}"),
+            None => write!(formatter, "created before swarmd restarted  tasks on other nodes: {remote}"),
         }
     }
 }

@@ -62,17 +62,17 @@ const SETTINGS: [(&str, &str); 4] = [
 /// Opening encrypted tunnels, or changing them.
 #[derive(Debug, Error)]
 pub enum TunnelError {
-    #[error("cannot use the network namespace of encrypted tunnels")]
+    #[error("cannot use the network namespace of the WireGuard tunnels")]
     Namespace(#[source] io::Error),
-    #[error("a device of the encrypted tunnels has vanished")]
+    #[error("an interface of the WireGuard tunnels is missing")]
     Vanished,
-    #[error("the process that encrypts does not answer")]
+    #[error("the userspace WireGuard process is not responding")]
     Process(#[source] io::Error),
-    #[error("the process that encrypts refuses: {0}")]
+    #[error("the userspace WireGuard process rejected the request: {0}")]
     Refused(String),
-    #[error("cannot draw a key")]
+    #[error("cannot generate a WireGuard key")]
     Key(#[source] io::Error),
-    #[error("cannot set up encrypted tunnels")]
+    #[error("cannot set up WireGuard tunnels")]
     Netlink(#[from] NetlinkError),
 }
 
@@ -302,7 +302,7 @@ impl Tunnels {
         let key = self.devices.look(place.into())?.key.ok_or(TunnelError::Vanished)?;
         self.mark(place, now)?;
         self.own.push(OwnKey { public: TunnelKey { place, key }, made_at: now });
-        tracing::info!(place, "this node has a new key for encrypted networks");
+        tracing::info!(place, "generated a new WireGuard key for encrypted networks");
         Ok(())
     }
 

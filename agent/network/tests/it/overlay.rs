@@ -406,7 +406,7 @@ fn a_network_is_counted_and_looked_at() {
         let (_, netns) = &net.held[0];
         within(netns, || assert!(shell("ip link set vx0 down")));
         let report = world.node(1).examine_overlay(NUMBER).unwrap();
-        assert!(report.differences.iter().any(|it| it.contains("tunnel device")), "{report:?}");
+        assert!(report.differences.iter().any(|it| it.contains("VXLAN interface")), "{report:?}");
         assert!(world.node(1).examine_overlay(NUMBER + 1).is_err());
     });
 }

@@ -51,7 +51,7 @@ fn a_firewall_that_drops_forwarded_packets_is_named_until_it_lets_ours_through()
         let found =
             |world: &World| world.at_node(1, || swarm_network::examine(data_address)).unwrap().firewalls;
         let advice = found(world);
-        let (_, commands) = advice[0].advice.split_once("let them pass with: ").unwrap();
+        let (_, commands) = advice[0].advice.split_once("allow the traffic with: ").unwrap();
         assert_eq!(world.shell(1, commands), Some(0), "{commands}");
         assert_eq!(found(world), []);
         assert_eq!(world.at_client(|| tcp(world.endpoint(1, 8080))).unwrap().name, "web.1");

@@ -75,7 +75,7 @@ fn start_container(
 ) -> Result<Arc<Container>, StartFailure> {
     let task = assignment.task;
     let prepared = node.with_task(task, |local| local.prepared.take());
-    let unprepared = || StartFailure::Failed("the task was not prepared by this process".to_owned());
+    let unprepared = || StartFailure::Failed("internal error: the task was started before its image and container spec were prepared".to_owned());
     let mut spec = prepared.ok_or_else(unprepared)?.spec;
     spec.lease = lease;
     let container = &assignment.spec.container;
@@ -120,7 +120,8 @@ fn attach_and_start(
 ) -> Result<Container, StartFailure> {
     if let Some(carrier) = &assignment.network_of {
         let gone = |_| {
-            StartFailure::NoPrimary(format!("task {carrier}, whose network it shares, does not run here"))
+            StartFailure::NoPrimary(format!("cannot join the network of the primary service: its task {carrier} is not running \
+                 on this node"))
         };
         spec.network = Network::Netns(network.namespace(&carrier.to_string()).map_err(gone)?);
     } else if assignment.spec.container.no_network {
@@ -162,7 +163,7 @@ pub(super) async fn watch(node: Arc<Local>, task: TaskId, container: Arc<Contain
         () = node.stopping.cancelled() => return,
         // The shim ends right after the container.
         ended = ended(container.shim_pidfd()) => if let Err(error) = ended {
-            tracing::error!(task.id = %task, %error, "a container's end cannot be waited for");
+            tracing::error!(task.id = %task, %error, "cannot wait for the container to exit");
             return;
         }
     }
@@ -193,7 +194,7 @@ pub(super) fn discard_files(node: &Arc<Local>, task: TaskId) {
     let worker = Arc::clone(node);
     node.work.spawn_blocking(move || {
         if let Err(error) = worker.runtime.discard_files(&task.to_string()) {
-            tracing::warn!(task.id = %task, error = chain(&error), "files of an ended container are left for now");
+            tracing::warn!(task.id = %task, error = chain(&error), "cannot remove the files of an exited container");
         }
     });
 }
@@ -201,7 +202,7 @@ pub(super) fn discard_files(node: &Arc<Local>, task: TaskId) {
 fn exit_of(container: &Container) -> Exit {
     match container.exit_status() {
         Ok(Some(outcome)) => exit(outcome),
-        Ok(None) => Exit::Lost { reason: "its shim ended before it did".to_owned() },
+        Ok(None) => Exit::Lost { reason: "exit status unknown: the shim exited before the container".to_owned() },
         Err(error) => Exit::Lost { reason: chain(&error) },
     }
 }
@@ -212,13 +213,13 @@ pub(super) fn exit(outcome: Outcome) -> Exit {
             let signal = exit.signal.and_then(|number| Signal::from_number(number).ok());
             Exit::Code { code: exit.code, signal: signal.map(|signal| signal.to_string()), oom: exit.oom }
         }
-        Outcome::Lost => Exit::Lost { reason: "its shim was killed, so nobody saw how it ended".to_owned() },
+        Outcome::Lost => Exit::Lost { reason: "exit status unknown: the container's shim was killed".to_owned() },
     }
 }
 
 fn detach(network: &NodeNetwork, name: &str) {
     if let Err(error) = network.detach(name) {
-        tracing::warn!(task.id = name, error = chain(&error), "a task's network is not wholly removed");
+        tracing::warn!(task.id = name, error = chain(&error), "cannot fully remove the task's network");
     }
 }
 
@@ -240,7 +241,7 @@ pub(super) fn renew_files(node: Arc<Local>, assignment: Arc<Assignment>, files: 
         let files = match filled(&node, &assignment, files) {
             Ok(files) => files,
             Err(error) => {
-                tracing::error!(task.id = %task, error, "a task has old secrets or configs");
+                tracing::error!(task.id = %task, error, "cannot update the task's secrets or configs");
                 return;
             }
         };
@@ -248,7 +249,7 @@ pub(super) fn renew_files(node: Arc<Local>, assignment: Arc<Assignment>, files: 
             Ok(renewed) => renewed,
             Err(ContainerError::NotRunning { .. }) => return,
             Err(error) => {
-                tracing::error!(task.id = %task, error = chain(&error), "a task has old secrets or configs");
+                tracing::error!(task.id = %task, error = chain(&error), "cannot update the task's secrets or configs");
                 return;
             }
         };
@@ -261,7 +262,7 @@ pub(super) fn renew_files(node: Arc<Local>, assignment: Arc<Assignment>, files: 
             match signal.parse::<Signal>() {
                 Ok(signal) => send(&node, task, |container| container.signal(signal)),
                 Err(error) => {
-                    tracing::error!(task.id = %task, %error, "a task is not told of its new secrets")
+                    tracing::error!(task.id = %task, %error, "cannot signal the task that its secrets changed")
                 }
             }
         }
@@ -292,7 +293,7 @@ fn send(node: &Local, task: TaskId, signal: impl Fn(&Container) -> Result<(), Co
     match signal(&container) {
         // Its end is on its way.
         Ok(()) | Err(ContainerError::NotRunning { .. }) => {}
-        Err(error) => tracing::warn!(task.id = %task, error = chain(&error), "a container was not signalled"),
+        Err(error) => tracing::warn!(task.id = %task, error = chain(&error), "cannot send a signal to the container"),
     }
 }
 

@@ -94,7 +94,7 @@ impl NetworkSlot {
         match settled.as_deref() {
             Ok(State::Open { network, .. }) => Ok(Arc::clone(network)),
             Ok(State::Failed(error)) => Err(error.clone()),
-            Ok(State::Closed | State::Opening) | Err(_) => Err("the node's network is not open".to_owned()),
+            Ok(State::Closed | State::Opening) | Err(_) => Err("the node's network is not initialized".to_owned()),
         }
     }
 
@@ -142,7 +142,8 @@ pub(super) fn open(node: Arc<Local>, place: Place) {
     let owner = Arc::clone(&node);
     let work = move |node: &Local| {
         let Some(before) = before.or_else(|| node.network.close_for(place)) else {
-            tracing::warn!("the node's network is in use; it changes with the next start of swarmd");
+            tracing::warn!("cannot reconfigure the node's network while it is in use; the change applies when \
+                 swarmd restarts");
             return Ok(());
         };
         let opened = match before {
@@ -155,7 +156,7 @@ pub(super) fn open(node: Arc<Local>, place: Place) {
         };
         node.network.state.send_replace(match &opened {
             Ok(network) => State::Open { place, network: Arc::clone(network) },
-            Err(error) => State::Failed(format!("the node's network cannot be opened: {error}")),
+            Err(error) => State::Failed(format!("cannot set up the node's network: {error}")),
         });
         node.host_state.lock().open_error = opened.as_ref().err().cloned();
         opened.map(drop)
@@ -183,12 +184,12 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
     if adopt_all(node, &network) {
         match network.sweep() {
             Ok(0) => {}
-            Ok(devices) => tracing::info!(devices, "removed networks of tasks that are gone"),
-            Err(error) => tracing::warn!(error = chain(&error), "networks of tasks that are gone are left"),
+            Ok(devices) => tracing::info!(devices, "deleted the network interfaces of removed tasks"),
+            Err(error) => tracing::warn!(error = chain(&error), "cannot delete the network interfaces of removed tasks"),
         }
     }
     if let Err(error) = serve_nodes(node, &network) {
-        tracing::error!(error, "cannot serve other nodes: volumes cannot be moved to this node");
+        tracing::error!(error, "cannot listen for connections from other nodes: volumes cannot be moved to this node");
     }
     let network = Arc::new(network);
     if let Some(peers) = &node.config.peers {
@@ -252,7 +253,7 @@ fn adopt_all(node: &Local, network: &NodeNetwork) -> bool {
     let stored = match node.state.load() {
         Ok(stored) => stored,
         Err(error) => {
-            tracing::error!(error = chain(&error), "networks of running tasks cannot be taken over");
+            tracing::error!(error = chain(&error), "cannot recover the network state of running tasks");
             return false;
         }
     };
@@ -264,7 +265,7 @@ fn adopt_all(node: &Local, network: &NodeNetwork) -> bool {
             Ok(()) => all,
             Err(error) => {
                 let task = record.assignment.task;
-                tracing::error!(task.id = %task, error, "the network of a running task cannot be taken over");
+                tracing::error!(task.id = %task, error, "cannot recover the network state of a running task");
                 false
             }
         }
@@ -281,7 +282,7 @@ fn adopt(node: &Local, network: &NodeNetwork, assignment: &Assignment) -> Result
     adopted.map_err(|error| chain(&error))?;
     networks::adopt(node, network, assignment, &container)?;
     if let Err(error) = start_relays(&container, assignment) {
-        tracing::error!(task.id = %assignment.task, error, "a port of a running task leads nowhere");
+        tracing::error!(task.id = %assignment.task, error, "cannot start the PROXY protocol relay; a port of the running task is unreachable");
     }
     publish(network, assignment)
 }
@@ -304,7 +305,7 @@ pub(super) fn take_over(node: Arc<Local>, assignment: Arc<Assignment>) {
             Err(error) => Err(error),
         };
         if let Err(error) = adopted {
-            tracing::error!(task.id = %task, error, "the network of a running task cannot be taken over");
+            tracing::error!(task.id = %task, error, "cannot recover the network state of a running task");
         }
     });
 }
@@ -357,21 +358,21 @@ pub(super) fn set_ports(node: Arc<Local>, assignment: Arc<Assignment>) {
     work.spawn(async move {
         let network = match node.network.ready().await {
             Ok(network) => network,
-            Err(error) => return tracing::error!(error, "a task's ports cannot be changed"),
+            Err(error) => return tracing::error!(error, "cannot update the task's published ports"),
         };
         let change = tokio::task::spawn_blocking(move || {
             let relays = node.container(assignment.task).map_or(Ok(()), |it| start_relays(&it, &assignment));
             publish(&network, &assignment).and(relays)
         });
         if let Ok(Err(error)) = change.await {
-            tracing::error!(error, "a task's ports cannot be changed");
+            tracing::error!(error, "cannot update the task's published ports");
         }
     });
 }
 
 pub(super) fn program_mesh(node: Arc<Local>, mesh: Arc<Mesh>) {
     let work = move |node: &Local| {
-        let network = node.network.open_now().ok_or("the node's network is not open")?;
+        let network = node.network.open_now().ok_or("the node's network is not initialized")?;
         let Encryption { is_used, of_all, renew_before } = mesh.encryption;
         let by_client = mesh.policies.iter().filter(|(_, it)| it.affinity == SessionAffinity::ClientIp);
         let mesh = swarm_network::Mesh {
@@ -413,7 +414,7 @@ pub(super) async fn report_programs(node: Arc<Local>, managers: Managers) {
         Err(error) => {
             return tracing::warn!(
                 error = chain(&error),
-                "managers are not told which ports are in use here"
+                "cannot report the host's listening ports to the managers"
             );
         }
     };
@@ -432,7 +433,7 @@ pub(super) async fn report_programs(node: Arc<Local>, managers: Managers) {
         programs = back;
         match found {
             Ok(found) => managers.set_listening(as_reported(found)),
-            Err(error) => tracing::debug!(error = chain(&error), "cannot see which ports are in use here"),
+            Err(error) => tracing::debug!(error = chain(&error), "cannot list the host's listening ports"),
         }
     }
 }

@@ -47,7 +47,7 @@ pub(super) async fn watch_room(node: Arc<Local>) {
         // The figures in it change all the time.
         if shortage.is_some() != told.is_some() {
             if let Some(shortage) = &shortage {
-                tracing::warn!(shortage, "this node takes no new tasks");
+                tracing::warn!(shortage, "this node is not accepting new tasks because of a disk problem");
             }
             node.answers.send(Event::DiskChecked { shortage: shortage.clone() }).await;
             told = shortage;
@@ -78,9 +78,9 @@ impl Trial {
             Ok(result) => {
                 self.under_way = None;
                 let result = result.unwrap_or_else(|error| Err(io::Error::other(error)));
-                result.err().map(|error| format!("its disk cannot be written to: {error}"))
+                result.err().map(|error| format!("cannot write to the node's disk: {error}"))
             }
-            Err(_) => Some("its disk does not answer".to_owned()),
+            Err(_) => Some("the node's disk is not responding".to_owned()),
         };
         self.last = Some((Instant::now(), failure.clone()));
         failure
@@ -216,7 +216,7 @@ impl Writers {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(task.id = %task, %error, "a container's files cannot be counted")
+                    tracing::debug!(task.id = %task, %error, "cannot measure the container's disk usage")
                 }
             }
             if begun.elapsed() > COUNT_FOR {
@@ -283,7 +283,7 @@ impl Writers {
     }
 
     fn end(node: &Local, task: TaskId, limit_bytes: u64) {
-        tracing::warn!(task.id = %task, limit_bytes, "a container filled more of the disk than it may, and is killed");
+        tracing::warn!(task.id = %task, limit_bytes, "killing a container that exceeded its disk limit");
         if let Some(local) = node.tasks.lock().get_mut(&task) {
             local.wrote_too_much = Some(limit_bytes);
         }

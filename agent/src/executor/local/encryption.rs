@@ -79,7 +79,7 @@ impl State {
             }
         }
         let reason = self.failure.as_ref().map_or("", |failure| &failure.reason);
-        Err(format!("this node cannot encrypt: {reason}"))
+        Err(format!("cannot set up network encryption on this node: {reason}"))
     }
 }
 
@@ -87,7 +87,7 @@ impl Failure {
     /// The same reason is said once.
     fn after(before: Option<Self>, reason: String) -> Self {
         if before.as_ref().is_none_or(|before| before.reason != reason) {
-            tracing::error!(reason, "this node cannot encrypt; it tries again from time to time");
+            tracing::error!(reason, "cannot set up network encryption on this node; retrying periodically");
         }
         let pause = before.map_or(FIRST_PAUSE, |before| (before.pause * 2).min(LONGEST_PAUSE));
         Self { reason, pause, again: Instant::now() + pause }
@@ -100,14 +100,14 @@ fn begin(node: &Local, network: &NodeNetwork) -> Result<Open, String> {
         match taken.and_then(|netns| Ok((open_in(network, &netns)?, netns))) {
             Ok((by_kernel, netns)) => return Ok(Open { netns, holder, encrypts: !by_kernel }),
             Err(error) => {
-                tracing::warn!(error, "encrypted tunnels are made anew: the old ones cannot be used")
+                tracing::warn!(error, "cannot reuse the existing WireGuard tunnels; recreating them")
             }
         }
     }
     let (netns, by_kernel) = network.tunnel_namespace().map_err(|error| chain(&error))?;
     let holder = hold(node, &netns, !by_kernel).map_err(|error| error.to_string())?;
     open_in(network, &netns)?;
-    tracing::info!(by_kernel, "this node has encrypted tunnels from now on");
+    tracing::info!(by_kernel, "created WireGuard tunnels for network encryption");
     Ok(Open { netns, holder, encrypts: !by_kernel })
 }
 
@@ -139,7 +139,7 @@ pub(super) fn follow(node: &Local, network: &NodeNetwork, is_used: bool) {
         (tunnels.open, tunnels.failure) = (None, None);
         let closed = network.close_tunnels().map_err(|error| chain(&error));
         if let Err(error) = closed.and_then(|()| end(node)) {
-            tracing::warn!(error, "encrypted tunnels are left, though nothing needs them");
+            tracing::warn!(error, "cannot remove unused WireGuard tunnels");
         }
     }
     node.encryption.changed.notify_one();
@@ -160,7 +160,7 @@ pub(super) fn in_use(node: &Local) -> Option<EncryptedTunnels> {
 /// Ends the process that holds the tunnels, and them with it.
 pub(super) fn end(node: &Local) -> Result<(), String> {
     let ended = node.runtime.holder(Held::Tunnels).map_or(Ok(()), Holder::end);
-    ended.map_err(|error| format!("cannot end the process that keeps the encrypted tunnels: {error}"))
+    ended.map_err(|error| format!("cannot stop the WireGuard helper process: {error}"))
 }
 
 /// Changes keys when it is time, tells the managers of them, and replaces the process that holds the tunnels if somebody ends it.
@@ -179,7 +179,7 @@ pub(super) async fn tend(node: Arc<Local>, managers: Managers) {
             }
             Ok(Ok(None)) => {}
             Ok(Err(error)) => {
-                tracing::warn!(error, "encrypted tunnels cannot follow the other nodes; trying again");
+                tracing::warn!(error, "cannot update WireGuard peers; retrying");
             }
             // A panic has been reported by its own hook.
             Err(_) => return,
@@ -214,7 +214,7 @@ fn keep(node: &Local, network: &NodeNetwork, open: &mut Open) -> Result<(), Stri
     if !has_ended(&open.holder) {
         return Ok(());
     }
-    tracing::warn!("the process that keeps the encrypted tunnels was ended; there is another one");
+    tracing::warn!("the WireGuard helper process exited; restarting it");
     open.holder = hold(node, &open.netns, open.encrypts).map_err(|error| error.to_string())?;
     if open.encrypts {
         open_in(network, &open.netns)?;

@@ -23,7 +23,7 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         match take_back(&holder) {
             Ok(Some(socket)) => return keep_held(node, holder, socket),
             Ok(None) => {}
-            Err(error) => tracing::warn!(error, "the firewall's tables are made anew: their socket is lost"),
+            Err(error) => tracing::warn!(error, "cannot recover the netlink socket that owns the nftables tables; recreating the tables"),
         }
     }
     let socket = FirewallSocket::open().map_err(|error| chain(&error))?;
@@ -32,7 +32,8 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         Err(error) => {
             tracing::warn!(
                 %error,
-                "nobody holds the firewall's tables while no daemon runs: a flush of this machine's rules may open a gap"
+                "cannot start the firewall helper process: while swarmd is stopped, an nftables \
+                 flush may leave containers unprotected"
             );
             Ok(socket)
         }
@@ -68,11 +69,12 @@ async fn watch(node: Arc<Local>, mut holder: Holder, socket: OwnedFd) {
             Err(error) => {
                 return tracing::error!(
                     %error,
-                    "nobody may hold the firewall's tables any more: restart swarmd, or they may go with it"
+                    "cannot monitor or restart the firewall helper process, so the nftables tables \
+                     may be lost when swarmd exits: restart swarmd"
                 );
             }
         };
-        tracing::warn!("the process that keeps the firewall's tables was ended; there is another one");
+        tracing::warn!("the firewall helper process exited and was restarted");
     }
 }
 
@@ -84,5 +86,5 @@ async fn hold_again(node: &Arc<Local>, socket: &OwnedFd) -> io::Result<Holder> {
 /// Ends the holder when nothing needs it any more.
 pub(super) fn end(holder: Option<Holder>) -> Result<(), String> {
     let ended = holder.map_or(Ok(()), Holder::end);
-    ended.map_err(|error| format!("cannot end the process that keeps the firewall's tables: {error}"))
+    ended.map_err(|error| format!("cannot stop the firewall helper process: {error}"))
 }

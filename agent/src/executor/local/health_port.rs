@@ -49,7 +49,7 @@ async fn listen(node: Arc<Local>, BalancerPort { port, goes }: BalancerPort) {
         match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
             Ok(listener) => break listener,
             Err(error) if !is_told => {
-                tracing::warn!(port, %error, "load balancers are not answered; trying again");
+                tracing::warn!(port, %error, "cannot listen on the port for load balancer health checks; retrying");
                 is_told = true;
             }
             Err(_) => {}
@@ -98,17 +98,17 @@ async fn serve(node: Arc<Local>, goes: bool, stream: TcpStream) -> hyper::Result
 
 fn state(node: &Local, goes: bool, path: &str) -> (StatusCode, String) {
     let Some(port) = published(path) else {
-        return (StatusCode::NOT_FOUND, "ask for a published port, as /80 or /53/udp".to_owned());
+        return (StatusCode::NOT_FOUND, "invalid path: must be a published port, e.g. /80 or /53/udp".to_owned());
     };
     if goes {
-        return (StatusCode::SERVICE_UNAVAILABLE, "this node is about to go".to_owned());
+        return (StatusCode::SERVICE_UNAVAILABLE, "this node is shutting down or leaving the cluster".to_owned());
     }
     let Some(network) = node.network.open_now() else {
-        return (StatusCode::SERVICE_UNAVAILABLE, "this node's network is not open".to_owned());
+        return (StatusCode::SERVICE_UNAVAILABLE, "this node's network is not initialized".to_owned());
     };
     match network.backends_of(port) {
-        None => (StatusCode::SERVICE_UNAVAILABLE, "this node does not serve that port".to_owned()),
-        Some(0) => (StatusCode::SERVICE_UNAVAILABLE, "no task that does its work".to_owned()),
+        None => (StatusCode::SERVICE_UNAVAILABLE, "the port is not published on this node".to_owned()),
+        Some(0) => (StatusCode::SERVICE_UNAVAILABLE, "no healthy tasks for this port".to_owned()),
         Some(tasks) => (StatusCode::OK, format!("tasks: {tasks}")),
     }
 }

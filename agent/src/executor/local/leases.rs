@@ -49,7 +49,8 @@ impl Leases {
             }
         };
         let late =
-            |_| "the managers did not confirm that it may write to storage that other nodes share".to_owned();
+            |_| "timed out waiting for the managers to grant the task a lease to write to shared \
+                 storage".to_owned();
         tokio::time::timeout(FIRST_LIMIT, granted).await.map_err(late)
     }
 
@@ -107,21 +108,22 @@ pub(super) async fn keep(node: Arc<Local>) {
                 let tasks = tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 tracing::error!(
                     tasks,
-                    "tasks with shared storage or warm copies are frozen: no majority of the managers renews their leases. They \
-                     go on when one does; see swarmctl cluster doctor"
+                    "tasks with shared storage or warm copies are frozen: cannot renew their write \
+                     leases without a manager quorum. They resume when a quorum is reachable; run \
+                     swarmctl cluster doctor"
                 );
             }
             continue;
         };
         if end.replace(until).is_none() {
-            tracing::info!("the managers renew leases again");
+            tracing::info!("the managers are renewing storage write leases again");
         }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
         for (task, container) in renewed {
             // Not waited for: a shim that hangs must not cost others their leases.
             node.work.spawn_blocking(move || {
                 if let Err(error) = container.renew_lease(until) {
-                    tracing::warn!(task.id = %task, error = chain(&error), "a task's lease was not renewed");
+                    tracing::warn!(task.id = %task, error = chain(&error), "cannot renew the task's storage write lease");
                 }
             });
         }

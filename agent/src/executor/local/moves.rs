@@ -64,7 +64,7 @@ async fn fetch(node: &Local, images: &[ImageRef]) {
     for image in images {
         if let Err(error) = node.images.ensure(image, |_| {}).await {
             // The task will say it, too.
-            tracing::warn!(error = chain(&error), "an image for a volume that comes cannot be fetched yet");
+            tracing::warn!(error = chain(&error), "cannot pre-pull an image for a task whose volume is moving to this node");
         }
     }
 }
@@ -127,7 +127,7 @@ pub(super) fn run<F>(
     tracker.spawn(async move {
         let result = match node.moves.clone() {
             Some(moves) => work(Arc::clone(&node), moves, way, key.clone()).await,
-            None => Err(MoveFailure::Final("this node does not serve others".to_owned())),
+            None => Err(MoveFailure::Final("volume transfers are not enabled on this node".to_owned())),
         };
         node.ways.lock().remove(&key);
         node.answers.send(Event::MoveEnded { key, result }).await;
@@ -152,7 +152,8 @@ fn copy(
         tracing::warn!(
             volume = key.volume,
             reason,
-            "a moving volume is read again and again: its pause will be longer"
+            "cannot track file changes, so each pass of the move rereads the whole volume; downtime \
+             will be longer"
         );
     }
     let (mut rounds, mut round) = (Vec::new(), 0);

@@ -39,7 +39,7 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
             report.findings.push(failure(
                 Subject::PublishedPorts,
                 error,
-                "its log says more: journalctl -u swarmd",
+                "check the log on that node: journalctl -u swarmd",
             ));
             return report;
         }
@@ -51,8 +51,10 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
     };
     for (table, reason) in node.networks.refused.lock().values().filter(|(table, _)| is_wanted(table)) {
         let found =
-            format!("the kernel refuses it, its tasks cannot start; it is tried again by itself: {reason}");
-        let advice = "see on that node who has its tunnel number: ip -d link show type vxlan";
+            format!("cannot configure the network in the kernel, so its tasks cannot start (retrying \
+                 automatically): {reason}");
+        let advice = "check on that node whether another interface uses the same VXLAN ID: ip -d link show \
+             type vxlan";
         report.findings.push(failure(Subject::Network(table), found, advice));
     }
     // The network is let go of before anybody is waited for.
@@ -140,8 +142,8 @@ fn look_at(
         found.map_err(|error| report.findings.push(unknown(Subject::Network(&table), &error))).ok()?;
     report.findings.extend(differs(Subject::Network(&table), &differences));
     report.findings.extend(without_key.iter().map(|node| {
-        let found = format!("tasks on {node} are not reached: that node has no key for encrypted networks");
-        failure(Subject::Network(&table), found, "its log says why: journalctl -u swarmd")
+        let found = format!("tasks on {node} are unreachable: that node has no key for encrypted networks");
+        failure(Subject::Network(&table), found, "check the log on that node: journalctl -u swarmd")
     }));
     for service in table.services.values() {
         let Some(address) = service.address else { continue };
@@ -227,10 +229,10 @@ async fn ask_for_names(table: &NetworkTable, member: &Arc<OwnedFd>, node: u16) -
         Ok(found) if found == [address] => return None,
         // A service's only replica gets its own address.
         Ok(found) if matches!(found[..], [task] if is_replica(task)) => return None,
-        Ok(found) => format!("tasks that ask for {name} are told {found:?}, not {address}"),
-        Err(error) => format!("tasks that ask for {name} get no answer: {error}"),
+        Ok(found) => format!("DNS lookup of {name} from tasks returns {found:?}, expected {address}"),
+        Err(error) => format!("DNS lookup of {name} from tasks failed: {error}"),
     };
-    let advice = "restart swarmd on that node; its containers go on";
+    let advice = "restart swarmd on that node; its containers keep running";
     Some(failure(Subject::Network(table), problem, advice))
 }
 
@@ -243,13 +245,14 @@ enum Subject<'a> {
 fn differs(subject: Subject<'_>, differences: &[String]) -> Option<wire::Finding> {
     let (first, more) = (differences.first()?, differences.len() - 1);
     let more = if more == 0 { String::new() } else { format!(", and {more} more") };
-    let found = format!("the kernel differs from what it was told: {first}{more}");
-    let advice = "it is mended within 30 s; if not, other software undoes it: journalctl -u swarmd";
+    let found = format!("the kernel's network configuration is out of sync: {first}{more}");
+    let advice = "swarmd repairs this within 30 s; if it persists, other software is reverting the repair: \
+         journalctl -u swarmd";
     Some(failure(subject, found, advice))
 }
 
 fn unknown(subject: Subject<'_>, error: &dyn std::error::Error) -> wire::Finding {
-    failure(subject, format!("the kernel cannot be asked: {}", chain(error)), "restart swarmd on that node")
+    failure(subject, format!("cannot read the kernel's network configuration: {}", chain(error)), "restart swarmd on that node")
 }
 
 fn failure(subject: Subject<'_>, found: String, advice: &str) -> wire::Finding {

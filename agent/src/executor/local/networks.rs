@@ -64,14 +64,14 @@ pub(super) fn program(node: Arc<Local>, tables: Networks) {
 
 /// A network that the kernel refuses, because other software has its number, holds up no other one. Gives how many there are.
 fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
-    let network = node.network.open_now().ok_or("the node's network is not open")?;
+    let network = node.network.open_now().ok_or("the node's network is not initialized")?;
     let before = node.networks.programmed.lock().clone();
     let refused_before = node.networks.refused.lock().clone();
     let (mut programmed, mut refused) = (tables.clone(), BTreeMap::new());
     let mut program = |(id, table): (&NetworkId, &Arc<NetworkTable>)| {
         let Err(error) = apply(node, &network, table) else { return };
         if refused_before.get(id).is_none_or(|(_, before)| *before != error) {
-            tracing::error!(network = table.name, error, "a network cannot be programmed; trying again");
+            tracing::error!(network = table.name, error, "cannot configure the network; retrying");
         }
         programmed.remove(id);
         refused.insert(*id, (Arc::clone(table), error));
@@ -86,7 +86,7 @@ fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
     let failed = refused_before.iter().map(|(id, (table, _))| (id, table));
     for (_, table) in before.iter().chain(failed).filter(|(id, _)| !tables.contains_key(id)) {
         if let Err(error) = network.apply_overlay(table.number, None) {
-            tracing::warn!(network = table.name, error = chain(&error), "a network cannot be removed");
+            tracing::warn!(network = table.name, error = chain(&error), "cannot remove the network");
         }
     }
     tables.iter().filter(|(id, _)| !before.contains_key(id)).for_each(program);
@@ -103,7 +103,7 @@ fn programmed(node: &Local, network: &NodeNetwork, id: NetworkId) -> Result<Arc<
         return Ok(Arc::clone(table));
     }
     let refused = node.networks.refused.lock().get(&id).cloned();
-    let (table, _) = refused.ok_or("one of its networks is not known on this node")?;
+    let (table, _) = refused.ok_or("one of the task's networks was not found on this node")?;
     apply(node, network, &table).map_err(|error| format!("network {}: {error}", table.name))?;
     node.networks.refused.lock().remove(&id);
     node.networks.programmed.lock().insert(id, Arc::clone(&table));
@@ -274,9 +274,9 @@ pub(super) fn adopt(
         return Ok(());
     }
     let mut kept =
-        container.kept().map_err(|error| format!("its networks cannot be taken back: {error}"))?.into_iter();
+        container.kept().map_err(|error| format!("cannot recover the task's network state from its shim: {error}"))?.into_iter();
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
-        return Err("its shim keeps no networks".to_owned());
+        return Err("the task's shim has no saved network state".to_owned());
     };
     for namespace in kept {
         network.adopt_overlay(namespace).map_err(|error| chain(&error))?;
@@ -304,7 +304,8 @@ pub(super) fn join_adopted(node: &Local, network: &NodeNetwork) {
         let Membership::Adopted { assignment, sockets } = membership else { continue };
         let copies = sockets.try_clone();
         if let Err(error) = join_all(node, network, &assignment, sockets) {
-            tracing::error!(task.id = %task, error, "a running task's networks cannot be taken over yet");
+            tracing::error!(task.id = %task, error, "cannot recover the overlay networks of a running task; retrying at the next \
+                 network change");
             // The next change tries again. Until then they go on as they are.
             let again = copies.ok().map(|sockets| Membership::Adopted { assignment, sockets });
             node.with_task(task, |local| local.membership = again);

@@ -19,7 +19,7 @@ pub(super) fn prepare(node: Arc<Local>, assignment: Arc<Assignment>) {
         let result = tokio::select! {
             biased;
             result = make_ready(&node, &assignment) => result,
-            () = cancel.cancelled() => Err(PrepareFailure::Final("it was not wanted any more".to_owned())),
+            () = cancel.cancelled() => Err(PrepareFailure::Final("the task was cancelled before it started".to_owned())),
             () = node.stopping.cancelled() => return,
         };
         node.answers.send(Event::Prepared { task, result }).await;

@@ -34,7 +34,7 @@ pub(super) fn begin(node: Arc<Local>, assignment: Arc<Assignment>, occasion: Occ
                     () = node.stopping.cancelled() => return,
                 }
             }
-            None => refusal("the container has ended"),
+            None => refusal("the container has exited"),
         };
         if let Some(local) = node.tasks.lock().get_mut(&task) {
             local.probes.remove(&occasion);

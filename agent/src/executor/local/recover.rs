@@ -28,7 +28,7 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
         let Ok(task) = found.id.parse::<TaskId>() else {
             tracing::warn!(
                 container.id = found.id,
-                "this directory is no container of a task; it is left alone"
+                "ignoring a container directory whose name is not a task ID"
             );
             continue;
         };
@@ -47,7 +47,7 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
                     && !stored.before_reboot.contains(&task) =>
             {
                 if let Err(error) = node.runtime.end(&found.id) {
-                    tracing::error!(task.id = %task, error = chain(&error), "cannot end an interrupted restart");
+                    tracing::error!(task.id = %task, error = chain(&error), "cannot clean up after an interrupted container restart");
                 }
                 Found::Exited(exit(Outcome::Lost))
             }
@@ -77,7 +77,7 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     }
     let running = containers.values().filter(|found| matches!(found, Found::Running { .. })).count();
     if running > 0 {
-        tracing::info!(containers = running, "found running containers of an earlier agent");
+        tracing::info!(containers = running, "found running containers from a previous swarmd run");
     }
     let Stored { node, tasks, before_reboot, networks } = stored;
     Ok(Recovered { node, tasks, containers, before_reboot, networks })
@@ -89,7 +89,7 @@ fn end_lost(node: &Local, task: TaskId, stored: &Stored) {
     if !stored.before_reboot.contains(&task)
         && let Err(error) = node.runtime.remove(&task.to_string())
     {
-        tracing::error!(task.id = %task, error = chain(&error), "a container that lost its shim cannot be ended");
+        tracing::error!(task.id = %task, error = chain(&error), "cannot remove a container whose shim has exited");
     }
 }
 

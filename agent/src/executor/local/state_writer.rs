@@ -78,5 +78,5 @@ fn write_all(node: &Arc<Local>) {
 }
 
 fn failed(error: StateError) {
-    tracing::error!(error = chain(&error), "the agent's state cannot be written");
+    tracing::error!(error = chain(&error), "cannot write the agent's state to disk");
 }

@@ -29,7 +29,7 @@ const PAUSE_LIMIT: Duration = Duration::from_secs(2);
 /// Rounds are repeated before that until they are short, but no more often than this.
 const MOST_ROUNDS: usize = 4;
 /// Why a copy did not get newer this time.
-const STARTS: &str = "a task of the volume just began or ended";
+const STARTS: &str = "a task that uses the volume started or stopped during the sync";
 
 pub(super) fn hold(node: Arc<Local>, key: MoveKey, from: NodeId) {
     run(node, key, move |node, moves, way, key| async move {
@@ -207,8 +207,8 @@ impl Follower {
 
 fn too_much() -> String {
     format!(
-        "to read what changes meanwhile takes longer than its tasks may stand still, {} s: they write too much, or its file system is \
-         neither ext4 nor XFS",
+        "cannot read the volume's latest changes within the {} s that its tasks may be paused: the \
+         tasks write too much, or the file system is neither ext4 nor XFS",
         PAUSE_LIMIT.as_secs()
     )
 }
@@ -226,7 +226,7 @@ impl<'a> Pause<'a> {
         for (task, container) in containers {
             if let Err(error) = container.pause(pause.begun + PAUSE_LIMIT) {
                 pause.end();
-                return Err(format!("task {task} cannot stand still: {}", chain(&error)));
+                return Err(format!("cannot pause task {task}: {}", chain(&error)));
             }
         }
         Ok(pause)

@@ -59,7 +59,7 @@ impl Spread {
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::debug!(image = %image.digest, error, "managers are not told what is here of an image");
+                    tracing::debug!(image = %image.digest, error, "cannot report this node's downloaded image chunks to the managers");
                     (failures, published) = (failures + 1, Pieces::default());
                     tokio::time::sleep(AFTER_FAILURE).await;
                 }

@@ -169,15 +169,15 @@ impl Download<'_> {
                     let pause = match end {
                         Ok(()) => return true,
                         Err(Trouble::Here(error)) => {
-                            tracing::warn!(image = %self.image.digest, error, "an image does not come from other nodes");
+                            tracing::warn!(image = %self.image.digest, error, "cannot download the image from other nodes");
                             return false;
                         }
                         Err(Trouble::Lies(what)) => {
-                            tracing::warn!(image = %self.image.digest, node.id = %node, what, "a node is not asked any more");
+                            tracing::warn!(image = %self.image.digest, node.id = %node, what, "skipping a peer node that sent invalid image data");
                             SHUNNED_FOR_LIES
                         }
                         Err(Trouble::Call(error)) => {
-                            tracing::debug!(node.id = %node, error = chain(&error), "a node does not give an image");
+                            tracing::debug!(node.id = %node, error = chain(&error), "cannot download the image from a peer node");
                             SHUNNED
                         }
                     };
@@ -210,7 +210,7 @@ impl Download<'_> {
     async fn take_from(&self, node: NodeId, index: u16) -> Result<(), Trouble> {
         let way = self.spread.way.lock().clone();
         let at = way.and_then(|way| Some(((way.address_of)(index)?, way.peers)));
-        let (address, peers) = at.ok_or_else(|| io::Error::other("this node's network is not open"))?;
+        let (address, peers) = at.ok_or_else(|| io::Error::other("this node's network is not initialized"))?;
         let ticket = self.image.ticket.lock().clone();
         let mut holder = Holder::call(&peers, (node, address), self.image.digest, &ticket).await?;
         while self.image.parts(&self.spread.content).is_none() {
@@ -292,12 +292,12 @@ impl Download<'_> {
         layers: &[Option<Arc<Patchwork>>],
         (piece, hash): (u32, Digest),
     ) -> Result<(), Trouble> {
-        let place = parts.layout.place(piece).ok_or(Trouble::Lies("it offers a piece that there is not"))?;
+        let place = parts.layout.place(piece).ok_or(Trouble::Lies("the peer offered an image chunk that does not exist"))?;
         let bytes = holder.take(place.length).await?;
         let layer = layers[place.blob].clone().expect("pieces of layers that are here are not wanted");
         let write = move || {
             if Digest::of(&bytes) != hash {
-                return Err(Trouble::Lies("it sent something else than the piece that it offered"));
+                return Err(Trouble::Lies("the peer sent an image chunk with the wrong digest"));
             }
             layer.write(place.offset, &bytes).map_err(|error| Trouble::Here(chain(&error)))
         };
@@ -338,7 +338,7 @@ fn keep_documents(content: &ContentStore, image: Digest, documents: &[Vec<u8>]) 
     let store = |media_type: &str, document: &[u8]| {
         content.write_bytes(media_type, document).map_err(|error| Trouble::Here(chain(&error)))
     };
-    let lies = || Trouble::Lies("it sent documents of another image");
+    let lies = || Trouble::Lies("the peer sent the manifest or config of a different image");
     let first = documents.first().filter(|first| Digest::of(first) == image).ok_or_else(lies)?;
     let target = store(&media_type_of(first).map_err(|_| lies())?, first)?;
     for _ in 0..MAX_DOCUMENTS {

@@ -112,7 +112,7 @@ impl Tracker {
 async fn share(channel: Channel, request: ShareImageRequest) -> Result<ShareImageResponse, Status> {
     let mut client = ImagesClient::new(channel);
     let answer = tokio::time::timeout(ANSWER_LIMIT, client.share(request)).await;
-    let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+    let answer = answer.map_err(|_| Status::deadline_exceeded("timed out waiting for the manager"))?;
     answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
         // It is of an earlier version, or does not know this node's build.
         Code::PermissionDenied | Code::Unimplemented => Status::not_found(status.message()),

@@ -67,7 +67,7 @@ fn before_a_shutdown_tasks_move_and_what_is_left_stops_by_itself() {
         stop b
         > exited b 143
         write b=running ended=shutdown
-        send b=shutdown(its host was shut down)
+        send b=shutdown(the host was shut down)
         may go
         ",
     );
@@ -93,12 +93,12 @@ fn a_shutdown_waits_for_half_a_minute_and_then_for_grace_periods() {
         stop b
         > exited a 143
         write a=running ended=shutdown
-        send a=shutdown(its host was shut down)
+        send a=shutdown(the host was shut down)
         > wait 10000
         kill b
         > exited b 137
         write b=running ended=shutdown
-        send b=shutdown(its host was shut down)
+        send b=shutdown(the host was shut down)
         may go
         ",
     );
@@ -169,7 +169,7 @@ fn a_container_that_never_ends_holds_nothing_up_for_ever() {
         stop b
         > exited a 143
         write a=running ended=shutdown
-        send a=shutdown(its node left the cluster)
+        send a=shutdown(the node left the cluster)
         > heartbeat 60000
         > wait 10000
         send heartbeat, leave

@@ -71,7 +71,7 @@ fn what_does_not_become_healthy_in_time_has_failed() {
         end check of a
         > failed a check no
         > pass 5000
-        send a=starting,starting(not healthy yet: no answer within 5s)
+        send a=starting,starting(not healthy yet: timed out after 5s)
         begin check of a
         > pass 5000
         end check of a
@@ -90,7 +90,7 @@ fn what_does_not_become_healthy_in_time_has_failed() {
         stop a
         > exited a 0
         write a=running ended=failed
-        send a=failed(not healthy within 30s: no answer within 5s)
+        send a=failed(not healthy within 30s: timed out after 5s)
         ",
     );
 }
@@ -103,12 +103,12 @@ fn an_unhealthy_task_is_told_first_and_stopped_when_the_nodes_know() {
         begin check of a
         > failed a check status 500
         write a=running
-        send a=running,healthy(health check failed, 1 of 3 times: status 500)
+        send a=running,healthy(health check failed (attempt 1 of 3): status 500)
         > pass 10000
         begin check of a
         > failed a check status 500
         write a=running
-        send a=running,healthy(health check failed, 2 of 3 times: status 500)
+        send a=running,healthy(health check failed (attempt 2 of 3): status 500)
         > pass 10000
         begin check of a
         > failed a check status 500
@@ -138,12 +138,12 @@ fn without_a_manager_an_unhealthy_task_goes_on_and_may_recover() {
         begin check of a
         > failed a check no
         write a=running
-        send a=running,healthy(health check failed, 1 of 3 times: no)
+        send a=running,healthy(health check failed (attempt 1 of 3): no)
         > pass 10000
         begin check of a
         > failed a check no
         write a=running
-        send a=running,healthy(health check failed, 2 of 3 times: no)
+        send a=running,healthy(health check failed (attempt 2 of 3): no)
         > closed
         > pass 10000
         connect m2:1
@@ -159,7 +159,7 @@ fn without_a_manager_an_unhealthy_task_goes_on_and_may_recover() {
         > failed a check no
         write a=running
         > open
-        register a=running,healthy(health check failed, 1 of 3 times: no)
+        register a=running,healthy(health check failed (attempt 1 of 3): no)
         ",
     );
 }
@@ -256,7 +256,7 @@ fn an_agent_that_was_stopped_fails_no_check() {
         send heartbeat
         > failed a check connection reset
         write a=running
-        send a=running,healthy(health check failed, 1 of 3 times: connection reset)
+        send a=running,healthy(health check failed (attempt 1 of 3): connection reset)
         ",
     );
 }
@@ -269,12 +269,12 @@ fn a_restarted_agent_forgets_no_health() {
         begin check of a
         > failed a check status 500
         write a=running
-        send a=running,healthy(health check failed, 1 of 3 times: status 500)
+        send a=running,healthy(health check failed (attempt 1 of 3): status 500)
         > found a running
         connect m2:1
         open network 1
         > open
-        register a=running,healthy(health check failed, 1 of 3 times: status 500)
+        register a=running,healthy(health check failed (attempt 1 of 3): status 500)
         > pass 1250
         begin check of a
         > failed a check status 500
@@ -331,7 +331,7 @@ fn hooks_run_after_the_start_and_before_the_stop_signal() {
         stop a
         > exited a 0
         write a=shutdown ended=shutdown
-        send a=shutdown(its pre-stop hook failed: no such table)
+        send a=shutdown(pre-stop hook failed: no such table)
         ",
     );
 }
@@ -353,14 +353,14 @@ fn a_hook_has_a_limit_and_one_that_fails_after_the_start_ends_the_task() {
         > started a
         begin post-start of a
         > pass 3000
-        send a=starting(its post-start hook runs)
+        send a=starting(running the post-start hook)
         end post-start of a
         > failed a post-start half done
         write a=running
         begin pre-stop of a
         > exited a 137
         write a=running ended=failed
-        send a=failed(its post-start hook failed: no answer within 3s)
+        send a=failed(post-start hook failed: timed out after 3s)
         > passed a pre-stop
         ",
     );

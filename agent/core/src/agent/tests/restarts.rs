@@ -148,7 +148,7 @@ fn a_sidecar_restarts_after_its_primary_task() {
         > prepared b
         > pass 100
         prepare a
-        send b=starting(waits for the restart of the task whose network it shares)
+        send b=starting(waiting for the primary service's task to restart)
         > prepared a
         start a
         > started a

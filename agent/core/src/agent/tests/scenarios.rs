@@ -193,7 +193,7 @@ fn what_may_pass_is_tried_again_before_the_task_is_rejected() {
         > prepared a transient no answer
         > prepared b transient no answer
         > wait 100
-        send a=preparing(trying again: no answer) b=preparing(trying again: no answer)
+        send a=preparing(retrying: no answer) b=preparing(retrying: no answer)
         > delta 1.2 1.3 b=shutdown
         write b=shutdown ended=shutdown
         send b=shutdown
@@ -201,7 +201,7 @@ fn what_may_pass_is_tried_again_before_the_task_is_rejected() {
         prepare a
         > prepared a transient no answer
         > wait 100
-        send a=preparing(trying again: no answer)
+        send a=preparing(retrying: no answer)
         > wait 900
         send heartbeat
         prepare a
@@ -309,7 +309,7 @@ fn a_reboot_ends_what_ran_and_starts_nothing() {
         write a=running ended=shutdown
         open network 1
         > open
-        register a=shutdown(its host was rebooted) b=accepted
+        register a=shutdown(the host was rebooted) b=accepted
         > welcome
         > full 1.3 a=running b=ready
         prepare b
@@ -410,7 +410,7 @@ fn a_port_of_the_node_is_not_taken_from_a_task_that_still_stops() {
         prepare b
         > prepared b
         > wait 100
-        send b=ready(waits for task 000000000000000000000002p of this node to give up its port, address or data)
+        send b=ready(waiting for task 000000000000000000000002p on this node to release its port, IP address or mounts)
         > exited a 0
         write a=remove ended=shutdown
         start b
@@ -440,7 +440,7 @@ fn a_volume_is_not_taken_over_from_a_removed_service_that_still_writes() {
         prepare b
         > prepared b
         > wait 100
-        send b=ready(waits for task 000000000000000000000002p of this node to give up its port, address or data)
+        send b=ready(waiting for task 000000000000000000000002p on this node to release its port, IP address or mounts)
         > exited a 0
         write a=remove ended=shutdown
         start b
@@ -535,7 +535,7 @@ fn a_slots_data_has_one_writer() {
         prepare b
         > prepared b
         > wait 100
-        send b=ready(waits for task 000000000000000000000002p of this node to give up its port, address or data)
+        send b=ready(waiting for task 000000000000000000000002p on this node to release its port, IP address or mounts)
         > exited a 0
         write a=remove ended=shutdown
         start b
@@ -606,7 +606,7 @@ fn a_task_waits_for_its_networks_which_are_there_after_a_restart() {
         prepare a
         > prepared a
         > wait 100
-        send a=ready(waits for its networks on this node)
+        send a=ready(waiting for the task's networks to be set up on this node)
         > networks 1.1
         write network app
         program 1 networks
@@ -680,7 +680,7 @@ fn a_task_waits_for_its_secrets_and_gets_new_ones_while_it_runs() {
         prepare a
         > prepared a
         > wait 100
-        send a=ready(waits for a manager to send secret key)
+        send a=ready(waiting for a manager to send secret key)
         > files 1.1 one
         send files-received 1.1
         start a

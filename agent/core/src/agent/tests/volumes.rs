@@ -68,7 +68,7 @@ fn a_copy_that_breaks_begins_anew_while_tasks_run_and_not_once_they_stop() {
         copy data
         > volumes 1.4 go-on
         > connection-lost
-        send moves data=failed(the copy was interrupted just when its tasks stopped)
+        send moves data=failed(the volume transfer was interrupted while the volume's tasks were stopping)
         ",
     );
     copying(

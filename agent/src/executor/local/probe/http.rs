@@ -43,7 +43,7 @@ async fn ask(stream: TokioIo<tokio::net::TcpStream>, port: u16, path: &str) -> h
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new());
     // A path was checked when the service was created.
-    let Ok(request) = request else { return Ok(refusal(&format!("{path:?} is no path"))) };
+    let Ok(request) = request else { return Ok(refusal(&format!("invalid HTTP path {path:?}"))) };
     let answer = sender.send_request(request).await?;
     let status = answer.status();
     if status.is_success() || status.is_redirection() {
