@@ -255,7 +255,9 @@ impl Builds {
                 images.insert(name, image);
             }
         }
-        Err(BuildError::Image("cannot resolve base images: too many levels of images that reference other images".to_owned()))
+        Err(BuildError::Image(
+            "cannot resolve base images: too many levels of images that reference other images".to_owned(),
+        ))
     }
 }
 

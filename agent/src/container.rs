@@ -46,8 +46,10 @@ pub(crate) enum ContainerError {
     Template { field: &'static str, source: TemplateError },
     #[error(transparent)]
     Mount(#[from] MountError),
-    #[error("the health check must specify a port, because the service does not publish exactly one TCP \
-         port")]
+    #[error(
+        "the health check must specify a port, because the service does not publish exactly one TCP \
+         port"
+    )]
     HealthPort,
     #[error("{0}")]
     Device(String),

@@ -63,8 +63,10 @@ impl Devices {
         }
         while devices.known.len() > MAX_DEVICE_NAMES {
             if let Some((name, _)) = devices.known.pop_last() {
-                devices.problems.push(format!("device {name} is ignored: the node exceeds the limit of {MAX_DEVICE_NAMES} CDI \
-                     devices"));
+                devices.problems.push(format!(
+                    "device {name} is ignored: the node exceeds the limit of {MAX_DEVICE_NAMES} CDI \
+                     devices"
+                ));
             }
         }
         devices
@@ -140,7 +142,9 @@ fn add(devices: &mut BTreeMap<String, Described>, file: DeviceFile) -> Result<()
         let whole = format!("{}={}", file.kind, device.name);
         match device_name(&whole) {
             None => Err(format!("invalid CDI device name {whole:?}")),
-            Some(_) if devices.contains_key(&whole) => Err(format!("device {whole} is already defined in another CDI file")),
+            Some(_) if devices.contains_key(&whole) => {
+                Err(format!("device {whole} is already defined in another CDI file"))
+            }
             Some(_) => {
                 Ok((whole, Described { edits: device.container_edits.clone(), file: Arc::clone(&file) }))
             }

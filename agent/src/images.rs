@@ -309,7 +309,11 @@ impl Store {
         progress.send_replace("unpacking".to_owned());
         let mut layers = self.unpack(&manifest, renewals.clone()).await;
         if let Err(error @ UnpackError::Layer(LayerError::Renewal { .. })) = &layers {
-            tracing::warn!(image = image.name, error = chain(error), "incremental pull failed; pulling the full image");
+            tracing::warn!(
+                image = image.name,
+                error = chain(error),
+                "incremental pull failed; pulling the full image"
+            );
             self.fetch_from_source(image, digest, progress).await?;
             layers = self.unpack(&manifest, Renewals::new()).await;
         }
@@ -400,7 +404,8 @@ impl Store {
     /// What came from other nodes.
     fn find_fetched(&self, digest: Digest) -> Result<(Descriptor, ImageManifest), Cause> {
         let target = stored_document(&self.content, digest);
-        let target = target.ok_or_else(|| Cause::may_pass(format!("{digest} was removed during the download")))?;
+        let target =
+            target.ok_or_else(|| Cause::may_pass(format!("{digest} was removed during the download")))?;
         let manifest = ImageManifest::load(&self.content, &target, &Platform::current());
         Ok((target, manifest.map_err(|error| Cause::stays(chain(&error)))?))
     }

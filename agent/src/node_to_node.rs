@@ -136,8 +136,9 @@ impl Moves {
             () = given_up.cancelled() => None,
         };
         self.0.expected.lock().remove(key);
-        let call =
-            call.ok_or_else(|| format!("timed out after {} s waiting for node {from} to connect", CALL_LIMIT.as_secs()))?;
+        let call = call.ok_or_else(|| {
+            format!("timed out after {} s waiting for node {from} to connect", CALL_LIMIT.as_secs())
+        })?;
         Ok(BlockingStream::new(call, given_up))
     }
 

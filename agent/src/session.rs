@@ -86,7 +86,9 @@ impl Sessions {
         };
         if let Err(mpsc::error::TrySendError::Full(_)) = current.outbound.try_send(message) {
             self.disconnect(session);
-            let reason = Closed::Failed("send queue is full: the manager is not reading this node's messages".to_owned());
+            let reason = Closed::Failed(
+                "send queue is full: the manager is not reading this node's messages".to_owned(),
+            );
             self.answers.post(Event::SessionClosed { session, reason });
         }
     }

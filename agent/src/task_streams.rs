@@ -87,7 +87,9 @@ impl TaskStreams {
         let mut open = if call.looks { self.looking.lock() } else { self.open.lock() };
         while open.try_join_next().is_some() {}
         if open.len() >= STREAMS_LIMIT {
-            tracing::warn!("too many client streams (e.g. exec, attach, cp) on this node; ignoring the new request");
+            tracing::warn!(
+                "too many client streams (e.g. exec, attach, cp) on this node; ignoring the new request"
+            );
             return;
         }
         let node = self.node.clone();
@@ -128,7 +130,13 @@ impl Node {
                     let manager = build::Manager { client, stream: call.stream };
                     build::build(self, manager, wanted, ends).await
                 }
-                _ => refuse(ends, not_tried("this operation is not supported by the node's swarmd version".to_owned())).await,
+                _ => {
+                    refuse(
+                        ends,
+                        not_tried("this operation is not supported by the node's swarmd version".to_owned()),
+                    )
+                    .await
+                }
             };
         };
         match begin.what {
@@ -167,7 +175,13 @@ impl Node {
                 | What::FetchLayers(_)
                 | What::ExamineNetworks(_),
             )
-            | None => refuse(ends, not_tried("this operation is not supported by the node's swarmd version".to_owned())).await,
+            | None => {
+                refuse(
+                    ends,
+                    not_tried("this operation is not supported by the node's swarmd version".to_owned()),
+                )
+                .await
+            }
         }
     }
 
@@ -241,8 +255,10 @@ impl Node {
             None => {
                 let TaskAnswer { state, service_name, slot, checks: _ } = known;
                 let state = state.to_string().to_lowercase();
-                let reason =
-                    format!("{service_name}.{slot} is not running on {}: its state is {state}", self.hostname);
+                let reason = format!(
+                    "{service_name}.{slot} is not running on {}: its state is {state}",
+                    self.hostname
+                );
                 Err(not_tried(reason))
             }
         }

@@ -155,7 +155,10 @@ impl Operations {
             .add_routes(self.routes(Listener::Network));
         tokio::spawn(async move {
             if let Err(error) = server.serve_with_incoming_shutdown(incoming, stopping).await {
-                error!(error = chain(&error), "the manager's API server failed and no longer accepts connections");
+                error!(
+                    error = chain(&error),
+                    "the manager's API server failed and no longer accepts connections"
+                );
             }
         })
     }

@@ -14,7 +14,8 @@ pub mod v1 {
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 pub mod convert;
-mod labels; pub mod legacy;
+mod labels;
+pub mod legacy;
 
 pub mod backup;
 pub mod task_stream;

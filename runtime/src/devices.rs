@@ -80,7 +80,9 @@ impl Found {
             _ => return Err(io::Error::other("not a block or character device")),
         };
         if self.nodes.len() >= DEVICES_LIMIT {
-            return Err(io::Error::other(format!("the number of devices exceeds the limit of {DEVICES_LIMIT}")));
+            return Err(io::Error::other(format!(
+                "the number of devices exceeds the limit of {DEVICES_LIMIT}"
+            )));
         }
         self.nodes.push(DeviceNode {
             path: target.to_owned(),

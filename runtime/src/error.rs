@@ -120,8 +120,10 @@ pub enum SessionError {
     /// The command, user or directory; `code` is what a shell would exit with.
     #[error("{reason}")]
     Refused { id: String, code: i32, reason: String },
-    #[error("container {id} was started by an older version that does not support exec or attach; \
-         restart the container")]
+    #[error(
+        "container {id} was started by an older version that does not support exec or attach; \
+         restart the container"
+    )]
     OldShim { id: String },
     #[error("container {id}: cannot communicate with the shim")]
     Shim {

@@ -210,7 +210,10 @@ fn hear(socket: &OwnedFd) -> io::Result<(Answer, Vec<OwnedFd>)> {
     let received = receive_document(socket).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("timed out after {} s; one of the container's file systems may be hung", OPEN_WAIT.as_secs()),
+            format!(
+                "timed out after {} s; one of the container's file systems may be hung",
+                OPEN_WAIT.as_secs()
+            ),
         ),
         _ => error,
     })?;
@@ -304,7 +307,10 @@ impl Session {
         match content {
             Ok(Answer::Skipped) => Ok(SessionEvent::Skipped),
             Ok(Answer::Ended { code, signal }) => Ok(SessionEvent::Ended { code, signal }),
-            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unexpected message from the shim: {other:?}"))),
+            other => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("unexpected message from the shim: {other:?}"),
+            )),
         }
     }
 }

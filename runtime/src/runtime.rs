@@ -199,7 +199,8 @@ impl Runtime {
         limited.map_err(|source| StartError::Cgroup { id: id.clone(), source })?;
         self.shared.learn(&spec).map_err(prepare("the list of shared directories"))?;
         let shared = self.shared.above(&spec);
-        make_own_directories(&mut spec, &directory).map_err(prepare("the container's private directories"))?;
+        make_own_directories(&mut spec, &directory)
+            .map_err(prepare("the container's private directories"))?;
         let launch = Launch {
             shared,
             private_network: matches!(network, Network::Netns(_)),

@@ -335,7 +335,7 @@ impl ContainerSpec {
         }
         self.validate_devices()?;
         if self.private_users && self.privileged {
-            let reason = "a privileged container has the host's users".to_owned();
+            let reason = "a privileged container must use the host's user namespace".to_owned();
             return invalid("private_users", reason);
         }
         capabilities::of(self).map(drop)
@@ -349,12 +349,18 @@ impl ContainerSpec {
         };
         for Device { source, target, access, .. } in &self.devices {
             if !below_dev(source) || !below_dev(target) {
-                let reason =
-                    format!("source {} and target {} must both be under /dev", source.display(), target.display());
+                let reason = format!(
+                    "source {} and target {} must both be under /dev",
+                    source.display(),
+                    target.display()
+                );
                 return invalid("devices", reason);
             }
             if access.is_empty() || !access.chars().all(|one| "rwm".contains(one)) {
-                return invalid("devices", format!("invalid permissions {access:?}: must be a combination of r, w and m"));
+                return invalid(
+                    "devices",
+                    format!("invalid permissions {access:?}: must be a combination of r, w and m"),
+                );
             }
         }
         check_length("devices", self.devices.len())
@@ -409,7 +415,13 @@ impl ContainerSpec {
                 && !source.is_absolute()
                 && !plain(source)
             {
-                return invalid("mounts", format!("relative source {} must stay inside the container's directory", source.display()));
+                return invalid(
+                    "mounts",
+                    format!(
+                        "relative source {} must stay inside the container's directory",
+                        source.display()
+                    ),
+                );
             }
         }
         Ok(())
@@ -418,7 +430,7 @@ impl ContainerSpec {
     fn validate_resources(&self) -> Result<(), InvalidSpec> {
         let Resources { memory_bytes, memory_swap_bytes, cpu_nanos, cpu_shares, pids, .. } = self.resources;
         if memory_swap_bytes.is_some_and(|both| memory_bytes.is_none_or(|memory| both < memory)) {
-            let reason = "memory and swap together need a memory limit that is not higher".to_owned();
+            let reason = "the memory+swap limit requires a memory limit of at most the same size".to_owned();
             return invalid("resources", reason);
         }
         if memory_bytes.is_some_and(|bytes| bytes < MEMORY_LEAST_BYTES) {
@@ -440,12 +452,16 @@ impl ContainerSpec {
             let dotted = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
             let network = name.starts_with("net.");
             if network && matches!(self.network, Network::Host) {
-                let reason = format!("{name} cannot be set with host networking, because it would affect the host");
+                let reason =
+                    format!("{name} cannot be set with host networking, because it would affect the host");
                 return invalid("sysctls", reason);
             }
             let isolated = network || name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name.as_str());
             if !dotted || name.contains("..") || !isolated {
-                return invalid("sysctls", format!("{name:?} is not a namespaced sysctl and cannot be set for a container"));
+                return invalid(
+                    "sysctls",
+                    format!("{name:?} is not a namespaced sysctl and cannot be set for a container"),
+                );
             }
         }
         Ok(())

@@ -189,11 +189,9 @@ impl Client {
     pub fn local(&self, command: &str) -> Result<v1::local_client::LocalClient<Channel>> {
         match &self.remote {
             None => Ok(v1::local_client::LocalClient::new(self.channel())),
-            Some((name, _)) => {
-                Err(Failure::usage(format!("{command} must be run locally on the node"))
-                    .why(format!("context {name:?} connects to remote managers"))
-                    .next(format!("run as root on the node: swarmctl --context default {command}")))
-            }
+            Some((name, _)) => Err(Failure::usage(format!("{command} must be run locally on the node"))
+                .why(format!("context {name:?} connects to remote managers"))
+                .next(format!("run as root on the node: swarmctl --context default {command}"))),
         }
     }
 }
@@ -213,9 +211,11 @@ fn unreachable_failure(path: &Path, error: &(dyn std::error::Error + 'static)) -
     let failure = Failure::new(Code::Unreachable, format!("cannot reach swarmd at {}", path.display()))
         .why(cause.to_string());
     match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
-        Some(std::io::ErrorKind::PermissionDenied) => failure.next(
-            "run as root to use the local socket, or create a context: swarmctl context create",
+        Some(std::io::ErrorKind::PermissionDenied) => {
+            failure.next("run as root to use the local socket, or create a context: swarmctl context create")
+        }
+        _ => failure.next(
+            "start swarmd (systemctl start swarmd), or select a context, e.g. swarmctl --context dev …",
         ),
-        _ => failure.next("start swarmd (systemctl start swarmd), or select a context, e.g. swarmctl --context dev …"),
     }
 }

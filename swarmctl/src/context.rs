@@ -118,9 +118,7 @@ fn unasked() -> Result<Target> {
 fn socket(endpoint: &str) -> Result<PathBuf> {
     endpoint.strip_prefix("unix://").map(PathBuf::from).ok_or_else(|| {
         Failure::usage(format!("invalid socket address {endpoint:?}"))
-            .why(
-                "--host must be a local socket (unix:///path); remote managers require a context",
-            )
+            .why("--host must be a local socket (unix:///path); remote managers require a context")
             .next("swarmctl context create NAME --manager HOST --token TOKEN")
     })
 }

@@ -15,8 +15,10 @@ impl FromStr for DetachKeys {
     fn from_str(text: &str) -> Result<Self, String> {
         let keys = text.split(',').map(key).collect::<Option<Vec<u8>>>();
         let keys = keys.ok_or_else(|| {
-            format!("invalid detach keys {text:?}: must be a comma-separated list of single letters or \
-                 ctrl-KEY, where KEY is one of a-z @ [ \\ ] ^ _, e.g. ctrl-p,ctrl-q")
+            format!(
+                "invalid detach keys {text:?}: must be a comma-separated list of single letters or \
+                 ctrl-KEY, where KEY is one of a-z @ [ \\ ] ^ _, e.g. ctrl-p,ctrl-q"
+            )
         })?;
         Ok(Self { keys, pressed: 0 })
     }

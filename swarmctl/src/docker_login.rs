@@ -131,7 +131,8 @@ async fn ask(helper: &str, registry: &str) -> Result<Option<Login>> {
         secret: String,
     }
     let program = format!("docker-credential-{helper}");
-    let failed = |why: String| Failure::failed(format!("credential helper {program} failed")).why(why).next(ASK);
+    let failed =
+        |why: String| Failure::failed(format!("credential helper {program} failed")).why(why).next(ASK);
     let server = if is_of(DOCKER_HUB, registry) { DOCKER_HUB } else { registry };
     let asking = async {
         let mut child = Command::new(&program)
@@ -160,7 +161,8 @@ async fn ask(helper: &str, registry: &str) -> Result<Option<Login>> {
 }
 
 fn only_docker(registry: &str) -> Failure {
-    Failure::failed(format!("docker login stored an identity token for {registry} that only Docker can use")).next(ASK)
+    Failure::failed(format!("docker login stored an identity token for {registry} that only Docker can use"))
+        .next(ASK)
 }
 
 #[cfg(test)]

@@ -53,8 +53,10 @@ impl Failure {
                  context with a new token (swarmctl cluster operator-token)",
             );
         }
-        failure.next("check that the managers are running and their ports are reachable; to list their \
-             addresses: swarmctl context show")
+        failure.next(
+            "check that the managers are running and their ports are reachable; to list their \
+             addresses: swarmctl context show",
+        )
     }
 
     pub fn why(mut self, why: impl Into<String>) -> Self {
@@ -131,10 +133,14 @@ impl From<tonic::Status> for Failure {
         let message = status.message();
         if message == "transport error" {
             return Self::new(Code::Unreachable, "lost the connection to the manager")
-                .why("the manager may be restarting, or may no longer accept this context's \
-                     certificate after a root CA rotation")
-                .next("retry; if the error persists, create a new context with swarmctl cluster \
-                     operator-token (on a manager)");
+                .why(
+                    "the manager may be restarting, or may no longer accept this context's \
+                     certificate after a root CA rotation",
+                )
+                .next(
+                    "retry; if the error persists, create a new context with swarmctl cluster \
+                     operator-token (on a manager)",
+                );
         }
         if message.starts_with("h2 protocol error") {
             return Self::new(Code::Unreachable, "lost the connection to swarmd")

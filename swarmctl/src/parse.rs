@@ -140,8 +140,10 @@ pub fn generic_resource(text: &str) -> Result<(String, u64), String> {
     let (kind, amount) = key_value(text)?;
     match demand(&amount) {
         Some(amount) if amount > 0 => Ok((kind, amount)),
-        _ => Err(format!("invalid generic resource {text:?}: must be KIND=NUMBER (at least 1) or KIND=all, e.g. \
-             gpu=1")),
+        _ => Err(format!(
+            "invalid generic resource {text:?}: must be KIND=NUMBER (at least 1) or KIND=all, e.g. \
+             gpu=1"
+        )),
     }
 }
 
@@ -203,7 +205,9 @@ pub fn ulimit(text: &str) -> Result<v1::Ulimit, String> {
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
     let number = |value: &str| match value {
         "-1" | "unlimited" => Ok(u64::MAX),
-        _ => value.parse().map_err(|_| format!("invalid ulimit {text:?}: {value:?} must be a number, -1 or unlimited")),
+        _ => value
+            .parse()
+            .map_err(|_| format!("invalid ulimit {text:?}: {value:?} must be a number, -1 or unlimited")),
     };
     Ok(v1::Ulimit { soft: number(soft)?, hard: number(hard)?, name })
 }
@@ -250,18 +254,28 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
             Some(("alias", alias)) => network.aliases.push(alias.to_owned()),
             Some(("ip", ipv4)) if ipv4.parse::<Ipv4Addr>().is_ok() => ipv4.clone_into(&mut address.ipv4),
             Some(("ip6", ipv6)) if ipv6.parse::<Ipv6Addr>().is_ok() => ipv6.clone_into(&mut address.ipv6),
-            Some(("ip" | "ip6", _)) => return Err(format!("{text:?}: invalid address in {field:?}: ip must be IPv4, and ip6 must be IPv6")),
-            _ => return Err(format!("{text:?}: unknown option {field:?}; valid keys are name, alias, ip and ip6")),
+            Some(("ip" | "ip6", _)) => {
+                return Err(format!(
+                    "{text:?}: invalid address in {field:?}: ip must be IPv4, and ip6 must be IPv6"
+                ));
+            }
+            _ => {
+                return Err(format!(
+                    "{text:?}: unknown option {field:?}; valid keys are name, alias, ip and ip6"
+                ));
+            }
         }
     }
     match network.name.as_str() {
         "" => Err(format!("{text:?} has no network name: use e.g. app or name=app,alias=db")),
-        "bridge" | "default" | "private" => Err("every container already has the default network; omit this flag".to_owned()),
-        "service:" => Err("a service name is required, e.g. service:vpn".to_owned()),
-        other if other.starts_with("service:") && !network.aliases.is_empty() => {
-            Err(format!("{text:?}: alias cannot be used with service:NAME; a sidecar is reachable by its \
-                 primary service's names"))
+        "bridge" | "default" | "private" => {
+            Err("every container already has the default network; omit this flag".to_owned())
         }
+        "service:" => Err("a service name is required, e.g. service:vpn".to_owned()),
+        other if other.starts_with("service:") && !network.aliases.is_empty() => Err(format!(
+            "{text:?}: alias cannot be used with service:NAME; a sidecar is reachable by its \
+                 primary service's names"
+        )),
         other if other.starts_with("container:") => {
             Err("container:NAME is not supported; use --network service:NAME to share the network \
                  namespace of a service's tasks"

@@ -89,9 +89,9 @@ fn is_reached(picture: &Picture, goal: Goal) -> Result<bool> {
             let what = format!("the update of {name} failed and was rolled back");
             Err(Failure::new(Code::RolledBack, what).why(message))
         }
-        Verdict::Failed(reason) => {
-            Err(Failure::failed(format!("{name} failed to reach its desired state")).why(reason).next(hint(&name, goal)))
-        }
+        Verdict::Failed(reason) => Err(Failure::failed(format!("{name} failed to reach its desired state"))
+            .why(reason)
+            .next(hint(&name, goal))),
     }
 }
 
@@ -248,7 +248,10 @@ impl<'a> Watching<'a> {
 
     fn timed_out(&self) -> Failure {
         let name = &self.subject.name;
-        let failure = Failure::new(Code::Timeout, format!("timed out waiting for {name}; the operation continues in the background"));
+        let failure = Failure::new(
+            Code::Timeout,
+            format!("timed out waiting for {name}; the operation continues in the background"),
+        );
         let failure = failure.next(&self.subject.hint);
         match self.pictures.iter().find_map(Picture::standstill) {
             Some(reason) => failure.why(reason),

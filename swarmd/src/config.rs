@@ -68,8 +68,9 @@ impl Config {
         let file = read(args.config.as_deref())?;
         let mut labels = file.labels;
         for label in &args.labels {
-            let (key, value) =
-                label.split_once('=').with_context(|| format!("invalid --label {label:?}: must be KEY=VALUE"))?;
+            let (key, value) = label
+                .split_once('=')
+                .with_context(|| format!("invalid --label {label:?}: must be KEY=VALUE"))?;
             labels.insert(key.to_owned(), value.to_owned());
         }
         let hostname = match args.hostname.or(file.hostname) {
@@ -83,8 +84,10 @@ impl Config {
         if cgroup_parent.is_empty()
             || cgroup_parent.split('/').any(|part| part.is_empty() || part.starts_with('.'))
         {
-            bail!("invalid --cgroup-parent {cgroup_parent:?}: must be a relative cgroup path, with no \
-                 component that is empty or starts with a dot");
+            bail!(
+                "invalid --cgroup-parent {cgroup_parent:?}: must be a relative cgroup path, with no \
+                 component that is empty or starts with a dot"
+            );
         }
         Ok(Self {
             data_dir: args.data_dir.or(file.data_dir).unwrap_or_else(|| "/var/lib/swarm".into()),
@@ -126,7 +129,9 @@ fn host_port(text: &str) -> anyhow::Result<HostPort> {
     let (number, protocol) = match text.split_once('/') {
         None | Some((_, "tcp")) => (text.trim_end_matches("/tcp"), Protocol::Tcp),
         Some((number, "udp")) => (number, Protocol::Udp),
-        Some((_, other)) => bail!("container-host-ports: invalid protocol {other:?} in {text:?}: must be tcp or udp"),
+        Some((_, other)) => {
+            bail!("container-host-ports: invalid protocol {other:?} in {text:?}: must be tcp or udp")
+        }
     };
     match number.parse() {
         Ok(published) if published > 0 => Ok(HostPort { protocol, published }),

@@ -33,7 +33,9 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let socket = config.socket.clone();
     let managers = ManagerDoor::default();
     let node = Arc::new(
-        Node::open(config, managers.clone()).await.context("cannot restore this node's cluster membership")?,
+        Node::open(config, managers.clone())
+            .await
+            .context("cannot restore this node's cluster membership")?,
     );
 
     let local = LocalDoor {

@@ -104,7 +104,8 @@ impl Service<Request<Body>> for LocalDoor {
     }
 }
 
-const LOCKED: &str = "this manager is locked and cannot read the cluster state; run `swarmctl cluster unlock`";
+const LOCKED: &str =
+    "this manager is locked and cannot read the cluster state; run `swarmctl cluster unlock`";
 /// Tells a program what [`LOCKED`] tells a person.
 const LOCKED_TRAILER: &str = "swarm-locked";
 

@@ -177,7 +177,10 @@ impl Node {
         loop {
             self.news.notified().await;
             while let Err(error) = self.obey_news().await {
-                warn!(error = format!("{error:#}"), "cannot apply a role or certificate change from the managers; retrying");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot apply a role or certificate change from the managers; retrying"
+                );
                 tokio::time::sleep(NEWS_RETRY).await;
             }
         }
@@ -215,7 +218,10 @@ impl Node {
             if let Err(error) = self.renew(Renewal::OfCertificate).await {
                 match self.expiry_notice().await {
                     notice if notice.is_empty() => {
-                        warn!(error = format!("{error:#}"), "cannot renew the node's certificate; will retry");
+                        warn!(
+                            error = format!("{error:#}"),
+                            "cannot renew the node's certificate; will retry"
+                        );
                     }
                     notice => error!(error = format!("{error:#}"), "{notice}"),
                 }
@@ -317,7 +323,8 @@ impl Node {
             }
             Err(error) => {
                 // With its new role written down, the next start of the daemon tries again.
-                let _ = self.failure.send(Some(format!("cannot change this node's role to {role:?}: {error:#}")));
+                let _ =
+                    self.failure.send(Some(format!("cannot change this node's role to {role:?}: {error:#}")));
             }
         }
         Ok(())

@@ -203,7 +203,8 @@ impl Cli {
             Command::Spec { bundle } => return write_config(bundle),
             Command::Create(_) | Command::Run { .. } | Command::Exec(_) => {
                 // The container's processes are this program at first, and could get at its file.
-                oci::run_protected().context("cannot protect the swarmd executable from being overwritten by containers")?;
+                oci::run_protected()
+                    .context("cannot protect the swarmd executable from being overwritten by containers")?;
                 ensure!(
                     !self.systemd_cgroup,
                     "the systemd cgroup driver is not supported: set the cgroup driver to cgroupfs"
@@ -300,8 +301,9 @@ impl Exec {
         }
         if let Some(user) = &self.user {
             let (uid, gid) = user.split_once(':').unwrap_or((user, "0"));
-            let number =
-                |text: &str| text.parse().with_context(|| format!("invalid --user {user}: {text:?} is not a numeric ID"));
+            let number = |text: &str| {
+                text.parse().with_context(|| format!("invalid --user {user}: {text:?} is not a numeric ID"))
+            };
             (process.user.uid, process.user.gid) = (number(uid)?, number(gid)?);
         }
         let sets = &mut process.capabilities;

@@ -69,7 +69,8 @@ pub struct RunArgs {
 
 /// Gives the exit code of the container's command. To be called before anything starts a thread.
 pub fn run(args: RunArgs) -> anyhow::Result<i32> {
-    oci::run_protected().context("cannot protect the swarmd executable from being overwritten by the container")?;
+    oci::run_protected()
+        .context("cannot protect the swarmd executable from being overwritten by the container")?;
     let directory = std::path::absolute(&args.directory)?;
     let containers = Containers::open(directory.join("containers"))?;
     let (image, layers) = prepare(&args, &directory.join("images"))
@@ -166,6 +167,7 @@ fn bytes(text: &str) -> Result<u64, String> {
         "g" => 30,
         _ => return Err("must be a number with the unit k, m or g, e.g. 512m".to_owned()),
     };
-    let number: u64 = digits.parse().map_err(|_| "must be a number with the unit k, m or g, e.g. 512m".to_owned())?;
+    let number: u64 =
+        digits.parse().map_err(|_| "must be a number with the unit k, m or g, e.g. 512m".to_owned())?;
     number.checked_mul(1 << shift).ok_or_else(|| "the size is too large".to_owned())
 }

@@ -53,7 +53,10 @@ pub async fn departure() -> Departure {
     match answer.as_ref().map(|answer| answer.stdout.trim_ascii()) {
         Ok(b"stopping") => Departure::Shutdown,
         Ok(b"") | Err(_) => {
-            tracing::warn!(?answer, "cannot determine from systemd whether the host is shutting down; leaving tasks running");
+            tracing::warn!(
+                ?answer,
+                "cannot determine from systemd whether the host is shutting down; leaving tasks running"
+            );
             Departure::Restart
         }
         Ok(_) => Departure::Restart,

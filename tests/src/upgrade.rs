@@ -189,7 +189,7 @@ const LIMITED: [&str; 8] =
 fn check_refused(cluster: &Cluster) -> anyhow::Result<()> {
     for number in (1..=MANAGERS).filter(|number| *number != LAST.0) {
         let output = cluster.ctl_at(number, &LIMITED);
-        let refused = output.code != 0 && output.stderr.contains("--limit-disk needs a version of swarmd");
+        let refused = output.code != 0 && output.stderr.contains("cannot use --limit-disk until all nodes");
         ensure!(refused, "a disk limit at node {number}, while node {} knows none: {output:?}", LAST.0);
     }
     Ok(())

@@ -251,9 +251,7 @@ impl AgentCore {
     fn fire(&mut self, now: Timestamp, timer: Timer, effects: &mut Vec<Effect>) {
         match timer {
             Timer::Connect => self.connect(now, effects),
-            Timer::Welcome => {
-                self.hang_up(now, "timed out registering with the manager".to_owned(), effects)
-            }
+            Timer::Welcome => self.hang_up(now, "timed out registering with the manager".to_owned(), effects),
             Timer::Heartbeat => self.beat(now, effects),
             Timer::Ping => self.ping(effects),
             Timer::Report => self.outbox.hurry(),

@@ -109,7 +109,9 @@ impl FakeNode {
             | Operation::RefreshCopy { key, .. }
             | Operation::TakeOver(key)
             | Operation::DropCopy(key) => {
-                let result = Err(MoveFailure::Final("volume transfers are not supported on a simulated node".to_owned()));
+                let result = Err(MoveFailure::Final(
+                    "volume transfers are not supported on a simulated node".to_owned(),
+                ));
                 self.schedule(now, Event::MoveEnded { key, result });
             }
             Operation::DeleteVolume { volume, .. } => {

@@ -82,8 +82,10 @@ pub enum TaskError {
     AddressInUse { name: String, address: Ipv4Addr, holder: String },
     #[error("task {name}: port {port} of this node is in use by the task with address {holder}")]
     PortInUse { name: String, port: u16, holder: Ipv4Addr },
-    #[error("task {name}: port {port} on this node is in use by {program}: stop that program, or \
-         publish another port")]
+    #[error(
+        "task {name}: port {port} on this node is in use by {program}: stop that program, or \
+         publish another port"
+    )]
     PortTaken { name: String, port: u16, program: String },
     #[error("{name}: no free IP address for build containers on this node")]
     Full { name: String },

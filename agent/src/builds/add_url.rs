@@ -102,7 +102,9 @@ impl Build {
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             bytes += chunk.len() as u64;
             if bytes > LIMIT_BYTES {
-                return Err(io::Error::other(format!("the download exceeds the limit of {LIMIT_BYTES} bytes")));
+                return Err(io::Error::other(format!(
+                    "the download exceeds the limit of {LIMIT_BYTES} bytes"
+                )));
             }
             self.store.ensure_room()?;
             hasher.update(&chunk);

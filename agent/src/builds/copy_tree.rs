@@ -163,7 +163,10 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
         let size = file.metadata()?.len();
         self.bytes = self.bytes.saturating_add(size);
         if self.bytes > MAX_LAYER_BYTES {
-            return Err(io::Error::other(format!("the files to copy exceed the limit of {} GiB", MAX_LAYER_BYTES >> 30)));
+            return Err(io::Error::other(format!(
+                "the files to copy exceed the limit of {} GiB",
+                MAX_LAYER_BYTES >> 30
+            )));
         }
         let mut hasher = swarm_image::Hasher::default();
         let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(size).unwrap_or(BUFFER_BYTES) + 1)];
@@ -417,7 +420,9 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::ISDIR | Errno::PERM) if self.archive.is_some() => remove_directory(to, new_name, 0)?,
             Err(Errno::ISDIR | Errno::PERM) => {
-                return Err(io::Error::other("a directory with the same name already exists at the destination"));
+                return Err(io::Error::other(
+                    "a directory with the same name already exists at the destination",
+                ));
             }
             Err(error) => return Err(error.into()),
         }
@@ -545,7 +550,9 @@ mod tests {
         let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let file = File::create(from.path().join("sparse")).unwrap();
         file.set_len(MAX_LAYER_BYTES + 1).unwrap();
-        assert!(digest(from.path(), || Ok(())).unwrap_err().to_string().contains("exceed the limit of 64 GiB"));
+        assert!(
+            digest(from.path(), || Ok(())).unwrap_err().to_string().contains("exceed the limit of 64 GiB")
+        );
         file.set_len(8 * COPY_BYTES).unwrap();
         let asked = std::cell::Cell::new(0);
         let proceed =

@@ -56,7 +56,11 @@ pub(super) fn end_leftovers(runtime: &Runtime) {
     let found = runtime.adopt().unwrap_or_default();
     for container in found.iter().filter(|container| container.id.starts_with(PREFIX)) {
         if let Err(error) = runtime.remove(&container.id) {
-            tracing::warn!(container.id, error = chain(&error), "cannot remove a container left by an earlier build");
+            tracing::warn!(
+                container.id,
+                error = chain(&error),
+                "cannot remove a container left by an earlier build"
+            );
         }
     }
 }
@@ -71,10 +75,18 @@ pub(super) struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.runtime.remove(&self.id) {
-            tracing::warn!(container.id = self.id, error = chain(&error), "cannot remove the build container");
+            tracing::warn!(
+                container.id = self.id,
+                error = chain(&error),
+                "cannot remove the build container"
+            );
         }
         if let Err(error) = self.network.detach(&self.id) {
-            tracing::warn!(container.id = self.id, error = chain(&error), "cannot remove the build container's network");
+            tracing::warn!(
+                container.id = self.id,
+                error = chain(&error),
+                "cannot remove the build container's network"
+            );
         }
     }
 }
@@ -199,7 +211,8 @@ impl Build {
             Some(Outcome::Exited(Exit { code: 0, .. })) => return Ok(()),
             Some(Outcome::Exited(Exit { oom: true, .. })) => {
                 "killed by the kernel: out of memory (exceeded the memory available to builds on \
-                 this node)".to_owned()
+                 this node)"
+                    .to_owned()
             }
             Some(Outcome::Exited(Exit { code, .. })) => format!("failed with exit code {code}"),
             Some(Outcome::Lost) | None => "the build container was killed by another process".to_owned(),
@@ -219,7 +232,9 @@ impl Build {
                 // It would go on writing while room is made.
                 container.kill().map_err(|error| chain(&error))?;
                 return Err(Failed::from(match self.store.ensure_room() {
-                    Ok(()) => format!("{shortage}; the build cache was pruned to free space: retry the build"),
+                    Ok(()) => {
+                        format!("{shortage}; the build cache was pruned to free space: retry the build")
+                    }
                     Err(_) => shortage,
                 }));
             }
@@ -333,9 +348,12 @@ impl Build {
                 MountKind::SecretVariable { id, name, required } => {
                     if let Some(content) = secret(id, *required)? {
                         let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'));
-                        let text =
-                            text.ok_or_else(|| format!("cannot use secret {id} as an environment variable: must be UTF-8 \
-                                 text without NUL bytes"))?;
+                        let text = text.ok_or_else(|| {
+                            format!(
+                                "cannot use secret {id} as an environment variable: must be UTF-8 \
+                                 text without NUL bytes"
+                            )
+                        })?;
                         around.confidential.env.push(format!("{name}={text}"));
                     }
                 }

@@ -32,10 +32,10 @@ pub(crate) fn confidential(files: &[TaskFile]) -> Result<Confidential, String> {
         let content = content.strip_suffix(b"\n").unwrap_or(content);
         match std::str::from_utf8(content) {
             Ok(text) if !text.contains('\0') => Ok(format!("{name}={text}")),
-            Ok(_) | Err(_) => {
-                Err(format!("cannot set environment variable {name}: its secret must be UTF-8 text without \
-                     NUL bytes"))
-            }
+            Ok(_) | Err(_) => Err(format!(
+                "cannot set environment variable {name}: its secret must be UTF-8 text without \
+                     NUL bytes"
+            )),
         }
     });
     Ok(Confidential { env: env.collect::<Result<_, _>>()?, files: given_files(files) })

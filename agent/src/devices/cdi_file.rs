@@ -128,7 +128,10 @@ impl Edits {
                 return Err(format!("device node {} must be under /dev", node.path.display()));
             }
             if !node.permissions.chars().all(|one| "rwm".contains(one)) {
-                return Err(format!("invalid permissions {:?}: must contain only r, w and m", node.permissions));
+                return Err(format!(
+                    "invalid permissions {:?}: must contain only r, w and m",
+                    node.permissions
+                ));
             }
         }
         for mount in &self.mounts {

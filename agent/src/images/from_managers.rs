@@ -106,8 +106,7 @@ async fn document(managers: &Managers, content: &ContentStore, digest: Digest) -
     }
     let bytes = from_any(managers, digest, |channel| read_document(channel, digest).boxed()).await?;
     let media_type = media_type_of(&bytes);
-    let media_type =
-        media_type.map_err(|error| Cause::stays(format!("invalid manifest: {error}")))?;
+    let media_type = media_type.map_err(|error| Cause::stays(format!("invalid manifest: {error}")))?;
     content.write_bytes(&media_type, &bytes).map_err(|error| Cause::stays(chain(&error)))
 }
 

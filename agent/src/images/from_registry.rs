@@ -45,8 +45,11 @@ impl Store {
     /// What the cluster says of a registry and its mirrors.
     async fn access_to(&self, domain: &str) -> Result<BTreeMap<String, Access>, Cause> {
         let told = ask_any(&self.managers, |channel| ask(channel, domain.to_owned()).boxed()).await;
-        let failed =
-            |failure| Cause::may_pass(format!("cannot get the credentials for registry {domain} from any manager: {failure}"));
+        let failed = |failure| {
+            Cause::may_pass(format!(
+                "cannot get the credentials for registry {domain} from any manager: {failure}"
+            ))
+        };
         let access = told.map_err(failed)?.unwrap_or_default().into_iter();
         // What cannot be read is of a later version.
         let read = |(name, access): (String, Bytes)| Some((name, serde_json::from_slice(&access).ok()?));

@@ -187,7 +187,9 @@ impl Store {
 }
 
 async fn in_time<T>(asking: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    timeout(ANSWER_LIMIT, asking).await.unwrap_or_else(|_| Err("timed out waiting for the managers".to_owned()))
+    timeout(ANSWER_LIMIT, asking)
+        .await
+        .unwrap_or_else(|_| Err("timed out waiting for the managers".to_owned()))
 }
 
 async fn list_frames(channel: Channel, digest: Digest) -> Result<Vec<Frame>, Status> {
@@ -225,5 +227,9 @@ async fn fetch_parts(
         }
         fetched.extend_from_slice(&chunk.data);
     }
-    if fetched.len() as u64 == total { Ok(fetched) } else { Err(Status::data_loss("the download of the layer's changed parts is incomplete")) }
+    if fetched.len() as u64 == total {
+        Ok(fetched)
+    } else {
+        Err(Status::data_loss("the download of the layer's changed parts is incomplete"))
+    }
 }

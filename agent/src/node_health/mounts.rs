@@ -89,7 +89,8 @@ impl Probe {
                 }
                 Ok(Some(Some(code))) => {
                     let is_lost = SERVER_ERRORS.iter().any(|error| error.raw_os_error() == code);
-                    self.failure = is_lost.then(|| format!("is failing: {}", io::Error::from_raw_os_error(code)));
+                    self.failure =
+                        is_lost.then(|| format!("is failing: {}", io::Error::from_raw_os_error(code)));
                 }
                 Ok(Some(None)) | Err(_) => {}
             }

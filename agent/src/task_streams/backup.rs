@@ -129,9 +129,8 @@ async fn until_gone(
 
 /// Runs a command in a task, to its end.
 async fn prepare(node: &Node, task: TaskId, before: wire::BackupCommand) -> io::Result<()> {
-    let failed = |why: String| {
-        Err(io::Error::other(format!("the pre-backup command {why}; no backup was created")))
-    };
+    let failed =
+        |why: String| Err(io::Error::other(format!("the pre-backup command {why}; no backup was created")));
     let Some(container) = node.executor.container(task) else {
         return failed("cannot run: the task is still starting or has exited".to_owned());
     };

@@ -300,7 +300,9 @@ impl Manager {
                     let news = Some(News::FinishedLayers(image.into_inner()));
                     say(outbound, Said::Build(wire::BuildNews { news })).await;
                 }
-                Err(status) => return tracing::debug!(%status, "cannot upload finished layers while the build is running"),
+                Err(status) => {
+                    return tracing::debug!(%status, "cannot upload finished layers while the build is running");
+                }
             }
         }
     }

@@ -166,7 +166,8 @@ pub fn import_from(
     name: &str,
     filled: Filled,
 ) -> io::Result<()> {
-    let known = executor.volumes().ok_or_else(|| io::Error::other("volumes are not supported on this node"))?;
+    let known =
+        executor.volumes().ok_or_else(|| io::Error::other("volumes are not supported on this node"))?;
     let volumes = known.directory();
     volume_name(name).map_err(io::Error::other)?;
     let import = executor.exclusive_uses().begin(name, Use::Import)?;
@@ -187,9 +188,7 @@ pub fn import_from(
         if filled == Filled::Replaced || is_empty()? {
             Ok(())
         } else {
-            Err(io::Error::other(format!(
-                "volume {name} is not empty; to replace its contents, add --force"
-            )))
+            Err(io::Error::other(format!("volume {name} is not empty; to replace its contents, add --force")))
         }
     };
     is_free()?;
@@ -264,7 +263,9 @@ impl Read for PieceReader {
                     }
                 }
                 Some(None) => self.is_whole = true,
-                None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "unexpected end of the archive")),
+                None => {
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "unexpected end of the archive"));
+                }
             }
         }
         let length = bytes.len().min(self.piece.len());

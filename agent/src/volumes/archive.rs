@@ -298,7 +298,9 @@ impl Unpacker<'_> {
         let held = self.entered.iter().flat_map(|entered| &entered.attributes);
         let held_bytes: usize = held.map(|(name, value)| name.len() + value.len()).sum();
         match held_bytes as u64 > HEADERS_LIMIT {
-            true => Err(io::Error::other("the extended attributes of the parent directories exceed the size limit")),
+            true => Err(io::Error::other(
+                "the extended attributes of the parent directories exceed the size limit",
+            )),
             false => Ok(()),
         }
     }

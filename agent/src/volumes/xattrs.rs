@@ -124,7 +124,10 @@ fn whole_blocks(bytes: u64) -> io::Result<u64> {
 pub(super) fn set(file: impl AsFd, attributes: &Attributes) -> io::Result<()> {
     for (name, value) in attributes {
         fsetxattr(&file, &**name, value, XattrFlags::empty()).map_err(|error| {
-            io::Error::other(format!("cannot set extended attribute {}: {error}", String::from_utf8_lossy(name)))
+            io::Error::other(format!(
+                "cannot set extended attribute {}: {error}",
+                String::from_utf8_lossy(name)
+            ))
         })?;
     }
     Ok(())

@@ -286,7 +286,11 @@ fn failures_name_what_failed() {
             }
         }
         let text = |number| format!("{} {}", ends[&id(number)].state, ends[&id(number)].error);
-        assert!(text(1).starts_with("rejected image shop/web:9: no manager stores sha256:aaa"), "{}", text(1));
+        assert!(
+            text(1).starts_with("rejected image shop/web:9: no manager stores sha256:aaa"),
+            "{}",
+            text(1)
+        );
         assert!(
             text(2).starts_with("failed command not found: \"/nope\" does not exist in the image"),
             "{}",

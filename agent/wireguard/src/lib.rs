@@ -99,7 +99,8 @@ async fn encrypt(outside: File) -> anyhow::Result<()> {
     let mut served = tokio::task::JoinSet::new();
     for name in DEVICES {
         let address = UnixAddress::from_abstract_name(name)?;
-        let listener = StdListener::bind_addr(&address).context("cannot bind the control socket; another userspace WireGuard process may be running")?;
+        let listener = StdListener::bind_addr(&address)
+            .context("cannot bind the control socket; another userspace WireGuard process may be running")?;
         listener.set_nonblocking(true)?;
         let tun = TunDevice::from_name(name).context("cannot create a TUN device (/dev/net/tun)")?;
         let sockets = UdpSocketFactory {
@@ -140,7 +141,10 @@ async fn answer(tunnel: &Tunnel, mut stream: UnixStream) -> io::Result<()> {
 
 async fn apply(tunnel: &Tunnel, Change { own, set, remove }: Change) -> anyhow::Result<Found> {
     let has_key = own.is_some() || tunnel.read(async |device| device.private_key().is_some()).await;
-    anyhow::ensure!(has_key || set.is_empty(), "cannot add peers to a WireGuard interface that has no private key");
+    anyhow::ensure!(
+        has_key || set.is_empty(),
+        "cannot add peers to a WireGuard interface that has no private key"
+    );
     tunnel
         .write(async |device| {
             for key in remove {

@@ -161,7 +161,8 @@ pub(crate) fn refusal(error: ApplyError, subject: &Subject) -> ApiError {
         )),
         ApplyError::LastManager => ApiError::FailedPrecondition(
             "cannot demote or remove the node: it is now the last manager, and a cluster needs at \
-             least one".to_owned(),
+             least one"
+                .to_owned(),
         ),
         ApplyError::TokenSpent => operator::token_refused(),
         full @ (ApplyError::NetworkFull(_) | ApplyError::NoSubnet) => {
@@ -188,7 +189,7 @@ fn name_taken(name: &str, holder: &str) -> ApiError {
     ApiError::AlreadyExists {
         what: format!("the name {name:?}"),
         holder: holder.to_owned(),
-        advice: "choose another name, or remove that service first",
+        advice: "choose another name, or remove the existing object first",
     }
 }
 

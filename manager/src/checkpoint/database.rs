@@ -238,7 +238,8 @@ impl Database {
         for item in self.database.iter() {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             if *key == *META_KEY {
-                let sealed = checked(&value).ok_or_else(|| self.damaged("checksum mismatch in the checkpoint metadata"))?;
+                let sealed = checked(&value)
+                    .ok_or_else(|| self.damaged("checksum mismatch in the checkpoint metadata"))?;
                 if sealed == UNFINISHED {
                     return Err(CheckpointError::Unfinished { path: self.path.clone() });
                 }

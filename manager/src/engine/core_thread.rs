@@ -123,8 +123,10 @@ impl Outlet {
                 // Nothing is applied that is not on disk: the others can go on with what they have. Again and again, since
                 // their disks may hang as well and recover earlier.
                 if last_handed_over.is_none() {
-                    warn!("the manager's disk is not responding; transferring leadership to another \
-                         manager");
+                    warn!(
+                        "the manager's disk is not responding; transferring leadership to another \
+                         manager"
+                    );
                 }
                 last_handed_over = Some(now);
                 core.handle(now, Event::StepDown, &mut effects);

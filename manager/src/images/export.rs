@@ -191,7 +191,10 @@ impl<E> Write for Pieces<E> {
         match self.runtime.block_on(async { timeout(PIECE_LIMIT, sending).await }) {
             Ok(Ok(())) => Ok(bytes.len()),
             Ok(Err(_)) => Err(io::ErrorKind::BrokenPipe.into()),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the client to read the image")),
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the client to read the image",
+            )),
         }
     }
 

@@ -41,14 +41,21 @@ impl Images {
         let Ok(_collecting) = self.0.collecting.try_write() else { return };
         let mut roots = match self.roots().await {
             Ok(roots) => roots,
-            Err(error) => return warn!(error = chain(&error), "image garbage collection failed; keeping unused images"),
+            Err(error) => {
+                return warn!(
+                    error = chain(&error),
+                    "image garbage collection failed; keeping unused images"
+                );
+            }
         };
         roots.extend(self.nameless().await);
         let content = self.0.content.clone();
         match tokio::task::spawn_blocking(move || remove_unreachable(&content, roots)).await {
             Ok(Ok((0, _))) => {}
             Ok(Ok((blobs, bytes))) => info!(blobs, bytes, "removed unused image blobs"),
-            Ok(Err(error)) => warn!(error = chain(&error), "image garbage collection failed; keeping unused images"),
+            Ok(Err(error)) => {
+                warn!(error = chain(&error), "image garbage collection failed; keeping unused images")
+            }
             Err(error) => warn!(%error, "image garbage collection failed; keeping unused images"),
         }
     }

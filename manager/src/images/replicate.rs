@@ -132,7 +132,9 @@ impl Images {
             match self.fetch(node, &address, digest).await {
                 Ok(()) => return Some(true),
                 Err(FetchError::Refused { status, .. }) if status.code() == Code::NotFound => {}
-                Err(error) => debug!(error = chain(&error), "cannot fetch an image blob from another manager"),
+                Err(error) => {
+                    debug!(error = chain(&error), "cannot fetch an image blob from another manager")
+                }
             }
         }
         None

@@ -241,8 +241,7 @@ fn read(path: &Path) -> Result<Content, KeyError> {
         Ok(_) => {}
     }
     let damaged = |what| KeyError::Damaged { path: path.to_owned(), what };
-    let content: Content =
-        serde_json::from_slice(&text).map_err(|_| damaged("cannot parse the file"))?;
+    let content: Content = serde_json::from_slice(&text).map_err(|_| damaged("cannot parse the file"))?;
     if content.format != FORMAT {
         return Err(damaged("the file format belongs to a different swarmd version"));
     }

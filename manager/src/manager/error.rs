@@ -27,8 +27,10 @@ pub enum ManagerError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot listen on {address}; check that the port is free and that the address belongs to \
-         this host")]
+    #[error(
+        "cannot listen on {address}; check that the port is free and that the address belongs to \
+         this host"
+    )]
     Listen {
         address: SocketAddrV4,
         #[source]

@@ -31,7 +31,9 @@ impl Operations {
         let BuildCall { names, platform, stream, manager } = call;
         // Everybody who may look may ask for this.
         if by.lacking(OperatorRole::Deployer).is_some() {
-            return Err(ApiError::Denied("building images requires the deployer or admin role".to_owned()).into());
+            return Err(
+                ApiError::Denied("building images requires the deployer or admin role".to_owned()).into()
+            );
         }
         let names = names.iter().map(|name| new_name(name)).collect::<Result<Vec<_>, _>>()?;
         let [name, ..] = names.as_slice() else {

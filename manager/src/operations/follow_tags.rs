@@ -106,9 +106,16 @@ impl Operations {
         let update = UpdateService { service: service.id.to_string(), version, spec, at_once: false };
         // Only admins can enable this, or move the tag in the image store, for a service with host access.
         match self.command(Principal::Manager, update).await {
-            Ok(_) => info!(service.name = name, image, "updating a service because its tag points to a new image"),
+            Ok(_) => {
+                info!(service.name = name, image, "updating a service because its tag points to a new image")
+            }
             Err(error) => {
-                warn!(service.name = name, image, error = chain(&error), "cannot update a service to its tag's new image")
+                warn!(
+                    service.name = name,
+                    image,
+                    error = chain(&error),
+                    "cannot update a service to its tag's new image"
+                )
             }
         }
     }

@@ -152,13 +152,13 @@ pub(super) fn about_image(asked: &ImageRef, spec: &ServiceSpec) -> Option<String
     let image = &spec.task.container.image;
     let is_of_registry = !["docker.io/", "localhost/"].iter().any(|own| image.name.starts_with(own));
     (image.source == PullSource::Cluster && is_of_registry && !is_pinned(asked)).then(|| {
-            format!(
-                "using the cluster's copy of {name}, which may differ from the registry's: refresh \
+        format!(
+            "using the cluster's copy of {name}, which may differ from the registry's: refresh \
                  it with `swarmctl image pull {name}`, or run `swarmctl image rm --force {name}` to \
                  use the registry instead",
-                name = image.name
-            )
-        })
+            name = image.name
+        )
+    })
 }
 
 pub(super) fn is_pinned(asked: &ImageRef) -> bool {

@@ -149,7 +149,9 @@ impl Operations {
         };
         let emptiest = nodes.filter(takes_data).min_by_key(|view| (view.tasks, view.node.id));
         Ok(emptiest.ok_or_else(|| {
-            ApiError::FailedPrecondition("no eligible node is ready to store the volume; see swarmctl node ls".to_owned())
+            ApiError::FailedPrecondition(
+                "no eligible node is ready to store the volume; see swarmctl node ls".to_owned(),
+            )
         })?)
     }
 }

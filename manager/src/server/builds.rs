@@ -176,7 +176,8 @@ pub async fn load_finished_layers(
     // None was possible meanwhile, and the build may have ended.
     operations.images.collect_garbage();
     let digest = digest.map_err(OperationError::from)?;
-    let digest = Some(digest.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))?);
+    let digest =
+        Some(digest.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))?);
     let name = names.into_iter().next().unwrap_or_default();
     Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }

@@ -124,7 +124,9 @@ pub fn asked<T>(request: tonic::Request<T>) -> Result<(Principal, T), Status> {
 /// PERMISSION_DENIED if the call has no operator.
 pub fn principal<T>(request: &tonic::Request<T>) -> Result<Principal, Status> {
     let actor = request.extensions().get::<Actor>().cloned();
-    actor.map(Principal::Operator).ok_or_else(|| Status::permission_denied("this request requires operator credentials"))
+    actor
+        .map(Principal::Operator)
+        .ok_or_else(|| Status::permission_denied("this request requires operator credentials"))
 }
 
 impl<S: NamedService> NamedService for Guarded<S> {
@@ -190,10 +192,7 @@ mod tests {
         assert!(!may(2, "Local/Leave") && !may(2, "Raft/Send") && !may(2, "Sessions/Open"));
         let actor = Actor { name: "alice".to_owned(), role: OperatorRole::ReadOnly };
         let refused = check("Services/Create", Some(operator(actor.role)), Some(&actor)).unwrap_err();
-        assert_eq!(
-            refused,
-            "you are alice (read-only); Services.Create requires the deployer or admin role"
-        );
+        assert_eq!(refused, "you are alice (read-only); Services.Create requires the deployer or admin role");
     }
 
     #[test]

@@ -65,7 +65,8 @@ impl Clusters for Operations {
 
     async fn set_health_port(&self, request: Request<v1::SetHealthPortRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetHealthPortRequest { port }) = asked(request)?;
-        let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("invalid port {port}: must be at most 65535")))?;
+        let port = u16::try_from(port)
+            .map_err(|_| Status::invalid_argument(format!("invalid port {port}: must be at most 65535")))?;
         Ok(Response::new(views::cluster(&self.command(by, SetHealthPort(port)).await?)))
     }
 

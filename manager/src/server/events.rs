@@ -1,5 +1,7 @@
 //! The audit trail on the wire.
 
+mod wording;
+
 use swarm_manager_core::api::{After, EventQuery, EventView};
 use swarm_model::legacy_text::audit;
 use swarm_model::{
@@ -55,7 +57,7 @@ pub(super) fn wire(view: &EventView) -> v1::Event {
                 verb: change.verb.clone(),
                 id: change.id.clone(),
                 name: change.name.clone(),
-                difference: audit::without_repeated_state(&change.difference).to_owned(),
+                difference: wording::displayed(audit::without_repeated_state(&change.difference)),
                 actor: change.by.as_ref().map_or_else(String::new, |by| by.name.clone()),
                 actor_role: role as i32,
                 ..event
@@ -76,12 +78,12 @@ fn of_node(event: v1::Event, node: &NodeRecord) -> v1::Event {
         Some(AbsenceCause::Departure(Departure::Shutdown)) => {
             ("shutdown", "host is shutting down; tasks are being rescheduled")
         }
-        Some(AbsenceCause::Departure(Departure::Leave)) => ("leave", "is leaving the cluster; tasks are being rescheduled"),
+        Some(AbsenceCause::Departure(Departure::Leave)) => {
+            ("leave", "is leaving the cluster; tasks are being rescheduled")
+        }
         Some(AbsenceCause::Left) => ("leave", "has left the cluster"),
         Some(AbsenceCause::HostSilent) => ("down", "host is unreachable"),
-        Some(AbsenceCause::AgentSilent) => {
-            ("down", "host is reachable, but swarmd is not responding")
-        }
+        Some(AbsenceCause::AgentSilent) => ("down", "host is reachable, but swarmd is not responding"),
     };
     let id = node.node.to_string();
     v1::Event {

@@ -149,7 +149,8 @@ impl Images for ImageCalls {
         let digest: Digest = digest.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         self.check_use(node, role, digest).await?;
         let frames = self.operations.images.frames(digest).await;
-        let frames = frames.ok_or_else(|| Status::not_found(format!("blob {digest} not found on any manager")))?;
+        let frames =
+            frames.ok_or_else(|| Status::not_found(format!("blob {digest} not found on any manager")))?;
         Ok(Response::new(v1::ListFramesResponse { frames }))
     }
 
@@ -178,7 +179,9 @@ impl Images for ImageCalls {
         let key = (digest, request.platform.clone());
         let answer = self.operations.images.share(&key, &ask, is_built_on).await?;
         let Some(answer) = answer else {
-            return Err(Status::not_found(format!("peer-to-peer download of image {digest} is not available to the requesting node")));
+            return Err(Status::not_found(format!(
+                "peer-to-peer download of image {digest} is not available to the requesting node"
+            )));
         };
         let peers = answer.peers.into_iter();
         let peers = peers.map(|(id, index)| v1::ImagePeer { node_id: id.to_string(), index: index.into() });
@@ -202,7 +205,9 @@ impl ImageCalls {
         if role == NodeRole::Manager || self.operations.images.is_part_of(digest, &roots).await {
             return Ok(());
         }
-        Err(Status::permission_denied(format!("permission denied: no task or build on the requesting node uses {digest}")))
+        Err(Status::permission_denied(format!(
+            "permission denied: no task or build on the requesting node uses {digest}"
+        )))
     }
 }
 

@@ -23,7 +23,11 @@ impl LogService for Operations {
         let target = match (request.service_id, request.task_id) {
             (service, task) if task.is_empty() && !service.is_empty() => Target::Service(service),
             (service, task) if service.is_empty() && !task.is_empty() => Target::Task(task),
-            _ => return Err(Status::invalid_argument("a log request must specify exactly one service or one task")),
+            _ => {
+                return Err(Status::invalid_argument(
+                    "a log request must specify exactly one service or one task",
+                ));
+            }
         };
         let since_micros = Some(request.since).filter(|since| *since != 0);
         let (follow, tail, checks) = (request.follow, request.tail, request.checks);

@@ -44,7 +44,10 @@ pub(super) fn spec(request: v1::CreateNetworkRequest) -> Result<NetworkSpec, Sta
         gateway: parse("gateway", &request.gateway)?,
         mtu: match request.mtu {
             0 => None,
-            mtu => Some(u16::try_from(mtu).map_err(|_| Status::invalid_argument("invalid mtu: value is too large"))?),
+            mtu => Some(
+                u16::try_from(mtu)
+                    .map_err(|_| Status::invalid_argument("invalid mtu: value is too large"))?,
+            ),
         },
         name: request.name,
         labels: request.labels,

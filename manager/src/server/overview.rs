@@ -57,7 +57,9 @@ impl Overview for OverviewCalls {
     async fn watch(&self, request: Request<v1::GetOverviewRequest>) -> Reply<Self::WatchStream> {
         let service = service(request.into_inner());
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room = room.map_err(|_| Status::resource_exhausted("too many clients are watching the cluster status on this manager"))?;
+        let room = room.map_err(|_| {
+            Status::resource_exhausted("too many clients are watching the cluster status on this manager")
+        })?;
         let operations = self.operations.clone();
         let (sender, views) = mpsc::channel(1);
         // What is wrong with the question is its answer.

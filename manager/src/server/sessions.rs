@@ -48,7 +48,8 @@ impl Sessions for SessionCalls {
     async fn open(&self, request: Request<Streaming<v1::AgentMessage>>) -> Reply<Self::OpenStream> {
         let node = calling_node(&request)?;
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room = room.map_err(|_| Status::resource_exhausted("this manager has too many agent sessions"))?;
+        let room =
+            room.map_err(|_| Status::resource_exhausted("this manager has too many agent sessions"))?;
         let mut inbound = request.into_inner();
         let registration = registration(&mut inbound).await?;
         let Operations { engine, peers, stopping, .. } = &self.operations;
@@ -84,11 +85,15 @@ impl Sessions for SessionCalls {
 
 async fn registration(inbound: &mut Streaming<v1::AgentMessage>) -> Result<Registration, Status> {
     let first = tokio::time::timeout(REGISTRATION_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to register"))??;
-    let first = first.ok_or_else(|| Status::invalid_argument("the session closed before the agent registered"))?;
+    let first =
+        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to register"))??;
+    let first =
+        first.ok_or_else(|| Status::invalid_argument("the session closed before the agent registered"))?;
     match FromAgent::try_from(first).map_err(from_convert)? {
         FromAgent::Registration(registration) => Ok(registration),
-        FromAgent::Message(_) => Err(Status::invalid_argument("the first message of an agent session must be a registration")),
+        FromAgent::Message(_) => {
+            Err(Status::invalid_argument("the first message of an agent session must be a registration"))
+        }
     }
 }
 

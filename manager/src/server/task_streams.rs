@@ -128,7 +128,8 @@ impl TaskStreams for TaskStreamCalls {
             return Err(Status::invalid_argument("the request has no stream ID"));
         };
         let operator = id.parse().ok().and_then(|id| self.operations.task_streams.meet(id, node));
-        let operator = operator.ok_or_else(|| Status::not_found("stream not found: the client may have disconnected"))?;
+        let operator = operator
+            .ok_or_else(|| Status::not_found("stream not found: the client may have disconnected"))?;
         let (begin, says) = operator.join(agent);
         let begin = v1::ToTask { message: Some(Heard::Begin(begin)) };
         let stopping = self.operations.stopping.clone().cancelled_owned();
@@ -170,7 +171,8 @@ impl TaskStreamCalls {
         request: Request<Streaming<v1::ToTask>>,
         fits: fn(&What) -> bool,
     ) -> Reply<Answers<v1::FromTask>> {
-        let (.., says) = self.open(request, fits, "the session was disconnected, but the task keeps running").await?;
+        let (.., says) =
+            self.open(request, fits, "the session was disconnected, but the task keeps running").await?;
         Ok(Response::new(says))
     }
 
@@ -186,14 +188,20 @@ impl TaskStreamCalls {
         let mut says = request.into_inner();
         let (task, mut what) = match first(&mut says).await?.message {
             Some(Heard::Begin(v1::BeginTaskStream { task, what: Some(what) })) if fits(&what) => (task, what),
-            _ => return Err(Status::invalid_argument("the first message of the stream must specify a valid operation")),
+            _ => {
+                return Err(Status::invalid_argument(
+                    "the first message of the stream must specify a valid operation",
+                ));
+            }
         };
         let for_leader = for_leader(&what);
         backups::give_access(&self.operations, &mut what).await?;
         let begin = v1::BeginTaskStream { task: task.clone(), what: Some(what.clone()) };
         let waiting = self.operations.task_streams.wait(begin, says);
         let (place, answered) = waiting.ok_or_else(|| {
-            Status::resource_exhausted("this manager has too many open streams (e.g. exec, cp, build); use another manager")
+            Status::resource_exhausted(
+                "this manager has too many open streams (e.g. exec, cp, build); use another manager",
+            )
         })?;
         let request = v1::CallTaskRequest {
             begin: Some(v1::BeginTaskStream { task, what: Some(for_leader) }),
@@ -239,9 +247,7 @@ impl TaskStreamCalls {
             // Taken for as long as the stream lasts.
             let _: &Place = &place;
             message.map_err(|_| {
-                Status::unavailable(format!(
-                    "swarmd on {hostname} was restarted or is unreachable; {broken}"
-                ))
+                Status::unavailable(format!("swarmd on {hostname} was restarted or is unreachable; {broken}"))
             })
         });
         let stopping = self.operations.stopping.clone();
@@ -293,6 +299,7 @@ fn noted(what: What) -> Option<(&'static str, String)> {
 
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(BEGIN_TIMEOUT, stream.message()).await;
-    let message = message.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message of the stream"))??;
+    let message = message
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the first message of the stream"))??;
     message.ok_or_else(|| Status::invalid_argument("the stream closed before its first message"))
 }

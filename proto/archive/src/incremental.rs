@@ -54,7 +54,9 @@ impl Listing {
             };
             walk(directory.canonicalize()?, name.clone(), choose, |found| {
                 if all.len() >= FILES_LIMIT {
-                    return Err(io::Error::other(format!("the number of files exceeds the limit of {FILES_LIMIT}")));
+                    return Err(io::Error::other(format!(
+                        "the number of files exceeds the limit of {FILES_LIMIT}"
+                    )));
                 }
                 let is_sent =
                     found.metadata.is_dir() || found.metadata.is_symlink() || found.metadata.is_file();
@@ -169,7 +171,12 @@ impl Kept {
                 continue;
             }
             let path = entry.path()?.into_owned();
-            let refused = || io::Error::other(format!("cannot extract {}: invalid archive entry or too many files", path.display()));
+            let refused = || {
+                io::Error::other(format!(
+                    "cannot extract {}: invalid archive entry or too many files",
+                    path.display()
+                ))
+            };
             // Of sparse files, a few bytes would become as many as they claim.
             let is_plain = matches!(
                 entry.header().entry_type(),

@@ -235,7 +235,9 @@ fn unpack_entries(input: impl Read, directory: &Path, owners: bool) -> io::Resul
         match entry.header().entry_type() {
             tar::EntryType::GNUSparse => return Err(io::Error::other("sparse files are not supported")),
             tar::EntryType::Directory if directories.len() == DIRECTORIES_LIMIT => {
-                return Err(io::Error::other(format!("the archive exceeds the limit of {DIRECTORIES_LIMIT} directories")));
+                return Err(io::Error::other(format!(
+                    "the archive exceeds the limit of {DIRECTORIES_LIMIT} directories"
+                )));
             }
             tar::EntryType::Directory => directories.push(entry),
             _ => drop(entry.unpack_in(directory)?),
@@ -271,7 +273,9 @@ struct Rationed<'a, R> {
 impl<R: Read> Read for Rationed<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.left.get() == 0 {
-            return Err(io::Error::other("the name and attributes of an archive entry exceed the size limit"));
+            return Err(io::Error::other(
+                "the name and attributes of an archive entry exceed the size limit",
+            ));
         }
         let most = usize::try_from(self.left.get()).unwrap_or(usize::MAX).min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;

@@ -51,7 +51,9 @@ impl BackupPlace {
             }
             return match [endpoint, region, secret] {
                 ["", "", ""] => Ok(Self::Directory { path: to.to_owned() }),
-                _ => Err(format!("{to} is a directory; endpoint, region and secret apply only to s3:// locations")),
+                _ => Err(format!(
+                    "{to} is a directory; endpoint, region and secret apply only to s3:// locations"
+                )),
             };
         };
         let (bucket, prefix) = name.split_once('/').unwrap_or((name, ""));

@@ -53,18 +53,24 @@ impl GenericSupply {
     pub fn parse<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<BTreeMap<String, Self>, String> {
         let mut given: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for text in texts.into_iter().flat_map(|text| text.split(',')) {
-            let (kind, value) =
-                text.split_once('=').ok_or_else(|| format!("invalid resource {text:?}: must be KIND=NUMBER or KIND=NAME"))?;
+            let (kind, value) = text
+                .split_once('=')
+                .ok_or_else(|| format!("invalid resource {text:?}: must be KIND=NUMBER or KIND=NAME"))?;
             if !is_kind(kind) || !is_name(value) {
-                return Err(format!("invalid resource {text:?}: kind and name must be 1 to 128 letters, digits or - \
-                     _ . : /"));
+                return Err(format!(
+                    "invalid resource {text:?}: kind and name must be 1 to 128 letters, digits or - \
+                     _ . : /"
+                ));
             }
             if !given.entry(kind).or_default().insert(value) {
                 return Err(format!("resource {text:?} is specified twice"));
             }
         }
         if given.values().map(BTreeSet::len).sum::<usize>() > Self::MAX_ENTRIES {
-            return Err(format!("the number of generic resources exceeds the limit of {}", Self::MAX_ENTRIES));
+            return Err(format!(
+                "the number of generic resources exceeds the limit of {}",
+                Self::MAX_ENTRIES
+            ));
         }
         let supply = |names: &BTreeSet<&str>| match names.first().map(|name| name.parse()) {
             Some(Ok(count)) if names.len() == 1 => Self::Count(count),
@@ -96,7 +102,10 @@ pub(crate) fn check_reserved(resources: &BTreeMap<String, Demand>) -> Result<(),
     }
     match resources.iter().find(|(kind, amount)| !is_kind(kind) || amount.0 == 0) {
         Some((kind, amount)) => {
-            let reason = format!("invalid resource {kind:?}={}: must be KIND=NUMBER with a number above 0, e.g. gpu=1", amount.0);
+            let reason = format!(
+                "invalid resource {kind:?}={}: must be KIND=NUMBER with a number above 0, e.g. gpu=1",
+                amount.0
+            );
             Err(SpecError::Invalid { field, reason })
         }
         None => Ok(()),

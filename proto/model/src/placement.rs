@@ -83,9 +83,7 @@ pub enum ConstraintError {
     BadRole { text: String, value: String },
     #[error("a constraint exceeds the limit of 512 bytes")]
     TooLong,
-    #[error(
-        "invalid placement preference {0:?}: must be spread=node.labels.KEY or spread=engine.labels.KEY"
-    )]
+    #[error("invalid placement preference {0:?}: must be spread=node.labels.KEY or spread=engine.labels.KEY")]
     BadPreference(String),
 }
 

@@ -113,9 +113,9 @@ impl Template {
                 Err(TemplateError::Unknown { field: key.chars().take(MAX_SHOWN).collect(), known })
             }
             // The only one that is written to is `Filled`.
-            Err(gotmpl::TemplateError::Write) => {
-                Err(TemplateError::Failed(format!("the output exceeds the limit of {MAX_FILLED_BYTES} bytes")))
-            }
+            Err(gotmpl::TemplateError::Write) => Err(TemplateError::Failed(format!(
+                "the output exceeds the limit of {MAX_FILLED_BYTES} bytes"
+            ))),
             Err(error) => Err(TemplateError::Failed(error.to_string())),
         }
     }
@@ -274,7 +274,8 @@ impl<'a> TaskFacts<'a> {
             [("secret", by_name(FileKind::Secret)), ("config", by_name(FileKind::Config)), ("env", env)];
         let fill = |content: &Content| {
             let text = std::str::from_utf8(&content.0);
-            let text = text.map_err(|_| TemplateError::Failed("the content is not valid UTF-8".to_owned()))?;
+            let text =
+                text.map_err(|_| TemplateError::Failed("the content is not valid UTF-8".to_owned()))?;
             Ok(Content(self.fill_with(text, lookups.clone())?.into()))
         };
         let filled = container.files.iter().zip(&files).map(|(usage, (content, is_template))| {
@@ -297,7 +298,10 @@ impl<'a> TaskFacts<'a> {
         let path = Path::new(&filled);
         if text.contains("{{") && !(is_plain(path) && path.starts_with(fixed_part(text))) {
             let shown: String = filled.chars().take(MAX_SHOWN).collect();
-            return Err(TemplateError::Failed(format!("expanded path {shown:?} must stay inside {:?}", fixed_part(text))));
+            return Err(TemplateError::Failed(format!(
+                "expanded path {shown:?} must stay inside {:?}",
+                fixed_part(text)
+            )));
         }
         Ok(filled)
     }

@@ -71,7 +71,8 @@ impl ServiceSpec {
                     let filled =
                         facts.fill_path(subpath).map_err(|error| invalid("mount", error.to_string()))?;
                     if filled.starts_with('/') || filled.split('/').any(|part| part == "..") {
-                        let reason = format!("volume-subpath {subpath:?} must be a relative path inside the volume");
+                        let reason =
+                            format!("volume-subpath {subpath:?} must be a relative path inside the volume");
                         return Err(invalid("mount", reason));
                     }
                 }
@@ -85,7 +86,10 @@ impl ServiceSpec {
                     strings("mount", [options])?;
                 }
                 MountKind::Tmpfs { mode: Some(0o10000..), .. } => {
-                    return Err(invalid("mount", "tmpfs-mode must have at most four octal digits".to_owned()));
+                    return Err(invalid(
+                        "mount",
+                        "tmpfs-mode must have at most four octal digits".to_owned(),
+                    ));
                 }
                 MountKind::Anonymous { .. } | MountKind::Tmpfs { .. } => {}
             }
@@ -119,11 +123,17 @@ impl ServiceSpec {
         let mut seen = BTreeSet::new();
         for port in &self.ports {
             if port.target == 0 {
-                return Err(invalid("publish", "invalid target port 0: must be between 1 and 65535".to_owned()));
+                return Err(invalid(
+                    "publish",
+                    "invalid target port 0: must be between 1 and 65535".to_owned(),
+                ));
             }
             if port.mode == PortMode::Host && port.traffic != Traffic::Cluster {
-                let reason = format!("port {} cannot use the traffic option with mode=host, which always routes to \
-                     the local node", port.target);
+                let reason = format!(
+                    "port {} cannot use the traffic option with mode=host, which always routes to \
+                     the local node",
+                    port.target
+                );
                 return Err(invalid("publish", reason));
             }
             check_host_ips(port)?;
@@ -219,7 +229,10 @@ impl ContainerSpec {
                 FileKind::Secret => "secret",
                 FileKind::Config => "config",
                 FileKind::Registry => {
-                    return Err(invalid("secret", "registry credentials cannot be passed to a container".to_owned()));
+                    return Err(invalid(
+                        "secret",
+                        "registry credentials cannot be passed to a container".to_owned(),
+                    ));
                 }
             };
             file_name(&file.name).map_err(SpecError::Name)?;

@@ -115,7 +115,8 @@ async fn shake_hands(
     let stream = acceptor.accept(stream).await?;
     let passing = |stream, caller| {
         let place = anonymous.try_acquire_owned();
-        let place = place.map_err(|_| io::Error::other("too many connections without a client certificate"))?;
+        let place =
+            place.map_err(|_| io::Error::other("too many connections without a client certificate"))?;
         Ok(Connection::passing(stream, caller, ANONYMOUS_LIFE, place))
     };
     let Some(certificate) = stream.get_ref().1.peer_certificates().and_then(<[_]>::first) else {

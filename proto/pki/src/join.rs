@@ -284,9 +284,9 @@ pub(crate) fn refused(address: &str, status: &tonic::Status) -> Attempt {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => {
             Attempt::Unreachable(status.message().to_owned())
         }
-        Code::Unimplemented => {
-            Attempt::Unreachable("the server is not a swarmd manager (it may be Docker Swarm, which uses port 2377)".to_owned())
-        }
+        Code::Unimplemented => Attempt::Unreachable(
+            "the server is not a swarmd manager (it may be Docker Swarm, which uses port 2377)".to_owned(),
+        ),
         code => Attempt::Ended(JoinError::Refused {
             address: address.to_owned(),
             message: status.message().to_owned(),

@@ -34,8 +34,10 @@ pub struct JoinToken {
 /// Why a text is no join token. It never repeats the text, which may hold a valid secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
-    #[error("the token must start with SWMTKN-1-; get it with `swarmctl cluster join-token worker` on a \
-         manager")]
+    #[error(
+        "the token must start with SWMTKN-1-; get it with `swarmctl cluster join-token worker` on a \
+         manager"
+    )]
     Prefix,
     #[error(
         "the token is incomplete or malformed: expected SWMTKN-1- followed by 50 characters, a \

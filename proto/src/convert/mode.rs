@@ -51,13 +51,12 @@ pub(super) fn dependencies(
     use wire::dependency::Condition;
     let mut dependencies = BTreeMap::new();
     for wire::Dependency { service, condition, restart, required } in wire {
-        let condition = match Condition::try_from(condition)
-            .map_err(|_| invalid("dependency condition", condition))?
-        {
-            Condition::Started => model::Condition::Started,
-            Condition::Healthy => model::Condition::Healthy,
-            Condition::Completed => model::Condition::Completed,
-        };
+        let condition =
+            match Condition::try_from(condition).map_err(|_| invalid("dependency condition", condition))? {
+                Condition::Started => model::Condition::Started,
+                Condition::Healthy => model::Condition::Healthy,
+                Condition::Completed => model::Condition::Completed,
+            };
         let dependency = model::Dependency { condition, restart, required };
         if dependencies.insert(service.clone(), dependency).is_some() {
             return Err(invalid("duplicate depends-on entry", service));
@@ -87,10 +86,11 @@ impl TryFrom<wire::Schedule> for model::Schedule {
     fn try_from(schedule: wire::Schedule) -> Result<Self, ConvertError> {
         use wire::schedule::Overlap;
         let wire::Schedule { cron, time_zone, overlap } = schedule;
-        let overlap = match Overlap::try_from(overlap).map_err(|_| invalid("schedule overlap policy", overlap))? {
-            Overlap::Skip => model::Overlap::Skip,
-            Overlap::Queue => model::Overlap::Queue,
-        };
+        let overlap =
+            match Overlap::try_from(overlap).map_err(|_| invalid("schedule overlap policy", overlap))? {
+                Overlap::Skip => model::Overlap::Skip,
+                Overlap::Queue => model::Overlap::Queue,
+            };
         Ok(Self { cron, time_zone, overlap })
     }
 }

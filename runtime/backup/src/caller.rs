@@ -138,6 +138,9 @@ impl Worker {
 fn silent(limit: Duration) -> io::Error {
     io::Error::new(
         io::ErrorKind::TimedOut,
-        format!("the backup destination did not respond for {} s; check that its server is reachable", limit.as_secs()),
+        format!(
+            "the backup destination did not respond for {} s; check that its server is reachable",
+            limit.as_secs()
+        ),
     )
 }

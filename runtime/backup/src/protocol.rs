@@ -26,7 +26,9 @@ impl Kind {
 
     pub fn head(self, length: usize) -> io::Result<[u8; HEAD_BYTES]> {
         let length = u32::try_from(length).ok().filter(|_| length <= MAX_BYTES);
-        let [a, b, c, d] = length.ok_or_else(|| io::Error::other("a backup protocol message exceeds the size limit"))?.to_le_bytes();
+        let [a, b, c, d] = length
+            .ok_or_else(|| io::Error::other("a backup protocol message exceeds the size limit"))?
+            .to_le_bytes();
         let letter = Self::ALL.iter().find(|(kind, _)| *kind == self).map_or(0, |(_, letter)| *letter);
         Ok([letter, a, b, c, d])
     }
@@ -78,7 +80,9 @@ impl<R: Read> Read for Pieces<R> {
             match read(&mut self.from)? {
                 (Kind::Piece, piece) => self.piece = io::Cursor::new(piece),
                 (Kind::End, _) => self.is_whole = true,
-                (Kind::Begin | Kind::Failure, _) => return Err(io::Error::other("the backup archive stream ended unexpectedly")),
+                (Kind::Begin | Kind::Failure, _) => {
+                    return Err(io::Error::other("the backup archive stream ended unexpectedly"));
+                }
             }
         }
     }

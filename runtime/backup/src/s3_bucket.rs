@@ -251,8 +251,8 @@ impl Going<'_> {
     fn send_part(&mut self) -> io::Result<()> {
         self.await_part()?;
         let store = self.store;
-        let number =
-            u16::try_from(self.etags.len() + 1).map_err(|_| io::Error::other("the backup has too many parts for an S3 multipart upload"))?;
+        let number = u16::try_from(self.etags.len() + 1)
+            .map_err(|_| io::Error::other("the backup has too many parts for an S3 multipart upload"))?;
         let part = store.bucket.upload_part(Some(&store.credentials), &self.key, number, &self.id);
         let (url, http) = (part.sign(SIGNED_FOR), store.http.clone());
         let body = Bytes::from(std::mem::replace(&mut self.part, Vec::with_capacity(store.part_bytes)));
@@ -264,8 +264,10 @@ impl Going<'_> {
         let Some(sent) = self.on_its_way.take() else { return Ok(()) };
         let (headers, _) = self.store.runtime.block_on(sent).map_err(io::Error::other)??;
         let etag = headers.get(ETAG).and_then(|etag| etag.to_str().ok());
-        self.etags
-            .push(etag.ok_or_else(|| io::Error::other("the S3 endpoint returned no ETag for an uploaded part"))?.to_owned());
+        self.etags.push(
+            etag.ok_or_else(|| io::Error::other("the S3 endpoint returned no ETag for an uploaded part"))?
+                .to_owned(),
+        );
         Ok(())
     }
 }

@@ -112,10 +112,7 @@ fn get(store: &dyn Store, name: &str, backup: Option<String>, says: &mut impl Wr
     let mut piece = vec![0; PIECE_BYTES];
     loop {
         let length = decoder.read(&mut piece).map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("backup {} is corrupt or unreadable: {error}", found.name),
-            )
+            io::Error::new(error.kind(), format!("backup {} is corrupt or unreadable: {error}", found.name))
         })?;
         if length == 0 {
             return protocol::write(says, Kind::End, &[]);

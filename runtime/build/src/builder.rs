@@ -95,9 +95,9 @@ impl<'a> Builder<'a> {
     /// The files that `--from=name` means in the stage of this place.
     pub fn files(&self, place: usize, name: &str) -> Result<CopyFrom, String> {
         Ok(match self.build.source(place, name)? {
-            Origin::Stage(earlier) => {
-                CopyFrom::Source(self.done.get(&earlier).ok_or("the source stage was not built")?.files.clone())
-            }
+            Origin::Stage(earlier) => CopyFrom::Source(
+                self.done.get(&earlier).ok_or("the source stage was not built")?.files.clone(),
+            ),
             Origin::Directory(name) => CopyFrom::NamedContext(name),
             Origin::Image(name) => CopyFrom::Source(Source::Image(name)),
             Origin::Scratch => CopyFrom::Source(Source::Scratch),

@@ -159,8 +159,11 @@ impl Reader<'_> {
             Some('+') => self.until(Some('}'), false).map(|other| set.map_or(String::new(), |_| other.text)),
             Some('?') => {
                 let message = self.until(Some('}'), false)?.text;
-                let message =
-                    if message.is_empty() { "variable must be set with --build-arg or ARG" } else { &message };
+                let message = if message.is_empty() {
+                    "variable must be set with --build-arg or ARG"
+                } else {
+                    &message
+                };
                 set.map(str::to_owned).ok_or_else(|| format!("{name}: {message}"))
             }
             Some(side @ ('#' | '%')) if !colon => {
@@ -177,7 +180,9 @@ impl Reader<'_> {
                 replace(value, &pattern, &replacement, all, self.with.budget)
             }
             None => Err("missing closing }".to_owned()),
-            Some(c) => Err(format!("unsupported variable modifier ${{{name}{}{c}…}}", if colon { ":" } else { "" })),
+            Some(c) => {
+                Err(format!("unsupported variable modifier ${{{name}{}{c}…}}", if colon { ":" } else { "" }))
+            }
         }
     }
 

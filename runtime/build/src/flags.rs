@@ -39,7 +39,9 @@ impl Flags {
         }
         let value = self.value(name)?;
         value
-            .map(|value| boolean(&value).ok_or_else(|| format!("invalid --{name} {value:?}: must be true or false")))
+            .map(|value| {
+                boolean(&value).ok_or_else(|| format!("invalid --{name} {value:?}: must be true or false"))
+            })
             .transpose()
     }
 }

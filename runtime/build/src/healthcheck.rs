@@ -42,8 +42,9 @@ impl Healthcheck {
             ..Self::default()
         };
         if let Some(retries) = flags.value("retries")? {
-            let number =
-                retries.parse::<u32>().map_err(|_| format!("invalid --retries {retries:?}: must be a non-negative integer"))?;
+            let number = retries
+                .parse::<u32>()
+                .map_err(|_| format!("invalid --retries {retries:?}: must be a non-negative integer"))?;
             read.retries = number.into();
         }
         read.test = match (kind.to_ascii_uppercase().as_str(), command) {
@@ -53,7 +54,11 @@ impl Healthcheck {
                 Some(command) => ["CMD".to_owned()].into_iter().chain(command).collect(),
                 None => vec!["CMD-SHELL".to_owned(), line.to_owned()],
             },
-            _ => return Err("invalid HEALTHCHECK: use HEALTHCHECK CMD command, or HEALTHCHECK NONE".to_owned()),
+            _ => {
+                return Err(
+                    "invalid HEALTHCHECK: use HEALTHCHECK CMD command, or HEALTHCHECK NONE".to_owned()
+                );
+            }
         };
         Ok(read)
     }

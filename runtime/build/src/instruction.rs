@@ -240,7 +240,8 @@ impl CopyLine {
         let from = flags.value("from")?;
         if from.as_ref().is_some_and(|from| from.contains('$')) {
             return Err("variable expansion is not supported for --from: define a stage with FROM $NAME AS \
-                 alias, then use --from=alias".to_owned());
+                 alias, then use --from=alias"
+                .to_owned());
         }
         Ok(Self {
             add,

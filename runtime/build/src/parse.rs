@@ -62,9 +62,8 @@ pub(crate) fn parse(text: &str) -> Result<Dockerfile, Error> {
         }
         let mut instruction = Instruction::read(text.trim(), line, escape);
         for (name, tabs, expand) in instruction.heredoc_names() {
-            let content = heredoc(&name, tabs, &mut lines).ok_or_else(|| {
-                at(line, format!("unterminated heredoc: closing line {name:?} not found"))
-            })?;
+            let content = heredoc(&name, tabs, &mut lines)
+                .ok_or_else(|| at(line, format!("unterminated heredoc: closing line {name:?} not found")))?;
             instruction.heredocs.push(Heredoc { name, content, expand });
         }
         instructions.push(instruction);
@@ -93,7 +92,9 @@ fn escape_directive(text: &str) -> Result<char, Error> {
             ("syntax" | "check", _) => {}
             ("escape", "\\" | "`") if escape.is_none() => escape = value.trim().chars().next(),
             ("escape", value) => {
-                let reason = format!("invalid directive escape={value}: must be \\ or `, and can only be specified once");
+                let reason = format!(
+                    "invalid directive escape={value}: must be \\ or `, and can only be specified once"
+                );
                 return Err(Error { line: number, reason });
             }
             _ => break,

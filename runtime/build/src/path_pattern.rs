@@ -30,7 +30,8 @@ impl Pattern {
     }
 
     fn read(pattern: &str, directories: bool) -> Result<Self, Error> {
-        let wrong = |reason: &str| Error { line: 0, reason: format!("invalid pattern {pattern:?}: {reason}") };
+        let wrong =
+            |reason: &str| Error { line: 0, reason: format!("invalid pattern {pattern:?}: {reason}") };
         if pattern.len() > MAX_PATTERN_BYTES {
             return Err(wrong("the pattern is too long"));
         }
@@ -110,7 +111,9 @@ fn tokens(pattern: &str, directories: bool) -> Result<Vec<Token>, &'static str> 
             }
             '?' => tokens.push(Token::One { slash: false }),
             '[' => tokens.push(class(&mut rest)?),
-            '\\' => tokens.push(Token::Character(rest.next().ok_or("the pattern ends with an unescaped \\")?)),
+            '\\' => {
+                tokens.push(Token::Character(rest.next().ok_or("the pattern ends with an unescaped \\")?))
+            }
             _ => tokens.push(Token::Character(c)),
         }
     }

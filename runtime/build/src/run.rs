@@ -36,8 +36,10 @@ impl Builder<'_> {
         match line.security.as_deref() {
             None | Some("sandbox") => {}
             Some(other) => {
-                return Err(format!("--security={other} is not supported: builds cannot get extra privileges; \
-                     remove the flag"));
+                return Err(format!(
+                    "--security={other} is not supported: builds cannot get extra privileges; \
+                     remove the flag"
+                ));
             }
         }
         let without_network = match line.network.as_deref() {

@@ -65,8 +65,10 @@ impl Written {
 
     /// What an image or a stage has for those that build on it, by `ONBUILD`; `line`: their `FROM`.
     pub fn trigger(text: &str, line: u32) -> Result<Self, Error> {
-        let wrong =
-            |reason: String| Error { line, reason: format!("invalid ONBUILD trigger {text:?} in the base image: {reason}") };
+        let wrong = |reason: String| Error {
+            line,
+            reason: format!("invalid ONBUILD trigger {text:?} in the base image: {reason}"),
+        };
         let dockerfile = parse(text).map_err(|error| wrong(error.reason))?;
         let [instruction] = &dockerfile.instructions[..] else {
             return Err(wrong("must be exactly one instruction".to_owned()));

@@ -152,9 +152,10 @@ impl ImageConfig {
         let texts = [&self.entrypoint, &self.cmd, &self.env, &self.volumes];
         let all = texts.into_iter().flatten().chain([&self.working_dir, &self.user]);
         match all.into_iter().find(|text| text.contains('\0')) {
-            Some(text) => {
-                Err(serde::de::Error::custom(format!("{:?} contains a NUL byte", crate::digest::printable(text))))
-            }
+            Some(text) => Err(serde::de::Error::custom(format!(
+                "{:?} contains a NUL byte",
+                crate::digest::printable(text)
+            ))),
             None => Ok(()),
         }
     }

@@ -276,7 +276,8 @@ pub(crate) fn assemble(
     }
     let (blobs, diff_ids) = (manifest.layers.len(), config.diff_ids.len());
     if blobs != diff_ids {
-        let problem = format!("the manifest lists {blobs} layers, but the image configuration lists {diff_ids}");
+        let problem =
+            format!("the manifest lists {blobs} layers, but the image configuration lists {diff_ids}");
         return Err(refused(&at.digest, problem));
     }
     let layers = manifest.layers.into_iter().zip(&config.diff_ids);

@@ -80,8 +80,10 @@ pub enum ReferenceError {
         bytes: usize,
     },
     /// 64 hex digits could be an image id as well as a name.
-    #[error("invalid image reference {reference:?}: a name cannot be 64 hexadecimal digits; use \
-         `NAME@sha256:…` for a digest")]
+    #[error(
+        "invalid image reference {reference:?}: a name cannot be 64 hexadecimal digits; use \
+         `NAME@sha256:…` for a digest"
+    )]
     BareDigest {
         /// The whole.
         reference: String,

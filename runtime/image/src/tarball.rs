@@ -241,7 +241,9 @@ impl<R: Read> TarReader<R> {
     /// The whole content of an extension.
     fn record(&mut self, size: u64, limit: u64) -> Result<Vec<u8>, TarError> {
         if size > limit {
-            return Err(self.malformed(&format!("an extended header is {size} bytes, which exceeds the limit of {limit}")));
+            return Err(self.malformed(&format!(
+                "an extended header is {size} bytes, which exceeds the limit of {limit}"
+            )));
         }
         // The size is bounded, so the conversions below lose nothing.
         let mut bytes = vec![0; size.next_multiple_of(BLOCK_BYTES as u64) as usize];

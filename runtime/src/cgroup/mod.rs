@@ -135,8 +135,8 @@ impl Cgroup {
             let missing =
                 || io::Error::other(format!("the cgroup v2 setting {name} is not available on this host"));
             let path = self.unified.as_deref().filter(|path| !name.contains('/') && path.join(name).exists());
-            let path =
-                path.ok_or_else(|| CgroupError::new("set limits in", Path::new("/sys/fs/cgroup"), missing()))?;
+            let path = path
+                .ok_or_else(|| CgroupError::new("set limits in", Path::new("/sys/fs/cgroup"), missing()))?;
             write_file(&path.join(name), value)?;
         }
         Ok(())

@@ -110,7 +110,9 @@ fn errno(error: nix::errno::Errno) -> Errno {
 
 fn explain(error: Errno) -> String {
     match error {
-        Errno::NOEXEC => "exec format error: not a binary for this architecture, or a script without a #! line".to_owned(),
+        Errno::NOEXEC => {
+            "exec format error: not a binary for this architecture, or a script without a #! line".to_owned()
+        }
         other => crate::failure::reason(std::io::Error::from(other)),
     }
 }

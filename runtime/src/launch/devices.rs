@@ -57,7 +57,11 @@ fn add(root: &RootFs, node: &Node, users: Option<&UserNamespace>) -> io::Result<
             let found = FileType::from_raw_mode(there.st_mode);
             // One of our own links leads to what is more harmless.
             let fits = found == FileType::Symlink || (found, there.st_rdev) == (*kind, device);
-            if fits { Ok(()) } else { Err(io::Error::other("a different file already exists at the device path")) }
+            if fits {
+                Ok(())
+            } else {
+                Err(io::Error::other("a different file already exists at the device path"))
+            }
         }
         Err(error) => Err(error.into()),
         Ok(()) => {

@@ -123,7 +123,9 @@ fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>, name: &CStr, level: u32) -> io
     match FileType::from_raw_mode(found.st_mode) {
         FileType::Directory => {
             if level == LEVELS {
-                return Err(io::Error::other(format!("directories are nested more than {LEVELS} levels deep")));
+                return Err(io::Error::other(format!(
+                    "directories are nested more than {LEVELS} levels deep"
+                )));
             }
             let source = open_directory(from, name)?;
             mkdirat(to, name, Mode::RWXU)?;

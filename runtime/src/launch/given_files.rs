@@ -171,10 +171,7 @@ fn exchange(
         let failed = |error: Errno| io::Error::other(format!("{}: {}", file.target, reason(error)));
         let before = root.resolve(Path::new(&file.target), OFlags::PATH).map_err(failed)?;
         if u64::try_from(fstatfs(&before)?.f_type).ok() != Some(TMPFS_MAGIC) {
-            return Err(io::Error::other(format!(
-                "{}: the container has replaced this file",
-                file.target
-            )));
+            return Err(io::Error::other(format!("{}: the container has replaced this file", file.target)));
         }
         replace(&before, &mount).map_err(failed)?;
     }

@@ -49,8 +49,9 @@ pub struct RootFs {
 /// busy.
 pub fn leave_host_mounts() -> Result<(), Failure> {
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    mount_change("/", flags)
-        .map_err(|error| Failure::setup("disable mount propagation to the host", &std::io::Error::from(error)))
+    mount_change("/", flags).map_err(|error| {
+        Failure::setup("disable mount propagation to the host", &std::io::Error::from(error))
+    })
 }
 
 /// Mounts it in this process's mount namespace only; layers at `rootfs` in the container's directory. With `users`, whoever

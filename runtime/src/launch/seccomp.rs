@@ -37,7 +37,8 @@ pub fn program(spec: &ContainerSpec) -> Result<Program, Failure> {
     if spec.privileged || spec.seccomp_unconfined {
         return Ok(Program::default());
     }
-    let held = capabilities::of(spec).map_err(|error| Failure::setup("resolve the container's capabilities", &error))?;
+    let held = capabilities::of(spec)
+        .map_err(|error| Failure::setup("resolve the container's capabilities", &error))?;
     let mut allowed: Vec<libc::c_long> = syscalls::ALWAYS.to_vec();
     for (capability, calls) in syscalls::WITH_CAPABILITY {
         if held.contains(*capability) {

@@ -44,7 +44,8 @@ impl UserNamespace {
     /// Makes one. The caller must have one thread only.
     pub fn make(users: &[IdRange], groups: &[IdRange]) -> io::Result<Self> {
         if users.is_empty() || groups.is_empty() || users.len().max(groups.len()) > RANGES_LIMIT {
-            let reason = format!("a user namespace requires 1 to {RANGES_LIMIT} mappings each for UIDs and GIDs");
+            let reason =
+                format!("a user namespace requires 1 to {RANGES_LIMIT} mappings each for UIDs and GIDs");
             return Err(io::Error::other(reason));
         }
         // A namespace is there as long as a process is in it, or somebody holds it open.
@@ -119,7 +120,9 @@ pub fn owner_outside(users: Option<&UserNamespace>, (user, group): (u32, u32)) -
     let Some(users) = users else { return Ok((user, group)) };
     match (users.user_outside(user), users.group_outside(group)) {
         (Some(user), Some(group)) => Ok((user, group)),
-        _ => Err(io::Error::other(format!("UID {user} or GID {group} is not mapped in the container's user namespace"))),
+        _ => Err(io::Error::other(format!(
+            "UID {user} or GID {group} is not mapped in the container's user namespace"
+        ))),
     }
 }
 

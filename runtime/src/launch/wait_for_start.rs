@@ -26,9 +26,8 @@ impl Held {
         loop {
             let connection = match accept_with(&self.0, SocketFlags::CLOEXEC) {
                 Err(Errno::INTR) => continue,
-                other => {
-                    other.map_err(|error| Failure::setup("wait for the start request", &io::Error::from(error)))?
-                }
+                other => other
+                    .map_err(|error| Failure::setup("wait for the start request", &io::Error::from(error)))?,
             };
             // One that is gone has not started anything.
             if fd_passing::receive(&connection, &mut [0; 1]).is_ok_and(|word| word.length > 0) {
@@ -62,5 +61,9 @@ pub fn start(directory: &Directory) -> Result<(), Failure> {
             Report::Born | Report::Terminal => {}
         }
     }
-    if started { Ok(()) } else { Err(failed(io::Error::other("the process was killed before the command started"))) }
+    if started {
+        Ok(())
+    } else {
+        Err(failed(io::Error::other("the process was killed before the command started")))
+    }
 }

@@ -152,7 +152,8 @@ impl Containers {
         cgroup.create_with(&resources::settings(limits))?;
         cgroup.write_unified(&limits.unified)?;
         let devices = resources::devices(&limits.devices).map_err(invalid)?;
-        let program = DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
+        let program =
+            DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
         Ok(program.restrict(cgroup, &devices)?)
     }
 }
@@ -183,7 +184,8 @@ pub fn await_made(
     report: &OwnedFd,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<OwnedFd>, Failure> {
-    let failed = |error: io::Error| Failure::setup("read the startup status of the container's PID 1", &error);
+    let failed =
+        |error: io::Error| Failure::setup("read the startup status of the container's PID 1", &error);
     let (mut made, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) = receive_document(report).map_err(failed)? {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {

@@ -216,7 +216,11 @@ impl Containers {
     pub fn start(&self, id: &str) -> Result<(), Error> {
         let (record, status) = self.find(id)?;
         if status != Status::Created {
-            return Err(Error::Status { id: id.to_owned(), status, reason: "only a container in the created state can be started" });
+            return Err(Error::Status {
+                id: id.to_owned(),
+                status,
+                reason: "only a container in the created state can be started",
+            });
         }
         let directory = self.directory(id);
         wait_for_start::start(&directory)?;
@@ -265,7 +269,11 @@ impl Containers {
             other => other?,
         };
         if status != Status::Stopped && !force {
-            return Err(Error::Status { id: id.to_owned(), status, reason: "stop the container before deleting it, or use --force" });
+            return Err(Error::Status {
+                id: id.to_owned(),
+                status,
+                reason: "stop the container before deleting it, or use --force",
+            });
         }
         let hooks = Config::read(&self.directory(id).join("config.json")).map(|config| config.hooks.poststop);
         self.clean_up(id, &record)?;
@@ -355,9 +363,11 @@ impl Containers {
         let invalid = |reason| Error::Config { path: "linux.cgroupsPath".into(), reason };
         let only_down = path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
         let name = path.file_name().and_then(|name| name.to_str()).filter(|_| only_down);
-        let name = name.ok_or_else(|| invalid(format!("invalid path {}: must name a child cgroup, without `.` or `..`", path.display())))?;
+        let name = name.ok_or_else(|| {
+            invalid(format!("invalid path {}: must name a child cgroup, without `.` or `..`", path.display()))
+        })?;
         if name.matches(':').count() == 2 {
-            let reason = "it is for systemd; set your manager's cgroup driver to cgroupfs";
+            let reason = "the systemd cgroup driver is not supported; set the cgroup driver to cgroupfs";
             return Err(invalid(reason.to_owned()));
         }
         let parent = path.parent().unwrap_or(Path::new(""));

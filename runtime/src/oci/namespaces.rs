@@ -38,7 +38,10 @@ impl Namespaces {
         for namespace in &linux.namespaces {
             let kind = KINDS.iter().find(|(name, _)| *name == namespace.kind);
             let Some((name, flag)) = kind else {
-                return Err(io::Error::other(format!("namespace type {:?} is not supported", namespace.kind)));
+                return Err(io::Error::other(format!(
+                    "namespace type {:?} is not supported",
+                    namespace.kind
+                )));
             };
             if seen & flag != 0 {
                 return Err(io::Error::other(format!("the {name} namespace is listed twice")));

@@ -123,7 +123,10 @@ pub fn devices(rules: &[DeviceAccess]) -> Result<Vec<DeviceRule>, String> {
         } else if (block, major, minor) == (None, None, None) {
             allowed.clear();
         } else if !allowed.is_empty() {
-            return Err("linux.resources.devices: denying specific devices after an allow rule is not supported".to_owned());
+            return Err(
+                "linux.resources.devices: denying specific devices after an allow rule is not supported"
+                    .to_owned(),
+            );
         }
     }
     Ok(allowed)

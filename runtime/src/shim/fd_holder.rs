@@ -82,8 +82,10 @@ impl Holder {
         }
         // A file that the next daemon could not take back would be worse than none.
         let lost = || match complaint.trim() {
-            "" => io::Error::other("the helper process that keeps the file descriptor open was not found in the shim \
-                 cgroup"),
+            "" => io::Error::other(
+                "the helper process that keeps the file descriptor open was not found in the shim \
+                 cgroup",
+            ),
             complaint => io::Error::other(complaint),
         };
         match Self::find(spawner.cgroup(), held).ok_or_else(lost).and_then(|found| found.file()) {

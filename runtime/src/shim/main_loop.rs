@@ -36,8 +36,10 @@ const GOES_ON: &str = "swarm: this task has resumed: its lease was renewed";
 pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits) {
     let kept = std::mem::take(&mut started.kept);
     if let Err(error) = Exit::reserve(directory) {
-        note!("cannot reserve disk space for the container's exit status, which may be lost if the \
-             disk is full: {error}");
+        note!(
+            "cannot reserve disk space for the container's exit status, which may be lost if the \
+             disk is full: {error}"
+        );
     }
     let mut watch = match Watch::new(started, directory, limits) {
         Ok(watch) => watch,

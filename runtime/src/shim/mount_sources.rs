@@ -134,7 +134,8 @@ fn answer(socket: &OwnedFd, bind: &Bind<'_>, rules: &Rules<'_>) -> io::Result<bo
             io::ErrorKind::NotFound => "does not exist on this node".to_owned(),
             io::ErrorKind::CrossesDevices => {
                 "follows a symbolic link out of a directory that other containers can write to, \
-                 which is not allowed".to_owned()
+                 which is not allowed"
+                    .to_owned()
             }
             _ => format!("cannot be used: {}", crate::failure::reason(error)),
         }

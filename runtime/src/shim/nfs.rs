@@ -128,11 +128,9 @@ impl Refusal {
             Errno::NOENT => "the NFS server does not export this directory to this node".to_owned(),
             Errno::ACCESS | Errno::PERM => "the NFS server denied access to this node".to_owned(),
             Errno::CONNREFUSED => "no NFS server is listening at this address".to_owned(),
-            Errno::PROTONOSUPPORT => {
-                "the server does not support this NFS version; specify one, e.g. \
+            Errno::PROTONOSUPPORT => "the server does not support this NFS version; specify one, e.g. \
                  nfs-opts=vers=3,nfs-opts=nolock"
-                    .to_owned()
-            }
+                .to_owned(),
             other => crate::failure::reason(other),
         };
         let words = if self.words.is_empty() { String::new() } else { format!(" ({})", self.words) };

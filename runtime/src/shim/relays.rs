@@ -84,8 +84,11 @@ impl Relays {
                 relay.start()
             };
             if let Err(error) = started {
-                note!("cannot restart the PROXY protocol relay for port {}; killing the container: \
-                     {error}", relay.ports.to);
+                note!(
+                    "cannot restart the PROXY protocol relay for port {}; killing the container: \
+                     {error}",
+                    relay.ports.to
+                );
                 let _ = kill_process(init, Signal::KILL);
             }
         }

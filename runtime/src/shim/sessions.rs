@@ -219,8 +219,7 @@ impl Subject {
             }
             Request::Relay(ports) => {
                 let listens = self.relays.ensure(self.init, ports);
-                let failure =
-                    format!("the PROXY protocol relay cannot listen on port {}", ports.from);
+                let failure = format!("the PROXY protocol relay cannot listen on port {}", ports.from);
                 self.answer(client, listens, &failure, sessions)
             }
             Request::Exec(ExecSpec { cares: true, .. }) if sessions > SESSIONS_LIMIT => crowded(&client),

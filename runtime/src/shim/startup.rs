@@ -120,8 +120,8 @@ fn become_shim() -> io::Result<()> {
 }
 
 fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(ProcessId, Started), Failure> {
-    let launch =
-        Launch::read(directory).map_err(|error| Failure::setup("read the container's launch configuration", &error))?;
+    let launch = Launch::read(directory)
+        .map_err(|error| Failure::setup("read the container's launch configuration", &error))?;
     if launch.spec.hooks != Hooks::default() {
         write_bundle(directory)?;
     }
@@ -171,7 +171,8 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
                 hooks::run(prestart, &state)?;
                 hooks::run(create_runtime, &state)
             })?;
-            let streams = outer.or(terminal).ok_or_else(|| failed(io::Error::other("no terminal was allocated")))?;
+            let streams =
+                outer.or(terminal).ok_or_else(|| failed(io::Error::other("no terminal was allocated")))?;
             let control = control_protocol::listen(directory)
                 .map_err(|error| Failure::setup("create the container's control socket", &error))?;
             let own = ProcessId::of(getpid().as_raw_nonzero().get()).map_err(failed)?;
@@ -228,7 +229,8 @@ fn await_command(
     init: Pid,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<ContainerStreams>, Failure> {
-    let failed = |error: &dyn Error| Failure::setup("read the startup status of the container's PID 1", error);
+    let failed =
+        |error: &dyn Error| Failure::setup("read the startup status of the container's PID 1", error);
     let (mut executing, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) =
         receive_document(report).map_err(|error| failed(&error))?

@@ -105,7 +105,7 @@ fn a_tree_goes_out_and_comes_back() {
     let (code, _, says) = copy_out(&container, "/no/such", "x");
     assert_eq!((code, says.as_str()), (1, "/no/such: No such file or directory (os error 2)\n"));
     let (code, says) = copy_in(&container, "/no/such/x", |_| panic!("there is nothing to pack for"));
-    assert_eq!((code, says.as_str()), (1, "there is no directory /no/such\n"));
+    assert_eq!((code, says.as_str()), (1, "no such directory: /no/such\n"));
     host.runtime.remove("copy").unwrap();
 }
 

@@ -112,7 +112,12 @@ fn what_cannot_run_is_refused_with_a_shells_exit_code() {
     assert!(invalid.unwrap_err().to_string().contains("cwd: \"etc\" is not an absolute path"));
     let large =
         container.exec(&ExecSpec { env: vec![format!("A={}", "x".repeat(1 << 20))], ..command(["true"]) });
-    assert!(large.unwrap_err().to_string().contains("args and env: the message exceeds the limit of 131072 bytes"));
+    assert!(
+        large
+            .unwrap_err()
+            .to_string()
+            .contains("args and env: the message exceeds the limit of 131072 bytes")
+    );
     host.runtime.remove("refused").unwrap();
 }
 

@@ -65,7 +65,9 @@ pub fn unplaced(file: BorrowedFd<'_>) -> io::Result<Vec<Extent>> {
 
 fn limit(extents: &[Extent]) -> io::Result<()> {
     if extents.len() > PIECES_LIMIT {
-        return Err(io::Error::other(format!("the file is too fragmented: more than {PIECES_LIMIT} extents")));
+        return Err(io::Error::other(format!(
+            "the file is too fragmented: more than {PIECES_LIMIT} extents"
+        )));
     }
     Ok(())
 }

@@ -203,7 +203,9 @@ impl Incoming {
     /// Everything is on the disk; the name follows.
     pub fn commit(&mut self) -> Result<(), String> {
         if !self.synced {
-            return Err("protocol error: cannot commit the volume copy before it is synced to disk".to_owned());
+            return Err(
+                "protocol error: cannot commit the volume copy before it is synced to disk".to_owned()
+            );
         }
         let name = &*self.name;
         match renameat_with(&self.own, VOLUME, &self.directory, name, RenameFlags::NOREPLACE) {

@@ -174,7 +174,10 @@ impl<S: Read + Write> Wire<S> {
         self.input.read_exact(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > MESSAGE_LIMIT_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a volume transfer message exceeds the size limit"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a volume transfer message exceeds the size limit",
+            ));
         }
         let mut message = vec![0; length];
         self.input.read_exact(&mut message)?;

@@ -117,13 +117,19 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
     let result = match &say {
         Say::Begin { version: VERSION, bytes } => return copy.check_room(*bytes),
         Say::Begin { version, .. } => {
-            return Err(format!("volume transfer protocol mismatch: the destination uses version {VERSION}, the \
-                 source version {version}"));
+            return Err(format!(
+                "volume transfer protocol mismatch: the destination uses version {VERSION}, the \
+                 source version {version}"
+            ));
         }
         Say::Check => return copy.check_room(0),
         Say::EndRound => return copy.sync().map_err(|error| format!("cannot write to the disk: {error}")),
         Say::Commit => return copy.commit(),
-        Say::EndInterval { .. } => return Err("protocol error: received a warm copy update during a one-time volume transfer".to_owned()),
+        Say::EndInterval { .. } => {
+            return Err(
+                "protocol error: received a warm copy update during a one-time volume transfer".to_owned()
+            );
+        }
         Say::Remove { path } => copy.remove(path),
         Say::Keep { path, number } => copy.keep(path, *number),
         Say::Return { number, path } => copy.give_back(*number, path),

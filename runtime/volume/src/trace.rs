@@ -126,7 +126,9 @@ impl Trace {
         file.write_all_at(&[2; PROBE_BYTES], 0)?;
         let pieces = extents::flushed(&file)?;
         let place = pieces.first().and_then(|piece| piece.place);
-        let place = place.ok_or_else(|| io::Error::other("the file system does not report the disk location of files (FIEMAP)"))?;
+        let place = place.ok_or_else(|| {
+            io::Error::other("the file system does not report the disk location of files (FIEMAP)")
+        })?;
         let mut state = lock(&self.state);
         state.drain();
         let heard = |(when, bytes): &(Instant, Range<u64>)| *when >= begin && bytes.contains(&place);
@@ -203,7 +205,8 @@ impl Disk {
         let field = |name: &str| fs::read_to_string(format!("{directory}/{name}"));
         let parse = |text: &str| text.trim().parse::<u64>().map_err(io::Error::other);
         let disk = field("../dev")?;
-        let (major, minor) = disk.split_once(':').ok_or_else(|| io::Error::other("cannot parse the disk's device number"))?;
+        let (major, minor) =
+            disk.split_once(':').ok_or_else(|| io::Error::other("cannot parse the disk's device number"))?;
         Ok(Self { number: number(parse(major)?, parse(minor)?), first_sector: parse(&field("start")?)? })
     }
 }

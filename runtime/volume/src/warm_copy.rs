@@ -206,7 +206,9 @@ impl<'a> Held<'a> {
             self.stage = Stage::First(Some(Box::new(self.begin().map_err(unwritable)?)));
         }
         match (&mut self.stage, say) {
-            (Stage::First(None), _) => return Err("protocol error: the source node did not send the volume size first".to_owned()),
+            (Stage::First(None), _) => {
+                return Err("protocol error: the source node did not send the volume size first".to_owned());
+            }
             (Stage::First(Some(copy)), Say::EndInterval { moment }) => {
                 copy.sync().map_err(unwritable)?;
                 write_moment(&self.path, moment).map_err(unwritable)?;
@@ -218,10 +220,14 @@ impl<'a> Held<'a> {
             }
             (Stage::First(Some(copy)), say) => take(copy, say, data)?,
             (Stage::Follows { .. }, Say::Begin { version, .. }) if version != VERSION => {
-                return Err(format!("volume transfer protocol mismatch: the destination uses version {VERSION}, the \
-                     source version {version}"));
+                return Err(format!(
+                    "volume transfer protocol mismatch: the destination uses version {VERSION}, the \
+                     source version {version}"
+                ));
             }
-            (Stage::Follows { .. }, Say::Commit) => return Err("protocol error: unexpected commit request for a warm copy".to_owned()),
+            (Stage::Follows { .. }, Say::Commit) => {
+                return Err("protocol error: unexpected commit request for a warm copy".to_owned());
+            }
             (Stage::Follows { .. }, Say::Reuse { path, part, hashing }) => {
                 return self.reuse(path, part, hashing).map_err(unwritable);
             }

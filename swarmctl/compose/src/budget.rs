@@ -30,7 +30,8 @@ impl Default for Budget {
 
 impl Budget {
     pub fn file(&self) -> Result<(), Error> {
-        spend(&self.files, 1).ok_or_else(|| Error::new(format!("exceeds the limit of {MAX_FILES} files per project")))
+        spend(&self.files, 1)
+            .ok_or_else(|| Error::new(format!("exceeds the limit of {MAX_FILES} files per project")))
     }
 
     pub fn nodes(&self, count: usize) -> Result<(), Error> {
@@ -40,7 +41,8 @@ impl Budget {
     }
 
     pub fn text(&self, bytes: usize) -> Result<(), Error> {
-        spend(&self.text, bytes).ok_or_else(|| Error::new("exceeds the size limit after variables are expanded"))
+        spend(&self.text, bytes)
+            .ok_or_else(|| Error::new("exceeds the size limit after variables are expanded"))
     }
 }
 

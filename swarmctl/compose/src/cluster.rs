@@ -215,8 +215,8 @@ impl Stack {
             let mut member = draft.finish(node).map_err(within)?;
             for (step, job) in pre_start::steps(name, node, &mut member) {
                 if project.entries("services").any(|(other, _)| *other == step) {
-                    let error =
-                        node.error(format!("has a pre_start job whose name conflicts with the service {step}"));
+                    let error = node
+                        .error(format!("has a pre_start job whose name conflicts with the service {step}"));
                     return Err(within(error.advice("rename the conflicting service")));
                 }
                 stack.services.insert(step, job);
@@ -236,8 +236,9 @@ impl Stack {
             let refused = |error: swarm_model::SpecError| {
                 let source =
                     std::error::Error::source(&error).map(|source| format!(": {source}")).unwrap_or_default();
-                let error =
-                    node.error(format!("is invalid: {error}{source}")).advice("fix that setting in the Compose file");
+                let error = node
+                    .error(format!("is invalid: {error}{source}"))
+                    .advice("fix that setting in the Compose file");
                 error.within(service).within("services")
             };
             member.spec.validate().map_err(refused)?;

@@ -20,7 +20,8 @@ pub fn check(project: &mut Project) -> Result<(), Error> {
         if !container.is_empty()
             && let Some(other) = containers.insert(container.to_owned(), name.clone())
         {
-            let error = service.error(format!("has the container_name {container:?}, which service {other} already uses"));
+            let error = service
+                .error(format!("has the container_name {container:?}, which service {other} already uses"));
             return Err(within(error.advice("remove `container_name`")));
         }
     }
@@ -56,7 +57,9 @@ fn source(service: &Node) -> Result<(), Error> {
 fn build(service: &Node) -> Result<(), Error> {
     let Some(build) = service.get("build") else { return Ok(()) };
     if !build.text_of("dockerfile").is_empty() && !build.text_of("dockerfile_inline").is_empty() {
-        return Err(build.error("cannot set both dockerfile and dockerfile_inline").advice("remove one of them"));
+        return Err(build
+            .error("cannot set both dockerfile and dockerfile_inline")
+            .advice("remove one of them"));
     }
     let platform = service.text_of("platform");
     let mut platforms = build.texts_of("platforms").peekable();
@@ -99,7 +102,9 @@ fn replicas(service: &Node) -> Result<(), Error> {
     let Some(number) = scale.or(replicas) else { return Ok(()) };
     let count = number.int().unwrap_or(0);
     if count < 0 {
-        return Err(number.error(format!("has the invalid replica count {count}")).advice("use a non-negative integer"));
+        return Err(number
+            .error(format!("has the invalid replica count {count}"))
+            .advice("use a non-negative integer"));
     }
     if count > 1 && !service.text_of("container_name").is_empty() {
         let error = number.error(format!("cannot set container_name with {count} replicas"));
@@ -115,9 +120,10 @@ fn watch(service: &Node) -> Result<(), Error> {
     };
     match rules.iter().find(lacks) {
         None => Ok(()),
-        Some(rule) => {
-            Err(rule.error("has a watch rule that syncs files but has no target").advice("add `target: PATH`").within("develop"))
-        }
+        Some(rule) => Err(rule
+            .error("has a watch rule that syncs files but has no target")
+            .advice("add `target: PATH`")
+            .within("develop")),
     }
 }
 
@@ -151,7 +157,9 @@ fn limits(service: &Node) -> Result<(), Error> {
         };
         if there.get(name) != Some(here) {
             let error = here.error(format!("conflicts with deploy.resources.{part}.{name}"));
-            return Err(error.advice(format!("remove `{key}`, and set the value only under deploy.resources")).within(key));
+            return Err(error
+                .advice(format!("remove `{key}`, and set the value only under deploy.resources"))
+                .within(key));
         }
     }
     Ok(())

@@ -59,7 +59,9 @@ fn assignment<'t>(
     }
     let is_part = |part: char| part.is_alphanumeric() || "_.-[]".contains(part);
     if !name.chars().all(is_part) {
-        return Err(Error::new(format!("{name:?} is not a valid variable name")).advice("use the format NAME=VALUE"));
+        return Err(
+            Error::new(format!("{name:?} is not a valid variable name")).advice("use the format NAME=VALUE")
+        );
     }
     let after = text.get(end + 1..).unwrap_or_default();
     if matches!(text.as_bytes().get(end), None | Some(b'\n')) {
@@ -105,7 +107,8 @@ fn value(text: &str) -> Result<(String, bool, &str), Error> {
             _ => value.push(character),
         }
     }
-    Err(Error::new(format!("has a quoted value with no closing {quote}")).advice("add the closing quote, or remove the opening quote"))
+    Err(Error::new(format!("has a quoted value with no closing {quote}"))
+        .advice("add the closing quote, or remove the opening quote"))
 }
 
 /// What a backslash means between double quotes. A dollar sign with one stands for itself.

@@ -39,7 +39,8 @@ fn env_files(service: &mut Node, variables: &Variables, loader: &Loader<'_>) -> 
             "" => dotenv::read(loader.shown(path), &text, &lookup, &loader.budget, &mut read).map_err(at)?,
             "raw" => read.extend(raw_env_file::parse(loader.shown(path), &text, &lookup).map_err(at)?),
             format => {
-                return Err(at(Error::new(format!("has the unsupported env file format {format:?}")).advice("remove `format`, or use `format: raw`")));
+                return Err(at(Error::new(format!("has the unsupported env file format {format:?}"))
+                    .advice("remove `format`, or use `format: raw`")));
             }
         }
     }

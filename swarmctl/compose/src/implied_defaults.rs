@@ -62,7 +62,9 @@ fn service_defaults(service: &mut Node) -> Result<(), Error> {
     let Some(dependencies) = dependencies.map_mut() else { return Ok(()) };
     for (name, dependency) in &mut *dependencies {
         if dependency.get("condition").is_none() {
-            let error = dependency.error("is missing the required key `condition`").advice("add `condition: service_started`");
+            let error = dependency
+                .error("is missing the required key `condition`")
+                .advice("add `condition: service_started`");
             return Err(error.within(name).within("depends_on"));
         }
         let place = dependency.place.clone();

@@ -268,7 +268,8 @@ fn fill(node: &mut Node, filler: &Filler<'_>) -> Result<(), Error> {
 }
 
 fn too_deep(link: &Node) -> Error {
-    link.error(format!("is nested more than {MAX_CHAIN} levels deep")).advice("use fewer levels of `extends` or `include`")
+    link.error(format!("is nested more than {MAX_CHAIN} levels deep"))
+        .advice("use fewer levels of `extends` or `include`")
 }
 
 /// Compose would fetch what lies elsewhere.

@@ -206,8 +206,7 @@ fn name(
 ) -> Result<(String, bool), Error> {
     let of_variable = scope.variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
     if let Some(given) = request.project_name.as_ref().or(of_variable) {
-        let advice =
-            "use lowercase letters, digits, dashes and underscores, starting with a letter or digit";
+        let advice = "use lowercase letters, digits, dashes and underscores, starting with a letter or digit";
         let is_plain = !given.is_empty() && plain_name(given) == *given;
         return if is_plain {
             Ok((given.clone(), true))

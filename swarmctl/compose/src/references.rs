@@ -58,9 +58,10 @@ fn others(project: &Project, service: &Node) -> Result<(), Error> {
             continue;
         };
         if known(target).is_none_or(|target| target.get("build").is_none()) {
-            return Err(context
-                .error(format!("uses {target:?} as the build context {name:?}, but no service with that name \
-                     has a `build` key")));
+            return Err(context.error(format!(
+                "uses {target:?} as the build context {name:?}, but no service with that name \
+                     has a `build` key"
+            )));
         }
     }
     Ok(())

@@ -43,9 +43,8 @@ impl Project {
             let Some(service) = services.get(&name) else {
                 let known =
                     services.keys().chain(self.disabled.keys()).cloned().collect::<Vec<_>>().join(", ");
-                return Err(
-                    Error::new(format!("service {name:?} not found in the Compose files")).advice(format!("available services: {known}"))
-                );
+                return Err(Error::new(format!("service {name:?} not found in the Compose files"))
+                    .advice(format!("available services: {known}")));
             };
             if selected.insert(name) {
                 let needed =

@@ -13,7 +13,10 @@ pub async fn set(client: &Client, autolock: bool) -> Result<()> {
         (true, true) => println!("Autolock is already disabled."),
         (true, false) => println!("Autolock is disabled. Managers now start without an unlock key."),
         (false, true) => {
-            println!("Autolock is already enabled (key ID {}). To show the key: swarmctl cluster unlock-key", key.id)
+            println!(
+                "Autolock is already enabled (key ID {}). To show the key: swarmctl cluster unlock-key",
+                key.id
+            )
         }
         (false, false) => {
             println!("Autolock is enabled.");
@@ -48,11 +51,16 @@ pub async fn key(client: &Client, quiet: bool, rotate: bool) -> Result<()> {
 }
 
 fn print_key(key: &v1::UnlockKey) {
-    println!("To unlock a manager after it restarts, run `swarmctl cluster unlock` and enter this key \
-         ({}):\n", key.id);
+    println!(
+        "To unlock a manager after it restarts, run `swarmctl cluster unlock` and enter this key \
+         ({}):\n",
+        key.id
+    );
     println!("    {}\n", key.unlock_key);
-    println!("Store the key safely, not on a manager. Without it, a locked manager's data cannot be \
-         decrypted.");
+    println!(
+        "Store the key safely, not on a manager. Without it, a locked manager's data cannot be \
+         decrypted."
+    );
 }
 
 pub async fn unlock(client: &Client) -> Result<()> {

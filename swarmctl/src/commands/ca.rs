@@ -38,8 +38,10 @@ pub async fn run(client: &Client, rotate: bool, detach: bool, quiet: bool) -> Re
             "The root certificate and the join tokens were replaced. To show the new token: \
              swarmctl cluster join-token worker"
         );
-        eprintln!("Operators with a certificate from the old CA need a new token: swarmctl cluster \
-             operator-token");
+        eprintln!(
+            "Operators with a certificate from the old CA need a new token: swarmctl cluster \
+             operator-token"
+        );
     }
     Ok(())
 }

@@ -35,9 +35,9 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
             let name = match (name, asked) {
                 (Some(name), _) => name,
                 (None, Some(asked)) => asked.to_owned(),
-                (None, None) => files
-                    .current()?
-                    .ok_or_else(|| Failure::failed("no current context is set").next("swarmctl context ls"))?,
+                (None, None) => files.current()?.ok_or_else(|| {
+                    Failure::failed("no current context is set").next("swarmctl context ls")
+                })?,
             };
             show(&files, &name, format.as_ref())
         }
@@ -57,9 +57,8 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
         return Err(Failure::failed(format!("context {name:?} already exists"))
             .next(format!("choose another name, or: swarmctl context rm {name}")));
     }
-    let token: OperatorToken = token
-        .parse()
-        .map_err(|error| Failure::usage("invalid operator token").why(format!("{error}")))?;
+    let token: OperatorToken =
+        token.parse().map_err(|error| Failure::usage("invalid operator token").why(format!("{error}")))?;
     let (enrolled, answered) = enrol(&token, managers).await.map_err(|error| refused(&error))?;
     let credentials = enrolled.credentials;
     // Those that were named lead, because they were reachable from here; the cluster may know more.

@@ -19,8 +19,10 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
     client.clusters().set_encryption(v1::SetEncryptionRequest { encrypt }).await?;
     if !encrypt {
-        println!("Cluster-wide encryption is disabled. Only networks created with --opt encrypted are \
-             encrypted.");
+        println!(
+            "Cluster-wide encryption is disabled. Only networks created with --opt encrypted are \
+             encrypted."
+        );
         return Ok(());
     }
     let end = Instant::now() + PATIENCE;
@@ -63,8 +65,7 @@ pub fn findings(cluster: &v1::Cluster) -> Vec<v1::Finding> {
         Starting => (Warning, "container traffic to and from this node may be unencrypted"),
         Off | On => (Failed, "encrypted traffic cannot reach this node"),
     };
-    let advice =
-        "fix the reported cause, and encryption setup resumes automatically; see docs/operating.md, \
+    let advice = "fix the reported cause, and encryption setup resumes automatically; see docs/operating.md, \
          Encryption";
     let problem = |node: &v1::root_rotation::Waiting| {
         let found = format!("{}: {}; {meanwhile}", node.hostname, node.reason);

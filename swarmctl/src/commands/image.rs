@@ -138,7 +138,8 @@ async fn pull(client: &Client, image: String, quiet: bool) -> Result<()> {
         pulled = progress.image.or(pulled);
     }
     drop(drawing);
-    let image = pulled.ok_or_else(|| Failure::failed("the pull did not complete: the manager returned no image"))?;
+    let image =
+        pulled.ok_or_else(|| Failure::failed("the pull did not complete: the manager returned no image"))?;
     println!("{}@{}", short_image(&image.name), image.digest);
     if !quiet {
         eprintln!(
@@ -160,9 +161,8 @@ async fn push(client: &Client, image: String, quiet: bool) -> Result<()> {
     }
     drop(drawing);
     if digest.is_empty() {
-        return Err(
-            Failure::failed("the push was interrupted").next("retry; layers that were already pushed are skipped")
-        );
+        return Err(Failure::failed("the push was interrupted")
+            .next("retry; layers that were already pushed are skipped"));
     }
     println!("{image}@{digest}");
     Ok(())

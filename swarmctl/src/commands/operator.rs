@@ -38,7 +38,10 @@ pub async fn token(
         answer.managers.join(","),
         answer.token
     );
-    println!("The token can be used once. To revoke access, run 'swarmctl cluster operator rm {}'.", operator.name);
+    println!(
+        "The token can be used once. To revoke access, run 'swarmctl cluster operator rm {}'.",
+        operator.name
+    );
     Ok(())
 }
 

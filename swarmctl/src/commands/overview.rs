@@ -94,7 +94,11 @@ pub async fn explain(client: &Client, args: &ExplainArgs) -> Result<()> {
     let (kind, object) = match &args.object[..] {
         [name] => (v1::ObjectKind::Unspecified, name),
         [kind, name] => (kind_of(kind)?, name),
-        _ => return Err(Failure::usage("explain requires the name of exactly one service, task, node or stack")),
+        _ => {
+            return Err(Failure::usage(
+                "explain requires the name of exactly one service, task, node or stack",
+            ));
+        }
     };
     let request = v1::ExplainRequest { object: object.clone(), kind: kind as i32 };
     let answer = client.persist(|| {
@@ -119,7 +123,8 @@ fn kind_of(word: &str) -> Result<v1::ObjectKind> {
         "node" => v1::ObjectKind::Node,
         "stack" => v1::ObjectKind::Stack,
         _ => {
-            let failure = Failure::usage(format!("invalid object type {word:?}: must be service, task, node or stack"));
+            let failure =
+                Failure::usage(format!("invalid object type {word:?}: must be service, task, node or stack"));
             return Err(failure.next("swarmctl explain service NAME, or just: swarmctl explain NAME"));
         }
     })

@@ -26,7 +26,9 @@ const MAX_SHOWN: usize = 15;
 pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, images: bool) -> Result<()> {
     let to_stdout = path == Path::new("-");
     if to_stdout && std::io::stdout().is_terminal() {
-        return Err(Failure::usage("cannot write a backup to a terminal").next("swarmctl cluster backup FILE"));
+        return Err(
+            Failure::usage("cannot write a backup to a terminal").next("swarmctl cluster backup FILE")
+        );
     }
     let key = key_file.as_deref().map(backup_key).transpose()?.unwrap_or_default();
     let mut pieces = client.clusters().backup(v1::BackupRequest { key, images }).await?.into_inner();
@@ -44,10 +46,12 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
     }
     let header = reader.finish().map_err(|error| broken("the data received from the manager", &error))?;
     if key_file.is_some() && header.unlock_key_id.is_empty() {
-        return Err(Failure::failed("the manager did not encrypt the backup").why("the manager's swarmd version is too old"));
+        return Err(Failure::failed("the manager did not encrypt the backup")
+            .why("the manager's swarmd version is too old"));
     }
     if images && header.images.is_none() {
-        return Err(Failure::failed("the manager did not include the images").why("the manager's swarmd version is too old"));
+        return Err(Failure::failed("the manager did not include the images")
+            .why("the manager's swarmd version is too old"));
     }
     match file {
         Some(file) => file.finish()?,
@@ -144,7 +148,12 @@ fn broken(what: &str, error: &BackupError) -> Failure {
 fn show(header: &v1::BackupHeader) {
     let state = header.state.clone().unwrap_or_default();
     println!("  cluster     {}", state.cluster_id);
-    println!("  created     {}, at Raft index {}, term {}", rfc3339(header.taken_at), state.index, state.term);
+    println!(
+        "  created     {}, at Raft index {}, term {}",
+        rfc3339(header.taken_at),
+        state.index,
+        state.term
+    );
     println!("  last change {}", rfc3339(state.at));
     println!("  contains    {}", counts(&state));
     println!("  images      {}", image_summary(header.images.as_ref()));
@@ -258,7 +267,10 @@ pub async fn recover(client: &Client, yes: bool) -> Result<()> {
     println!("  keeps    {}", counts(&kept));
     println!("  drops    managers {}", managers(&plan.dropped));
     if !plan.stranded_data.is_empty() {
-        println!("  loses    access to the data of {} on the dropped managers", plan.stranded_data.join(", "));
+        println!(
+            "  loses    access to the data of {} on the dropped managers",
+            plan.stranded_data.join(", ")
+        );
     }
     println!(
         "Changes stored only on the dropped managers will be lost, and those nodes will be removed. \
@@ -279,9 +291,10 @@ pub fn confirm(yes: bool) -> Result<()> {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(
-            Failure::usage("confirmation is required, but stdin is not a terminal; nothing was changed").next("repeat the command with --yes")
-        );
+        return Err(Failure::usage(
+            "confirmation is required, but stdin is not a terminal; nothing was changed",
+        )
+        .next("repeat the command with --yes"));
     }
     print!("Continue? [y/N] ");
     std::io::stdout().flush()?;

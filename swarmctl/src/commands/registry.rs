@@ -57,8 +57,10 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
             Credentials { username: login.username, password: login.password }
         }
         (None, Some(username), Some(password)) => {
-            eprintln!("warning: --password may be visible to other users of this machine; use \
-                 --password-stdin");
+            eprintln!(
+                "warning: --password may be visible to other users of this machine; use \
+                 --password-stdin"
+            );
             Credentials { username, password }
         }
         (None, Some(username), None) if password_stdin => Credentials { username, password: from_stdin()? },
@@ -80,8 +82,10 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
 
 async fn typed(registry: &str, username: Option<String>) -> Result<Credentials> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("cannot prompt for the credentials for {registry}: stdin is not a terminal"))
-            .next(format!("swarmctl registry login --username USER --password-stdin {registry} < FILE")));
+        return Err(Failure::usage(format!(
+            "cannot prompt for the credentials for {registry}: stdin is not a terminal"
+        ))
+        .next(format!("swarmctl registry login --username USER --password-stdin {registry} < FILE")));
     }
     let username = match username {
         Some(username) => username,

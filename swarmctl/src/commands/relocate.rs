@@ -130,7 +130,9 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
                 volume.name,
                 warm_copies::summary(volume)
             ),
-            None => println!("{task} will start on another node WITHOUT its data, which stays on {hostname}."),
+            None => {
+                println!("{task} will start on another node WITHOUT its data, which stays on {hostname}.")
+            }
         }
     }
     for volume in volumes.iter().filter(|it| it.services.contains(name) && it.warm.is_empty()) {
@@ -151,7 +153,9 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     let slots = wanted.iter().map(|owner| owner.slot).collect();
     let request = v1::RelocateServiceRequest { service_id: service.id.clone(), slots };
     let answer = client.services().relocate(request).await?.into_inner();
-    let service = answer.service.ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    let service = answer
+        .service
+        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
     if wait.detach { Ok(()) } else { progress::wait(client, &service, Goal::Running, wait).await }
 }
 

@@ -34,7 +34,8 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         spec.name = super::service::generated_name(args.flags.image());
     }
     if args.flags.task.replicas.is_some_and(|replicas| replicas != 1) {
-        return Err(Failure::usage("--replicas must be 1: swarmctl run starts a single container").next("swarmctl service create --replicas …"));
+        return Err(Failure::usage("--replicas must be 1: swarmctl run starts a single container")
+            .next("swarmctl service create --replicas …"));
     }
     if args.flags.task.restart_condition.is_none() {
         let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();

@@ -112,9 +112,7 @@ async fn follow(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitA
     if goal != Goal::Removed && waits_for_schedule(service) {
         if !wait.quiet {
             let name = service.spec.as_ref().map_or("", |spec| &spec.name);
-            eprintln!(
-                "{name} runs on a schedule; to run it now: swarmctl service update --force {name}"
-            );
+            eprintln!("{name} runs on a schedule; to run it now: swarmctl service update --force {name}");
         }
         return Ok(());
     }
@@ -174,9 +172,9 @@ async fn change_as(
             Ok(answer) => {
                 let answer = answer.into_inner();
                 answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-                return answer
-                    .service
-                    .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"));
+                return answer.service.ok_or_else(|| {
+                    Failure::failed("invalid response from the manager: the service is missing")
+                });
             }
             Err(status) if status.code() == tonic::Code::Aborted && attempt < MAX_CONFLICTS => {}
             Err(status) => return Err(status.into()),
@@ -263,7 +261,9 @@ async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs)
     let request =
         v1::RollbackServiceRequest { service_id: service.id, version, to_revision: to.unwrap_or(0) };
     let answer = client.services().rollback(request).await?.into_inner();
-    let service = answer.service.ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    let service = answer
+        .service
+        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
     println!("{name}");
     if let Some(update) =
         service.update.as_ref().filter(|it| !wait.quiet && it.to_revision == service.revision)

@@ -350,8 +350,10 @@ async fn prune(client: &Client, args: &PruneArgs) -> Result<()> {
         println!("No service uses these volumes. Their data will be deleted:");
     } else {
         // As with Docker's `volume prune`, which deletes data that has a name only when told so.
-        println!("Nothing was removed: named volumes require --all, and anonymous volumes are deleted \
-             with their tasks. Unused named volumes:");
+        println!(
+            "Nothing was removed: named volumes require --all, and anonymous volumes are deleted \
+             with their tasks. Unused named volumes:"
+        );
     }
     for volume in volumes.values() {
         println!("  {}  {} {}", volume.name, node(volume), total(volume));

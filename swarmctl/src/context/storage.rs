@@ -155,9 +155,10 @@ impl Files {
         match similar(name, known.iter().map(String::as_str)) {
             _ if name == "dev" => failure.next("start a cluster on this machine: swarmd dev"),
             Some(meant) => failure.why(format!("did you mean {meant:?}?")).next("swarmctl context ls"),
-            None if known.is_empty() => failure
-                .next("to create a context, run swarmctl cluster operator-token on a manager and \
-                     follow the instructions"),
+            None if known.is_empty() => failure.next(
+                "to create a context, run swarmctl cluster operator-token on a manager and \
+                     follow the instructions",
+            ),
             None => failure.next("swarmctl context ls"),
         }
     }
@@ -188,9 +189,10 @@ pub fn check_name(name: &str) -> Result<()> {
     if valid {
         return Ok(());
     }
-    Err(Failure::usage(format!("invalid context name {name:?}"))
-        .why(format!("a name must have at most 63 letters, digits, '-' or '_'; {LOCAL:?} is reserved for the \
-             local swarmd")))
+    Err(Failure::usage(format!("invalid context name {name:?}")).why(format!(
+        "a name must have at most 63 letters, digits, '-' or '_'; {LOCAL:?} is reserved for the \
+             local swarmd"
+    )))
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

@@ -41,9 +41,10 @@ impl CreateFlags {
     pub fn check(&self) -> Result<(), String> {
         let mode = self.mode;
         match (mode, self.task.replicas, self.task.max_concurrent) {
-            (Mode::Global | Mode::GlobalJob, Some(_), _) => {
-                Err(format!("--replicas cannot be used with --mode {}, which runs one task per eligible node", mode.name()))
-            }
+            (Mode::Global | Mode::GlobalJob, Some(_), _) => Err(format!(
+                "--replicas cannot be used with --mode {}, which runs one task per eligible node",
+                mode.name()
+            )),
             (Mode::Replicated | Mode::Global | Mode::GlobalJob, _, Some(_)) => {
                 Err("--max-concurrent requires --mode replicated-job".to_owned())
             }

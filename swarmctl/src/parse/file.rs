@@ -46,7 +46,9 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
             "gid" => usage.gid = number()?,
             "mode" => {
                 let mode = u32::from_str_radix(&value, 8);
-                usage.mode = Some(mode.map_err(|_| format!("{text:?}: invalid file mode {value:?}: must be octal, e.g. 0400"))?);
+                usage.mode = Some(mode.map_err(|_| {
+                    format!("{text:?}: invalid file mode {value:?}: must be octal, e.g. 0400")
+                })?);
             }
             _ => {
                 return Err(format!(
@@ -60,7 +62,9 @@ fn long_file(text: &str) -> Result<v1::FileUse, String> {
         !usage.target.is_empty() || usage.mode.is_some() || usage.writable || usage.uid + usage.gid > 0;
     match (usage.source.is_empty(), usage.env.is_empty()) {
         (true, _) => Err(format!("{text:?}: source is required")),
-        (false, false) if is_file => Err(format!("{text:?}: env cannot be combined with target, uid, gid, mode or writable")),
+        (false, false) if is_file => {
+            Err(format!("{text:?}: env cannot be combined with target, uid, gid, mode or writable"))
+        }
         (false, _) => Ok(usage),
     }
 }

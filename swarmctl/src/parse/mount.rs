@@ -67,7 +67,9 @@ impl Words {
             "tmpfs-size" => self.tmpfs.size_bytes = bytes(value)?,
             "tmpfs-mode" => {
                 let mode = u32::from_str_radix(value, 8);
-                self.tmpfs.mode = Some(mode.map_err(|_| format!("invalid tmpfs-mode {value:?}: must be octal, e.g. 1777"))?);
+                self.tmpfs.mode = Some(
+                    mode.map_err(|_| format!("invalid tmpfs-mode {value:?}: must be octal, e.g. 1777"))?,
+                );
             }
             // What is done anyway.
             "volume-driver" if value == "local" => {}
@@ -148,7 +150,9 @@ impl VolumeOptions {
         let source = match (self.device.strip_prefix(':'), server) {
             (Some(path), Some(server)) if server.contains(':') => format!("[{server}]:{path}"),
             (Some(path), Some(server)) => format!("{server}:{path}"),
-            (Some(_), None) => return Err(": the NFS server address is missing; add volume-opt=o=addr=SERVER".to_owned()),
+            (Some(_), None) => {
+                return Err(": the NFS server address is missing; add volume-opt=o=addr=SERVER".to_owned());
+            }
             (None, _) => self.device,
         };
         Ok(Kind::Nfs(v1::mount::Nfs { source, options: others.join(",") }))

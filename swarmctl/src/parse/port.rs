@@ -102,7 +102,9 @@ fn short_ports(text: &str) -> Result<Vec<v1::PortSpec>, String> {
         None => (0, None),
         Some(published) if published.len() == target.len() => (*published.start(), None),
         Some(published) if target.len() == 1 => (0, Some(wire_range(&published))),
-        Some(_) => return Err(format!("{text:?}: the published and target port ranges must have the same length")),
+        Some(_) => {
+            return Err(format!("{text:?}: the published and target port ranges must have the same length"));
+        }
     };
     let port = |(offset, target): (u32, u16)| v1::PortSpec {
         protocol,
@@ -179,7 +181,8 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
             "published" => port.published = number()?,
             "target" => port.target = number()?,
             "protocol" => {
-                port.protocol = port_protocol(&value).ok_or(format!("invalid protocol {value:?}: must be tcp or udp"))?
+                port.protocol =
+                    port_protocol(&value).ok_or(format!("invalid protocol {value:?}: must be tcp or udp"))?
             }
             "mode" => {
                 port.mode = match value.as_str() {
@@ -193,7 +196,11 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                     "cluster" => v1::port_spec::Traffic::Cluster as i32,
                     "prefer-local" => v1::port_spec::Traffic::PreferLocal as i32,
                     "local-only" => v1::port_spec::Traffic::LocalOnly as i32,
-                    _ => return Err(format!("invalid traffic policy {value:?}: must be cluster, prefer-local or local-only")),
+                    _ => {
+                        return Err(format!(
+                            "invalid traffic policy {value:?}: must be cluster, prefer-local or local-only"
+                        ));
+                    }
                 }
             }
             "proxy-protocol" => {
@@ -201,9 +208,7 @@ fn long_port(text: &str) -> Result<v1::PortSpec, String> {
                     "v2" => true,
                     "none" => false,
                     _ => {
-                        return Err(format!(
-                            "invalid proxy-protocol {value:?}: must be v2 or none"
-                        ));
+                        return Err(format!("invalid proxy-protocol {value:?}: must be v2 or none"));
                     }
                 }
             }

@@ -292,8 +292,9 @@ impl Picture {
                 None => reason(last).to_owned(),
             };
             let times = if failures <= 1 { "once".to_owned() } else { format!("{failures} times") };
-            (looping || for_good)
-                .then(|| format!("{}.{} terminated {times}, last reason: {why}", task.service_name, task.slot))
+            (looping || for_good).then(|| {
+                format!("{}.{} terminated {times}, last reason: {why}", task.service_name, task.slot)
+            })
         })
     }
 

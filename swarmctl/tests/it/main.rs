@@ -44,7 +44,9 @@ fn a_mistake_is_told_with_its_place_and_what_to_write() {
     let (shown, error, code) = config("services:\n  web:\n    imag: web\n", &["-f", "../compose.yaml", "-q"]);
     assert_eq!((shown.as_str(), code), ("", Some(1)));
     assert!(
-        error.contains("compose.yaml:3:5: services.web has no key \"imag\"\n  next: did you mean image?"),
+        error.contains(
+            "compose.yaml:3:5: services.web has the unknown key \"imag\"\n  next: did you mean image?"
+        ),
         "{error}"
     );
 }

@@ -145,7 +145,7 @@ fn long_chains_are_not_reported_as_cycles() {
     };
     extends(50, "{image: web}").unwrap();
     assert_fails(extends(52, "{image: web}"), "extends is nested more than 50 levels deep");
-    assert_fails(extends(1, "{extends: s0}"), "closes a circle: s0 extends s1 extends s0");
+    assert_fails(extends(1, "{extends: s0}"), "forms a cycle: s0 extends s1 extends s0");
 
     let files: Vec<_> =
         (0..52).map(|n| (format!("{n}.yaml"), format!("include: [{}.yaml]", n + 1))).collect();

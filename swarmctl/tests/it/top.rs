@@ -111,7 +111,7 @@ fn the_terminal_is_as_it_was_whatever_was_done_in_it() {
     terminal.press("y");
     terminal.wait_for("\x1b[?1049l");
     terminal.wait_for("_swarmctl()");
-    terminal.wait_for("any key returns");
+    terminal.wait_for("press any key to return");
     terminal.press(" ");
     terminal.wait_for("Two services need you");
     terminal.press("q");

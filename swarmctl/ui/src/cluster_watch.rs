@@ -117,7 +117,10 @@ impl Cluster {
                 Code::NotFound | Code::InvalidArgument => Untold::Unknown((self.reason)(status)),
                 _ => Untold::Unanswered((self.reason)(status)),
             }),
-            Err(_) => Err(Untold::Unanswered(format!("timed out after {} s waiting for a manager", STORY.as_secs()))),
+            Err(_) => Err(Untold::Unanswered(format!(
+                "timed out after {} s waiting for a manager",
+                STORY.as_secs()
+            ))),
         }
     }
 }

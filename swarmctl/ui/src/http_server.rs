@@ -135,7 +135,10 @@ async fn route(site: Arc<Site>, head: &http::request::Parts, body: Incoming) -> 
 
 async fn run(site: &Site, body: Incoming) -> Response<Body> {
     let Ok(body) = Limited::new(body, MAX_BODY_BYTES).collect().await else {
-        return text(StatusCode::PAYLOAD_TOO_LARGE, "cannot run: the command is too long or was not fully received\n");
+        return text(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "cannot run: the command is too long or was not fully received\n",
+        );
     };
     let form = body.to_bytes();
     let line = value(&String::from_utf8_lossy(&form), "run").unwrap_or_default();

@@ -44,7 +44,9 @@ impl Runner {
     pub fn arguments(&self, line: &str) -> Result<Vec<String>, String> {
         let mut words = shlex::split(line).ok_or("the command has an unclosed quote")?;
         if words.first().is_none_or(|program| program != "swarmctl") {
-            return Err("the dashboard runs swarmctl commands only; use a terminal for other programs".to_owned());
+            return Err(
+                "the dashboard runs swarmctl commands only; use a terminal for other programs".to_owned()
+            );
         }
         words.remove(0);
         if words.first().is_some_and(|word| word.starts_with('-')) {

@@ -154,7 +154,10 @@ fn glance(kind: ObjectKind, name: &str, overview: &v1::ClusterOverview) -> Optio
         }
         ObjectKind::Node => {
             let node = overview.nodes.iter().find(|it| it.hostname == name)?;
-            (node.id.clone(), if node.has_problem { "needs attention".to_owned() } else { "ready".to_owned() })
+            (
+                node.id.clone(),
+                if node.has_problem { "needs attention".to_owned() } else { "ready".to_owned() },
+            )
         }
         ObjectKind::Stack => {
             let services = overview.services.iter().filter(|it| it.stack == name).count();

@@ -31,6 +31,7 @@ fn text(socket: &Path) -> String {
 fn path(name: &str) -> anyhow::Result<PathBuf> {
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = config.or_else(|| std::env::home_dir().map(|home| home.join(".config")));
-    let config = config.context("cannot locate the swarmctl context directory: neither HOME nor XDG_CONFIG_HOME is set")?;
+    let config = config
+        .context("cannot locate the swarmctl context directory: neither HOME nor XDG_CONFIG_HOME is set")?;
     Ok(config.join("swarmctl/contexts").join(format!("{name}.json")))
 }

@@ -103,8 +103,10 @@ impl Place {
                 return Ok(());
             }
             if Instant::now() > end {
-                bail!("timed out waiting for the processes of an earlier dev cluster to exit: \
-                     {processes:?}");
+                bail!(
+                    "timed out waiting for the processes of an earlier dev cluster to exit: \
+                     {processes:?}"
+                );
             }
             for (_, pid) in processes {
                 if let Some(pid) = Pid::from_raw(pid).filter(|pid| *pid != rustix::process::getpid()) {

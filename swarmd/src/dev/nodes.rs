@@ -123,7 +123,11 @@ impl Nodes {
             }
             tokio::time::sleep(POLL).await;
         }
-        if killed.is_empty() { Ok(()) } else { bail!("nodes {killed:?} timed out while shutting down and were killed") }
+        if killed.is_empty() {
+            Ok(())
+        } else {
+            bail!("nodes {killed:?} timed out while shutting down and were killed")
+        }
     }
 }
 

@@ -67,7 +67,9 @@ impl Own {
     fn resolve(&self, advertise: &str, data: &str) -> anyhow::Result<Addresses> {
         let (host, port) = match advertise.rsplit_once(':') {
             Some((host, port)) => {
-                let port = port.parse().with_context(|| format!("invalid port {port:?} in address {advertise:?}"))?;
+                let port = port
+                    .parse()
+                    .with_context(|| format!("invalid port {port:?} in address {advertise:?}"))?;
                 (host, Some(port))
             }
             None => (advertise, None),
@@ -101,7 +103,9 @@ impl Own {
         let of_interface = self.0.iter().filter(|(name, _)| name == host).map(|(_, address)| *address);
         match of_interface.collect::<Vec<_>>()[..] {
             [address] => Ok(address),
-            [] => bail!("invalid address {host:?}: must be an IPv4 address or a local interface that has one"),
+            [] => {
+                bail!("invalid address {host:?}: must be an IPv4 address or a local interface that has one")
+            }
             ref several => {
                 let several: Vec<String> = several.iter().map(ToString::to_string).collect();
                 bail!("interface {host} has multiple addresses; specify one of {}", several.join(", "))

@@ -70,9 +70,12 @@ impl Node {
     /// An address is invalid, or the node is in no cluster or locked. Nothing has changed then.
     pub(super) async fn reconnect(&self, request: v1::ReconnectRequest) -> anyhow::Result<()> {
         let change = tokio::time::timeout(CHANGE_LIMIT, self.change.lock()).await;
-        let change = change.context("another command is changing this node's membership; retry when it has finished")?;
-        let record =
-            self.current_record().await.context("this node is not part of a cluster, or is a locked manager")?;
+        let change = change
+            .context("another command is changing this node's membership; retry when it has finished")?;
+        let record = self
+            .current_record()
+            .await
+            .context("this node is not part of a cluster, or is a locked manager")?;
         ensure!(request.managers.len() <= MAX_NAMED, "too many manager addresses; the limit is {MAX_NAMED}");
         for named in &request.managers {
             swarm_pki::manager_addresses(named)?;

@@ -46,7 +46,10 @@ impl Node {
             && self.locked.lock().await.is_some()
             && let Err(error) = self.stop_containers().await
         {
-            warn!(error = format!("{error:#}"), "cannot stop containers before shutdown; the operating system will stop them");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot stop containers before shutdown; the operating system will stop them"
+            );
         }
     }
 

@@ -96,8 +96,7 @@ fn tunnel(unanswered: &[SocketAddrV4]) -> Finding {
 
 fn certificate(credentials: &Credentials, now: SystemTime) -> Finding {
     const SUBJECT: &str = "certificate";
-    const ADVICE: &str =
-        "swarmctl cluster renew; if the managers reject the renewal: swarmctl cluster leave, then \
+    const ADVICE: &str = "swarmctl cluster renew; if the managers reject the renewal: swarmctl cluster leave, then \
          swarmctl cluster join";
     match credentials.validity() {
         Err(error) => Finding::failure(SUBJECT, format!("cannot read the certificate: {error}"), ADVICE),

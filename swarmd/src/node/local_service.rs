@@ -60,8 +60,9 @@ impl LocalService {
             number => chosen_port(number)?,
         };
         let pool = if request.gateway_pool.is_empty() { DEFAULT_GATEWAY_POOL } else { &request.gateway_pool };
-        let pool: ipnet::Ipv4Net =
-            pool.parse().map_err(|_| anyhow::anyhow!("invalid gateway pool {pool:?}: must be an IPv4 CIDR block"))?;
+        let pool: ipnet::Ipv4Net = pool
+            .parse()
+            .map_err(|_| anyhow::anyhow!("invalid gateway pool {pool:?}: must be an IPv4 CIDR block"))?;
         anyhow::ensure!(
             pool.prefix_len() <= 20,
             "the gateway pool {pool} is too small: must be /20 or larger (a /20 supports 3 nodes, a \

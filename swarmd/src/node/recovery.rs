@@ -40,7 +40,9 @@ impl Upload {
             Ok::<_, anyhow::Error>(message.context("timed out waiting for backup upload data")??)
         };
         let first = next().await?.context("the backup upload is empty")?;
-        let begin = first.begin.context("invalid backup upload: the first message must contain the restore options")?;
+        let begin = first
+            .begin
+            .context("invalid backup upload: the first message must contain the restore options")?;
         let unlock = match begin.unlock_key.as_str() {
             "" => None,
             text => Some(text.parse::<UnlockKey>()?),
@@ -83,8 +85,9 @@ impl Node {
     /// This manager or a peer has a leader, a quorum is reachable, it is no manager, or its disk cannot be used; it is what it was then.
     pub async fn recover(&self, confirmed: bool) -> Result<v1::RecoverResponse, Status> {
         let mut membership = self.membership.lock().await;
-        let no_manager =
-            || Status::failed_precondition("this node is not a manager; only a manager can recover the cluster");
+        let no_manager = || {
+            Status::failed_precondition("this node is not a manager; only a manager can recover the cluster")
+        };
         let member = membership.as_ref().ok_or_else(no_manager)?;
         let manager = member.manager().cloned().ok_or_else(no_manager)?;
         let node = member.credentials().identity().node;

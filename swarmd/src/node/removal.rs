@@ -38,7 +38,10 @@ impl Node {
         loop {
             self.removals.notified().await;
             while let Err(error) = self.accept_removal().await {
-                warn!(error = format!("{error:#}"), "cannot complete this node's removal from the cluster; retrying");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot complete this node's removal from the cluster; retrying"
+                );
                 tokio::time::sleep(RETRY).await;
             }
         }

@@ -111,7 +111,8 @@ impl Managers {
         let mut slowest = 0;
         for number in self.with_joined() {
             let log = std::fs::read_to_string(self.cluster.log(number))?;
-            let slow = log.lines().filter(|line| line.contains("a batch of the core was slow"));
+            let slow =
+                log.lines().filter(|line| line.contains("the manager was slow to process a batch of events"));
             let took = slow.filter_map(|line| line.split_once("took.ms=")?.1.split(' ').next()?.parse().ok());
             slowest = took.fold(slowest, u64::max);
         }

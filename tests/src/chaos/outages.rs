@@ -43,7 +43,8 @@ impl Scene<'_> {
         };
         rules(self.cluster, "add")?;
         self.expect_named(&managers_except(follower), &[follower])?;
-        let advice = status::expect_error(self.cluster, follower, "cut off")?.stderr;
+        let advice =
+            status::expect_error(self.cluster, follower, "this manager is not connected to it")?.stderr;
         ensure!(
             !advice.contains("cluster recover"),
             "recovery is proposed although a leader exists: {advice}"
@@ -133,7 +134,8 @@ impl Scene<'_> {
             self.traffic.last_failure()
         );
         let advice = status::expect_error(self.cluster, survivor, &name(lost[0]))?.stderr;
-        let (restart, recover) = (advice.find("Start them again"), advice.find("cluster recover"));
+        let (restart, recover) =
+            (advice.find("Start the unreachable managers"), advice.find("cluster recover"));
         ensure!(
             recover.is_none_or(|recover| restart.is_some_and(|it| it < recover)),
             "recovery comes first: {advice}"

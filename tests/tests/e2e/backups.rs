@@ -94,7 +94,7 @@ fn a_destroyed_volume_comes_back_from_its_backup() {
         "{before}"
     );
     let from_directory = ["volume", "restore", "data", "--from", &nas, "--node", "node-2"];
-    cluster.ctl_fails(&from_directory, 1, "tasks of db mount volume data: let them end first");
+    cluster.ctl_fails(&from_directory, 1, "tasks of db are using volume data; stop them first");
 
     cluster.ctl_ok(&["service", "rm", "db"]);
     cluster.ctl_ok(&["volume", "rm", "data"]);
@@ -104,7 +104,7 @@ fn a_destroyed_volume_comes_back_from_its_backup() {
         if listed.is_empty() && !left { Ok(()) } else { Err(listed) }
     });
     cluster.ctl_ok(&from_directory);
-    cluster.ctl_fails(&from_directory, 1, "volume data is not empty; to replace what it holds, add --force");
+    cluster.ctl_fails(&from_directory, 1, "volume data is not empty; to replace its contents, add --force");
     cluster.ctl_ok(&["volume", "restore", "copy", "--of", "data", "--node", "node-2", "--from", &nas]);
     for (service, volume) in [("db", "data"), ("other", "copy")] {
         create(&cluster, service, volume, "true");
@@ -121,7 +121,7 @@ fn a_destroyed_volume_comes_back_from_its_backup() {
     cluster.ctl_ok(&["service", "rm", "db"]);
     eventually("its task is gone", || {
         let restored = cluster.ctl(&[&from_directory[..], &["--force"]].concat());
-        if restored.stderr.contains("is damaged") { Ok(()) } else { Err(format!("{restored:?}")) }
+        if restored.stderr.contains("is corrupt") { Ok(()) } else { Err(format!("{restored:?}")) }
     });
     create(&cluster, "db", "data", "true");
     cluster.running("db");

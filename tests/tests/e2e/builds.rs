@@ -64,7 +64,7 @@ fn a_directory_becomes_an_image_and_runs() {
     let again = build("shop/web:3", &["--deploy", "web"]);
     assert!(again.stderr.contains("web: unchanged"), "{again:?}");
     let log = fs::read_to_string(cluster.log(2)).expect("a log");
-    let sent: Vec<&str> = log.lines().filter(|line| line.contains("sent what managers lacked")).collect();
+    let sent: Vec<&str> = log.lines().filter(|line| line.contains("uploaded missing image layers")).collect();
     assert_eq!(sent.len(), 4, "{sent:#?}");
     assert!(sent[3].contains("layers=0 bytes=0"), "what the cluster has does not travel again: {sent:#?}");
     assert_eq!(cluster.running("web"), before, "the same image replaces nothing");
@@ -82,7 +82,7 @@ fn a_directory_becomes_an_image_and_runs() {
     write("Dockerfile", "FROM shop/base:1\nCOPIE a b\n");
     cluster.ctl_fails(&["image", "build", "-t", "shop/web:4", &source], 1, "line 2");
     let other = ["image", "build", "-t", "shop/web:4", "--platform", "linux/s390x", &source];
-    cluster.ctl_fails(&other, 1, "there is none for linux/s390x");
+    cluster.ctl_fails(&other, 1, "cannot build for linux/s390x: no available node");
     let events = cluster.ctl_ok(&["events", "--type", "image"]);
     assert!(events.contains("build failed") && events.contains("line 2: "), "{events}");
     let images = cluster.ctl_ok(&["image", "ls", "--format", "json"]);
@@ -164,7 +164,7 @@ fn nodes_of_the_service_fetch_finished_layers_while_later_steps_run() {
     for node in 1..=3 {
         eventually("it has the first layer", || {
             match fs::read_to_string(cluster.log(node)).expect("a log") {
-                log if log.contains("finished layers of an image that is being built are here") => Ok(()),
+                log if log.contains("pre-pulled the finished layers of an image") => Ok(()),
                 _ => Err(cluster.logs()),
             }
         });
@@ -216,9 +216,9 @@ fn a_step_has_the_operators_ssh_agent_sign_and_cannot_change_it() {
     let source = source.display().to_string();
     let build = |more: &[&str]| cluster.ctl(&[&["image", "build", "-t", "web", &source], more].concat());
     let without = build(&[]);
-    assert!(without.stderr.contains("it is required: give it with --ssh git"), "{without:?}");
+    assert!(without.stderr.contains("pass this required agent with --ssh git"), "{without:?}");
     let no_key = build(&["--ssh", "git=/nowhere"]);
-    assert!(no_key.stderr.contains("ssh-add did not take the keys"), "{no_key:?}");
+    assert!(no_key.stderr.contains("ssh-add failed to load the keys"), "{no_key:?}");
     let built = build(&["--ssh", &format!("git={}", cluster.directory().join("key").display())]);
     assert_eq!(built.code, 0, "{built:?}\n{}", cluster.logs());
     cluster.finish();

@@ -351,7 +351,11 @@ fn shared_storage_is_written_by_one_task_at_a_time() {
     });
     eventually("its node says why it stands still", || {
         let log = std::fs::read_to_string(cluster.log(node)).unwrap_or_default();
-        if log.contains("no majority of the managers renews their leases") { Ok(()) } else { Err(log) }
+        if log.contains("cannot renew their write leases without a manager quorum") {
+            Ok(())
+        } else {
+            Err(log)
+        }
     });
     cluster.reconnect(node);
     cluster.wait_node(node, "Ready");

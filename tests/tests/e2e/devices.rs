@@ -72,7 +72,7 @@ fn a_task_gets_devices_with_all_that_belongs_to_them() {
     assert!(node.contains("example.com/gpu=all") && node.contains("example.com/gpu=serial-1"), "{node}");
 
     create(&cluster, "whole", &["--detach", "--gpus", "all"]);
-    says(&cluster, "whole", "1 with 1 of 2 gpu free");
+    says(&cluster, "whole", "1 with 1 gpu free (2 needed)");
     cluster.ctl_ok(&["service", "rm", "train"]);
     eventually("it has both", || {
         let told = cluster.ctl(&["exec", "whole", "sh", "-c", "ls /dev/card*"]);
@@ -93,7 +93,7 @@ fn a_file_server_that_cannot_be_used_costs_its_task_only() {
     let mount = "--mount=type=nfs,source=127.0.0.1:/srv,target=/data";
     create(&cluster, "files", &["--detach", mount]);
     create(&cluster, "other", &[]);
-    says(&cluster, "files", "mount on \"/data\": its source 127.0.0.1:/srv");
+    says(&cluster, "files", "mount on \"/data\": source 127.0.0.1:/srv");
     let told = cluster.ctl_ok(&["service", "inspect", "files"]);
     assert!(told.contains("\"OnNodeLoss\": \"fence\""), "{told}");
     let kernel = fs::read_to_string("/proc/filesystems").expect("the kernel's file systems");

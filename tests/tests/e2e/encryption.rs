@@ -131,7 +131,7 @@ fn a_cluster_encrypts_all_that_goes_between_its_nodes_without_losing_a_connectio
     assert_eq!(seen(&cluster), (false, false), "{}", cluster.logs());
     eventually("the doctor finds everything encrypted", || {
         let doctor = cluster.ctl(&["network", "doctor"]);
-        let is_well = doctor.stdout.contains("everything that nodes carry for tasks is encrypted");
+        let is_well = doctor.stdout.contains("all container traffic between nodes is encrypted");
         if doctor.code == 0 && is_well { Ok(()) } else { Err(format!("{doctor:?}")) }
     });
     cluster.ctl_ok(&["cluster", "update", "--encrypt-networks=false"]);

@@ -85,7 +85,7 @@ fn a_missing_bind_directory_is_created_only_where_compose_creates_it() {
     app.up(&["--detach"], &refused);
     app.wait_for_error("long", "does not exist on this node");
     app.wait_for_error("socket", "does not exist on this node");
-    app.wait_for_error("link", "leads out of a directory");
+    app.wait_for_error("link", "link out of a directory");
     assert!(["absent", "docker.sock", "escaped"].iter().all(|name| !app.host.join(name).exists()));
     let option = format!("--mount=type=bind,source={}/flag,target=/x,bind-create-src", app.host.display());
     app.cluster.ctl_ok(&["service", "create", "--name", "flag", "--init", &option, "busybox:1"]);

@@ -210,7 +210,7 @@ fn the_root_is_replaced_under_load_without_a_failed_request() {
 
     // The old token and the old certificate are worth nothing, the new token lets in.
     let refused = join_with(&cluster, 5, 1, &old_token);
-    assert!(refused.code != 0 && refused.stderr.contains("the cluster's root was replaced"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("the CA was rotated"), "{refused:?}");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let dialler = Dialler::new(&old_certificate).expect("credentials");
     let called = runtime.block_on(async {
@@ -251,7 +251,7 @@ fn a_rotation_of_the_root_waits_for_nodes_that_are_down_and_outlives_its_leader(
     let waits = |number, for_node: &str| {
         eventually("the rotation waits", || {
             let shown = cluster.ctl_at(number, &["cluster", "ca"]);
-            let waits = shown.stderr.contains(&format!("waiting for {for_node}: it is down"));
+            let waits = shown.stderr.contains(&format!("waiting for {for_node}: the node is down"));
             if shown.code == 0 && waits && shown.stdout == old_root {
                 Ok(())
             } else {
@@ -273,7 +273,7 @@ fn a_rotation_of_the_root_waits_for_nodes_that_are_down_and_outlives_its_leader(
     let waits = |cluster: &Cluster, for_node: &str| {
         eventually("the rotation waits", || {
             let shown = cluster.ctl_at(follower, &["cluster", "ca"]);
-            let waits = shown.stderr.contains(&format!("waiting for {for_node}: it is down"));
+            let waits = shown.stderr.contains(&format!("waiting for {for_node}: the node is down"));
             if shown.code == 0 && waits && shown.stdout == old_root {
                 Ok(())
             } else {
@@ -304,7 +304,7 @@ fn a_rotation_of_the_root_waits_for_nodes_that_are_down_and_outlives_its_leader(
     if leader != 2 {
         let watched = watching.output_bounded().expect("swarmctl ends");
         let told = String::from_utf8_lossy(&watched.stderr).into_owned();
-        assert!(watched.status.success() && told.contains("waiting for node-5: it is down"), "{told}");
+        assert!(watched.status.success() && told.contains("waiting for node-5: the node is down"), "{told}");
     } else {
         let _ = watching.output_bounded();
     }
@@ -318,7 +318,7 @@ fn a_rotation_of_the_root_waits_for_nodes_that_are_down_and_outlives_its_leader(
     });
     assert_eq!(cluster.ctl_at(5, &["cluster", "leave", "--force"]).code, 0);
     let refused = join_with(&cluster, 5, follower, &old_token);
-    assert!(refused.code != 0 && refused.stderr.contains("the cluster's root was replaced"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("the CA was rotated"), "{refused:?}");
     let joined = join_with(&cluster, 5, follower, &token(&cluster, follower));
     assert_eq!(joined.code, 0, "{joined:?}\n{}", cluster.logs());
     cluster.finish();
@@ -418,7 +418,7 @@ fn a_node_whose_certificate_expired_while_it_was_off_comes_back_with_a_token() {
     let good = token(&cluster, 1);
     let (head, _) = good.rsplit_once('-').expect("a token");
     let guessed = join_with(&cluster, 2, 1, &format!("{head}-{}", "0".repeat(25)));
-    assert!(guessed.code != 0 && guessed.stderr.contains("not valid here"), "{guessed:?}");
+    assert!(guessed.code != 0 && guessed.stderr.contains("the join token is not valid"), "{guessed:?}");
     let joined = join_with(&cluster, 2, 1, &good);
     assert_eq!(joined.code, 0, "{joined:?}\n{}", cluster.logs());
     assert_eq!(shown(&cluster, 2).identity().node, node);
@@ -438,7 +438,7 @@ fn a_node_whose_certificate_expired_while_it_was_off_comes_back_with_a_token() {
     cluster.restart(3);
     let refused = join_with(&cluster, 3, 1, &good);
     assert!(
-        refused.code != 0 && refused.stderr.contains("no member of this cluster any more"),
+        refused.code != 0 && refused.stderr.contains("no longer a member of this cluster"),
         "{refused:?}"
     );
     assert_eq!(cluster.ctl_at(3, &["cluster", "leave", "--force"]).code, 0);
@@ -467,7 +467,7 @@ fn managers_that_were_off_for_longer_than_their_certificates_live_come_back_by_t
         });
         cluster.wait_node(number, "Ready");
         let log = std::fs::read_to_string(cluster.log(number)).expect("a log");
-        assert!(log.contains("this manager's certificate had expired; it made itself a new one"), "{log}");
+        assert!(log.contains("this manager's certificate had expired; issued a new one locally"), "{log}");
     }
     cluster.wait_running("web", 3);
     cluster.finish();

@@ -158,7 +158,7 @@ fn nodes_fetch_what_changed_in_a_layer() {
     cluster.ctl_ok(&["image", "build", "-q", "--deploy", "web", &path]);
     for number in 1..=3 {
         let log = std::fs::read_to_string(cluster.log(number)).expect("a log");
-        let line = log.lines().find(|line| line.contains("a layer was made of an earlier one"));
+        let line = log.lines().find(|line| line.contains("pulled a layer incrementally"));
         let figure = |name: &str| -> u64 {
             let text = line.and_then(|line| line.split(name).nth(1)).expect("a figure");
             text.split(' ').next().and_then(|figure| figure.parse().ok()).expect("a number")
@@ -170,7 +170,7 @@ fn nodes_fetch_what_changed_in_a_layer() {
     }
     let logs = (2..=3).map(|number| std::fs::read_to_string(cluster.log(number)).expect("a log"));
     let logs: String = logs.collect();
-    let sent = logs.lines().filter(|line| line.contains("sent what managers lacked"));
+    let sent = logs.lines().filter(|line| line.contains("uploaded missing image layers"));
     let sent: Vec<u64> =
         sent.filter_map(|it| it.split(" bytes=").nth(1)?.split(' ').next()?.parse().ok()).collect();
     assert!(matches!(sent[..], [whole, changed] if changed < whole / 4), "the manager got no more: {sent:?}");

@@ -58,9 +58,9 @@ fn a_command_runs_in_any_task_through_any_manager() {
 
     let output = cluster.ctl(&["exec", "web", "true"]);
     assert!(
-        output.code == 1 && output.stderr.contains("\"web\" has 3 tasks, name one of them: web.1 on node-")
+        output.code == 1 && output.stderr.contains("\"web\" has 3 tasks; specify one of: web.1 on node-")
     );
-    cluster.ctl_fails(&["exec", "web.9", "true"], 1, "no task is called \"web.9\"");
+    cluster.ctl_fails(&["exec", "web.9", "true"], 1, "task \"web.9\" not found");
     cluster.ctl_fails(&["exec", "wbe", "true"], 1, "did you mean web?");
     cluster.ctl_fails(&["exec", "web.1", "bash"], 127, "command not found: \"bash\"");
     cluster.ctl_fails(&["exec", "-u", "nobody", "web.1", "true"], 125, "has no user \"nobody\"");
@@ -137,7 +137,7 @@ fn a_shell_in_a_task_has_the_operators_terminal() {
     let mut left = InTerminal::run(&cluster, 3, "exec -it web.2 sh -c 'echo ready; exec sleep 999'");
     left.wait_for("ready");
     left.press("\x10\x11");
-    left.wait_for("left web.2 on node-");
+    left.wait_for("detached from web.2 on node-");
     left.end(0);
     assert!(cluster.ctl_ok(&["exec", "web.2", "ps"]).contains("sleep 999"));
 
@@ -204,9 +204,9 @@ fn files_figures_and_processes_come_from_any_node() {
     let archive = cluster.ctl_ok(&["cp", "web.1:/tmp/new-name", "-"]);
     assert!(archive.starts_with("new-name\0") && archive.contains("\n99999\n"));
     cluster.ctl_fails(&["cp", "web.1:/no/such", &path("x")], 1, "/no/such: No such file or directory");
-    cluster.ctl_fails(&["cp", &path("tree"), "web.1:/no/such"], 1, "there is no directory /no");
+    cluster.ctl_fails(&["cp", &path("tree"), "web.1:/no/such"], 1, "no such directory: /no");
     cluster.ctl_fails(&["cp", &path("nothing"), "web.1:/tmp"], 1, "No such file or directory");
-    cluster.ctl_fails(&["cp", "web.1:/tmp", "web.2:/tmp"], 64, "not between tasks");
+    cluster.ctl_fails(&["cp", "web.1:/tmp", "web.2:/tmp"], 64, "copying between tasks is not supported");
 
     let stats = cluster.ctl_ok(&["stats", "--no-stream", "--format", "{{.Name}} {{.PIDs}}", "web"]);
     let mut lines: Vec<&str> = stats.lines().collect();
@@ -323,10 +323,7 @@ fn who_talks_with_a_task_is_told_when_a_daemon_dies_and_the_task_goes_on() {
     let output = child.output_bounded().unwrap();
     let says = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(6), "{says}");
-    assert!(
-        says.contains(&format!("swarmd on node-{host} was restarted, or is not reached any more")),
-        "{says}"
-    );
+    assert!(says.contains(&format!("swarmd on node-{host} was restarted or is unreachable")), "{says}");
     cluster.restart(host);
     cluster.wait_node(host, "Ready");
     let ps = eventually("the task lets somebody in again", || {

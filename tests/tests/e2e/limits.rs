@@ -36,7 +36,7 @@ fn memory_processes_and_cpu_are_limited() {
 
     let writes = "/bin/busybox dd if=/dev/zero of=/big bs=64k count=480; sleep 60";
     let wrote = cluster.ctl(&["run", "--limit-disk", "20m", "busybox:1", "sh", "-c", writes]);
-    assert!(wrote.stderr.contains("more than its limit of 20 MiB"), "{wrote:?}");
+    assert!(wrote.stderr.contains("exceeded the limit of 20 MiB"), "{wrote:?}");
 
     // A busy loop under a fifth of a CPU, measured by itself: CPU ticks (1/100 s) it got in two seconds.
     let spin =

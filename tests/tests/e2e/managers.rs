@@ -168,9 +168,9 @@ fn managers_are_demoted_removed_and_leave() {
     cluster.crash_host(dead);
     wait_status(&cluster, alive[0], &format!("node-{dead}"), "Unreachable");
     let refused = cluster.ctl_at(alive[0], &["node", "demote", &format!("node-{}", alive[1])]);
-    assert!(refused.code != 0 && refused.stderr.contains("no majority"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("no quorum"), "{refused:?}");
     let refused = cluster.ctl_at(alive[1], &["cluster", "leave"]);
-    assert!(refused.code != 0 && refused.stderr.contains("no majority"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("no quorum"), "{refused:?}");
     let removed = cluster.ctl_at(alive[0], &["node", "rm", "--force", &format!("node-{dead}")]);
     assert_eq!(removed.code, 0, "{removed:?}");
     let promoted = cluster.ctl_at(alive[1], &["node", "promote", "node-4"]);

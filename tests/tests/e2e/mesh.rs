@@ -66,7 +66,7 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
     let create = ["service", "create", "--name", "web", "--network", "app"];
     cluster.ctl_ok(&[&create[..], &spread, &["demo:1"]].concat());
     let report = cluster.ctl_ok(&["network", "doctor", "app"]);
-    assert!(report.contains("2 nodes: tasks reach each other, names are answered"), "{report}");
+    assert!(report.contains("2 nodes: tasks can reach each other and DNS names resolve"), "{report}");
 
     let finds = |network: &str, expect: &str| {
         eventually(expect, || {
@@ -82,7 +82,7 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
         "nft 'add table ip cut; add chain ip cut in { type filter hook prerouting priority -400; }; \
          add rule ip cut in udp dport 14789 drop'",
     );
-    finds("app", "node-1: nothing gets through to node-2");
+    finds("app", "node-1: tunnel traffic does not reach node-2");
     on_node_2("nft delete table ip cut");
 
     // Other software has the network's number.
@@ -90,7 +90,7 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
     let late =
         ["service", "create", "--name", "late", "--network", "taken", "--restart-delay", "100ms", "-d"];
     cluster.ctl_ok(&[&late[..], &["--constraint", "node.hostname==node-2", "demo:1"]].concat());
-    finds("taken", "node-2: the kernel refuses it");
+    finds("taken", "node-2: cannot configure the network in the kernel");
     on_node_2("ip link del theirs");
     cluster.wait_running("late", 1);
     eventually("all is well", || {
@@ -123,7 +123,7 @@ fn the_proxy_protocol_names_the_client_and_needs_no_daemon() {
     cluster.ctl_ok(&["image", "load", "-i", &image]);
     let create = ["service", "create", "--name", "echo", "--constraint", "node.hostname==node-2", "-p"];
     let udp = "published=53,target=53,protocol=udp,proxy-protocol=v2";
-    cluster.ctl_fails(&[&create[..], &[udp, "box:1"]].concat(), 1, "is for TCP");
+    cluster.ctl_fails(&[&create[..], &[udp, "box:1"]].concat(), 1, "requires TCP");
     let port = "published=8080,target=4321,proxy-protocol=v2";
     let echo =
         ["--stop-signal", "KILL", "box:1", "busybox", "nc", "-ll", "-p", "4321", "-e", "busybox", "cat"];

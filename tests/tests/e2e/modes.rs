@@ -21,7 +21,7 @@ fn a_service_begins_once_the_one_that_it_needs_is_healthy() {
     cluster.ctl_ok(&[&web[..], &["sleep", "1000"]].concat());
     eventually("it says what it waits for", || {
         let tasks = cluster.tasks("web");
-        let waits = tasks.iter().any(|it| it.error == "waits for db: there is no such service");
+        let waits = tasks.iter().any(|it| it.error == "waits for db: service not found");
         if waits { Ok(()) } else { Err(format!("{tasks:?}")) }
     });
     let health = ["--health-cmd", "test -e /ready", "--health-start-period", "30s"];
@@ -30,12 +30,12 @@ fn a_service_begins_once_the_one_that_it_needs_is_healthy() {
     cluster.ctl_ok(&[&db[..], &health, &program].concat());
     eventually("it waits for its health", || {
         let tasks = cluster.tasks("web");
-        let waits = tasks.iter().any(|it| it.error == "waits for db: it is not healthy yet");
+        let waits = tasks.iter().any(|it| it.error == "waits for db: that service is not healthy yet");
         if waits { Ok(()) } else { Err(format!("{tasks:?}")) }
     });
     cluster.wait_running("web", 1);
     assert_eq!(cluster.running("db").len(), 1);
-    cluster.ctl_fails(&["service", "update", "--depends-on-add", "web", "db"], 1, "waits for");
+    cluster.ctl_fails(&["service", "update", "--depends-on-add", "web", "db"], 1, "dependency cycle");
     cluster.finish();
 }
 
@@ -69,6 +69,6 @@ fn a_job_ends_when_its_tasks_did_and_runs_again_when_it_is_updated() {
     let tasks = cluster.tasks("job");
     assert_eq!(tasks.iter().filter(|task| task.state == "Complete").count(), 6, "{tasks:?}");
     let output = cluster.ctl(&["service", "update", "--schedule", "0 3 * * *", "job"]);
-    assert!(output.stderr.contains("runs when its schedule says so"), "{output:?}");
+    assert!(output.stderr.contains("runs on a schedule"), "{output:?}");
     cluster.finish();
 }

@@ -38,7 +38,10 @@ fn services_find_each_other_by_name_and_an_update_loses_no_request() {
         });
     }
     let stranger = cluster.ctl(&["run", "--network", "other", "demo:1", "load", "web:80", "1"]);
-    assert!(stranger.stderr.contains("is not HOST:PORT"), "another network has no such name: {stranger:?}");
+    assert!(
+        stranger.stderr.contains("must be a resolvable HOST:PORT"),
+        "another network has no such name: {stranger:?}"
+    );
 
     let mut load = cluster.ctl_command(1, &["exec", "client.1", "/swarm-demo", "load", "web:80", "10", "8"]);
     let load = load.stdout(Stdio::piped()).spawn().expect("the load begins");
@@ -107,16 +110,16 @@ fn a_task_has_the_address_that_was_chosen_and_another_has_no_network() {
     has_it("from the beginning");
     cluster.ctl_ok(&["service", "update", "--env-add", "A=1", "--update-monitor", "300ms", "db"]);
     has_it("after an update");
-    cluster.ctl_fails(&["service", "scale", "db=2"], 1, "ip=10.9.0.50 is for one task");
+    cluster.ctl_fails(&["service", "scale", "db=2"], 1, "ip=10.9.0.50 requires a single task");
     let wrong = create("x", "name=app,ip=10.9.0.51,ip6=fd00:9::51");
-    assert!(wrong.stderr.contains("with 10.9.0.51 goes fd00:9::a09:33"), "{wrong:?}");
+    assert!(wrong.stderr.contains("for 10.9.0.51 it must be fd00:9::a09:33"), "{wrong:?}");
 
     let alone = cluster.ctl_ok(&["run", "--network", "none", "busybox:1", "ip", "-o", "link"]);
     assert!(alone.lines().count() == 1 && alone.contains("lo:") && alone.contains(",UP"), "{alone}");
     cluster.ctl_fails(
         &["service", "create", "--network", "none", "-p", "80", "busybox:1"],
         1,
-        "publishes nothing",
+        "ports cannot be published with --network",
     );
     cluster.finish();
 }

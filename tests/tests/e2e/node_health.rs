@@ -93,7 +93,7 @@ fn followers_that_cannot_reach_each_other_are_reported() {
     eventually("status reports the lost redundancy", || {
         let output = cluster.ctl(&["status", "--format", "json"]);
         // If the load has made node 2 the leader, node 3 is cut off from the leader instead.
-        let causes = ["cannot connect to the manager node-3", "does not respond to the leader"];
+        let causes = ["cannot connect to the manager node-3", "is not responding to the leader"];
         let is_reported = output.code == 1 && causes.iter().any(|cause| output.stdout.contains(cause));
         if is_reported { Ok(()) } else { Err(format!("{output:?}")) }
     });
@@ -137,7 +137,7 @@ fn a_published_port_without_a_listener_is_reported() {
     let wrong =
         "wrong.1: nothing listens on container port 81 (published as 8082); the container listens on 80";
     let local = "local.1: the application listens on container port 80 (published as 8083) only on localhost";
-    wait_for(&cluster, &["status"], 1, &[wrong, local, "One other service runs as asked"]);
+    wait_for(&cluster, &["status"], 1, &[wrong, local, "One other service is running normally"]);
     wait_for(&cluster, &["network", "doctor"], 1, &[wrong, local]);
     cluster.ctl_ok(&["service", "rm", "local"]);
     cluster.ctl_ok(&["service", "update", "--publish-rm", "8082:81", "--publish-add", "8082:80", "wrong"]);

@@ -152,7 +152,7 @@ fn the_doctor_finds_what_is_broken() {
     cluster.cut_off(2);
     let report = cluster.ctl_at(2, &["cluster", "doctor"]);
     assert_eq!(report.code, 1, "{report:?}");
-    assert!(report.stdout.contains(":2378 does not answer"), "{report:?}");
+    assert!(report.stdout.contains(":2378 is unreachable"), "{report:?}");
     cluster.reconnect(2);
     cluster.wait_node(2, "Ready");
     cluster.finish();

@@ -77,13 +77,17 @@ fn operators_may_what_their_role_says_from_a_machine_without_swarmd() {
     load(&cluster);
     let manager = managers(&cluster, 1..=1);
     let [admin, deployer, reader] = ["admin", "deployer", "reader"].map(|name| Laptop::new(&cluster, name));
-    admin.refused(&["service", "ls"], 6, "no cluster is chosen");
+    admin.refused(&["service", "ls"], 6, "no cluster is selected");
     let alice = token(&cluster, "alice", "admin", &[]);
     let said = admin.ok(&["context", "create", "prod", "--manager", &manager, "--token", &alice]);
-    assert!(said.contains("you are alice (admin)"), "{said}");
+    assert!(said.contains("for operator alice (admin)"), "{said}");
 
     // A token works once, for a while, and for operators only.
-    admin.refused(&["context", "create", "again", "--manager", &manager, "--token", &alice], 5, "was used");
+    admin.refused(
+        &["context", "create", "again", "--manager", &manager, "--token", &alice],
+        5,
+        "was already used",
+    );
     let short = token(&cluster, "late", "admin", &["--ttl", "1ms"]);
     eventually("the token has expired", || {
         let listed = cluster.ctl_ok(&["cluster", "operator", "ls", "--filter", "name=late"]);
@@ -92,7 +96,7 @@ fn operators_may_what_their_role_says_from_a_machine_without_swarmd() {
     admin.refused(&["context", "create", "late", "--manager", &manager, "--token", &short], 5, "has expired");
     let node = cluster.ctl_ok(&["cluster", "join-token", "-q", "worker"]);
     let of_node = ["context", "create", "node", "--manager", &manager, "--token", node.trim()];
-    admin.refused(&of_node, 64, "it is for nodes");
+    admin.refused(&of_node, 64, "this is a join token for nodes");
 
     // An admin makes the others.
     for (laptop, role) in [(&deployer, "deployer"), (&reader, "read-only")] {
@@ -104,14 +108,14 @@ fn operators_may_what_their_role_says_from_a_machine_without_swarmd() {
     reader.refused(
         &create,
         5,
-        "you are rita (read-only); Services.Create is for operators with the role deployer",
+        "you are rita (read-only); Services.Create requires the deployer or admin role",
     );
     deployer.ok(&create);
     reader.ok(&["service", "ls"]);
     reader.ok(&["service", "logs", "web"]);
     deployer.refused(&["cluster", "join-token", "worker"], 5, "you are dora (deployer)");
-    deployer.refused(&["node", "update", "--availability", "drain", "node-1"], 5, "role admin");
-    deployer.refused(&["cluster", "leave"], 64, "is about one host");
+    deployer.refused(&["node", "update", "--availability", "drain", "node-1"], 5, "requires the admin role");
+    deployer.refused(&["cluster", "leave"], 64, "must be run locally on the node");
     admin.ok(&["node", "update", "--label-add", "zone=a", "node-1"]);
     deployer.ok(&["service", "scale", "web=3"]);
     let archive = demo_image("demo:2", "2").write(cluster.directory());
@@ -142,7 +146,7 @@ fn operators_may_what_their_role_says_from_a_machine_without_swarmd() {
     deployer.refused(&["service", "ls"], 5, "the operator dora was removed by alice");
     let ended = watching.output_bounded().expect("it ends");
     assert_eq!(ended.status.code(), Some(5), "{ended:?}");
-    reader.refused(&["cluster", "operator", "ls"], 5, "role admin");
+    reader.refused(&["cluster", "operator", "ls"], 5, "requires the admin role");
     cluster.finish();
 }
 

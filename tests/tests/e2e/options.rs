@@ -61,10 +61,10 @@ fn a_container_has_every_option_that_its_service_was_given() {
         if logs.contains("asked\ndone\n") { Ok(()) } else { Err(logs) }
     });
     for (option, says) in [
-        ("--sysctl=kernel.core_pattern=x", "sysctl: \"kernel.core_pattern\" is the whole node's"),
+        ("--sysctl=kernel.core_pattern=x", "sysctl: \"kernel.core_pattern\" is not a namespaced sysctl"),
         ("--cap-add=NET_MAGIC", "cap-add: \"NET_MAGIC\""),
-        ("--hostname={{.Task.Slut}}", "there is no field .Slut"),
-        ("--device=/etc/passwd", "is no path below /dev"),
+        ("--hostname={{.Task.Slut}}", "unknown field .Slut"),
+        ("--device=/etc/passwd", "must be a path under /dev"),
     ] {
         cluster.ctl_fails(&["service", "create", "--name", "bad", option, "busybox:1"], 1, says);
     }
@@ -93,13 +93,13 @@ fn what_is_root_on_a_node_is_for_admins() {
         line.iter().map(String::as_str).collect()
     }
     for (option, says) in [
-        ("--privileged", "--privileged is for operators with the role admin"),
-        ("--device=/dev/kmsg", "--device /dev/kmsg is for operators with the role admin"),
-        ("--network=host", "--network host is for"),
-        ("--pid=host", "--pid host is for"),
-        ("--security-opt=seccomp=unconfined", "seccomp=unconfined is for"),
-        ("--cap-add=SYS_ADMIN", "--cap-add SYS_ADMIN is for"),
-        ("--mount=type=bind,source=/etc,target=/x", "a bind mount of /etc is for"),
+        ("--privileged", "--privileged requires the admin role"),
+        ("--device=/dev/kmsg", "--device /dev/kmsg requires the admin role"),
+        ("--network=host", "--network host requires the admin role"),
+        ("--pid=host", "--pid host requires the admin role"),
+        ("--security-opt=seccomp=unconfined", "seccomp=unconfined requires the admin role"),
+        ("--cap-add=SYS_ADMIN", "--cap-add SYS_ADMIN requires the admin role"),
+        ("--mount=type=bind,source=/etc,target=/x", "a bind mount of /etc requires the admin role"),
         (&bind, "swarmctl cluster update --bind-path-add PATH"),
     ] {
         dora.refused(&words(&create("own", option)), 5, says);
@@ -113,8 +113,12 @@ fn what_is_root_on_a_node_is_for_admins() {
     // An admin's may be scaled by everybody who may deploy, and neither changed nor entered.
     cluster.ctl_ok(&words(&create("strong", "--privileged")));
     dora.ok(&["service", "scale", "strong=2"]);
-    dora.refused(&["service", "update", "--env-add", "A=1", "strong"], 5, "--privileged is for");
-    dora.refused(&["exec", "strong.1", "true"], 5, "whoever gets into such a container");
+    dora.refused(
+        &["service", "update", "--env-add", "A=1", "strong"],
+        5,
+        "--privileged requires the admin role",
+    );
+    dora.refused(&["exec", "strong.1", "true"], 5, "anyone with access to such a container");
     cluster.ctl_ok(&["exec", "strong.1", "sh", "-c", "[ -e /dev/kmsg ]"]);
 
     // On the node's own network, past a restart of its daemon.

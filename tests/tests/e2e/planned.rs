@@ -83,7 +83,7 @@ fn before_a_reboot_tasks_move_and_a_database_ends_in_good_order() {
     cluster.wait_node(3, "Away");
     let waiting =
         cluster.tasks("db").into_iter().find(|task| task.state == "Pending").expect("its successor");
-    assert!(waiting.error.contains("shut down for a while"), "{waiting:?}");
+    assert!(waiting.error.contains("temporarily shut down"), "{waiting:?}");
 
     cluster.restart(3);
     cluster.wait_node(3, "Ready");

@@ -53,7 +53,7 @@ fn docker_swarm_keeps_its_ports_on_the_same_hosts() {
     cluster.ctl_ok(&[&create[..], &["--replicas=2", "--replicas-max-per-node=1", "demo:1"]].concat());
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
     let report = cluster.ctl_ok(&["cluster", "doctor"]);
-    assert!(report.contains("every other node answers") && report.contains("networks"), "{report}");
+    assert!(report.contains("all other nodes are reachable") && report.contains("networks"), "{report}");
     eventually("theirs works as before", theirs);
     manager.kill().expect("killed");
     manager.wait().expect("it ends");
@@ -73,7 +73,7 @@ fn nodes_take_up_the_ports_of_their_cluster() {
     cluster.ctl_fails(
         &["service", "create", "-p", "4789:80/udp", "demo:1"],
         1,
-        "the tunnels between the nodes",
+        "the overlay network tunnels between nodes",
     );
     let create = ["service", "create", "--name", "web", "--constraint", "node.hostname==node-2"];
     cluster.ctl_ok(&[&create[..], &["-p", &format!("{MANAGER_PORT}:80"), "demo:1"]].concat());

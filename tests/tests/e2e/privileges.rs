@@ -81,7 +81,7 @@ fn only_an_admin_changes_the_profile_and_new_tasks_get_it() {
     let (manager, invitation) = (managers(&cluster, 1..=1), token(&cluster, "dora", "deployer", &[]));
     deployer.ok(&["context", "create", "prod", "--manager", &manager, "--token", &invitation]);
     let strict = ["cluster", "update", "--privileges", "strict"];
-    deployer.refused(&strict, 5, "role admin");
+    deployer.refused(&strict, 5, "requires the admin role");
     let before = cluster.running("web");
     cluster.ctl_ok(&strict);
     assert!(cluster.ctl_ok(&["cluster", "info"]).contains("Privileges   strict"));

@@ -83,7 +83,7 @@ fn a_locked_manager_yields_nothing_and_goes_on_where_it_was_when_unlocked() {
     }
     let start = Instant::now();
     let refused = tell(&cluster, 1, &["cluster", "unlock"], &first);
-    assert!(refused.code == 5 && refused.stderr.contains("not the key"), "{refused:?}");
+    assert!(refused.code == 5 && refused.stderr.contains("wrong unlock key"), "{refused:?}");
     assert!(start.elapsed() >= Duration::from_secs(1), "guesses are slowed down");
     let alive = |pid: i32| Path::new(&format!("/proc/{pid}")).exists();
     assert!(before.iter().all(|(_, pid)| alive(*pid)), "containers go on while the manager is locked");
@@ -126,8 +126,8 @@ fn a_restored_manager_finds_its_workers_and_no_task_is_restarted() {
     hurt[bytes.len() / 2] ^= 1;
     let hurt_file = cluster.directory().join("hurt.backup").display().to_string();
     std::fs::write(&hurt_file, hurt).expect("written");
-    cluster.ctl_fails(&["cluster", "backup", "--verify", &hurt_file], 1, "not a whole backup");
-    cluster.ctl_fails(&["cluster", "restore", "--yes", &hurt_file], 1, "not a whole backup");
+    cluster.ctl_fails(&["cluster", "backup", "--verify", &hurt_file], 1, "not a valid backup");
+    cluster.ctl_fails(&["cluster", "restore", "--yes", &hurt_file], 1, "not a valid backup");
     let refused = tell(&cluster, 1, &["cluster", "restore", "--yes", &file], &key);
     assert!(refused.code == 1 && refused.stderr.contains("already"), "{refused:?}");
 
@@ -138,7 +138,7 @@ fn a_restored_manager_finds_its_workers_and_no_task_is_restarted() {
     let restore = ["cluster", "restore", "--yes", "--advertise-addr", &address, &file];
     let refused = tell(&cluster, 1, &restore, "SWMKEY-1-AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA");
     assert!(refused.code == 1 && refused.stderr.contains("unlock key"), "{refused:?}");
-    cluster.ctl_fails(&["cluster", "info"], 1, "in no cluster");
+    cluster.ctl_fails(&["cluster", "info"], 1, "not part of a cluster");
     let restored = tell(&cluster, 1, &restore, &key);
     assert_eq!(restored.code, 0, "{restored:?}{}", cluster.logs());
     for number in [2, 3] {
@@ -256,7 +256,7 @@ fn a_follower_that_is_cut_off_from_the_leader_neither_proposes_nor_allows_recove
     // Node 3 keeps sending to both peers and can connect to them, but receives no Raft message.
     nft("add table ip cut; add chain ip cut in { type filter hook prerouting priority -400; }; \
          add rule ip cut in tcp dport 2378 drop");
-    status(1, 1, "2 of 3 managers agree");
+    status(1, 1, "2 of 3 managers are reachable");
     // Now it reaches only the other follower.
     let leader = eventually("node 1 or 2 leads", || {
         let listed = cluster.ctl(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).stdout;
@@ -269,6 +269,6 @@ fn a_follower_that_is_cut_off_from_the_leader_neither_proposes_nor_allows_recove
     let refused = cluster.ctl_at(3, &["cluster", "recover", "--yes"]);
     assert!(refused.code == 1 && refused.stderr.contains("refusing to recover"), "{refused:?}");
     nft("delete table ip cut");
-    status(3, 0, "all 3 managers agree");
+    status(3, 0, "all 3 managers are reachable");
     cluster.finish();
 }

@@ -35,7 +35,7 @@ fn the_cluster_logs_in_once_and_every_node_pulls() {
     login_of_docker(&mut login, cluster.directory(), &host);
     let login = run_bounded(&mut login).expect("swarmctl runs");
     let said = String::from_utf8_lossy(&login.stdout);
-    assert!(login.status.success() && said.contains("Taking over the login of ann"), "{login:?}");
+    assert!(login.status.success() && said.contains("Using the credentials of ann"), "{login:?}");
     let pushed = cluster.ctl_ok(&["image", "push", &image]);
     assert!(pushed.contains("@sha256:"), "{pushed}");
 
@@ -129,7 +129,7 @@ fn services_follow_their_tags() {
     answers(&cluster, 8081, "2");
     cluster.ctl_ok(&["image", "pull", &remote]);
     let created = cluster.ctl(&["service", "create", "-d", "--replicas", "0", &remote]);
-    assert!(created.stderr.contains("this is the cluster's copy of"), "{created:?}");
+    assert!(created.stderr.contains("using the cluster's copy of"), "{created:?}");
     cluster.finish();
 }
 

@@ -80,7 +80,7 @@ fn the_task_ends_when_the_policy_allows_no_restart() {
     exit_with(&shop, "limited", 3);
     exit_with(&shop, "done", 0);
     exit_with(&shop, "replaced", 3);
-    wait_for_text(&shop, "status", 1, "exit code 3, and no further try is made");
+    wait_for_text(&shop, "status", 1, "exit code 3; the restart policy allows no more restarts");
     shop.wait_for(&format!("{RESTARTS} done.1"), "0 complete\n");
     shop.wait_for("logs --raw replaced", "run 1\nrun 1\n");
     for name in ["shop_limited", "shop_done"] {
@@ -103,7 +103,7 @@ fn a_crash_loop_is_reported_and_can_be_killed() {
     let shop = Project::start(&compose(&[service("app", &script, "restart: always")]));
     shop.ok("up --monitor");
     exit_with(&shop, "app", 3);
-    wait_for_text(&shop, "status", 1, "app.1 fails again and again: exit code 4");
+    wait_for_text(&shop, "status", 1, "app.1 failed repeatedly: exit code 4");
     wait_for_text(&shop, "ps", 0, "Restarting");
     shop.wait_for("service ls --format '{{.Replicas}}'", "0/1\n");
     eventually("an unchanged up fails", || match shop.run("up") {

@@ -98,7 +98,7 @@ fn anonymous_and_image_volumes_survive_updates_and_scaling() {
     assert!(dropped.contains("no longer mounts volume app_db_data_"), "{dropped}");
     assert!(app.0.ctl_ok(&["volume", "ls", "-q"]).contains("app_db_data_"));
     let down = app.run(0, &["down", "--volumes"]).stderr;
-    assert!(!down.contains("volumes stay"), "{down}");
+    assert!(!down.contains("volumes kept"), "{down}");
     app.0.finish();
 }
 
@@ -172,11 +172,11 @@ fn edits_of_a_mounted_directory_arrive_and_never_overwrite_written_data() {
     app.write("site/page", "4\n");
     app.write("site/state", "edited\n");
     let conflict = app.run(1, &["up"]).stderr;
-    assert!(conflict.contains("changed both here and in the volume: state"), "{conflict}");
+    assert!(conflict.contains("changed both locally and in the volume: state"), "{conflict}");
     assert_eq!(app.shell("web", "cat /site/page /site/state"), "1\nwritten\n");
     app.write("site/state", "1\n");
     fs::remove_file(app.0.directory().join("app/site/old")).unwrap();
-    assert!(app.run(1, &["up"]).stderr.contains("deletes nothing in a volume: old"));
+    assert!(app.run(1, &["up"]).stderr.contains("never deletes files from a volume: old"));
     app.shell("web", "rm /site/old");
 
     app.run(0, &["down"]);

@@ -66,7 +66,7 @@ fn kill_signals_pid_1_and_sigkill_leaves_the_service_stopped() {
     assert_eq!(shop.ok("kill -s HUP web"), "shop_web\n");
     shop.wait_for(LOG, "start db\nstart web\nhup web\n");
     let invalid = shop.run("compose kill -s NOPE web");
-    assert!(invalid.code == 1 && invalid.stderr.contains("\"NOPE\" is not a signal"), "{invalid:?}");
+    assert!(invalid.code == 1 && invalid.stderr.contains("invalid signal \"NOPE\""), "{invalid:?}");
     assert_eq!(shop.ok("ps -q"), before);
 
     assert_eq!(shop.ok("kill web"), "shop_side\nshop_web\n");

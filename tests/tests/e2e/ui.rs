@@ -83,7 +83,7 @@ fn an_operator_sees_what_is_wrong_and_mends_it_by_keyboard_alone() {
     // Any command: Enter asks, and the button asks once more.
     browser.press("/swarmctl service scale web=3");
     browser.press("Enter");
-    browser.wait("document.querySelector('h1')?.textContent === 'Run this?'");
+    browser.wait("document.querySelector('h1')?.textContent === 'Run this command?'");
     tab_to(&mut browser, "run");
     browser.press("Enter");
     browser.wait("document.activeElement.textContent === 'Yes, run'");
@@ -116,7 +116,7 @@ fn a_cluster_fills_up_under_the_eyes_of_an_admin_a_reader_and_a_hostile_website(
     browser.wait("document.body.innerText.includes('shop')");
     fits_every_window(&mut browser, page.origin(), &[("/stack/shop", "stack")]);
     browser.wait(
-        "document.body.innerText.includes('Change the stack') && document.body.innerText.includes('api')",
+        "document.body.innerText.includes('Update the stack') && document.body.innerText.includes('api')",
     );
 
     // Whoever serves the page hangs.
@@ -217,7 +217,7 @@ fn stays_readable_without_managers(browser: &mut Browser, cluster: &mut Cluster,
         "document.querySelector('[name=run]') !== null && document.documentElement.dataset.link === 'live'",
     );
     cluster.kill(1);
-    browser.wait("document.querySelector('#notice').textContent.includes('No manager answers')");
+    browser.wait("document.querySelector('#notice').textContent.includes('No manager is responding')");
     browser.value("heard -= 10000");
     browser.wait("getComputedStyle(document.querySelector('[name=run]')).visibility === 'hidden'");
     browser.wait("document.querySelector('#problems').innerText.includes('large')");

@@ -95,7 +95,7 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
     let up = shop.run_ok(&["up"]);
     let address = cluster.endpoint(1, 8080);
     assert!(up.stdout.contains(&format!("web  http://{address}")), "{up:?}");
-    assert!(up.stderr.contains("./data: the volume shop.data from now on"), "{up:?}");
+    assert!(up.stderr.contains("./data: stored in the volume shop.data, which starts as a copy"), "{up:?}");
     assert_eq!(shop.shown("shop_db.1", "/data/log"), "migrated\n");
     assert!(get(address).contains("version=1"));
 
@@ -113,12 +113,12 @@ fn an_application_comes_up_changes_goes_back_and_goes() {
     assert_eq!(images(), before, "a plan moves no tag");
     let failed = shop.run(&["up"]);
     assert_eq!(failed.code, 4, "{failed:?}");
-    assert!(failed.stderr.contains("went back to what it was"), "{failed:?}");
+    assert!(failed.stderr.contains("failed to deploy and was rolled back"), "{failed:?}");
     assert!(failed.stderr.contains("| my reason"), "{failed:?}");
     assert!(get(address).contains("version=1"), "the whole stack goes back");
 
     let down = shop.run_ok(&["down"]);
-    assert!(down.stderr.contains("its volumes stay: shop.data"), "{down:?}");
+    assert!(down.stderr.contains("volumes kept: shop.data"), "{down:?}");
     assert_eq!(cluster.ctl_ok(&["service", "ls", "-q"]), "");
     assert_eq!(cluster.ctl_ok(&["config", "ls", "-q"]) + &cluster.ctl_ok(&["secret", "ls", "-q"]), "");
     cluster.finish();
@@ -207,7 +207,10 @@ fn a_directory_that_git_tracks_is_content() {
         );
     }
     let up = shop.run_ok(&["up"]);
-    assert!(up.stderr.contains("./html: tracked by git, so sent along"), "{up:?}");
+    assert!(
+        up.stderr.contains("./html: uploaded with each deployment and mounted read-only, because git tracks"),
+        "{up:?}"
+    );
     let written =
         cluster.ctl(&["exec", "shop_web", "sh", "-c", "echo kept > /html/uploads/a; echo lost > /html/b"]);
     assert!(written.stderr.contains("/html/b: Read-only file system"), "{written:?}");
@@ -215,7 +218,7 @@ fn a_directory_that_git_tracks_is_content() {
     shop.write("html/.page.swp", "");
     let refused = shop.run(&["up"]);
     assert!(
-        refused.code == 1 && refused.stderr.contains("it has .page.swp, which git ignores"),
+        refused.code == 1 && refused.stderr.contains("the directory contains .page.swp, which git ignores"),
         "{refused:?}"
     );
     fs::remove_file(cluster.directory().join("shop/html/.page.swp")).unwrap();
@@ -261,7 +264,7 @@ fn a_volume_that_a_node_has_already_is_not_filled() {
     );
     shop.write("data/rows", "seed");
     let up = shop.run_ok(&["up"]);
-    assert!(up.stderr.contains("a node has data of volume shop.data already"), "{up:?}");
+    assert!(up.stderr.contains("a node already has data for volume shop.data"), "{up:?}");
     assert_eq!(shop.shown("shop_db", "/data/rows"), "precious");
     cluster.finish();
 }

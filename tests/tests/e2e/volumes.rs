@@ -121,7 +121,7 @@ fn services_share_a_volume_and_its_data_is_exported_imported_and_deleted() {
         run_with(command, fs::File::open(&archive).unwrap().into(), Stdio::null())
     };
     let (done, said) = import(&cluster, "shop.data", &["--force"]);
-    assert!(!done && said.contains("tasks of db, reader mount volume shop.data"), "{said}");
+    assert!(!done && said.contains("tasks of db, reader are using volume shop.data"), "{said}");
     assert_eq!(import(&cluster, "copy", &["--node", "node-3"]), (true, String::new()));
     let (done, said) = import(&cluster, "copy", &[]);
     assert!(!done && said.contains("volume copy is not empty"), "{said}");
@@ -206,15 +206,10 @@ fn a_volume_moves_while_its_service_writes_and_nothing_is_lost() {
     let moved = cluster.ctl(&["volume", "move", "data", to]);
     assert!(
         moved.code == 0
-            && moved.stdout.contains(&format!("volume data is on {to}; its service was away for")),
+            && moved.stdout.contains(&format!("volume data is on {to}; its service was down for")),
         "{moved:?}"
     );
-    assert!(
-        moved
-            .stderr
-            .contains("its service will be away for the time that it takes to stop and to start, and"),
-        "{moved:?}"
-    );
+    assert!(moved.stderr.contains("the service will be down for its restart plus"), "{moved:?}");
     assert_eq!(cluster.running("db")[0].node, to);
     check_written(&cluster, 1);
     // Before its task was told to stop, and when it was.
@@ -229,8 +224,7 @@ fn a_volume_moves_while_its_service_writes_and_nothing_is_lost() {
     eventually("it says what it waits for", || {
         let (volume, tasks) =
             (cluster.ctl_ok(&["volume", "inspect", "data"]), cluster.ctl_ok(&["service", "ps", "db"]));
-        let says =
-            volume.contains("more than the 0.0 s that are allowed") && tasks.contains("is on its way to");
+        let says = volume.contains("exceeds the limit of 0.0 s") && tasks.contains("is moving to");
         if says { Ok(()) } else { Err(volume + &tasks) }
     });
     cluster.ctl_ok(&["volume", "move", "data", &home]);
@@ -278,12 +272,12 @@ fn a_node_is_drained_with_its_data_and_what_cannot_move_runs_on() {
     let to = cluster.running("db")[0].node.clone();
     assert_ne!(to, home);
     let told = [
-        format!("  data of db (4.10kB) to {to}"),
-        "  own of bound: service bound may not run on ".to_owned(),
+        format!("  data used by db (4.10kB) to {to}"),
+        "  own used by bound: service bound cannot run on ".to_owned(),
     ];
     assert!(drained.code == 1 && told.iter().all(|told| drained.stderr.contains(told)), "{drained:?}");
     assert!(
-        drained.stdout.contains(&format!("volume data is on {to}; its service was away for")),
+        drained.stdout.contains(&format!("volume data is on {to}; its service was down for")),
         "{drained:?}"
     );
     assert_eq!(cluster.ctl_ok(&["exec", "db", "cat", "/data/file"]), "hello\n");
@@ -347,7 +341,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_and_the_lost_host_writes_no_mor
     });
     assert!((lost_at - 12..=lost_at).contains(&found), "{found} is old, it was lost at {lost_at}");
     let told = cluster.ctl_ok(&["service", "ps", "db", "--no-trunc"]);
-    assert!(told.contains("goes on with a copy of volume data that was"), "{told}");
+    assert!(told.contains("failed over to a warm copy of volume data that was"), "{told}");
 
     let last = on_disk("now");
     cluster.reconnect(number);
@@ -430,7 +424,7 @@ fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
     eventually("the way out is named", || {
         let output = cluster.ctl(&["volume", "move", "data", to]);
         assert_ne!(output.code, 0, "{output:?}");
-        if output.stderr.contains("repeat it with --adopt") { Ok(()) } else { Err(format!("{output:?}")) }
+        if output.stderr.contains("retry with --adopt") { Ok(()) } else { Err(format!("{output:?}")) }
     });
     cluster.ctl_ok(&["image", "load", "-i", &image]);
     let says = |command: &[&str], words: &str| {
@@ -439,7 +433,10 @@ fn managers_restored_from_before_a_move_began_with_an_empty_volume() {
             output => Err(format!("{output:?}")),
         });
     };
-    says(&["service", "ps", "--no-trunc", "db"], "it left this node after the backup");
+    says(
+        &["service", "ps", "--no-trunc", "db"],
+        "backup taken before the volume was moved or removed from this node",
+    );
     assert_eq!(on_disk(&cluster, "data").len(), 1);
     eventually("it is taken up", || match cluster.ctl(&["volume", "move", "--adopt", "data", to]) {
         output if output.code == 0 => Ok(()),

@@ -116,8 +116,13 @@ impl AgentCore {
             | ManagerMessage::Volumes(_)
                 if !welcomed =>
             {
-                self.hang_up(now, "protocol error: the manager sent updates before confirming this node's \
-                     registration".to_owned(), effects);
+                self.hang_up(
+                    now,
+                    "protocol error: the manager sent updates before confirming this node's \
+                     registration"
+                        .to_owned(),
+                    effects,
+                );
             }
             ManagerMessage::Assignments(delta) => self.receive_assignments(now, session, delta, effects),
             ManagerMessage::Mesh(delta) => self.receive_mesh(now, session, delta, effects),
@@ -290,8 +295,10 @@ impl AgentCore {
             Verdict::Stale => {}
             Verdict::Deposed => {
                 let newest = self.node.epoch;
-                let error = format!("the manager is no longer the leader: its Raft term {epoch} is older than term \
-                     {newest}");
+                let error = format!(
+                    "the manager is no longer the leader: its Raft term {epoch} is older than term \
+                     {newest}"
+                );
                 self.hang_up(now, error, effects);
             }
         }

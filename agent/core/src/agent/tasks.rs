@@ -147,8 +147,10 @@ impl AgentCore {
             Step::QueueStart => match self.holder(task) {
                 Some(holder) => self.block(
                     task,
-                    format!("waiting for task {holder} on this node to release its port, IP address or \
-                         mounts"),
+                    format!(
+                        "waiting for task {holder} on this node to release its port, IP address or \
+                         mounts"
+                    ),
                 ),
                 None => self.queue_start(task),
             },

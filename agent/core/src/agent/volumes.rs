@@ -245,7 +245,9 @@ impl AgentCore {
         let it = self.volumes.moves.entry(key.clone()).or_default();
         match it.phase {
             MovePhase::Idle if it.end.is_none() => {
-                it.end = Some(Err("the volume transfer was interrupted while the volume's tasks were stopping".to_owned()));
+                it.end =
+                    Some(Err("the volume transfer was interrupted while the volume's tasks were stopping"
+                        .to_owned()));
             }
             MovePhase::UnderWay if stage == SendStage::Finish && !may_be_written => {
                 it.phase = MovePhase::Finishing;
@@ -327,11 +329,7 @@ impl AgentCore {
                 it.failures += 1;
                 // Who holds a copy goes on doing that, and what is wrong is for the sender to say.
                 if !matches!(order, MoveOrder::Hold { .. }) {
-                    tracing::info!(
-                        volume = key.volume,
-                        reason,
-                        "warm copy sync was interrupted; retrying"
-                    );
+                    tracing::info!(volume = key.volume, reason, "warm copy sync was interrupted; retrying");
                     let problem = cut(reason);
                     it.stands = Some(match matches!(order, MoveOrder::Refresh { .. }) {
                         true => MoveState::Refreshes(Refresh { problem, ..Refresh::default() }),
@@ -340,7 +338,11 @@ impl AgentCore {
                 }
             }
             (Err(MoveFailure::Transient(reason)), None) if it.failures < RETRIES && !was_last => {
-                tracing::info!(volume = key.volume, reason, "volume transfer failed; restarting the transfer");
+                tracing::info!(
+                    volume = key.volume,
+                    reason,
+                    "volume transfer failed; restarting the transfer"
+                );
                 it.next_try = now + (FIRST_PAUSE * 2u32.pow(it.failures)).min(LONGEST_PAUSE);
                 it.failures += 1;
             }

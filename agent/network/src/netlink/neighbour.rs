@@ -77,7 +77,8 @@ impl TunnelEnd {
 
     /// It may be gone already.
     pub fn delete(&self, batch: &mut Batch) {
-        let action = format!("delete the FDB entry for VXLAN peer {} on interface {}", self.remote, self.device);
+        let action =
+            format!("delete the FDB entry for VXLAN peer {} on interface {}", self.remote, self.device);
         let header = header(AF_BRIDGE, self.device, NTF_SELF);
         batch.push_tolerating(action, GONE, libc::RTM_DELNEIGH, 0, &header, |a| {
             a.bytes(NDA_LLADDR, &self.mac);

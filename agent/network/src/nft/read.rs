@@ -164,7 +164,13 @@ pub struct ListedChain {
 pub fn base_chains(socket: &mut Socket) -> Result<Vec<ListedChain>, NetlinkError> {
     let mut chains = Vec::new();
     let message = Message::GetChain.number();
-    socket.dump("list nftables chains", message, &header(0), |_| {}, |body| chains.extend(parse_chain(body)))?;
+    socket.dump(
+        "list nftables chains",
+        message,
+        &header(0),
+        |_| {},
+        |body| chains.extend(parse_chain(body)),
+    )?;
     Ok(chains)
 }
 

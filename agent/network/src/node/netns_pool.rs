@@ -175,7 +175,10 @@ impl Maker {
             match made {
                 Ok(prepared) => state.ready.push_back(prepared),
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot prepare a network namespace for tasks");
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot prepare a network namespace for tasks"
+                    );
                     state.error = Some(error);
                 }
             }

@@ -68,7 +68,10 @@ impl State {
             match self.reconnect(&task) {
                 Ok(()) => restored.push(format!("recreate the interface of task {task}")),
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "cannot recreate a task's missing network interface")
+                    tracing::error!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot recreate a task's missing network interface"
+                    )
                 }
             }
             links = link::list(&mut self.route)?;

@@ -147,7 +147,11 @@ fn look(state: &Mutex<State>) -> (bool, Option<Duration>) {
         Ok(restored) if restored.is_empty() => (true, Some(AUDIT_INTERVAL)),
         Ok(restored) => {
             let (count, first) = (restored.len(), &restored[..restored.len().min(5)]);
-            tracing::warn!(count, ?first, "restored the node's network configuration after other software changed it");
+            tracing::warn!(
+                count,
+                ?first,
+                "restored the node's network configuration after other software changed it"
+            );
             (false, Some(AUDIT_INTERVAL))
         }
         Err(error) => {
@@ -163,7 +167,9 @@ fn look_at_overlays(overlays: &Mutex<Overlays>) {
     let repaired = overlays.lock().repair();
     match repaired {
         Ok(0) => {}
-        Ok(tasks) => tracing::warn!(tasks, "restored missing forwarding entries for tasks on an overlay network"),
+        Ok(tasks) => {
+            tracing::warn!(tasks, "restored missing forwarding entries for tasks on an overlay network")
+        }
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::error!(error, "cannot repair an overlay network; retrying");

@@ -146,7 +146,11 @@ impl State {
             && let Err(error) = netns_pool::add_ipv6(&mut inside, task_device, address, subnet)
         {
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(task = name, error, "cannot enable IPv6 for a task started by an older swarmd version");
+            tracing::warn!(
+                task = name,
+                error,
+                "cannot enable IPv6 for a task started by an older swarmd version"
+            );
         }
         self.add_task(name, Task { address, device, netns })
     }

@@ -271,7 +271,11 @@ impl Overlays {
                 // It may have locked its tables itself. That is its own loss, and is to hold up nobody else's change.
                 Err(error) if was_whole => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(task, error, "cannot update the task's nftables rules for service virtual IPs");
+                    tracing::warn!(
+                        task,
+                        error,
+                        "cannot update the task's nftables rules for service virtual IPs"
+                    );
                 }
                 Err(_) => {}
             }
@@ -373,7 +377,10 @@ impl Overlays {
             self.members.iter_mut().partition(|(task, _)| **task > self.audited);
         for (task, member) in later.into_iter().chain(earlier) {
             if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
-                tracing::warn!(task, "restored the nftables rules for service virtual IPs after the task modified them");
+                tracing::warn!(
+                    task,
+                    "restored the nftables rules for service virtual IPs after the task modified them"
+                );
             }
             if member.repair_primary().is_ok_and(|was_changed| was_changed) {
                 tracing::warn!(task, "restored the nftables rules and routes of a task's primary network");

@@ -75,7 +75,12 @@ fn start_container(
 ) -> Result<Arc<Container>, StartFailure> {
     let task = assignment.task;
     let prepared = node.with_task(task, |local| local.prepared.take());
-    let unprepared = || StartFailure::Failed("internal error: the task was started before its image and container spec were prepared".to_owned());
+    let unprepared = || {
+        StartFailure::Failed(
+            "internal error: the task was started before its image and container spec were prepared"
+                .to_owned(),
+        )
+    };
     let mut spec = prepared.ok_or_else(unprepared)?.spec;
     spec.lease = lease;
     let container = &assignment.spec.container;
@@ -120,8 +125,10 @@ fn attach_and_start(
 ) -> Result<Container, StartFailure> {
     if let Some(carrier) = &assignment.network_of {
         let gone = |_| {
-            StartFailure::NoPrimary(format!("cannot join the network of the primary service: its task {carrier} is not running \
-                 on this node"))
+            StartFailure::NoPrimary(format!(
+                "cannot join the network of the primary service: its task {carrier} is not running \
+                 on this node"
+            ))
         };
         spec.network = Network::Netns(network.namespace(&carrier.to_string()).map_err(gone)?);
     } else if assignment.spec.container.no_network {
@@ -202,7 +209,9 @@ pub(super) fn discard_files(node: &Arc<Local>, task: TaskId) {
 fn exit_of(container: &Container) -> Exit {
     match container.exit_status() {
         Ok(Some(outcome)) => exit(outcome),
-        Ok(None) => Exit::Lost { reason: "exit status unknown: the shim exited before the container".to_owned() },
+        Ok(None) => {
+            Exit::Lost { reason: "exit status unknown: the shim exited before the container".to_owned() }
+        }
         Err(error) => Exit::Lost { reason: chain(&error) },
     }
 }
@@ -213,7 +222,9 @@ pub(super) fn exit(outcome: Outcome) -> Exit {
             let signal = exit.signal.and_then(|number| Signal::from_number(number).ok());
             Exit::Code { code: exit.code, signal: signal.map(|signal| signal.to_string()), oom: exit.oom }
         }
-        Outcome::Lost => Exit::Lost { reason: "exit status unknown: the container's shim was killed".to_owned() },
+        Outcome::Lost => {
+            Exit::Lost { reason: "exit status unknown: the container's shim was killed".to_owned() }
+        }
     }
 }
 
@@ -293,7 +304,9 @@ fn send(node: &Local, task: TaskId, signal: impl Fn(&Container) -> Result<(), Co
     match signal(&container) {
         // Its end is on its way.
         Ok(()) | Err(ContainerError::NotRunning { .. }) => {}
-        Err(error) => tracing::warn!(task.id = %task, error = chain(&error), "cannot send a signal to the container"),
+        Err(error) => {
+            tracing::warn!(task.id = %task, error = chain(&error), "cannot send a signal to the container")
+        }
     }
 }
 

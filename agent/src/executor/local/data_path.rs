@@ -94,7 +94,9 @@ impl NetworkSlot {
         match settled.as_deref() {
             Ok(State::Open { network, .. }) => Ok(Arc::clone(network)),
             Ok(State::Failed(error)) => Err(error.clone()),
-            Ok(State::Closed | State::Opening) | Err(_) => Err("the node's network is not initialized".to_owned()),
+            Ok(State::Closed | State::Opening) | Err(_) => {
+                Err("the node's network is not initialized".to_owned())
+            }
         }
     }
 
@@ -142,8 +144,10 @@ pub(super) fn open(node: Arc<Local>, place: Place) {
     let owner = Arc::clone(&node);
     let work = move |node: &Local| {
         let Some(before) = before.or_else(|| node.network.close_for(place)) else {
-            tracing::warn!("cannot reconfigure the node's network while it is in use; the change applies when \
-                 swarmd restarts");
+            tracing::warn!(
+                "cannot reconfigure the node's network while it is in use; the change applies when \
+                 swarmd restarts"
+            );
             return Ok(());
         };
         let opened = match before {
@@ -185,11 +189,16 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
         match network.sweep() {
             Ok(0) => {}
             Ok(devices) => tracing::info!(devices, "deleted the network interfaces of removed tasks"),
-            Err(error) => tracing::warn!(error = chain(&error), "cannot delete the network interfaces of removed tasks"),
+            Err(error) => {
+                tracing::warn!(error = chain(&error), "cannot delete the network interfaces of removed tasks")
+            }
         }
     }
     if let Err(error) = serve_nodes(node, &network) {
-        tracing::error!(error, "cannot listen for connections from other nodes: volumes cannot be moved to this node");
+        tracing::error!(
+            error,
+            "cannot listen for connections from other nodes: volumes cannot be moved to this node"
+        );
     }
     let network = Arc::new(network);
     if let Some(peers) = &node.config.peers {

@@ -23,7 +23,10 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         match take_back(&holder) {
             Ok(Some(socket)) => return keep_held(node, holder, socket),
             Ok(None) => {}
-            Err(error) => tracing::warn!(error, "cannot recover the netlink socket that owns the nftables tables; recreating the tables"),
+            Err(error) => tracing::warn!(
+                error,
+                "cannot recover the netlink socket that owns the nftables tables; recreating the tables"
+            ),
         }
     }
     let socket = FirewallSocket::open().map_err(|error| chain(&error))?;

@@ -98,10 +98,16 @@ async fn serve(node: Arc<Local>, goes: bool, stream: TcpStream) -> hyper::Result
 
 fn state(node: &Local, goes: bool, path: &str) -> (StatusCode, String) {
     let Some(port) = published(path) else {
-        return (StatusCode::NOT_FOUND, "invalid path: must be a published port, e.g. /80 or /53/udp".to_owned());
+        return (
+            StatusCode::NOT_FOUND,
+            "invalid path: must be a published port, e.g. /80 or /53/udp".to_owned(),
+        );
     };
     if goes {
-        return (StatusCode::SERVICE_UNAVAILABLE, "this node is shutting down or leaving the cluster".to_owned());
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node is shutting down or leaving the cluster".to_owned(),
+        );
     }
     let Some(network) = node.network.open_now() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "this node's network is not initialized".to_owned());

@@ -48,9 +48,11 @@ impl Leases {
                 }
             }
         };
-        let late =
-            |_| "timed out waiting for the managers to grant the task a lease to write to shared \
-                 storage".to_owned();
+        let late = |_| {
+            "timed out waiting for the managers to grant the task a lease to write to shared \
+                 storage"
+                .to_owned()
+        };
         tokio::time::timeout(FIRST_LIMIT, granted).await.map_err(late)
     }
 

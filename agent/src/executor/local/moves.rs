@@ -64,7 +64,10 @@ async fn fetch(node: &Local, images: &[ImageRef]) {
     for image in images {
         if let Err(error) = node.images.ensure(image, |_| {}).await {
             // The task will say it, too.
-            tracing::warn!(error = chain(&error), "cannot pre-pull an image for a task whose volume is moving to this node");
+            tracing::warn!(
+                error = chain(&error),
+                "cannot pre-pull an image for a task whose volume is moving to this node"
+            );
         }
     }
 }

@@ -50,9 +50,10 @@ pub(super) async fn examine(node: Arc<Local>, wanted: wire::ExamineNetworks) -> 
         programmed.values().filter(|table| is_wanted(table)).cloned().collect()
     };
     for (table, reason) in node.networks.refused.lock().values().filter(|(table, _)| is_wanted(table)) {
-        let found =
-            format!("cannot configure the network in the kernel, so its tasks cannot start (retrying \
-                 automatically): {reason}");
+        let found = format!(
+            "cannot configure the network in the kernel, so its tasks cannot start (retrying \
+                 automatically): {reason}"
+        );
         let advice = "check on that node whether another interface uses the same VXLAN ID: ip -d link show \
              type vxlan";
         report.findings.push(failure(Subject::Network(table), found, advice));
@@ -252,7 +253,11 @@ fn differs(subject: Subject<'_>, differences: &[String]) -> Option<wire::Finding
 }
 
 fn unknown(subject: Subject<'_>, error: &dyn std::error::Error) -> wire::Finding {
-    failure(subject, format!("cannot read the kernel's network configuration: {}", chain(error)), "restart swarmd on that node")
+    failure(
+        subject,
+        format!("cannot read the kernel's network configuration: {}", chain(error)),
+        "restart swarmd on that node",
+    )
 }
 
 fn failure(subject: Subject<'_>, found: String, advice: &str) -> wire::Finding {

@@ -273,8 +273,10 @@ pub(super) fn adopt(
     if assignment.networks.is_empty() {
         return Ok(());
     }
-    let mut kept =
-        container.kept().map_err(|error| format!("cannot recover the task's network state from its shim: {error}"))?.into_iter();
+    let mut kept = container
+        .kept()
+        .map_err(|error| format!("cannot recover the task's network state from its shim: {error}"))?
+        .into_iter();
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
         return Err("the task's shim has no saved network state".to_owned());
     };

@@ -210,7 +210,8 @@ impl Download<'_> {
     async fn take_from(&self, node: NodeId, index: u16) -> Result<(), Trouble> {
         let way = self.spread.way.lock().clone();
         let at = way.and_then(|way| Some(((way.address_of)(index)?, way.peers)));
-        let (address, peers) = at.ok_or_else(|| io::Error::other("this node's network is not initialized"))?;
+        let (address, peers) =
+            at.ok_or_else(|| io::Error::other("this node's network is not initialized"))?;
         let ticket = self.image.ticket.lock().clone();
         let mut holder = Holder::call(&peers, (node, address), self.image.digest, &ticket).await?;
         while self.image.parts(&self.spread.content).is_none() {
@@ -292,7 +293,10 @@ impl Download<'_> {
         layers: &[Option<Arc<Patchwork>>],
         (piece, hash): (u32, Digest),
     ) -> Result<(), Trouble> {
-        let place = parts.layout.place(piece).ok_or(Trouble::Lies("the peer offered an image chunk that does not exist"))?;
+        let place = parts
+            .layout
+            .place(piece)
+            .ok_or(Trouble::Lies("the peer offered an image chunk that does not exist"))?;
         let bytes = holder.take(place.length).await?;
         let layer = layers[place.blob].clone().expect("pieces of layers that are here are not wanted");
         let write = move || {

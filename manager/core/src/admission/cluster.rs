@@ -145,7 +145,11 @@ impl Command for SetCertificateLife {
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let Self(life) = self;
         admission.need_cluster()?;
-        if life < Cluster::MIN_CERTIFICATE_LIFE || life > MAX_CERTIFICATE_LIFE {
+        if life < Cluster::MIN_CERTIFICATE_LIFE {
+            let reason = format!("must be at least {:?}", Cluster::MIN_CERTIFICATE_LIFE);
+            return Err(ApiError::Invalid(swarm_model::SpecError::Invalid { field: "cert-expiry", reason }));
+        }
+        if life > MAX_CERTIFICATE_LIFE {
             return Err(ApiError::TooLarge {
                 what: "the certificate validity period in seconds",
                 size: life.as_secs(),
@@ -176,7 +180,8 @@ impl Command for SetNodeLoss {
         };
         if [loss.host, loss.agent, loss.many].iter().any(|time| !SILENCES.contains(time)) {
             return Err(ApiError::FailedPrecondition(
-                "--host-silence, --agent-silence and --mass-silence must be between 1 second and 1 day".to_owned(),
+                "--host-silence, --agent-silence and --mass-silence must be between 1 second and 1 day"
+                    .to_owned(),
             ));
         }
         if loss.host > loss.agent || loss.host > loss.many {

@@ -257,7 +257,11 @@ impl Admission<'_> {
     fn check_labels(&self, labels: &BTreeMap<String, String>) -> Result<(), ApiError> {
         let size = labels.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
         if size > MAX_LABEL_BYTES {
-            return Err(ApiError::TooLarge { what: "the total label size in bytes", size, limit: MAX_LABEL_BYTES });
+            return Err(ApiError::TooLarge {
+                what: "the total label size in bytes",
+                size,
+                limit: MAX_LABEL_BYTES,
+            });
         }
         Ok(())
     }

@@ -34,7 +34,9 @@ impl Admission<'_> {
             return refuse(format!("use the full service name: service:{}", carrier.spec.name));
         }
         if let Some(other) = carrier.spec.carrier() {
-            return refuse(format!("service {name} is itself a sidecar of {other}; use service:{other} instead"));
+            return refuse(format!(
+                "service {name} is itself a sidecar of {other}; use service:{other} instead"
+            ));
         }
         if carrier.spec.task.container.host_network {
             return refuse(format!("service {name} uses the host network; use --network host instead"));

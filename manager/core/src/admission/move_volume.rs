@@ -91,7 +91,9 @@ impl Command for MoveVolume {
         let (name, subject) = (&volume.name, Subject::Volume(volume.name.clone()));
         let refuse = |text: String| Err(ApiError::FailedPrecondition(text));
         if volume.scope == VolumeScope::PerNode {
-            return refuse(format!("cannot move volume {name}: it is a per-node volume, so each node has its own"));
+            return refuse(format!(
+                "cannot move volume {name}: it is a per-node volume, so each node has its own"
+            ));
         }
         let Some(owner) = volume.owner.node else {
             if volume.moving.is_none() && volume.nodes.contains(&to.id) && store.takes_up_what_was_given_up()
@@ -225,12 +227,10 @@ impl Admission<'_> {
             let there: Vec<&str> = there.map(|node| node.engine.hostname.as_str()).collect();
             let way_out = match there[..] {
                 [] if volume.kept_copies().next().is_some() => {
-                    "to fail over to the volume's warm copy, run swarmctl service relocate"
-                        .to_owned()
+                    "to fail over to the volume's warm copy, run swarmctl service relocate".to_owned()
                 }
-                [] => {
-                    "no other node has one either, so restore a backup with swarmctl volume restore".to_owned()
-                }
+                [] => "no other node has one either, so restore a backup with swarmctl volume restore"
+                    .to_owned(),
                 _ => format!("a copy exists on {}", there.join(", ")),
             };
             return Err(ApiError::FailedPrecondition(format!(

@@ -135,7 +135,11 @@ impl Admission<'_> {
         let pool = self.need_cluster()?.gateway_pool;
         let refuse = |reason: String| Err(invalid("subnet", reason));
         if !PREFIXES.contains(&subnet.prefix_len()) {
-            return refuse(format!("the prefix length of {subnet} must be between /{} and /{}", PREFIXES.start(), PREFIXES.end()));
+            return refuse(format!(
+                "the prefix length of {subnet} must be between /{} and /{}",
+                PREFIXES.start(),
+                PREFIXES.end()
+            ));
         }
         if subnet != subnet.trunc() {
             return refuse(format!("{subnet} has host bits set; use {}", subnet.trunc()));
@@ -159,7 +163,11 @@ impl Admission<'_> {
         }
         let gateway = spec.gateway.unwrap_or(Ipv4Addr::from_bits(first.to_bits() + 1));
         let is_host = subnet.contains(&gateway) && gateway != first && gateway != subnet.broadcast();
-        if is_host { Ok(()) } else { Err(invalid("gateway", format!("{gateway} is not a usable host address in {subnet}"))) }
+        if is_host {
+            Ok(())
+        } else {
+            Err(invalid("gateway", format!("{gateway} is not a usable host address in {subnet}")))
+        }
     }
 
     fn check_ipv6(&self, spec: &NetworkSpec) -> Result<(), ApiError> {
@@ -240,9 +248,10 @@ impl Admission<'_> {
         check_ipv6(network, *ipv4, *ipv6)?;
         if !network.may_give(*ipv4) {
             let (subnet, gateway) = (network.subnet, network.gateway);
-            let reason =
-                format!("ip={ipv4} is not a usable task address in network {name} (subnet {subnet}, \
-                     gateway {gateway})");
+            let reason = format!(
+                "ip={ipv4} is not a usable task address in network {name} (subnet {subnet}, \
+                     gateway {gateway})"
+            );
             return Err(invalid("network", reason));
         }
         let holder = match self.store.rival(network, *ipv4, current.map(|service| service.id)) {

@@ -55,7 +55,8 @@ pub(super) fn ports_of_nodes(store: &Store) -> BTreeMap<HostPort, &'static str> 
     let managers = managers.map(|number| (port(Protocol::Tcp, number), "the managers"));
     // Behind the open one are those of encrypted networks, one for each key that a node may have.
     let tunnels = (0..=TunnelKey::PLACES).filter_map(|behind| cluster.data_port.0.checked_add(behind));
-    let tunnels = tunnels.map(|number| (port(Protocol::Udp, number), "the overlay network tunnels between nodes"));
+    let tunnels =
+        tunnels.map(|number| (port(Protocol::Udp, number), "the overlay network tunnels between nodes"));
     let balancers = "the nodes' health endpoint for load balancers (cluster update --health-port)";
     managers.chain(tunnels).chain([(port(Protocol::Tcp, cluster.health_port), balancers)]).collect()
 }
@@ -155,7 +156,9 @@ impl Ports<'_> {
         kept.or_else(|| untried.find(free)).ok_or_else(|| {
             let (protocol, first, last) = (port.protocol, range.start(), range.end());
             ApiError::FailedPrecondition(match port.published_range {
-                Some(_) => format!("all {protocol} ports from {first} to {last} are in use; publish a larger range"),
+                Some(_) => {
+                    format!("all {protocol} ports from {first} to {last} are in use; publish a larger range")
+                }
                 None => format!(
                     "all automatically assigned {protocol} ports ({first} to {last}) are in use; \
                      specify a port outside that range"

@@ -203,7 +203,11 @@ impl Admission<'_> {
     fn check_size(&self, spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result<(), ApiError> {
         let size = rmp_serde::to_vec_named(spec).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_SPEC_BYTES {
-            return Err(ApiError::TooLarge { what: "the service spec size in bytes", size, limit: MAX_SPEC_BYTES });
+            return Err(ApiError::TooLarge {
+                what: "the service spec size in bytes",
+                size,
+                limit: MAX_SPEC_BYTES,
+            });
         }
         let backends = |spec: &ServiceSpec| {
             let is_balanced = spec.ports.iter().any(|port| port.mode == PortMode::Ingress);

@@ -240,7 +240,10 @@ fn after_a_rollback_the_next_one_needs_the_revision_s_number() {
     for state in [UpdateState::RollbackStarted, UpdateState::RollbackPaused, UpdateState::RollbackCompleted] {
         bench.end_update(state);
         let refused = bench.roll_back(None).expect_err("2 has failed").to_string();
-        assert!(refused.contains("was already rolled back from revision 2") && refused.contains("--to"), "{refused}");
+        assert!(
+            refused.contains("was already rolled back from revision 2") && refused.contains("--to"),
+            "{refused}"
+        );
     }
     let refused = bench.roll_back(Some(1)).expect_err("it is what runs").to_string();
     assert!(refused.contains("already matches revision 1"), "{refused}");

@@ -42,7 +42,11 @@ impl Command for CreateVolume {
         admission.need_cluster()?;
         volume_name(&name).map_err(|error| ApiError::Invalid(SpecError::Name(error)))?;
         let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if labels.len() > MAX_LABELS || bytes > MAX_LABEL_BYTES {
+        if labels.len() > MAX_LABELS {
+            let (size, limit) = (labels.len() as u64, MAX_LABELS as u64);
+            return Err(ApiError::TooLarge { what: "the number of labels", size, limit });
+        }
+        if bytes > MAX_LABEL_BYTES {
             let (size, limit) = (bytes as u64, MAX_LABEL_BYTES as u64);
             return Err(ApiError::TooLarge { what: "the total label size in bytes", size, limit });
         }
@@ -270,8 +274,10 @@ impl Admission<'_> {
         let way_out = match down {
             Some(node) => {
                 let node = self.hostname(*node);
-                format!("node {node} still has some of the data and is down, so choose another name or \
-                     remove that node")
+                format!(
+                    "node {node} still has some of the data and is down, so choose another name or \
+                     remove that node"
+                )
             }
             None => "retry shortly".to_owned(),
         };
@@ -412,8 +418,11 @@ impl Admission<'_> {
         let is_warm = spec.on_node_loss() == OnNodeLoss::Warm;
         let Some(volume) = warm else {
             return if is_warm {
-                refuse("--on-node-loss warm requires a volume with warm copies; first run: swarmctl \
-                     volume create --warm-copy 1 NAME, or swarmctl volume update --warm-copy 1 NAME".to_owned())
+                refuse(
+                    "--on-node-loss warm requires a volume with warm copies; first run: swarmctl \
+                     volume create --warm-copy 1 NAME, or swarmctl volume update --warm-copy 1 NAME"
+                        .to_owned(),
+                )
             } else {
                 Ok(())
             };

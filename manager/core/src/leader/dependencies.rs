@@ -21,7 +21,8 @@ impl Leader {
             let unmet = self.unmet(dependency, other.map(|other| &**other), store);
             // Written in one entry, they begin in order.
             let is_first = |other: &Service| other.version == service.version && is_updated(other);
-            let first = other.filter(|other| is_first(other)).map(|_| "that service must finish updating first");
+            let first =
+                other.filter(|other| is_first(other)).map(|_| "that service must finish updating first");
             if unmet.or(first).is_some() || dependency.restart {
                 self.awaited.entry(name.clone()).or_default().insert(service.id);
             }
@@ -53,7 +54,9 @@ impl Leader {
         };
         let tasks = || store.tasks_of_service(other.id).map(|task| &**task);
         let unmet = match dependency.condition {
-            Condition::Started => (!tasks().any(|task| self.runs(task))).then_some("that service is not running yet"),
+            Condition::Started => {
+                (!tasks().any(|task| self.runs(task))).then_some("that service is not running yet")
+            }
             Condition::Healthy => {
                 let is_healthy = |task: &Task| self.runs(task) && !self.observed.tasks.is_unhealthy(task.id);
                 (!tasks().any(is_healthy)).then_some("that service is not healthy yet")

@@ -35,7 +35,11 @@ impl Leader {
             );
             let remove = format!("swarmctl node rm --force {holder}");
             let reason = Reason::of(why).or("to check whether the node is up", "swarmctl node ls");
-            Some(reason.or_at_a_loss("if the node is permanently lost", remove, "abandons any newer data on that node"))
+            Some(reason.or_at_a_loss(
+                "if the node is permanently lost",
+                remove,
+                "abandons any newer data on that node",
+            ))
         })
     }
 }

@@ -251,7 +251,9 @@ impl Leader {
                     |reason| reason.to_string(),
                 );
                 let minutes = DEADLINE.as_secs() / 60;
-                Progress::Failed(format!("timed out after {minutes} minutes waiting for all tasks to run: {why}"))
+                Progress::Failed(format!(
+                    "timed out after {minutes} minutes waiting for all tasks to run: {why}"
+                ))
             }
             (false, false) => Progress::UnderWay,
         }

@@ -45,9 +45,11 @@ impl ManagerCore {
                     error = &error as &dyn std::error::Error,
                     "cannot read the leader's snapshot"
                 );
-                return self
-                    .stop("cannot read the leader's snapshot: this manager is older than the leader; \
-                         upgrade swarmd", effects);
+                return self.stop(
+                    "cannot read the leader's snapshot: this manager is older than the leader; \
+                         upgrade swarmd",
+                    effects,
+                );
             }
         }
         self.tell_removed(effects);

@@ -235,8 +235,9 @@ impl ManagerCore {
     /// The answer to a command that is applied.
     pub(super) fn answer(&self, subject: &Subject) -> Result<AnyAnswer, ApiError> {
         let (store, view) = (&self.store, self.leader_view()?);
-        let gone =
-            |what: &str| ApiError::FailedPrecondition(format!("the {what} was removed by a concurrent request"));
+        let gone = |what: &str| {
+            ApiError::FailedPrecondition(format!("the {what} was removed by a concurrent request"))
+        };
         Ok(match subject {
             Subject::Nothing => ().into(),
             Subject::Cluster => view.cluster().ok_or_else(lookup::no_cluster)?.into(),
@@ -312,6 +313,7 @@ impl ManagerCore {
 pub(super) fn stopped() -> ApiError {
     ApiError::Unavailable(
         "this manager has stopped because it cannot read or write its Raft log; see its swarmd log \
-         for the cause".to_owned(),
+         for the cause"
+            .to_owned(),
     )
 }

@@ -14,9 +14,13 @@ pub(crate) fn next_after(schedule: &Schedule, after: Timestamp) -> Result<Timest
     let Schedule { cron, time_zone, overlap: _ } = schedule;
     let refused = |why: String| format!("{cron:?} {why}; e.g. \"0 3 * * *\" runs daily at 03:00");
     let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-    let times: Cron = parser.parse(cron).map_err(|error| refused(format!("is not a valid cron expression: {error}")))?;
-    let after = zoned(after, zone(time_zone)?).ok_or_else(|| refused("cannot be evaluated: the date is out of range".to_owned()))?;
-    let next = times.find_next_occurrence(&after, false).map_err(|_| refused("matches no future date".to_owned()))?;
+    let times: Cron =
+        parser.parse(cron).map_err(|error| refused(format!("is not a valid cron expression: {error}")))?;
+    let after = zoned(after, zone(time_zone)?)
+        .ok_or_else(|| refused("cannot be evaluated: the date is out of range".to_owned()))?;
+    let next = times
+        .find_next_occurrence(&after, false)
+        .map_err(|_| refused("matches no future date".to_owned()))?;
     let micros = u64::try_from(next.timestamp().as_microsecond()).unwrap_or(0);
     Ok(Timestamp::from_micros(micros))
 }

@@ -111,13 +111,17 @@ impl Remark {
             Self::NodeDown { .. } => "the task's node is down".to_owned(),
             Self::TakesOver { .. } => {
                 "the task's node is down; a replacement starts once the old task can no longer \
-                 write to shared storage".to_owned()
+                 write to shared storage"
+                    .to_owned()
             }
             Self::ScaleDownWaits { surplus } => {
                 format!("{} will be removed once all nodes have reported to the new leader", count(*surplus))
             }
             Self::CreationWaits { slots } => {
-                format!("{} will be created once the removed tasks can no longer write to shared storage", count(*slots))
+                format!(
+                    "{} will be created once the removed tasks can no longer write to shared storage",
+                    count(*slots)
+                )
             }
             Self::EvictionQueued { slots } => {
                 format!("{} queued to move to another node", count(*slots))
@@ -130,7 +134,9 @@ impl Remark {
             }
             Self::UpdatePaused { slots } => format!("update paused: {} not replaced", count(*slots)),
             Self::NextRun { at } => format!("next run at {at}"),
-            Self::CreationContinues { slots } => format!("{} will be created in the next batch", count(*slots)),
+            Self::CreationContinues { slots } => {
+                format!("{} will be created in the next batch", count(*slots))
+            }
         }
     }
 }

@@ -60,11 +60,15 @@ fn reported(attempt: &Attempt<'_>) -> Option<Outcome> {
         TaskState::Failed | TaskState::Rejected
             if attempt.desired <= DesiredState::Running && attempt.carrier == Carrier::Gone =>
         {
-            (TaskState::Orphaned, "the primary service's task, whose network this sidecar shared, has stopped".to_owned())
+            (
+                TaskState::Orphaned,
+                "the primary service's task, whose network this sidecar shared, has stopped".to_owned(),
+            )
         }
-        TaskState::Shutdown if attempt.condition == NodeCondition::Mismatch => {
-            (TaskState::Rejected, "evicted: the node no longer meets the task's placement requirements".to_owned())
-        }
+        TaskState::Shutdown if attempt.condition == NodeCondition::Mismatch => (
+            TaskState::Rejected,
+            "evicted: the node no longer meets the task's placement requirements".to_owned(),
+        ),
         state => (state, reason(observed.status)),
     };
     Some(Outcome {

@@ -167,7 +167,9 @@ fn rollback(
     let to = status.from_revision;
     if to == target.revision() || !target.service.revisions.contains_key(&to) {
         let mut status = paused(target, progress, status);
-        status.message.push_str(&format!(" (cannot roll back automatically: revision {to} is no longer stored)"));
+        status
+            .message
+            .push_str(&format!(" (cannot roll back automatically: revision {to} is no longer stored)"));
         return Next::Status(status);
     }
     let status = UpdateStatus {

@@ -153,7 +153,8 @@ fn managers(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         || "swarmctl cluster join-token manager".to_owned(),
         |node| format!("swarmctl node promote {}", wording::node_name(node)),
     );
-    let cause = "losing either manager loses quorum, which blocks all changes; add a third manager".to_owned();
+    let cause =
+        "losing either manager loses quorum, which blocks all changes; add a third manager".to_owned();
     (managers == 2).then(|| Problem {
         remedies: vec![Remedy::anywhere(third)],
         ..warning("cluster managers", whole(view), "two managers", now, cause)
@@ -236,7 +237,8 @@ fn backup(volume: &Volume, now: Timestamp) -> Option<Problem> {
         }
         None => return None,
     };
-    let cause = format!("{cause}; the last complete backup is {} old", wording::span(now.since(schedule.made_at)));
+    let cause =
+        format!("{cause}; the last complete backup is {} old", wording::span(now.since(schedule.made_at)));
     let verb = if schedule.is_paused { "backups" } else { "backup" };
     let remedies = vec![Remedy::anywhere(format!("swarmctl volume {verb} {}", volume.name))];
     let id = format!("backup {}", volume.name);

@@ -39,9 +39,11 @@ fn find<'a>(store: &'a Store, query: &str, kind: Option<ObjectKind>) -> Result<O
         Some(ObjectKind::Node) => return lookup::node(store, query).map(Object::Node),
         Some(ObjectKind::Stack) => return lookup::stack(store, query).map(Object::Stack),
         Some(other) => {
-            let text =
-                format!("cannot explain objects of type {}: only services, tasks, nodes and stacks are \
-                     supported", other.name());
+            let text = format!(
+                "cannot explain objects of type {}: only services, tasks, nodes and stacks are \
+                     supported",
+                other.name()
+            );
             return Err(ApiError::FailedPrecondition(text));
         }
         None => {}
@@ -81,8 +83,9 @@ impl Overview {
     ) -> Result<Explanation, ApiError> {
         let object = find(view.store, query, kind)?;
         let overview = self.shown.as_ref().map(|shown| &*shown.overview);
-        let overview =
-            overview.ok_or_else(|| ApiError::Unavailable("the cluster status is not available yet; retry in a moment".to_owned()))?;
+        let overview = overview.ok_or_else(|| {
+            ApiError::Unavailable("the cluster status is not available yet; retry in a moment".to_owned())
+        })?;
         Ok(match object {
             Object::Service(service) => self.service(view, overview, service),
             Object::Task(task) => self.task(view, overview, task),
@@ -117,7 +120,9 @@ impl Overview {
             }
             (_, Some(Glance { summary, .. })) if summary.is_stopped => "stopped".to_owned(),
             (_, Some(Glance { summary, .. })) if !summary.job.is_empty() => summary.job.clone(),
-            (_, Some(Glance { summary, .. })) => format!("{} of {} running", summary.running, summary.desired),
+            (_, Some(Glance { summary, .. })) => {
+                format!("{} of {} running", summary.running, summary.desired)
+            }
             (_, None) => "new".to_owned(),
         };
         let waiting = tasks.iter().find(|task| task.is_live() && task.node.is_none());

@@ -53,7 +53,8 @@ fn add_other(problem: &mut Problem, subject: Subject) {
 fn stale(glance: &NodeGlance) -> Option<Problem> {
     let Evidence::Stale(since) = glance.view.health.evidence else { return None };
     let node = &glance.view.node;
-    let cause = "the node is connected, but its health checks do not finish; a disk may be unresponsive".to_owned();
+    let cause =
+        "the node is connected, but its health checks do not finish; a disk may be unresponsive".to_owned();
     Some(Problem {
         remedies: vec![Remedy::on(&wording::node_name(node), "journalctl -u swarmd")],
         ..problem(format!("checks {}", node.id), nodes::subject(node), "health unknown", since, cause)

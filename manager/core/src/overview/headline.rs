@@ -17,7 +17,8 @@ const ROLLBACK_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 pub(super) fn verdict(problems: &[Problem]) -> String {
     let warned = problems.iter().all(|problem| problem.is_warning);
     let counted = problems.iter().filter(|problem| problem.is_warning == warned);
-    let distinct: BTreeSet<_> = counted.map(|problem| &problem.subject).collect(); let kinds: Vec<ObjectKind> = distinct.iter().map(|subject| subject.kind).collect();
+    let distinct: BTreeSet<_> = counted.map(|problem| &problem.subject).collect();
+    let kinds: Vec<ObjectKind> = distinct.iter().map(|subject| subject.kind).collect();
     if kinds.is_empty() {
         return "All is well".to_owned();
     }
@@ -57,7 +58,8 @@ pub(super) fn detail(overview: &ClusterOverview, silent: usize) -> String {
     };
     let verb = if nodes.len() == 1 { "is" } else { "are" };
     let ready = format!("{} {verb} ready{}", of(ready, nodes.len(), "node"), closed(overview));
-    let agree = (managers.len() > 1).then(|| format!(", {} are reachable", of(agree, managers.len(), "manager")));
+    let agree =
+        (managers.len() > 1).then(|| format!(", {} are reachable", of(agree, managers.len(), "manager")));
     format!("{services} {}{}.", sentence(&ready), agree.unwrap_or_default()).trim_start().to_owned()
 }
 

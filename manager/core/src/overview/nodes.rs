@@ -88,7 +88,8 @@ pub(super) fn problem(
         }
         NodeState::Ready => {
             let left = view.observed.certificate_ends(node.id, now)?;
-            let cause = format!("the node's certificate expires in {} and has not been renewed", wording::span(left));
+            let cause =
+                format!("the node's certificate expires in {} and has not been renewed", wording::span(left));
             let renew = vec![Remedy::on(&name, "swarmctl cluster renew")];
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }

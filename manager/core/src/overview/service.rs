@@ -192,7 +192,10 @@ fn not_created(
         return None;
     }
     let remarks = view.plan.remarks(service.id).iter().filter(|remark| remark.slot().is_none());
-    let why = remarks.map(Remark::text).next().unwrap_or_else(|| "the managers have not created the tasks yet".to_owned());
+    let why = remarks
+        .map(Remark::text)
+        .next()
+        .unwrap_or_else(|| "the managers have not created the tasks yet".to_owned());
     Some(whole(Why::Late(why), service.updated_at, missing as usize))
 }
 

@@ -48,10 +48,14 @@ impl Trouble {
             Why::NoPlace(reason) => format!("{who} {} not running: {}", form("is", "are"), reason.why),
             Why::NodeDown => format!("{who} {} unavailable because the node is down", form("is", "are")),
             Why::Unknown => format!("the state of {who} is unknown"),
-            Why::Awaits { other, reason } => format!("{who} {} waiting for {other}: {reason}", form("is", "are")),
+            Why::Awaits { other, reason } => {
+                format!("{who} {} waiting for {other}: {reason}", form("is", "are"))
+            }
             Why::Late(doing) => format!("{who} {} not started: {doing}", form("has", "have")),
             Why::Interrupted => format!("{who} is down during its update: no new task is running yet"),
-            Why::Paused(message) if service.spec.mode.is_job() => format!("the job's last run failed: {message}"),
+            Why::Paused(message) if service.spec.mode.is_job() => {
+                format!("the job's last run failed: {message}")
+            }
             Why::Paused(message) => format!("the update is paused: {message}"),
         }
     }

@@ -121,7 +121,10 @@ impl<'a> Destinations<'a> {
         }
         let elsewhere = |it: &&Arc<Volume>| it.owner.node.is_some_and(|node| node != from);
         if let Some(other) = self.known(volumes).find(elsewhere) {
-            return Err(format!("volume {} must move together with this volume, but is on a different node", other.name));
+            return Err(format!(
+                "volume {} must move together with this volume, but is on a different node",
+                other.name
+            ));
         }
         self.check_is_there(from)?;
         self.check_has_said(from)?;
@@ -138,7 +141,9 @@ impl<'a> Destinations<'a> {
                  volume move --adopt {name} {0}",
                 self.hostname(other)
             ),
-            None => "To start on another node with an empty volume: swarmctl service relocate SERVICE".to_owned(),
+            None => {
+                "To start on another node with an empty volume: swarmctl service relocate SERVICE".to_owned()
+            }
         };
         Err(format!(
             "cannot copy volume {name}: its data was not found on {}. If a disk is not mounted \
@@ -184,10 +189,14 @@ impl<'a> Destinations<'a> {
         for service in &services {
             let (name, placement) = (&service.spec.name, &service.spec.task.placement);
             if let Some(constraint) = placement.constraints.iter().find(|it| !it.matches(to)) {
-                return Err(format!("service {name} cannot run on {hostname}: constraint {constraint} is not met"));
+                return Err(format!(
+                    "service {name} cannot run on {hostname}: constraint {constraint} is not met"
+                ));
             }
             if let Some(device) = placement.devices.iter().find(|it| !to.engine.devices.contains(*it)) {
-                return Err(format!("service {name} cannot run on {hostname}: the node has no device {device}"));
+                return Err(format!(
+                    "service {name} cannot run on {hostname}: the node has no device {device}"
+                ));
             }
             if !runs_on(&placement.platforms, &to.engine.platform) {
                 return Err(format!(
@@ -209,8 +218,10 @@ impl<'a> Destinations<'a> {
         if !services.is_empty()
             && !needs.resources.saturating_add(load.resources).fits_in(to.engine.resources)
         {
-            return Err(format!("{hostname} has insufficient CPU or memory for the reservations of the services \
-                 that mount the volume"));
+            return Err(format!(
+                "{hostname} has insufficient CPU or memory for the reservations of the services \
+                 that mount the volume"
+            ));
         }
         let free = self.volumes.free_bytes(to.id).map(|free| free.saturating_sub(load.disk_bytes));
         if let Some(free) = free.filter(|free| *free < needs.disk_bytes) {

@@ -121,7 +121,11 @@ impl fmt::Display for Refusal {
         }
         match self.excluded.get(MAX_CAUSES_SHOWN..).unwrap_or_default() {
             [] => Ok(()),
-            rest => write!(f, ", {} excluded for other reasons", rest.iter().map(|other| other.nodes).sum::<usize>()),
+            rest => write!(
+                f,
+                ", {} excluded for other reasons",
+                rest.iter().map(|other| other.nodes).sum::<usize>()
+            ),
         }
     }
 }
@@ -148,10 +152,12 @@ impl Exclusion {
         else {
             return String::new();
         };
-        let cpu =
-            of_cpu.then(|| format!("{} CPU free, {} needed", Cpu::floor(free.cpu_nanos), Cpu::ceil(need.cpu_nanos)));
-        let memory = of_memory
-            .then(|| format!("{} free, {} needed", Memory::floor(free.memory_bytes), Memory::ceil(need.memory_bytes)));
+        let cpu = of_cpu.then(|| {
+            format!("{} CPU free, {} needed", Cpu::floor(free.cpu_nanos), Cpu::ceil(need.cpu_nanos))
+        });
+        let memory = of_memory.then(|| {
+            format!("{} free, {} needed", Memory::floor(free.memory_bytes), Memory::ceil(need.memory_bytes))
+        });
         let amounts: Vec<String> = cpu.into_iter().chain(memory).collect();
         format!("{name}: {}", amounts.join("; "))
     }

@@ -394,8 +394,10 @@ pub(crate) struct Payload {
 /// A payload that this version cannot read. It is committed, so to go on without it would split the stores: fatal.
 #[derive(Debug, thiserror::Error)]
 pub enum PayloadError {
-    #[error("Raft log entry has format {0}, but this swarmd supports format {FORMAT}: a newer manager \
-         wrote it")]
+    #[error(
+        "Raft log entry has format {0}, but this swarmd supports format {FORMAT}: a newer manager \
+         wrote it"
+    )]
     Format(u8),
     #[error("Raft log entry has no format byte")]
     Empty,

@@ -100,7 +100,10 @@ pub(crate) enum ApplyError {
     AddressTaken(Ipv4Addr),
     #[error("network {0} has no free address")]
     NetworkFull(String),
-    #[error("the limit of {} networks is reached, or all automatic subnets are in use", swarm_model::Network::MAX_NUMBER)]
+    #[error(
+        "the limit of {} networks is reached, or all automatic subnets are in use",
+        swarm_model::Network::MAX_NUMBER
+    )]
     NoSubnet,
     #[error("the token was already used or has expired")]
     TokenSpent,

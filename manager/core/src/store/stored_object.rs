@@ -22,8 +22,10 @@ pub struct StoredObject {
 pub enum DecodeError {
     #[error("stored object {0:02x?} belongs to an unknown table: a newer manager wrote it")]
     Table(Vec<u8>),
-    #[error("the cluster state has format {0}, but this swarmd supports up to {STATE_FORMAT}: a newer \
-         manager wrote it")]
+    #[error(
+        "the cluster state has format {0}, but this swarmd supports up to {STATE_FORMAT}: a newer \
+         manager wrote it"
+    )]
     Format(u32),
     #[error("cannot decode stored object {key:02x?}")]
     Value {

@@ -127,7 +127,9 @@ impl LeaderView<'_> {
         let node = volume.owner.node.and_then(|node| self.store.node(node));
         let place = node.map_or("one node", |node| &node.engine.hostname);
         let name = &volume.name;
-        Some(format!("all tasks run on {place} because they share volume {name}, which exists only on that node"))
+        Some(format!(
+            "all tasks run on {place} because they share volume {name}, which exists only on that node"
+        ))
     }
 
     pub fn volume(&self, volume: &Arc<Volume>) -> VolumeView {

@@ -190,10 +190,7 @@ fn nothing_waits_for_itself() {
     let spec = std::sync::Arc::new(after(specs::service("c", 1), "a", Condition::Started));
     let refused = world.command(CreateService { spec, request_id: None }).expect_err("a circle");
     let refused = std::error::Error::source(&refused).map_or(refused.to_string(), ToString::to_string);
-    assert!(
-        refused.contains("dependency cycle: c -> a -> b -> c"),
-        "{refused}"
-    );
+    assert!(refused.contains("dependency cycle: c -> a -> b -> c"), "{refused}");
 }
 
 #[test]

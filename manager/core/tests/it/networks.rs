@@ -192,7 +192,12 @@ fn a_full_network_is_said_at_once_and_one_in_use_stays() {
     create(&mut world, on("web", 3, &["small"]));
     world.wait_running("web", 3);
     let refused = world.command(RemoveNetwork("small".to_owned())).expect_err("it is used").to_string();
-    assert!(refused.starts_with("network small is used by web; remove those services, or first run: swarmctl service update"), "{refused}");
+    assert!(
+        refused.starts_with(
+            "network small is used by web; remove those services, or first run: swarmctl service update"
+        ),
+        "{refused}"
+    );
     // One after the other gets the last free address.
     update(&mut world, (*specs::with_image(&on("web", 3, &["small"]), "2")).clone());
     world.run_until("all are replaced", |world| {

@@ -164,7 +164,7 @@ fn services_that_miss_tasks_because_of_a_lost_node_are_part_of_its_problem() {
     check(
         &mut world,
         "One node needs attention. One other service is running normally. 2 of 3 nodes are ready.",
-        &["host-0 + db: down\nit was given up after 3 s of silence; the node is a manager; \
+        &["host-0 + db: down\nmarked down after 3 s without a heartbeat; the node is a manager; \
            db.1 is not running: its data is on host-0, which is down; waiting for that node\n\
            $ host-0: systemctl restart swarmd\n$ swarmctl service relocate db --slot 1 # starts WITHOUT its data\n\
            $ swarmctl node rm --force host-0 # abandons the data on that node"],
@@ -192,11 +192,13 @@ fn data_on_a_drained_node_is_reached_by_making_the_node_active() {
     check(
         &mut world,
         "One node needs attention. All 3 nodes are ready (1 drained).",
-        &["host-0 + db: drained\ndb.1 is not running: its data is on host-0, which is drained; waiting for that node\n\
+        &[
+            "host-0 + db: drained\ndb.1 is not running: its data is on host-0, which is drained; waiting for that node\n\
            host-0: the cluster changed availability active → drain one second earlier\n\
            $ swarmctl node update --availability active host-0\n\
            $ swarmctl node update --availability drain --move-data host-0\n\
-           $ swarmctl service relocate db --slot 1 # starts WITHOUT its data"],
+           $ swarmctl service relocate db --slot 1 # starts WITHOUT its data",
+        ],
     );
     let story = world.query(Explain { object: "db".to_owned(), kind: None }).expect("it is there");
     let is_drain =
@@ -368,7 +370,10 @@ fn a_task_that_runs_again_is_believed_once_it_outlasts_those_that_were_restarted
         });
     }
     let problems = overview(&mut world).problems.clone();
-    assert!(problems[0].cause.ends_with("; restarted, but not yet running long enough to count as stable"), "{problems:?}");
+    assert!(
+        problems[0].cause.ends_with("; restarted, but not yet running long enough to count as stable"),
+        "{problems:?}"
+    );
     assert_eq!(problems[0].state, "not stable");
     assert_eq!(overview(&mut world).services[0].summary.running, 1);
     world.run_for(Duration::from_secs(11));
@@ -453,7 +458,11 @@ fn a_drain_is_one_problem_and_moving_the_data_fixes_it() {
         assert_eq!(world.hosts(name), [world.agents[1].node].into());
     }
     world.run_for(Duration::from_secs(5));
-    check(&mut world, "All is well. All 3 services are running normally. All 2 nodes are ready (1 drained).", &[]);
+    check(
+        &mut world,
+        "All is well. All 3 services are running normally. All 2 nodes are ready (1 drained).",
+        &[],
+    );
 }
 
 #[test]

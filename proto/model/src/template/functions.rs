@@ -81,7 +81,8 @@ impl Budget {
 
     fn spend(&self, bytes: usize) -> Result<()> {
         let left = self.0.load(Ordering::Relaxed).checked_sub(bytes);
-        let left = left.ok_or_else(|| TemplateError::Exec("the template output exceeds the size limit".to_owned()))?;
+        let left =
+            left.ok_or_else(|| TemplateError::Exec("the template output exceeds the size limit".to_owned()))?;
         self.0.store(left, Ordering::Relaxed);
         Ok(())
     }
@@ -91,8 +92,8 @@ impl Budget {
         let budget = self.clone();
         template.func(name, move |args| {
             let [Value::String(wanted)] = args else { return Err(misused(&format!("{name} NAME"))) };
-            let found = lookup(wanted)
-                .ok_or_else(|| TemplateError::Exec(format!("{name} {wanted:?} not found")))?;
+            let found =
+                lookup(wanted).ok_or_else(|| TemplateError::Exec(format!("{name} {wanted:?} not found")))?;
             budget.spend(found.len())?;
             Ok(found.into())
         })

@@ -117,7 +117,9 @@ fn a_placeholder_leads_nowhere_out_of_its_directory() {
         BTreeMap::from([("up".to_owned(), "../../etc".to_owned()), ("down".to_owned(), "a/b".to_owned())]);
     let path = |text: &str| facts(&labels).fill_path(text);
     assert_eq!(path("/srv/{{.Service.Labels.down}}").unwrap(), "/srv/a/b");
-    assert!(path("/srv/{{.Service.Labels.up}}").unwrap_err().to_string().contains("must stay inside \"/srv/\""));
+    assert!(
+        path("/srv/{{.Service.Labels.up}}").unwrap_err().to_string().contains("must stay inside \"/srv/\"")
+    );
     assert!(path("{{.Service.Name}}").is_err());
 }
 

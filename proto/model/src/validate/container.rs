@@ -103,7 +103,10 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
     spec.devices.iter().try_for_each(device)?;
     count("device", spec.named_devices.len())?;
     if let Some(bad) = spec.named_devices.iter().find(|name| device_name(name).is_none()) {
-        return Err(invalid("device", format!("invalid CDI device name {bad:?}: must be VENDOR/CLASS=NAME, e.g. nvidia.com/gpu=0")));
+        return Err(invalid(
+            "device",
+            format!("invalid CDI device name {bad:?}: must be VENDOR/CLASS=NAME, e.g. nvidia.com/gpu=0"),
+        ));
     }
     addresses("dns", &spec.dns)?;
     let hosts = spec.hosts.iter().map(|(_, address)| address);
@@ -157,9 +160,9 @@ fn private_users(spec: &ContainerSpec) -> Result<(), SpecError> {
 /// Ports lead to a network of the container's own.
 pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.task.container.host_network && !spec.ports.is_empty() {
-        let reason =
-            "ports cannot be published with --network host: the container uses the node's ports \
-             directly".to_owned();
+        let reason = "ports cannot be published with --network host: the container uses the node's ports \
+             directly"
+            .to_owned();
         return Err(invalid("publish", reason));
     }
     let container = &spec.task.container;
@@ -168,16 +171,18 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
         return Err(invalid("publish", "ports cannot be published with --network none".to_owned()));
     }
     if container.no_network && (container.host_network || !networks.is_empty()) {
-        return Err(invalid(
-            "network",
-            "--network none cannot be combined with other networks".to_owned(),
-        ));
+        return Err(invalid("network", "--network none cannot be combined with other networks".to_owned()));
     }
     if container.host_network && !networks.is_empty() {
         return Err(invalid("network", "--network host cannot be combined with other networks".to_owned()));
     }
     if let Some(name) = container.chosen_addresses.keys().find(|name| !networks.contains_key(*name)) {
-        return Err(invalid("network", format!("the service has a static IP address on network {name} but is not attached to that network")));
+        return Err(invalid(
+            "network",
+            format!(
+                "the service has a static IP address on network {name} but is not attached to that network"
+            ),
+        ));
     }
     if let Some(name) = container.primary_network.as_ref().filter(|name| !networks.contains_key(*name)) {
         return Err(invalid(
@@ -205,7 +210,10 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
 pub(super) fn check_swap(spec: &ContainerSpec, memory_bytes: Option<u64>) -> Result<(), SpecError> {
     match (spec.memory_swap_bytes, memory_bytes) {
         (None, _) => Ok(()),
-        (Some(_), None) => Err(invalid("memory-swap", "requires limit-memory, because it limits memory plus swap".to_owned())),
+        (Some(_), None) => Err(invalid(
+            "memory-swap",
+            "requires limit-memory, because it limits memory plus swap".to_owned(),
+        )),
         (Some(both), Some(memory)) if both < memory => Err(invalid(
             "memory-swap",
             "must not be lower than limit-memory, because it limits memory plus swap".to_owned(),
@@ -218,7 +226,9 @@ fn capabilities(field: &'static str, names: &[String]) -> Result<(), SpecError> 
     count(field, names.len())?;
     let known = |name: &str| name == "ALL" || CAPABILITIES.contains(&name);
     match names.iter().find(|name| !known(&plain(name))) {
-        Some(name) => Err(invalid(field, format!("{name:?} is not a known capability: use e.g. NET_ADMIN, or ALL"))),
+        Some(name) => {
+            Err(invalid(field, format!("{name:?} is not a known capability: use e.g. NET_ADMIN, or ALL")))
+        }
         None => Ok(()),
     }
 }
@@ -226,7 +236,10 @@ fn capabilities(field: &'static str, names: &[String]) -> Result<(), SpecError> 
 fn sysctl(spec: &ContainerSpec, name: &str) -> Result<(), SpecError> {
     let of_network = name.starts_with("net.");
     if of_network && spec.host_network {
-        return Err(invalid("sysctl", format!("{name} cannot be set with --network host: it would change the node's network settings")));
+        return Err(invalid(
+            "sysctl",
+            format!("{name} cannot be set with --network host: it would change the node's network settings"),
+        ));
     }
     let own = OWN_SYSCTLS.iter().any(|own| name == *own || own.ends_with('.') && name.starts_with(own));
     let dotted = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
@@ -243,7 +256,10 @@ fn sysctl(spec: &ContainerSpec, name: &str) -> Result<(), SpecError> {
 fn ulimit(limit: &Ulimit) -> Result<(), SpecError> {
     let Ulimit { name, soft, hard } = limit;
     if !ULIMITS.contains(&name.as_str()) {
-        return Err(invalid("ulimit", format!("unknown limit {name:?}: must be one of {}", ULIMITS.join(", "))));
+        return Err(invalid(
+            "ulimit",
+            format!("unknown limit {name:?}: must be one of {}", ULIMITS.join(", ")),
+        ));
     }
     if soft > hard {
         return Err(invalid("ulimit", format!("the soft limit of {name} must not exceed the hard limit")));
@@ -262,8 +278,10 @@ fn device(device: &Device) -> Result<(), SpecError> {
     if permissions.is_empty() || !permissions.chars().all(|one| "rwm".contains(one)) {
         return Err(invalid(
             "device",
-            format!("permissions {permissions:?} must be a combination of r (read), w (write) \
-                 and m (mknod)"),
+            format!(
+                "permissions {permissions:?} must be a combination of r (read), w (write) \
+                 and m (mknod)"
+            ),
         ));
     }
     Ok(())
@@ -283,9 +301,10 @@ fn cpuset(field: &'static str, set: Option<&String>) -> Result<(), SpecError> {
         None => number(part).is_some(),
     };
     match set {
-        Some(set) if !set.split(',').all(range) => {
-            Err(invalid(field, format!("invalid value {set:?}: must be a list of numbers or ranges, e.g. 0-3,5")))
-        }
+        Some(set) if !set.split(',').all(range) => Err(invalid(
+            field,
+            format!("invalid value {set:?}: must be a list of numbers or ranges, e.g. 0-3,5"),
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -296,9 +315,10 @@ fn within<T: PartialOrd + std::fmt::Display>(
     range: &std::ops::RangeInclusive<T>,
 ) -> Result<(), SpecError> {
     match value {
-        Some(value) if !range.contains(&value) => {
-            Err(invalid(field, format!("invalid value {value}: must be between {} and {}", range.start(), range.end())))
-        }
+        Some(value) if !range.contains(&value) => Err(invalid(
+            field,
+            format!("invalid value {value}: must be between {} and {}", range.start(), range.end()),
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -345,6 +365,9 @@ mod tests {
         {
             check_says(|spec| spec.cpuset_cpus = Some(set.to_owned()), expect);
         }
-        check_says(|spec| spec.blkio_weight = Some(5), "blkio-weight: invalid value 5: must be between 10 and 1000");
+        check_says(
+            |spec| spec.blkio_weight = Some(5),
+            "blkio-weight: invalid value 5: must be between 10 and 1000",
+        );
     }
 }

@@ -8,7 +8,10 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     let Some(carrier) = &container.network_of else { return Ok(()) };
     service_name(carrier).map_err(SpecError::Name)?;
     if *carrier == spec.name {
-        return Err(invalid("network", format!("service {carrier} cannot share a network namespace with itself")));
+        return Err(invalid(
+            "network",
+            format!("service {carrier} cannot share a network namespace with itself"),
+        ));
     }
     let placement = &spec.task.placement;
     let contradictions = [

@@ -44,11 +44,16 @@ fn check_health(check: &HealthCheck) -> Result<(), SpecError> {
             }
             if !path.starts_with('/') || !printable || path.len() > MAX_PATH_BYTES {
                 let shown: String = path.chars().take(80).collect();
-                return Err(invalid("health-http", format!("invalid URL path {shown:?}: expected e.g. /healthz")));
+                return Err(invalid(
+                    "health-http",
+                    format!("invalid URL path {shown:?}: expected e.g. /healthz"),
+                ));
             }
             Ok(())
         }
-        Some(HealthTest::Tcp { port: 0 }) => Err(invalid("health-tcp", "invalid port 0: must be between 1 and 65535".to_owned())),
+        Some(HealthTest::Tcp { port: 0 }) => {
+            Err(invalid("health-tcp", "invalid port 0: must be between 1 and 65535".to_owned()))
+        }
         Some(HealthTest::Tcp { .. }) => Ok(()),
     }
 }

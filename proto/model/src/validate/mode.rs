@@ -15,17 +15,16 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
         ));
     }
     if mode.is_global() && spec.on_node_loss.is_some() {
-        let reason = "each task of a global service belongs to its node, and waits for it".to_owned();
+        let reason = "not supported for global services, whose tasks never change nodes".to_owned();
         return Err(invalid("on-node-loss", reason));
     }
     if mode.is_job() && spec.task.restart.condition == RestartCondition::Any {
-        let reason = "a job ends, so any would run it for ever: there are on-failure and none".to_owned();
+        let reason = "must be on-failure or none for a job; \"any\" would restart it forever".to_owned();
         return Err(invalid("restart-condition", reason));
     }
     if let Some(schedule) = &spec.schedule {
         if !mode.is_job() {
-            let reason =
-                "only jobs can run on a schedule; use --mode replicated-job".to_owned();
+            let reason = "only jobs can run on a schedule; use --mode replicated-job".to_owned();
             return Err(invalid("schedule", reason));
         }
         strings("schedule", [&schedule.cron, &schedule.time_zone])?;

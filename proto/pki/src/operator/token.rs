@@ -17,11 +17,15 @@ pub struct OperatorToken {
 /// Why a text is no operator token. It never repeats the text, which may hold a valid secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseOperatorTokenError {
-    #[error("the token must start with {PREFIX}; create one with `swarmctl cluster operator-token` on a \
-         manager")]
+    #[error(
+        "the token must start with {PREFIX}; create one with `swarmctl cluster operator-token` on a \
+         manager"
+    )]
     Prefix,
-    #[error("this is a join token for nodes; create an operator token with `swarmctl cluster \
-         operator-token` on a manager")]
+    #[error(
+        "this is a join token for nodes; create an operator token with `swarmctl cluster \
+         operator-token` on a manager"
+    )]
     ForNodes,
     #[error(
         "the token is incomplete or malformed: expected {PREFIX} followed by 50 characters, a \

@@ -91,7 +91,10 @@ fn names_that_mean_nothing_are_refused() {
         ("FROM a\nCOPY --from=1 /x /\nFROM b\n", "line 2: --from=1: there is no stage 1 before"),
         ("FROM a\nCOPY --from=Builder /x /\n", "line 2: \"Builder\" is neither an earlier stage"),
         ("FROM $X\n", "line 1: base name ($X) should not be blank"),
-        ("FROM --platform=linux/arm64 a\n", "line 1: --platform=linux/arm64 is not supported on a linux/amd64 builder"),
+        (
+            "FROM --platform=linux/arm64 a\n",
+            "line 1: --platform=linux/arm64 is not supported on a linux/amd64 builder",
+        ),
         ("FROM a AS 1st\n", "line 1: invalid name for build stage"),
         ("RUN a\n", "line 1: RUN before the first FROM"),
         ("# nothing\n", "dockerfile contains no stages"),

@@ -94,7 +94,10 @@ impl Files {
                 EntryKind::Hardlink { target } => files.add_link(&name, "", &target)?,
                 EntryKind::Directory => {}
                 EntryKind::CharDevice { .. } | EntryKind::BlockDevice { .. } | EntryKind::Fifo => {
-                    return Err(ImportError::member(&name, "is a device or FIFO, which is not allowed in an image archive"));
+                    return Err(ImportError::member(
+                        &name,
+                        "is a device or FIFO, which is not allowed in an image archive",
+                    ));
                 }
             }
         }
@@ -206,7 +209,9 @@ impl Files {
         if let (Some(hex), Member::File(actual)) = (name.strip_prefix("blobs/sha256/"), &member)
             && hex != actual.hex()
         {
-            let problem = format!("has digest {actual}, which does not match its name: the file is corrupt or misnamed");
+            let problem = format!(
+                "has digest {actual}, which does not match its name: the file is corrupt or misnamed"
+            );
             return Err(ImportError::member(&name, problem));
         }
         if self.members.len() >= MAX_MEMBERS {
@@ -294,7 +299,9 @@ impl Documents for Files {
         let mut bytes = Vec::new();
         match content.read_to_end(&mut bytes) {
             Ok(_) => Ok(Some(bytes)),
-            Err(error) => Err(crate::manifest::refused(&blob.digest, format!("cannot read the blob: {error}"))),
+            Err(error) => {
+                Err(crate::manifest::refused(&blob.digest, format!("cannot read the blob: {error}")))
+            }
         }
     }
 }

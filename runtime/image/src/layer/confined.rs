@@ -83,7 +83,8 @@ impl Tree {
         let Some(current) = self.current.take() else { return Ok(()) };
         let omit = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
         let times = Timestamps { last_access: omit, last_modification: current.mtime };
-        rustix::fs::futimens(&current.dir, &times).map_err(failed("set the modification time of the parent directory of"))
+        rustix::fs::futimens(&current.dir, &times)
+            .map_err(failed("set the modification time of the parent directory of"))
     }
 
     fn current(&self) -> BorrowedFd<'_> {
@@ -283,7 +284,9 @@ impl Tree {
         let (root, path) = (depth(&self.root)?, depth(&dir)?);
         if path.saturating_sub(root) > self.max_depth {
             let most = self.max_depth;
-            return Err(Failure::Refused(format!("is more than {most} directories deep after resolving symbolic links")));
+            return Err(Failure::Refused(format!(
+                "is more than {most} directories deep after resolving symbolic links"
+            )));
         }
         Ok(dir)
     }
@@ -343,7 +346,8 @@ impl CreateFailure {
 }
 
 fn set_opaque(dir: impl AsFd) -> Result<(), Failure> {
-    rustix::fs::fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty()).map_err(failed("set the overlayfs opaque attribute on"))
+    rustix::fs::fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty())
+        .map_err(failed("set the overlayfs opaque attribute on"))
 }
 
 /// Sets owner, permissions, extended attributes and time of a file or directory, in the order that keeps them all: a

@@ -65,7 +65,9 @@ pub fn pack_layer(
             ))));
         }
         if path.components().count() > MAX_DEPTH {
-            return Err(io::Error::other(format!("directories are nested more than {MAX_DEPTH} levels deep")));
+            return Err(io::Error::other(format!(
+                "directories are nested more than {MAX_DEPTH} levels deep"
+            )));
         }
         if may_begin_frame(&path, &found) {
             let plain = packing.archive.get_mut();

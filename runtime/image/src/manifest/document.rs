@@ -117,7 +117,10 @@ impl Document {
         }
         if let Some(own) = wire.media_type.filter(|own| *own != pointer.media_type) {
             let own = printable(&own);
-            return refuse(format!("media type mismatch: expected {}, but the document declares {own:?}", pointer.media_type));
+            return refuse(format!(
+                "media type mismatch: expected {}, but the document declares {own:?}",
+                pointer.media_type
+            ));
         }
         match (pointer.kind(), wire.manifests, wire.config, wire.layers) {
             (MediaKind::Index, Some(entries), None, None) => {

@@ -67,7 +67,9 @@ pub(super) async fn authorize(
     let challenge = challenges.iter().filter_map(|value| value.to_str().ok()).find_map(Challenge::parse);
     match (challenge, credentials) {
         (Some(Challenge::Basic), Some(credentials)) => Ok(basic(credentials)),
-        (Some(Challenge::Basic), None) => Err(AuthError::Denied("a username and password are required".into())),
+        (Some(Challenge::Basic), None) => {
+            Err(AuthError::Denied("a username and password are required".into()))
+        }
         (Some(Challenge::Bearer { realm, service, scope }), credentials) => {
             let scope = scope.or_else(|| repository.map(|name| format!("repository:{name}:pull")));
             let realm = realm_url(registry, &realm, service, scope)?;
@@ -110,7 +112,9 @@ async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Re
         return Err(AuthError::Denied(format!("the token service returned HTTP status {}", status.as_u16())));
     }
     if !status.is_success() {
-        return Err(HttpError::Bad(format!("the token service returned HTTP status {}", status.as_u16())).into());
+        return Err(
+            HttpError::Bad(format!("the token service returned HTTP status {}", status.as_u16())).into()
+        );
     }
     let body = http::body(response, MAX_TOKEN_ANSWER_BYTES, http.timeouts()).await?;
     let malformed = || HttpError::Bad("the token service returned no valid token".into());

@@ -227,7 +227,9 @@ pub(super) fn pieces(response: Response, idle: Duration) -> BoxStream<'static, i
             Ok(Ok(piece)) => Ok(piece.map(|piece| (piece, response))),
             // The URL may carry a signature of a storage service.
             Ok(Err(error)) => Err(io::Error::other(error.without_url())),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the registry")),
+            Err(_) => {
+                Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the registry"))
+            }
         }
     };
     try_unfold(response, next).boxed()

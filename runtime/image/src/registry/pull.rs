@@ -117,7 +117,9 @@ impl Source<'_> {
         // A digest of another algorithm is not ours to judge.
         let stated = stated.and_then(|stated| stated.parse::<Digest>().ok());
         if let Some(stated) = stated.filter(|stated| *stated != digest) {
-            return Err(self.bad_answer(format!("the response declares digest {stated}, but its content has digest {digest}")));
+            return Err(self.bad_answer(format!(
+                "the response declares digest {stated}, but its content has digest {digest}"
+            )));
         }
         if !matches!(MediaKind::of(&media_type), MediaKind::Index | MediaKind::Manifest) {
             let media_type = printable(&media_type);

@@ -111,7 +111,9 @@ impl Source<'_> {
         let location = http::header(begun.headers(), LOCATION.as_str());
         let url = location.and_then(|location| begin.url.join(location).ok());
         let url = url.filter(|url| begin.url.scheme() == "http" || url.scheme() == "https");
-        let mut url = url.ok_or_else(|| self.bad_answer("missing or invalid Location header for the blob upload".into()))?;
+        let mut url = url.ok_or_else(|| {
+            self.bad_answer("missing or invalid Location header for the blob upload".into())
+        })?;
         url.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
         Ok(url)
     }

@@ -195,7 +195,10 @@ fn garbage_is_refused() {
     refused(&[&[0x1f, 0x8b][..], &[7; 1000]].concat(), "cannot read");
     refused(&Tar::default().file("hello.txt", b"hi").end(), "contains no image");
     refused(&Tar::default().file("manifest.json", b"{").end(), "`manifest.json` in the archive is malformed");
-    refused(&Tar::default().file("manifest.json", b"[]").end(), "`manifest.json` in the archive lists no image");
+    refused(
+        &Tar::default().file("manifest.json", b"[]").end(),
+        "`manifest.json` in the archive lists no image",
+    );
     refused(&Tar::default().file("index.json", b"{}").end(), "`oci-layout` in the archive is missing");
     let image = sample(Compression::None);
     refused(&layout(&image, b"nonsense").end(), "malformed");

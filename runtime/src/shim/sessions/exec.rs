@@ -83,7 +83,9 @@ impl Exec {
                     launch.spec.private_users.then(|| UserNamespace::of_process(subject.init.as_raw_pid()));
                 let users = match users.transpose() {
                     Ok(users) => users,
-                    Err(error) => refuse(&report_end, Failure::setup("open the container's user namespace", &error)),
+                    Err(error) => {
+                        refuse(&report_end, Failure::setup("open the container's user namespace", &error))
+                    }
                 };
                 let reaps_orphans = matches!(work, Work::Command(ExecSpec { cares: true, .. }));
                 let parts = exec::Parts { init, users, standard, nothing, reaps_orphans };
@@ -184,7 +186,7 @@ impl Exec {
                     self.open()?;
                 }
                 Ok(None | Some(_)) | Err(_) => {
-                    let reason = "its process was killed before it ran: the container is about to end, or out of memory";
+                    let reason = "the process was killed before it started: the container is stopping or out of memory";
                     self.refuse(super::NOT_TRIED, reason.to_owned());
                     return None;
                 }

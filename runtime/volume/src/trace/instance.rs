@@ -93,7 +93,11 @@ impl Cpu {
                 counts += 1;
             }
         }
-        if counts == 3 { Ok(lost) } else { Err(io::Error::other("the kernel does not report the number of lost trace events")) }
+        if counts == 3 {
+            Ok(lost)
+        } else {
+            Err(io::Error::other("the kernel does not report the number of lost trace events"))
+        }
     }
 }
 

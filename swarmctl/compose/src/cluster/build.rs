@@ -87,7 +87,8 @@ fn contexts(it: &mut Build, node: &Node) -> Result<(), Error> {
     it.contexts = pairs(node);
     match it.contexts.iter().find(|(_, place)| place.starts_with("service:")) {
         Some((name, _)) => {
-            let error = node.error(format!("uses another service as the context {name}, which is not supported"));
+            let error =
+                node.error(format!("uses another service as the context {name}, which is not supported"));
             Err(error.advice("use docker-image://IMAGE with the image name of that service"))
         }
         None => Ok(()),

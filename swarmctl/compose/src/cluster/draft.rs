@@ -95,8 +95,10 @@ impl Draft {
             ServiceMode::Replicated { replicas } => *replicas = number(node)?,
             ServiceMode::ReplicatedJob { completions, .. } => *completions = number(node)?,
             ServiceMode::Global | ServiceMode::GlobalJob => {
-                let error =
-                    node.error(format!("cannot be set for a {} service, which runs one task per eligible node", mode.name()));
+                let error = node.error(format!(
+                    "cannot be set for a {} service, which runs one task per eligible node",
+                    mode.name()
+                ));
                 return Err(error.advice("remove this key"));
             }
         }
@@ -160,8 +162,10 @@ pub fn pairs(node: &Node) -> BTreeMap<String, String> {
 /// What a cluster counts, which is never negative.
 pub fn number<T: TryFrom<i128>>(node: &Node) -> Result<T, Error> {
     let number = node.int().and_then(|number| T::try_from(number).ok());
-    number
-        .ok_or_else(|| node.error(format!("has an invalid or out-of-range value: {}", node.is_what())).advice("use a non-negative integer"))
+    number.ok_or_else(|| {
+        node.error(format!("has an invalid or out-of-range value: {}", node.is_what()))
+            .advice("use a non-negative integer")
+    })
 }
 
 pub fn duration(node: &Node) -> Duration {

@@ -82,7 +82,10 @@ pub fn apply<T>(
                     notes.push(Note { place: found.place.clone(), key, text: (*how).to_owned(), subject });
                 }
                 Meaning::Refused(why, instead) if says_something(found) => {
-                    return Err(found.error(format!("is not supported: {why}")).advice(*instead).within(&path));
+                    return Err(found
+                        .error(format!("is not supported: {why}"))
+                        .advice(*instead)
+                        .within(&path));
                 }
                 Meaning::Near(..) | Meaning::Refused(..) => {}
             }

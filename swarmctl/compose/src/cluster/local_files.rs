@@ -136,11 +136,17 @@ fn volume(
         }
         (Local::Data { why }, None) => {
             volume.begins_with = Some(source.to_owned());
-            (String::new(), format!("stored in the volume {name}, which starts as a copy of this directory{why}"))
+            (
+                String::new(),
+                format!("stored in the volume {name}, which starts as a copy of this directory{why}"),
+            )
         }
         (Local::DataFile { why }, None) => {
             volume.begins_with = Some(source.to_owned());
-            (paths::name(source).to_owned(), format!("stored in the volume {name}, because the file is {why}"))
+            (
+                paths::name(source).to_owned(),
+                format!("stored in the volume {name}, because the file is {why}"),
+            )
         }
         (Local::Nothing | Local::File(_) | Local::Files(_), None) => {
             (String::new(), format!("not found locally, so the volume {name} is mounted instead"))

@@ -57,8 +57,10 @@ fn address(network: &Node) -> Result<Option<ChosenAddress>, Error> {
 
 fn read_address<T: FromStr>(network: &Node, key: &str) -> Result<Option<T>, Error> {
     let Some(node) = network.get(key) else { return Ok(None) };
-    let wrong =
-        || node.error("has an invalid IP address").advice("use an address in the network's subnet, or remove the address");
+    let wrong = || {
+        node.error("has an invalid IP address")
+            .advice("use an address in the network's subnet, or remove the address")
+    };
     text(node).parse().map(Some).map_err(|_| wrong())
 }
 
@@ -69,7 +71,8 @@ pub fn mode(it: &mut Draft, node: &Node) -> Result<(), Error> {
         Some(("container", name)) if !name.is_empty() => match it.shared.containers.get(name) {
             Some(service) => Some(service.as_str()),
             None => {
-                let error = node.error(format!("{mode:?} refers to a container that is not defined in this project"));
+                let error =
+                    node.error(format!("{mode:?} refers to a container that is not defined in this project"));
                 return Err(error.advice("use service:NAME with a service of this project"));
             }
         },

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model::{Mount, MountKind};
 
-use super::{Note, NoteSubject};
 use super::draft::texts;
 use super::local_files::{fnv1a, is_within};
 use super::local_tree::LocalTree;
 use super::mounts::is_created;
 use super::shared_objects::Shared;
+use super::{Note, NoteSubject};
 use crate::project::Project;
 use crate::yaml_node::Node;
 

@@ -31,10 +31,10 @@ pub fn publish(it: &mut Draft, list: &Node) -> Result<(), Error> {
             Some(_) => {
                 let reason =
                     format!("publishes {published}/{} twice with different targets or modes", port.protocol);
-                return Err(node
-                    .error(reason)
-                    .advice("use a different published port; a port must have the same target on all \
-                         host IPs"));
+                return Err(node.error(reason).advice(
+                    "use a different published port; a port must have the same target on all \
+                         host IPs",
+                ));
             }
         }
     }
@@ -48,7 +48,11 @@ fn port(node: &Node) -> Result<PortSpec, Error> {
         protocol: match node.text_of("protocol") {
             "udp" => Protocol::Udp,
             "tcp" => Protocol::Tcp,
-            other => return Err(node.error(format!("has the unsupported protocol {other}")).advice("use tcp or udp")),
+            other => {
+                return Err(node
+                    .error(format!("has the unsupported protocol {other}"))
+                    .advice("use tcp or udp"));
+            }
         },
         mode: if node.text_of("mode") == "host" { PortMode::Host } else { PortMode::Ingress },
         target: number(node.get("target").unwrap_or(node))?,

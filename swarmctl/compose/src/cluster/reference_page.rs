@@ -66,9 +66,7 @@ fn table<T>(page: &mut String, title: &str, kind: &Kind, lines: &[Line<T>]) {
         let path = path.replace("#local", "source (relative path)");
         let (what, how) = match meaning {
             Meaning::Honoured(_) => ("supported", String::new()),
-            Meaning::Values(values, _) => {
-                ("supported", format!("allowed values: {}", values.join(", ")))
-            }
+            Meaning::Values(values, _) => ("supported", format!("allowed values: {}", values.join(", "))),
             Meaning::Near(how, _) => ("approximated", (*how).to_owned()),
             Meaning::Refused(why, instead) => ("rejected", format!("{why}; {instead}")),
         };

@@ -248,7 +248,9 @@ fn platform(node: &Node) -> Result<Platform, Error> {
         (Some(os), Some(arch)) => {
             Ok(Platform { os: os.to_owned(), arch: Platform::canonical_arch(arch).to_owned() })
         }
-        _ => Err(node.error(format!("{platform:?} is not a valid platform")).advice("use OS/ARCH, e.g. linux/amd64")),
+        _ => Err(node
+            .error(format!("{platform:?} is not a valid platform"))
+            .advice("use OS/ARCH, e.g. linux/amd64")),
     }
 }
 
@@ -260,12 +262,15 @@ fn restart(it: &mut Draft, node: &Node) -> Result<(), Error> {
         "no" | "false" => RestartCondition::None,
         "always" | "unless-stopped" => RestartCondition::Any,
         _ => {
-            return Err(node.error(format!("has the invalid value {policy:?}")).advice("use always, unless-stopped, on-failure or no"));
+            return Err(node
+                .error(format!("has the invalid value {policy:?}"))
+                .advice("use always, unless-stopped, on-failure or no"));
         }
     };
-    let attempts = attempts
-        .parse()
-        .map_err(|_| node.error(format!("has the invalid value {policy:?}")).advice("use a number for the maximum retries, e.g. on-failure:3"))?;
+    let attempts = attempts.parse().map_err(|_| {
+        node.error(format!("has the invalid value {policy:?}"))
+            .advice("use a number for the maximum retries, e.g. on-failure:3")
+    })?;
     it.task().restart.max_attempts = attempts;
     Ok(())
 }

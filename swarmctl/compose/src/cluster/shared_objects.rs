@@ -128,9 +128,7 @@ fn files(
         if let Some(variable) = node.get("environment").filter(|_| node.get("#value").is_none()) {
             let variable = text(variable);
             let error = node.error(format!("requires a value for the variable {variable}"));
-            return Err(within(
-                error.advice(format!("set {variable} in .env or in the environment")),
-            ));
+            return Err(within(error.advice(format!("set {variable} in .env or in the environment"))));
         }
         let real = node.text_of("name").to_owned();
         names.insert(name.clone(), real.clone());
@@ -145,7 +143,9 @@ fn add_pool(network: &mut NetworkSpec, pool: &Node) -> Result<(), Error> {
     let is_ipv6 = pool.text_of("subnet").contains(':');
     let is_taken = if is_ipv6 { network.ipv6_subnet.is_some() } else { network.subnet.is_some() };
     if is_taken {
-        return Err(pool.error("has too many subnets").advice("use at most one IPv4 subnet and one IPv6 subnet"));
+        return Err(pool
+            .error("has too many subnets")
+            .advice("use at most one IPv4 subnet and one IPv6 subnet"));
     }
     if !is_ipv6 {
         network.subnet = address(pool, "subnet", "10.9.0.0/16")?;
@@ -166,7 +166,9 @@ fn address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Result<Option<T
     match pool.text_of(key) {
         "" => Ok(None),
         given => given.parse().map(Some).map_err(|_| {
-            let error = pool.error(format!("{given:?} is not a valid {key}")).advice(format!("use a value such as {example}"));
+            let error = pool
+                .error(format!("{given:?} is not a valid {key}"))
+                .advice(format!("use a value such as {example}"));
             error.within(key)
         }),
     }

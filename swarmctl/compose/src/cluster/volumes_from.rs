@@ -34,8 +34,10 @@ pub(super) fn read(service: &Node, shared: &Shared) -> Result<Vec<Source>, Error
         let (service, mode) = match entry.split(':').collect::<Vec<_>>()[..] {
             ["container", name, ref mode @ ..] => {
                 let service = shared.containers.get(name).ok_or_else(|| {
-                    node.error(format!("refers to the container {name:?}, which is not defined in this project"))
-                        .advice("use a service name, or mount the same external volume in both containers")
+                    node.error(format!(
+                        "refers to the container {name:?}, which is not defined in this project"
+                    ))
+                    .advice("use a service name, or mount the same external volume in both containers")
                 })?;
                 (service.clone(), mode.join(":"))
             }
@@ -57,7 +59,8 @@ pub(super) fn check(stack: &Stack) -> Result<(), Error> {
     let Some((name, mounts)) = stack.mount_sources.iter().find(|(name, _)| !ordered.contains(name)) else {
         return Ok(());
     };
-    let error = mounts.node.error("refers to a service that is not part of this deployment, or forms a cycle");
+    let error =
+        mounts.node.error("refers to a service that is not part of this deployment, or forms a cycle");
     let error = error.advice("deploy the services together, and remove any cycle");
     Err(error.within("volumes_from").within(name).within("services"))
 }

@@ -8,7 +8,9 @@ use crate::yaml_node::{Node, Value};
 
 pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
     let Value::Map(keys) = &ours.value else {
-        return Err(ours.error("must be a mapping").advice("add an option under x-swarm, e.g. schedule: \"0 3 * * *\""));
+        return Err(ours
+            .error("must be a mapping")
+            .advice("add an option under x-swarm, e.g. schedule: \"0 3 * * *\""));
     };
     for (key, node) in keys {
         let set = match key.as_str() {
@@ -29,10 +31,10 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
             }
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
-            _ => Err(node
-                .error("is an unknown key")
-                .advice("valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, \
-                     restart_in_place")),
+            _ => Err(node.error("is an unknown key").advice(
+                "valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, \
+                     restart_in_place",
+            )),
         };
         set.map_err(|error| error.within(key))?;
     }
@@ -56,14 +58,19 @@ fn schedule(node: &Node) -> Result<Schedule, Error> {
         "" | "skip" => Overlap::Skip,
         "queue" => Overlap::Queue,
         other => {
-            return Err(node.error(format!("has the invalid overlap value {other:?}")).advice("use skip or queue"));
+            return Err(node
+                .error(format!("has the invalid overlap value {other:?}"))
+                .advice("use skip or queue"));
         }
     };
     let known = ["cron", "time_zone", "overlap"];
     if let Some((key, node)) =
         node.map().into_iter().flatten().find(|(key, _)| !known.contains(&key.as_str()))
     {
-        return Err(node.error("is an unknown key").advice("valid keys: cron, time_zone, overlap").within(key));
+        return Err(node
+            .error("is an unknown key")
+            .advice("valid keys: cron, time_zone, overlap")
+            .within(key));
     }
     Ok(Schedule { time_zone: node.text_of("time_zone").to_owned(), overlap, ..of(node.text_of("cron")) })
 }

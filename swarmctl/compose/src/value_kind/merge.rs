@@ -41,7 +41,9 @@ impl Kind {
                 Value::Map(over),
             ) => Value::Map(self.merge_maps(base, over)?),
             (Self::Any, Value::List(_) | Value::Map(_), _) => {
-                let error = Error::new("cannot be merged with a value of a different type from an earlier file").at(&over.place);
+                let error =
+                    Error::new("cannot be merged with a value of a different type from an earlier file")
+                        .at(&over.place);
                 return Err(error.advice("tag the value with !override to replace the earlier value"));
             }
             (_, _, over) => over,

@@ -123,10 +123,16 @@ impl Kind {
     fn described(&self) -> (String, String) {
         let (expected, example) = match self {
             Self::Word(words) => {
-                return (format!("one of {}", words.join(", ")), format!("use one of these values, e.g. {}", words[0]));
+                return (
+                    format!("one of {}", words.join(", ")),
+                    format!("use one of these values, e.g. {}", words[0]),
+                );
             }
             Self::Int { least, most } if *least != i64::MIN && *most != i64::MAX => {
-                return (format!("a number from {least} to {most}"), format!("use a number in that range, e.g. {least}"));
+                return (
+                    format!("a number from {least} to {most}"),
+                    format!("use a number in that range, e.g. {least}"),
+                );
             }
             Self::Optional(kind) | Self::Whole(kind) | Self::Short(_, kind) => return kind.described(),
             Self::Any | Self::Text | Self::Checked(_) => ("a string", "use a string"),
@@ -138,14 +144,14 @@ impl Kind {
             Self::Size => ("a size", "use a size, e.g. 512m"),
             Self::Duration => ("a duration", "use a duration, e.g. 1m30s"),
             Self::Mode => ("a file mode", "use an octal mode, e.g. 0440"),
-            Self::Command => ("a command", "use a string or a list of arguments, e.g. [\"sh\", \"-c\", \"…\"]"),
+            Self::Command => {
+                ("a command", "use a string or a list of arguments, e.g. [\"sh\", \"-c\", \"…\"]")
+            }
             Self::Pairs(Pairs::Options) | Self::Table(_) | Self::Object(_) | Self::Driven(_) => {
                 ("a mapping", "use KEY: VALUE entries, or remove the key")
             }
             Self::Pairs(_) => ("a mapping or a list", "use KEY: VALUE entries, or remove the key"),
-            Self::List(..) => {
-                ("a list", "start each entry on a new line with a dash, or remove the key")
-            }
+            Self::List(..) => ("a list", "start each entry on a new line with a dash, or remove the key"),
         };
         (expected.to_owned(), example.to_owned())
     }

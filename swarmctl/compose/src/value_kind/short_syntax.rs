@@ -111,7 +111,9 @@ fn named(node: Node, value: impl Fn(&Node) -> Value) -> Read {
             entry.error(format!("must be a name, but is {}", entry.is_what())).advice("quote the value")
         })?;
         if map.insert(name.to_owned(), entry.with(value(entry))).is_some() {
-            return Err(entry.error(format!("has the duplicate entry {name:?}")).advice("remove one of them"));
+            return Err(entry
+                .error(format!("has the duplicate entry {name:?}"))
+                .advice("remove one of them"));
         }
     }
     Ok(node.with(Value::Map(map)))
@@ -245,7 +247,9 @@ pub fn resource(mut node: Node, scope: &Scope<'_>) -> Read {
         let name = Node::new(name, &place.place).get("name").cloned();
         match (name, map.get("name")) {
             (Some(name), Some(other)) if name != *other => {
-                return Err(other.error("has conflicting values for `name` and `external.name`").advice("remove `external.name`"));
+                return Err(other
+                    .error("has conflicting values for `name` and `external.name`")
+                    .advice("remove `external.name`"));
             }
             (Some(name), None) => drop(map.insert("name".to_owned(), name)),
             _ => {}

@@ -205,8 +205,8 @@ fn a_sidecar_is_beside_the_service_whose_network_it_shares() {
     );
     check_refused(
         "network_mode: 'service:db', ports: ['80:80']",
-        "compose.yaml:2:3: services.web is invalid: publish: app_web shares the network of service app_db, and is where that is: \
-         leave it out here, and say it of that one: swarmctl service update --publish-add PORT app_db: fix that setting in the Compose file",
+        "compose.yaml:2:3: services.web is invalid: publish: cannot be set on sidecar app_web, which shares the network and placement of service app_db; \
+         set it on that service instead: swarmctl service update --publish-add PORT app_db: fix that setting in the Compose file",
     );
 }
 
@@ -318,7 +318,9 @@ fn an_image_is_built_as_its_keys_say() {
     assert_eq!(agents, [("default".to_owned(), None), ("git".to_owned(), Some("/app/key".to_owned()))]);
     let refused = build("privileged: true").unwrap_err();
     assert!(
-        refused.contains("services.web.build.privileged is not supported: builds cannot run with extra privileges"),
+        refused.contains(
+            "services.web.build.privileged is not supported: builds cannot run with extra privileges"
+        ),
         "{refused}"
     );
 }
@@ -351,7 +353,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "mem_limit: 1k",
-        "compose.yaml:2:3: services.web is invalid: limit-memory: is less than 4 MiB: fix that setting in the Compose file",
+        "compose.yaml:2:3: services.web is invalid: limit-memory: must be at least 4 MiB: fix that setting in the Compose file",
     );
 }
 

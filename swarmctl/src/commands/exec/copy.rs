@@ -29,13 +29,10 @@ pub async fn run(client: &Client, args: CopyArgs) -> Result<ExitCode> {
     match (in_task(&args.source), in_task(&args.target)) {
         (Some((task, path)), None) => fetch(client, task, path, &args).await,
         (None, Some((task, path))) => bring(client, task, path, &args).await,
-        (Some(_), Some(_)) => {
-            Err(Failure::usage("copying between tasks is not supported")
-                .next("use a pipe, e.g. swarmctl cp web.1:/data - | swarmctl cp - web.2:/"))
-        }
-        (None, None) => {
-            Err(Failure::usage("either the source or the destination must be TASK:PATH").next("swarmctl cp web.1:/etc/hosts ./hosts"))
-        }
+        (Some(_), Some(_)) => Err(Failure::usage("copying between tasks is not supported")
+            .next("use a pipe, e.g. swarmctl cp web.1:/data - | swarmctl cp - web.2:/")),
+        (None, None) => Err(Failure::usage("either the source or the destination must be TASK:PATH")
+            .next("swarmctl cp web.1:/etc/hosts ./hosts")),
     }
 }
 

@@ -116,7 +116,8 @@ async fn look(client: &Client, seen: &BTreeMap<String, Seen>) -> Result<(Vec<Say
         nodes.entry(&task.node_id).or_default().push(id.clone());
     }
     if nodes.len() > MAX_NODES {
-        let what = format!("cannot show stats for tasks on {} nodes: the limit is {MAX_NODES} nodes", nodes.len());
+        let what =
+            format!("cannot show stats for tasks on {} nodes: the limit is {MAX_NODES} nodes", nodes.len());
         return Err(Failure::usage(what).next("swarmctl stats SERVICE"));
     }
     let (mut all, mut streams) = (Vec::new(), Vec::new());

@@ -130,9 +130,11 @@ pub async fn build_all(client: &Client, builds: Vec<(String, BuildArgs)>) -> Res
         let mut drawing = Drawing::one_of_several(args.progress, args.quiet, shown, &screen);
         async move {
             let built = build(client, args, &mut drawing).await;
-            let built = built.map_err(|failure| failure.about(&format!("cannot build the image for {name}")))?;
+            let built =
+                built.map_err(|failure| failure.about(&format!("cannot build the image for {name}")))?;
             let image = built.images.into_iter().next();
-            let image = image.ok_or_else(|| Failure::failed(format!("{name}: the build produced no image")))?;
+            let image =
+                image.ok_or_else(|| Failure::failed(format!("{name}: the build produced no image")))?;
             Ok(image.digest)
         }
     });
@@ -281,13 +283,16 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
             SecretSource::File(path) => std::fs::File::open(&path)
                 .and_then(|file| read_bytes(file, MAX_SECRET_BYTES))
                 .map_err(|error| {
-                    Failure::failed(format!("secret {id}: cannot read {}", path.display())).why(error.to_string())
+                    Failure::failed(format!("secret {id}: cannot read {}", path.display()))
+                        .why(error.to_string())
                 })?,
             SecretSource::Text(text) => text.into_bytes(),
             SecretSource::Variable(name) => match std::env::var_os(&name) {
                 Some(value) => value.into_encoded_bytes(),
                 None => {
-                    return Err(Failure::failed(format!("secret {id}: environment variable {name} is not set")));
+                    return Err(Failure::failed(format!(
+                        "secret {id}: environment variable {name} is not set"
+                    )));
                 }
             },
         };

@@ -42,7 +42,12 @@ pub async fn examine(client: &Client, network: Option<&str>) -> Result<Vec<v1::F
         }
     };
     if asked.is_empty() {
-        return Ok(vec![finding(&format!("network {wanted}"), Fine, "no tasks are attached to this network", "")]);
+        return Ok(vec![finding(
+            &format!("network {wanted}"),
+            Fine,
+            "no tasks are attached to this network",
+            "",
+        )]);
     }
     let before = tables(client).await?;
     let request = v1::ExamineNetworks { network: wanted.clone(), ..Default::default() };
@@ -183,9 +188,10 @@ impl Report {
             ] {
                 // A new leader counts anew.
                 if has < wanted && wanted <= newest {
-                    let found =
-                        format!("the node's configuration of {what} is outdated: version {has} is \
-                             applied, but the latest is {newest}");
+                    let found = format!(
+                        "the node's configuration of {what} is outdated: version {has} is \
+                             applied, but the latest is {newest}"
+                    );
                     self.add(
                         &host,
                         (Tables, "tables"),

@@ -112,7 +112,11 @@ mod tests {
 
     #[test]
     fn facts_with_the_same_name_are_all_kept() {
-        let fact = |value: &str| v1::explanation::Fact { name: "a".to_owned(), value: value.to_owned(), ..Default::default() };
+        let fact = |value: &str| v1::explanation::Fact {
+            name: "a".to_owned(),
+            value: value.to_owned(),
+            ..Default::default()
+        };
         assert_eq!(Value::from(facts(&[fact("1"), fact("2")])), json!({ "a": "1\n2" }));
     }
 }

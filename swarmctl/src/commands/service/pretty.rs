@@ -65,7 +65,8 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
         let address = own.map(|it| format!(", address {}", it.address)).unwrap_or_default();
         let aliases = network.aliases.iter().map(|alias| format!(", alias {alias}"));
         let chosen = container.iter().flat_map(|container| &container.chosen_addresses);
-        let chosen = chosen.filter(|it| it.network == network.name).map(|it| format!(", task address {}", it.ipv4));
+        let chosen =
+            chosen.filter(|it| it.network == network.name).map(|it| format!(", task address {}", it.ipv4));
         let is_primary = container.is_some_and(|container| container.primary_network == network.name);
         let more: String = aliases.chain(chosen).chain(is_primary.then(|| ", primary".to_owned())).collect();
         println!("Network:        {}{address}{more}", network.name);

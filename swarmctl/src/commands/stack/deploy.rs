@@ -61,7 +61,11 @@ pub async fn plan(
         let services = request.spec.as_ref().map_or(&[][..], |spec| &spec.services);
         print_changes::full(name, changes, services).iter().for_each(|line| println!("{line}"));
         for Beginning { volume, path, survey, .. } in beginnings {
-            println!("  + volume {} would be initialized from {}", volume.name, seed_volumes::amount(path, survey));
+            println!(
+                "  + volume {} would be initialized from {}",
+                volume.name,
+                seed_volumes::amount(path, survey)
+            );
         }
         edits.iter().for_each(|line| println!("{line}"));
         print_changes::notes(notes).iter().for_each(|line| println!("{line}"));

@@ -41,11 +41,16 @@ fn spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::StackSpec>
     let files: Vec<_> = stack.files.iter().map(file).collect::<Result<_>>()?;
     let total: usize = files.iter().map(|file| file.content.len()).sum();
     if total > MAX_TOTAL_BYTES {
-        let what = format!("the secrets, configs and uploaded files of stack {name} are too large: {} MiB in total", total >> 20);
+        let what = format!(
+            "the secrets, configs and uploaded files of stack {name} are too large: {} MiB in total",
+            total >> 20
+        );
         return Err(Failure::failed(what)
             .why(format!("a deployment can upload at most {} MiB", MAX_TOTAL_BYTES >> 20))
-            .next("copy large files into an image with `build:`, or mount their directory read-write \
-                 so that it becomes a volume"));
+            .next(
+                "copy large files into an image with `build:`, or mount their directory read-write \
+                 so that it becomes a volume",
+            ));
     }
     let service = |member: &cluster::Member| {
         let mut spec = v1::ServiceSpec::from(&member.spec);
@@ -108,9 +113,9 @@ pub fn scale(stack: &mut cluster::Stack, counts: &[(String, String)]) -> Result<
     let known = stack.services.keys().cloned().collect::<Vec<_>>().join(", ");
     let mut wanted = BTreeMap::new();
     for (name, count) in counts {
-        let replicas: u32 = count
-            .parse()
-            .map_err(|_| Failure::usage(format!("invalid --scale {name}={count}: {count:?} is not a non-negative integer")))?;
+        let replicas: u32 = count.parse().map_err(|_| {
+            Failure::usage(format!("invalid --scale {name}={count}: {count:?} is not a non-negative integer"))
+        })?;
         wanted.insert(name, replicas);
     }
     for (name, count) in wanted {
@@ -122,7 +127,10 @@ pub fn scale(stack: &mut cluster::Stack, counts: &[(String, String)]) -> Result<
             ServiceMode::Replicated { replicas } => *replicas = count,
             ServiceMode::ReplicatedJob { completions, .. } => *completions = count,
             mode @ (ServiceMode::Global | ServiceMode::GlobalJob) => {
-                let what = format!("--scale cannot be used with {name}: a {} service runs one task per eligible node", mode.name());
+                let what = format!(
+                    "--scale cannot be used with {name}: a {} service runs one task per eligible node",
+                    mode.name()
+                );
                 return Err(Failure::usage(what));
             }
         }

@@ -173,7 +173,10 @@ impl Content {
         }
         self.bytes += found.len();
         if found.len() > max_bytes(&found) || self.bytes > MAX_BYTES {
-            return Err(format!("{path} is too large to upload, or the directory exceeds the limit of {} MiB", MAX_BYTES >> 20));
+            return Err(format!(
+                "{path} is too large to upload, or the directory exceeds the limit of {} MiB",
+                MAX_BYTES >> 20
+            ));
         }
         if self.files.len() == MAX_FILES {
             return Err(format!("the directory exceeds the limit of {MAX_FILES} files"));
@@ -231,7 +234,8 @@ mod tests {
         let home = tempfile::tempdir().expect("a directory");
         let path = |name: &str| home.path().join(name).display().to_string();
         let write = |name: &str, text: &str| {
-            fs::create_dir_all(home.path().join(name).parent().expect("the directory contains one")).expect("made");
+            fs::create_dir_all(home.path().join(name).parent().expect("the directory contains one"))
+                .expect("made");
             fs::write(path(name), text).expect("written");
         };
         let git = |arguments: &[&str]| {
@@ -315,6 +319,9 @@ mod tests {
             assert_eq!(look(&path(name), false), Local::File(none));
         }
         rustix::fs::mkfifoat(rustix::fs::CWD, path("conf/pipe"), rustix::fs::Mode::RUSR).expect("made");
-        assert_eq!(look(&path("conf"), false), data("; it is not uploaded with each deployment: pipe is not a regular file"));
+        assert_eq!(
+            look(&path("conf"), false),
+            data("; it is not uploaded with each deployment: pipe is not a regular file")
+        );
     }
 }

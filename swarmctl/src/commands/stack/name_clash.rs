@@ -41,9 +41,11 @@ fn check(name: &str, is_named: bool, known: Option<&String>, here: String) -> Re
                 "for a different application, choose another name: swarmctl up -p NAME; for the \
                  same application, add `name: {name}` at the top of the Compose file"
             );
-            Err(Failure::failed(format!("stack {name} or its remaining volumes belong to another Compose project"))
-                .why(why)
-                .next(next))
+            Err(Failure::failed(format!(
+                "stack {name} or its remaining volumes belong to another Compose project"
+            ))
+            .why(why)
+            .next(next))
         }
         known => Ok(known.cloned().unwrap_or(here)),
     }

@@ -13,7 +13,8 @@ use crate::failure::{Failure, Result};
 use crate::parse;
 
 pub async fn run(client: &Client, project: ProjectArgs, args: &ComposeRunArgs) -> Result<ExitCode> {
-    let (name, command) = args.words.split_first().ok_or_else(|| Failure::usage("a service name is required"))?;
+    let (name, command) =
+        args.words.split_first().ok_or_else(|| Failure::usage("a service name is required"))?;
     let wish = WishArgs {
         project,
         images: ImageArgs { no_build: false, build: false, pull: Pull::Missing },

@@ -193,7 +193,9 @@ async fn settle(
                     failure.next(format!("swarmctl stack logs {name}   or: swarmctl stack ps {name}"))
                 );
             }
-            State::Removing => return Err(Failure::failed(format!("stack {name} was removed during this deployment"))),
+            State::Removing => {
+                return Err(Failure::failed(format!("stack {name} was removed during this deployment")));
+            }
         }
         has_settled = false;
         while !has_settled && asked.elapsed() < ASK_EVERY {
@@ -344,6 +346,9 @@ mod tests {
         assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
         assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");
         assert_eq!(shown("5433:5432"), "10.0.0.1:5433   (on any node)");
-        assert_eq!(shown("published=53,target=53,protocol=udp,mode=host"), "port 53, on the nodes that run its tasks");
+        assert_eq!(
+            shown("published=53,target=53,protocol=udp,mode=host"),
+            "port 53, on the nodes that run its tasks"
+        );
     }
 }

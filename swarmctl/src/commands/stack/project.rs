@@ -27,7 +27,9 @@ pub fn config(args: &ConfigArgs) -> Result<()> {
 /// The application that is meant. Variables that nobody has set are told of.
 pub fn open(args: &ProjectArgs) -> Result<Project> {
     let directory = std::env::current_dir()?;
-    let directory = directory.to_str().ok_or_else(|| Failure::failed("the path of the current directory is not valid UTF-8"))?;
+    let directory = directory
+        .to_str()
+        .ok_or_else(|| Failure::failed("the path of the current directory is not valid UTF-8"))?;
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };

@@ -143,7 +143,9 @@ pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there:
                 "{path} can no longer be uploaded with each deployment, and would become a volume"
             ))
             .why(why)
-            .next(format!("undo that change to the directory, or make it a writable volume: touch {path}/.gitkeep")));
+            .next(format!(
+                "undo that change to the directory, or make it a writable volume: touch {path}/.gitkeep"
+            )));
         }
     }
     Ok(())
@@ -170,10 +172,12 @@ pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes)
                 continue;
             }
             let what = format!("cannot copy {} to all nodes", shown(&path));
-            return Err(Failure::failed(what).why("only global services mount this path, so each node gets a separate volume").next(
-                "copy the files into the image with `build:`, or add :ro to the mount (up to 200 \
+            return Err(Failure::failed(what)
+                .why("only global services mount this path, so each node gets a separate volume")
+                .next(
+                    "copy the files into the image with `build:`, or add :ro to the mount (up to 200 \
                  files and 2 MiB)",
-            ));
+                ));
         }
         beginnings.push(Beginning { volume: volume.clone(), path, survey, missing_directories });
     }
@@ -375,12 +379,13 @@ impl Write for Telling {
 }
 
 fn unreadable(path: &str, error: &io::Error) -> Failure {
-    let failure = Failure::failed(format!("cannot read some of the files in {}", shown(path))).why(error.to_string());
+    let failure =
+        Failure::failed(format!("cannot read some of the files in {}", shown(path))).why(error.to_string());
     match error.kind() {
-        io::ErrorKind::PermissionDenied => {
-            failure.next("stop local containers that use the files (docker compose down), then run: sudo -E \
-                 swarmctl up")
-        }
+        io::ErrorKind::PermissionDenied => failure.next(
+            "stop local containers that use the files (docker compose down), then run: sudo -E \
+                 swarmctl up",
+        ),
         _ => failure,
     }
 }

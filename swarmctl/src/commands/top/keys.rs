@@ -75,7 +75,9 @@ pub fn press(state: &mut State, key: KeyEvent) -> Option<Effect> {
 pub fn paste(state: &mut State, text: &str) {
     let text = text.trim();
     if !is_harmless(text) {
-        state.bottom = Bottom::Notice("cannot paste: the text must be one short line of printable characters".to_owned());
+        state.bottom = Bottom::Notice(
+            "cannot paste: the text must be one short line of printable characters".to_owned(),
+        );
     } else if let Bottom::Input { typed, .. } = &mut state.bottom {
         typed.push_str(text);
     } else if let Screen::Find { typed } = &mut state.view_mut().screen {

@@ -63,7 +63,9 @@ pub fn pointed_at(state: &State) -> String {
 
 pub fn copy(state: &mut State, text: String) -> Option<Effect> {
     if !is_harmless(&text) {
-        state.bottom = Bottom::Notice("cannot copy: the command contains unprintable characters or is too long".to_owned());
+        state.bottom = Bottom::Notice(
+            "cannot copy: the command contains unprintable characters or is too long".to_owned(),
+        );
         return None;
     }
     state.bottom = Bottom::Notice(format!("copied: {text}"));
@@ -116,8 +118,7 @@ pub fn logs(state: &mut State) -> Option<Effect> {
         }
         v1::ObjectKind::Stack => look(state, &["stack", "logs", "-f", "--tail", "100", &subject.name]),
         _ => {
-            state.bottom =
-                Bottom::Notice("select a service, task or stack to show its logs".to_owned());
+            state.bottom = Bottom::Notice("select a service, task or stack to show its logs".to_owned());
             None
         }
     }
@@ -183,7 +184,9 @@ pub fn take(state: &mut State, question: &Question, typed: &str) {
             if typed.parse().is_ok_and(|revision| revisions.contains(&revision)) {
                 ask(state, Ok(CommandLine::of(&["service", "rollback", "--to", typed, service])));
             } else {
-                state.bottom = Bottom::Notice(format!("cannot roll back {service}: revision {typed:?} is not available"));
+                state.bottom = Bottom::Notice(format!(
+                    "cannot roll back {service}: revision {typed:?} is not available"
+                ));
             }
         }
     }

@@ -137,9 +137,7 @@ fn with_service(verb: &str, service: &v1::ServiceSummary, number: Option<&str>) 
             format!("Shell in {name}"),
             &["exec", "-it", &format!("{name}.{}", number.unwrap_or("1")), "sh"],
         ),
-        "rollback" | "undo" => {
-            Found::run(format!("Roll back {name}"), &["service", "rollback", name])
-        }
+        "rollback" | "undo" => Found::run(format!("Roll back {name}"), &["service", "rollback", name]),
         "restart" => Found::run(format!("Restart {name}"), &["service", "update", "--force", name]),
         "remove" | "rm" => Found::run(format!("Remove {name}"), &["service", "rm", name]),
         "where" => Found {

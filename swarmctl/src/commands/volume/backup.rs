@@ -90,7 +90,9 @@ fn place(
     let Some(to) = to else {
         return known.map(|known| (known, true)).ok_or_else(|| {
             Failure::usage(format!("a backup location is required: volume {name} has no backup schedule"))
-                .next(format!("add e.g. {option} /mnt/nas/backups, or {option} s3://BUCKET/PREFIX --secret NAME"))
+                .next(format!(
+                    "add e.g. {option} /mnt/nas/backups, or {option} s3://BUCKET/PREFIX --secret NAME"
+                ))
         });
     };
     let named = parse_place(&to, store)?;

@@ -54,7 +54,12 @@ pub async fn follow(client: &Client, node: &v1::Node) -> Result<()> {
                 tokio::time::sleep(LOOK_AGAIN).await;
                 continue;
             }
-            Err(failure) => return Err(Failure::next(failure, "the drain continues in the background; see swarmctl volume ls")),
+            Err(failure) => {
+                return Err(Failure::next(
+                    failure,
+                    "the drain continues in the background; see swarmctl volume ls",
+                ));
+            }
         };
         heard = Instant::now();
         let moves = |volume: &&v1::Volume| volume.owner_id == node.id && volume.r#move.is_some();
@@ -70,12 +75,14 @@ pub async fn follow(client: &Client, node: &v1::Node) -> Result<()> {
     if left.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!("some data could not be moved off {hostname}; the tasks that use it keep running there"))
-        .why(stays(&left).trim_start())
-        .next(format!(
-            "retry this command, or stop those tasks: swarmctl node update --availability drain \
+    Err(Failure::failed(format!(
+        "some data could not be moved off {hostname}; the tasks that use it keep running there"
+    ))
+    .why(stays(&left).trim_start())
+    .next(format!(
+        "retry this command, or stop those tasks: swarmctl node update --availability drain \
              {hostname}"
-        )))
+    )))
 }
 
 async fn leaving(client: &Client, node: &str) -> Result<Vec<v1::LeavingData>> {

@@ -63,8 +63,10 @@ pub async fn follow(client: &Client, begun: &v1::Volume) -> Result<()> {
     let (arrived, stopped) = watch(client, name).await?;
     if arrived.owner_id != *to_id {
         let why = arrived.move_failure.clone();
-        let failure =
-            Failure::failed(format!("the move did not complete: volume {name} stays on {} with its service", node(&arrived)));
+        let failure = Failure::failed(format!(
+            "the move did not complete: volume {name} stays on {} with its service",
+            node(&arrived)
+        ));
         return Err(if why.is_empty() { failure } else { failure.why(why) });
     }
     let away = match (stopped, runs(client, &arrived).await) {
@@ -96,7 +98,9 @@ async fn watch(client: &Client, name: &str) -> Result<(v1::Volume, Option<Instan
                 continue;
             }
             Err(failure) => {
-                return Err(failure.next(format!("the move continues in the background; see swarmctl volume inspect {name}")));
+                return Err(failure.next(format!(
+                    "the move continues in the background; see swarmctl volume inspect {name}"
+                )));
             }
         };
         heard = Instant::now();
@@ -144,7 +148,9 @@ fn stage(moving: &v1::VolumeMove) -> String {
 
 fn progress(moving: &v1::VolumeMove) -> String {
     match &moving.progress {
-        _ if moving.waits_for_deletion => format!("waiting for {} to delete its old copy of the volume", moving.to_hostname),
+        _ if moving.waits_for_deletion => {
+            format!("waiting for {} to delete its old copy of the volume", moving.to_hostname)
+        }
         Some(v1::CopyProgress { total_bytes: total @ 1.., done_bytes, .. }) if pause(moving).is_none() => {
             let percent = done_bytes.min(total) * 100 / total;
             format!("{}: {} of {} ({percent} %)", stage(moving), size(*done_bytes.min(total)), size(*total))

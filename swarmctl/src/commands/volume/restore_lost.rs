@@ -170,7 +170,8 @@ async fn with_other_volumes(
             },
         };
         if let Some(problem) = problem {
-            let next = format!("if the volume has no backup, add --empty {name} to start with an empty volume");
+            let next =
+                format!("if the volume has no backup, add --empty {name} to start with an empty volume");
             return Err(Failure::failed(format!("found no backup of volume {name}")).why(problem).next(next));
         }
         let (name, of) = (name.clone(), name.clone());
@@ -185,10 +186,14 @@ async fn check_no_old_copy(client: &Client, plan: &v1::RestorePlan) -> Result<()
         let is_old = |copy: &v1::VolumeCopy| copy.node_id == plan.node_id && copy.bytes != Some(0);
         if get_any(client, name).await?.copies.iter().any(is_old) {
             return Err(Failure::failed(format!("{host} already has a copy of volume {name}"))
-                .why("that copy may contain data that was never backed up, unless an interrupted \
-                     restore created it")
-                .next(format!("save the copy with swarmctl volume export --node {host} {name}, then add \
-                     --force to overwrite it")));
+                .why(
+                    "that copy may contain data that was never backed up, unless an interrupted \
+                     restore created it",
+                )
+                .next(format!(
+                    "save the copy with swarmctl volume export --node {host} {name}, then add \
+                     --force to overwrite it"
+                )));
         }
     }
     Ok(())

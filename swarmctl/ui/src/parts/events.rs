@@ -107,10 +107,7 @@ mod tests {
         );
         assert_eq!(event(service, "update", "image nginx:1 -> caddy:2"), ": image nginx:1 → caddy:2");
         assert_eq!(event(service, "create", "image nginx, replicas 3"), " created: image nginx, replicas 3");
-        assert_eq!(
-            event(ObjectKind::Node, "down", "its host does not answer"),
-            " is down: its host does not answer"
-        );
+        assert_eq!(event(ObjectKind::Node, "down", "host is unreachable"), " is down: host is unreachable");
         assert_eq!(event(ObjectKind::Secret, "remove", ""), " removed");
     }
 

@@ -115,7 +115,12 @@ fn place(kind: ObjectKind, name: &str, about: &str, is_urgent: bool) -> Found {
 }
 
 fn does(name: &str, line: &str, is_urgent: bool) -> Found {
-    Found { name: name.to_owned(), about: "command".to_owned(), leads: Leads::Does(line.to_owned()), is_urgent }
+    Found {
+        name: name.to_owned(),
+        about: "command".to_owned(),
+        leads: Leads::Does(line.to_owned()),
+        is_urgent,
+    }
 }
 
 /// The list below the box.
@@ -136,7 +141,9 @@ pub fn found(look: &Look<'_>, runner: &Runner, question: &str) -> Screen {
     let question = question.trim();
     let main = if question.starts_with("swarmctl") {
         match runner.arguments(question) {
-            Ok(_) => html! { (verdict(None, "Run this command?", &html! {})) div { (command(look, "", question)) } },
+            Ok(_) => {
+                html! { (verdict(None, "Run this command?", &html! {})) div { (command(look, "", question)) } }
+            }
             Err(why) => {
                 html! { (verdict(None, "This command cannot run in the dashboard", &html! { (why) })) div { (copied("", question)) } }
             }

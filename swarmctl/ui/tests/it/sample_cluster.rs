@@ -351,7 +351,7 @@ impl v1::events_server::Events for Made {
                 "update",
                 "image shop/worker:5.2.0 -> shop/worker:5.3.0",
             ),
-            event(19, ObjectKind::Node, "ams-09", "down", "its host does not answer"),
+            event(19, ObjectKind::Node, "ams-09", "down", "host is unreachable"),
             event(6, ObjectKind::Service, "shop_web", "update", "image shop/web:2.14.0 -> shop/web:2.15.0"),
         ];
         Ok(Response::new(stream::iter(events.map(Ok)).chain(stream::pending()).boxed()))

@@ -146,7 +146,10 @@ async fn an_open_page_follows_the_cluster_and_reorders_nothing() {
         overview.verdict = "One service and one node need attention".to_owned();
     });
     let told = live.until("event: beat").await;
-    assert!(told.contains("One service and one node need attention") && told.contains("✕ 2 · prod"), "{told}");
+    assert!(
+        told.contains("One service and one node need attention") && told.contains("✕ 2 · prod"),
+        "{told}"
+    );
     let (solved, other) =
         (told.find("solved").expect("it is ticked"), told.find("problem-search_query").expect("it is there"));
     assert!(solved < other, "the solved one keeps its place: {told}");

@@ -38,8 +38,10 @@ pub fn cgroups() -> Finding {
     } else if !lacks(&legacy) {
         Finding::fine(SUBJECT, format!("version 1 with {text}"))
     } else {
-        let found = format!("missing cgroup controllers: {text} are required; found in version 2: {unified:?}, in \
-             version 1: {legacy:?}");
+        let found = format!(
+            "missing cgroup controllers: {text} are required; found in version 2: {unified:?}, in \
+             version 1: {legacy:?}"
+        );
         Finding::failure(SUBJECT, found, ADVICE)
     }
 }
@@ -85,7 +87,12 @@ pub fn disk(directory: &Path) -> Vec<Finding> {
 
 fn space(directory: &Path) -> Finding {
     const SUBJECT: &str = "disk space";
-    let advice = || format!("free up space on the file system of {}; to list images: swarmctl image ls", directory.display());
+    let advice = || {
+        format!(
+            "free up space on the file system of {}; to list images: swarmctl image ls",
+            directory.display()
+        )
+    };
     match rustix::fs::statvfs(directory) {
         Err(error) => Finding::failure(SUBJECT, format!("{}: {error}", directory.display()), advice()),
         Ok(file_system) => {
@@ -149,7 +156,11 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
         Ok(examined) => examined,
         Err(error) => {
             let found = format!("{:#}", anyhow::Error::new(error));
-            return vec![Finding::failure(SUBJECT, found, "use a kernel that supports the missing networking feature")];
+            return vec![Finding::failure(
+                SUBJECT,
+                found,
+                "use a kernel that supports the missing networking feature",
+            )];
         }
     };
     let device = match examined.mtu {

@@ -20,7 +20,13 @@ const SKEW: Duration = Duration::from_secs(1);
 pub async fn examine(credentials: &Credentials, addresses: &[String]) -> Vec<Finding> {
     let dialler = match Dialler::new(credentials) {
         Ok(dialler) => dialler,
-        Err(error) => return vec![Finding::failure("credentials", chain(error), "join this node to the cluster again")],
+        Err(error) => {
+            return vec![Finding::failure(
+                "credentials",
+                chain(error),
+                "join this node to the cluster again",
+            )];
+        }
     };
     let addresses = &addresses[..addresses.len().min(MAX_MANAGERS)];
     let answers = addresses.iter().map(|address| examine_one(&dialler, address));
@@ -56,7 +62,11 @@ async fn ask(dialler: &Dialler, address: &str) -> Result<(Duration, Option<f64>)
 fn reached(address: &str, took: Duration) -> Finding {
     let found = format!("{address} responded in {:.1} ms", took.as_secs_f64() * 1e3);
     if took > SLOW_ANSWER {
-        return Finding::warning("manager", found, "check the network latency and the manager's disk and load");
+        return Finding::warning(
+            "manager",
+            found,
+            "check the network latency and the manager's disk and load",
+        );
     }
     Finding::fine("manager", found)
 }

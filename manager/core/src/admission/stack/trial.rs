@@ -193,7 +193,9 @@ impl<'a, 'b> Trial<'a, 'b> {
     fn check_owner(&self, kind: Kind, name: &str, labels: &BTreeMap<String, String>) -> Result<(), ApiError> {
         let (holder, advice) = match stack_of(labels) {
             Some(owner) if owner == self.stack => return Ok(()),
-            Some(owner) => (format!("stack {owner}"), "choose another name, or remove it from that stack first"),
+            Some(owner) => {
+                (format!("stack {owner}"), "choose another name, or remove it from that stack first")
+            }
             None if kind == Kind::Service => (
                 "an object outside any stack".to_owned(),
                 "remove the existing service first, or add it to the stack: swarmctl service update \

@@ -170,9 +170,11 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
         let Some(moving) = &volume.moving else {
             let copies = volume.kept_copies().filter_map(|(node, _)| store.node(node));
             let hosts: Vec<&str> = copies.map(|node| node.engine.hostname.as_str()).collect();
-            let reason =
-                Reason::of(format!("the task waits for a warm copy of volume {name} on {}", hosts.join(", ")))
-                    .or("to start without a warm copy", format!("swarmctl volume update --warm-copy 0 {name}"));
+            let reason = Reason::of(format!(
+                "the task waits for a warm copy of volume {name} on {}",
+                hosts.join(", ")
+            ))
+            .or("to start without a warm copy", format!("swarmctl volume update --warm-copy 0 {name}"));
             return (!hosts.is_empty()).then(|| {
                 match volume.nodes.iter().find_map(|node| store.node(*node)) {
                     None => reason,
@@ -186,8 +188,11 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
         };
         let hostname = &store.node(moving.to)?.engine.hostname;
         Some(match volume.is_taken_over() {
-            true => Reason::of(format!("volume {name} is failing over to its warm copy on {hostname}")).passing(),
-            false => Reason::of(format!("the remaining data of volume {name} is being copied to {hostname}")).passing(),
+            true => {
+                Reason::of(format!("volume {name} is failing over to its warm copy on {hostname}")).passing()
+            }
+            false => Reason::of(format!("the remaining data of volume {name} is being copied to {hostname}"))
+                .passing(),
         })
     });
     way.unwrap_or_default()

@@ -68,7 +68,8 @@ impl Leader {
             draft.unfinished.push(id);
         }
         if plan.begins_anew {
-            let update = again(&record.service, record.service.spec.clone(), "job run in progress".to_owned(), now);
+            let update =
+                again(&record.service, record.service.spec.clone(), "job run in progress".to_owned(), now);
             draft.actions.push(Action::UpdateService(Box::new(update)));
         }
         let forgotten =

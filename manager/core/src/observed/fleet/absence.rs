@@ -186,16 +186,22 @@ impl Fleet {
             (Silence::Nothing, NodeState::Ready, None) => {
                 "the node's swarmd is not connected to the leader".to_owned()
             }
-            (Silence::Nothing, NodeState::Unknown, _) => "no heartbeat since the current leader was elected".to_owned(),
+            (Silence::Nothing, NodeState::Unknown, _) => {
+                "no heartbeat since the current leader was elected".to_owned()
+            }
         }
     }
 }
 
 fn of_departure(departure: Departure, state: NodeState) -> &'static str {
     match (departure, state) {
-        (Departure::Restart, _) => "swarmd is restarting; tasks keep running, and are not replaced if it returns within 10 \
-             minutes",
-        (Departure::Shutdown, NodeState::Down) => "the host was shut down; tasks with local data are waiting for it to return",
+        (Departure::Restart, _) => {
+            "swarmd is restarting; tasks keep running, and are not replaced if it returns within 10 \
+             minutes"
+        }
+        (Departure::Shutdown, NodeState::Down) => {
+            "the host was shut down; tasks with local data are waiting for it to return"
+        }
         (Departure::Shutdown, NodeState::Ready | NodeState::Unknown) => {
             "the host is shutting down; tasks with local data stop until it returns, and other \
              tasks are rescheduled"

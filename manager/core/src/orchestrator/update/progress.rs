@@ -221,8 +221,13 @@ fn early_failure(attempt: &Attempt<'_>, slot: &Slot<'_>, target: &Target<'_>) ->
     };
     let early = outcome.ran_since.is_none_or(|since| outcome.at.since(since) < target.policy().monitor);
     // What ended before the update was resumed was known to the operator who resumed it.
-    (failed && early && outcome.at >= update.started_at)
-        .then(|| if outcome.reason.is_empty() { "task exited right after starting".to_owned() } else { outcome.reason.clone() })
+    (failed && early && outcome.at >= update.started_at).then(|| {
+        if outcome.reason.is_empty() {
+            "task exited right after starting".to_owned()
+        } else {
+            outcome.reason.clone()
+        }
+    })
 }
 
 /// A new task whose container failed before it had run for `monitor`, and was restarted in place.

@@ -51,8 +51,10 @@ impl LeaderView<'_> {
                     self.store.managers().find(|it| it.manager_address.as_ref() == Some(&fault.detail))?;
                 let (name, address) = (wording::node_name(peer), &fault.detail);
                 (peer.id != node && self.is_in_quorum(node) && self.is_in_quorum(peer.id)).then(|| {
-                    format!("this node cannot connect to the manager {name} at {address}, so the two \
-                         cannot elect a leader together; allow that TCP port between them")
+                    format!(
+                        "this node cannot connect to the manager {name} at {address}, so the two \
+                         cannot elect a leader together; allow that TCP port between them"
+                    )
                 })?
             }
             FaultScope::NewTasks | FaultScope::Node => fault.detail.clone(),

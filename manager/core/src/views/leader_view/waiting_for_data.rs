@@ -68,7 +68,8 @@ impl LeaderView<'_> {
             (NodeState::Ready | NodeState::Unknown, Availability::Drain) => "drained",
             (NodeState::Ready | NodeState::Unknown, Availability::Pause) => "paused",
         };
-        let mut reason = Reason::of(format!("its data is on {hostname}, which is {state}; waiting for that node"));
+        let mut reason =
+            Reason::of(format!("its data is on {hostname}, which is {state}; waiting for that node"));
         // Also of one that is down: that it comes back is not enough.
         if matches!(node.spec.availability, Availability::Drain | Availability::Pause) {
             let activate = format!("swarmctl node update --availability active {}", node_name(node));
@@ -207,7 +208,10 @@ impl LeaderView<'_> {
         match (spec.on_node_loss(), is_there) {
             (OnNodeLoss::Warm, Some(true)) => None,
             (OnNodeLoss::Warm, _) => {
-                let why = format!("{}; the task fails over as soon as a node with a warm copy is available", reason.why);
+                let why = format!(
+                    "{}; the task fails over as soon as a node with a warm copy is available",
+                    reason.why
+                );
                 let reason = Reason { why, ..reason };
                 Some(if is_there.is_none() { self.with_restore(reason, spec) } else { reason })
             }

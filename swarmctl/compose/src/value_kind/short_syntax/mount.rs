@@ -19,7 +19,9 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> Read {
     };
     let is_bind = node.text_of("type") == "bind";
     if is_bind && node.get("source").is_none() {
-        return Err(node.error("has a bind mount without a source").advice("add a source, e.g. `source: ./data`"));
+        return Err(node
+            .error("has a bind mount without a source")
+            .advice("add a source, e.g. `source: ./data`"));
     }
     let is_local = is_bind && !node.text_of("source").starts_with('/');
     let is_home = is_bind && node.text_of("source").starts_with('~');
@@ -49,7 +51,9 @@ pub fn volume(node: Node, scope: &Scope<'_>) -> Read {
 fn short_volume(line: &str, place: &Node) -> Result<Value, String> {
     let (source, target, options) = match &sections(line)[..] {
         [] | [""] => return Err("is empty".to_owned()),
-        sections if sections.contains(&"") => return Err("has an empty field before or after a colon".to_owned()),
+        sections if sections.contains(&"") => {
+            return Err("has an empty field before or after a colon".to_owned());
+        }
         [target] if target.len() < 3 => {
             return Ok(map(place, [("type", text("volume")), ("target", text(*target))]));
         }

@@ -59,8 +59,11 @@ impl Source {
             directories.push(directory.to_owned());
         }
         if let Some(missing) = directories.iter().find(|directory| !directory.is_dir()) {
-            return Err(Failure::failed(format!("build context {} is not a local directory", missing.display()))
-                .next("to build from the current directory: swarmctl image build -t NAME ."));
+            return Err(Failure::failed(format!(
+                "build context {} is not a local directory",
+                missing.display()
+            ))
+            .next("to build from the current directory: swarmctl image build -t NAME ."));
         }
         let dockerfile = if file == Path::new(STDIN) {
             read_dockerfile(io::stdin().lock(), Path::new("standard input"))?

@@ -84,7 +84,8 @@ impl Agent {
 
     async fn with_keys(keys: &[PathBuf]) -> Result<Self> {
         let failed = |error: io::Error| {
-            Failure::failed("cannot run OpenSSH's ssh-agent, which is required for key files").why(error.to_string())
+            Failure::failed("cannot run OpenSSH's ssh-agent, which is required for key files")
+                .why(error.to_string())
         };
         // By its input `ssh-add` takes a key whatever the file's mode is, as Docker does.
         let script = r#"trap 'kill $SSH_AGENT_PID' EXIT; trap exit INT HUP TERM
@@ -96,9 +97,10 @@ impl Agent {
         let mut lines = BufReader::new(own.stdout.take().expect("it was asked for")).lines();
         match lines.next_line().await.map_err(failed)? {
             Some(socket) => Ok(Self { socket: socket.into(), _own: Some(own) }),
-            None => Err(Failure::failed("ssh-add failed to load the keys")
-                .next("specify private key files; if a key has a passphrase, add it to your own SSH \
-                     agent instead")),
+            None => Err(Failure::failed("ssh-add failed to load the keys").next(
+                "specify private key files; if a key has a passphrase, add it to your own SSH \
+                     agent instead",
+            )),
         }
     }
 }

@@ -62,8 +62,10 @@ pub async fn find(
         let local = match Snapshot::of_directory(path, &wanted.missing_directories) {
             Ok(Some(local)) => local,
             Ok(None) => {
-                let limit =
-                    format!("the directory exceeds {MAX_COMPARED_FILES} entries or {} MiB", MAX_COMPARED_BYTES >> 20);
+                let limit = format!(
+                    "the directory exceeds {MAX_COMPARED_FILES} entries or {} MiB",
+                    MAX_COMPARED_BYTES >> 20
+                );
                 warn_not_copied(directory, name, &limit);
                 continue;
             }
@@ -153,7 +155,10 @@ async fn compare(
         ));
     }
     if !deleted.is_empty() {
-        let cause = format!("files were deleted locally, but `up` never deletes files from a volume: {}", list(&deleted));
+        let cause = format!(
+            "files were deleted locally, but `up` never deletes files from a volume: {}",
+            list(&deleted)
+        );
         return Err(refusal(
             cause,
             "delete the files with `swarmctl exec SERVICE rm PATH`, then run `swarmctl up` again. ",

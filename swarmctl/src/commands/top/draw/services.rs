@@ -23,8 +23,7 @@ pub fn options(state: &State) -> Vec<Vec<Row>> {
         row.put(if state.width >= 100 { 20 } else { 19 }, text, DIM)
     };
     if services.is_empty() {
-        let begin =
-            "none; run swarmctl up (Compose) or swarmctl service create";
+        let begin = "none; run swarmctl up (Compose) or swarmctl service create";
         return vec![vec![heading(begin.to_owned())]; 2];
     }
     let is_coming = |service: &v1::ServiceSummary| {

@@ -20,7 +20,10 @@ pub fn rows(state: &State) -> Vec<Row> {
             Question::Where => lines(&format!("Show nodes running service: {typed}_"), BOLD),
             Question::Revision { service, revisions } => {
                 let known: Vec<String> = revisions.iter().map(u64::to_string).collect();
-                lines(&format!("Roll back {service} to revision (available: {}): {typed}_", known.join(" ")), BOLD)
+                lines(
+                    &format!("Roll back {service} to revision (available: {}): {typed}_", known.join(" ")),
+                    BOLD,
+                )
             }
         },
     }

@@ -1,0 +1,43 @@
+//! Display text for audit events. The stored texts are part of the replicated state, so they cannot be reworded at their source.
+
+/// Stored text and displayed text. `*` stands for the same variable part in both.
+const TEXTS: [(&str, &str); 17] = [
+    ("certificate life * s", "certificate validity set to * s"),
+    ("silence: *", "node timeouts: *"),
+    ("root rotation begun", "CA rotation started"),
+    ("root rotation finished", "CA rotation finished"),
+    ("is a manager now", "promoted to manager"),
+    ("is no manager any more", "no longer a manager"),
+    ("not any more", "schedule removed"),
+    ("its old copy on * is deleted", "deleting the old copy on *"),
+    ("to what * has of it", "adopted the existing data on *"),
+    ("the tasks that mount it stop", "stopping the tasks that mount the volume"),
+    ("it is on * now", "moved to *"),
+    ("given up: *", "move aborted: *"),
+    ("the warm copy on * takes its place", "failover to the warm copy on *"),
+    ("it had no data", "the volume had no data"),
+    ("its data is deleted on *", "deleting the data on *"),
+    ("all services run", "all services are running"),
+    ("follows its tag", "image tag tracking"),
+];
+
+pub(super) fn displayed(stored: &str) -> String {
+    let reworded = TEXTS.iter().find_map(|(pattern, text)| match pattern.split_once('*') {
+        Some((start, end)) => Some(text.replace('*', stored.strip_prefix(start)?.strip_suffix(end)?)),
+        None => (stored == *pattern).then(|| (*text).to_owned()),
+    });
+    reworded.unwrap_or_else(|| stored.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_stored_texts_are_reworded() {
+        assert_eq!(displayed("it is on node-2 now"), "moved to node-2");
+        assert_eq!(displayed("not any more"), "schedule removed");
+        assert_eq!(displayed("on node-1: echo not any more"), "on node-1: echo not any more");
+        assert_eq!(displayed("image web:1 -> web:2"), "image web:1 -> web:2");
+    }
+}
