@@ -10,9 +10,12 @@ impl v1::Problem {
 }
 
 impl v1::Explanation {
-    /// The verdict, for display. It can be the state of a problem.
-    pub fn label(&self) -> &str {
-        state_label(&self.verdict)
+    /// The verdict, for display. Managers send it as `NAME: STATE`.
+    pub fn label(&self) -> String {
+        match self.verdict.split_once(": ") {
+            Some((name, state)) => format!("{name}: {}", state_label(state)),
+            None => self.verdict.clone(),
+        }
     }
 }
 
@@ -35,14 +38,19 @@ fn state_label(state: &str) -> &str {
     match state {
         "certificate ends" => "certificate expiring",
         "copy is behind" => "warm copy lagging",
+        "is on its way back" => "is rolling back",
         "manager lost" => "manager unreachable",
         "no new backup" => "no recent backup",
         "not all known" => "waiting for nodes",
+        "not heard of yet" => "has not reported to the leader yet",
         "rotation stands still" => "CA rotation stalled",
+        "runs as deployed" => "deployed and running",
         "shares a port" => "port conflict",
         "silent" => "not responding",
         "two managers" => "only two managers",
         "upgrade stands still" => "upgrade incomplete",
+        "went back to what it was" => "was rolled back",
+        "would not start again" => "cannot be restarted",
         state => state,
     }
 }
@@ -56,6 +64,8 @@ mod tests {
         let problem = |state: &str| v1::Problem { state: state.to_owned(), ..Default::default() };
         assert_eq!(problem("silent").label(), "not responding");
         assert_eq!(problem("down").label(), "down");
+        let explanation = v1::Explanation { verdict: "node-2: silent".to_owned(), ..Default::default() };
+        assert_eq!(explanation.label(), "node-2: not responding");
         let fact = |name: &str| v1::explanation::Fact { name: name.to_owned(), ..Default::default() };
         assert_eq!(fact("runs where").label(), "constraints");
         assert_eq!(fact("shop_web").label(), "shop_web");

@@ -111,7 +111,7 @@ async fn receive(
             }
             Some(Heard::InputEnd(_)) => input = None,
             Some(Heard::Taken(pieces)) => window.give(pieces),
-            _ => return Err(Status::invalid_argument("unexpected message in a forwarded connection")),
+            _ => return Err(Status::invalid_argument("port-forward protocol error: unexpected message")),
         }
     }
     Ok(())

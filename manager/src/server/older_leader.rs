@@ -58,7 +58,7 @@ impl OlderLeader {
 
 fn upgrade_first(what: &str) -> Status {
     Status::failed_precondition(format!(
-        "{what} requires a newer swarmd on every node, but at least one node runs an older version \
+        "cannot use {what} until all nodes are upgraded; at least one node runs an older swarmd \
          or was only just upgraded. Nothing was changed; upgrade all nodes (see `swarmctl node ls`), \
          then retry"
     ))

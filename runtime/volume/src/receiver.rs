@@ -152,7 +152,7 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
         | Say::Reuse { path, .. }
         | Say::Attributes { path, .. }) = &say
         else {
-            return format!("cannot write: {error}");
+            return format!("cannot write the volume's data: {error}");
         };
         format!("cannot write {:?}: {error}", String::from_utf8_lossy(path))
     })

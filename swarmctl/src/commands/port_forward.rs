@@ -123,7 +123,7 @@ async fn receive(
                 .map_err(|_| Failure::failed("the output exceeds the flow control window"))?,
             (Some(FromTask::Ended(_)), _) => output = None,
             (Some(FromTask::Taken(pieces)), _) => window.give(pieces),
-            _ => return Err(Failure::failed("unexpected message in a forwarded connection")),
+            _ => return Err(Failure::failed("port-forward protocol error: unexpected message")),
         }
     }
     output.map_or(Ok(()), |_| Err(Failure::failed("the task reset the connection")))

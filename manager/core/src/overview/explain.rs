@@ -192,7 +192,7 @@ impl Overview {
         let verdict = match (problems.first(), seen.state) {
             (Some(problem), _) if problem.subject == subject => problem.state.clone(),
             (_, NodeState::Ready) => "ready".to_owned(),
-            (_, NodeState::Unknown) => "has not reported to the leader yet".to_owned(),
+            (_, NodeState::Unknown) => "not heard of yet".to_owned(),
             (_, NodeState::Down) => "away".to_owned(),
         };
         let Resources { cpu_nanos, memory_bytes } = node.engine.resources;
@@ -234,8 +234,8 @@ fn stack_story(view: &LeaderView<'_>, overview: &ClusterOverview, stack: &Arc<St
         StackState::Deploying => "is being deployed",
         StackState::Done => state_of_deployed(&services),
         StackState::Failed => "deployment failed",
-        StackState::RollingBack => "is rolling back",
-        StackState::RolledBack => "was rolled back",
+        StackState::RollingBack => "is on its way back",
+        StackState::RolledBack => "went back to what it was",
         StackState::Removing => "is being removed",
     };
     let of_service = |service: &&super::ServiceGlance| {
@@ -271,7 +271,7 @@ fn state_of_deployed(services: &[&super::ServiceGlance]) -> &'static str {
     } else if summaries().any(|it| it.is_stopped) {
         if summaries().all(|it| it.is_stopped) { "stopped" } else { "partly stopped" }
     } else {
-        "deployed and running"
+        "runs as deployed"
     }
 }
 

@@ -620,12 +620,12 @@ fn a_stack_with_a_missing_task_does_not_run_as_deployed() {
         world.run_for(Duration::from_secs(1));
         world.query(Explain { object: "shop".to_owned(), kind: None }).unwrap().verdict
     };
-    assert_eq!(verdict(&mut world), "deployed and running");
+    assert_eq!(verdict(&mut world), "runs as deployed");
     world.run_for(Duration::from_secs(60));
     break_tasks(&mut world, ":bad");
     assert_eq!(verdict(&mut world), "deployed, but not all tasks are running");
     world.wait_running("shop_db", 1);
-    assert_eq!(verdict(&mut world), "deployed and running");
+    assert_eq!(verdict(&mut world), "runs as deployed");
 }
 
 #[test]

@@ -14,7 +14,7 @@ const MAX_TASKS: usize = 20;
 
 impl Page {
     pub fn story(&mut self, story: &v1::Explanation) {
-        let verdict = self.bold(story.label());
+        let verdict = self.bold(&story.label());
         self.line(&verdict);
         for problem in &story.problems {
             let mut problem = problem.clone();

@@ -31,7 +31,7 @@ pub fn object(look: &Look<'_>, live: &mut Live, seen: &Seen, story: &v1::Explana
     let main = html! {
         div.split {
             section.column {
-                (live.part(verdict(Some(mark), story.label(), &html! { @if let Some(it) = slots { (big(it)) } })))
+                (live.part(verdict(Some(mark), &story.label(), &html! { @if let Some(it) = slots { (big(it)) } })))
                 (problems(look, live, seen, has_part))
                 (under_way(look, live, is_going))
                 (live.part(exclusions(story)))

@@ -248,7 +248,7 @@ impl LeaderView<'_> {
             let (pause, problem) = match volume.owner.node.and_then(state) {
                 Some(MoveState::Refreshes(Refresh { pause, problem })) => (*pause, problem.clone()),
                 Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => {
-                    (Duration::ZERO, format!("{} % compared or copied", done_bytes.min(total) * 100 / total))
+                    (Duration::ZERO, format!("sync is {} % complete", done_bytes.min(total) * 100 / total))
                 }
                 Some(_) => (Duration::ZERO, "replication is about to start".to_owned()),
                 None => (Duration::ZERO, "the volume's node is not reporting".to_owned()),

@@ -119,7 +119,7 @@ fn with_undo(mut replicas: Vec<Row>, undo: &[v1::Remedy], number: usize, state: 
 
 fn verdict(state: &State, subject: &v1::Subject) -> String {
     match (story(state), state.service(&subject.id)) {
-        (Some(story), _) if !story.verdict.is_empty() => story.label().to_owned(),
+        (Some(story), _) if !story.verdict.is_empty() => story.label(),
         (_, Some(service)) => format!("{}: {} of {} running", service.name, service.running, service.desired),
         _ => subject.name.clone(),
     }
