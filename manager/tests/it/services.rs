@@ -132,7 +132,7 @@ async fn an_older_client_removes_nothing_that_it_does_not_know() {
     };
     let refused = services.update(update(SINCE - 1)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("has --health-"), "{}", refused.message());
+    assert!(refused.message().contains("uses --health-"), "{}", refused.message());
     services.update(update(STATE_FORMAT)).await.unwrap();
     assert_eq!(cluster.service("web").await.spec.unwrap().task, before.spec.unwrap().task);
 }

@@ -65,6 +65,6 @@ mod tests {
             r#"<span class="slots" aria-hidden="true"><i class="bad"></i><i class=""></i></span>"#
         );
         let many = ServiceSummary { running: 750, desired: 1000, ..Default::default() };
-        assert!(small(&many).0.contains("--w:75.0") && summed(&many) == "750 of 1,000 run");
+        assert!(small(&many).0.contains("--w:75.0") && summed(&many) == "750 of 1,000 running");
     }
 }
