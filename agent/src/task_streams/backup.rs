@@ -219,12 +219,8 @@ fn destination(node: &Node, place: Option<wire::BackupPlace>) -> io::Result<Dest
                 .to_owned(),
         }),
         BackupPlace::Bucket { bucket, prefix, endpoint, region, secret } => {
-            let credentials = std::str::from_utf8(&place.credentials).ok().and_then(Credentials::parse);
-            let credentials = credentials.ok_or_else(|| {
-                io::Error::other(format!(
-                    "secret {secret} does not contain S3 credentials: expected the lines \
-                     aws_access_key_id = … and aws_secret_access_key = …"
-                ))
+            let credentials = Credentials::parse(&place.credentials).map_err(|reason| {
+                io::Error::other(format!("secret {secret} does not contain S3 credentials: {reason}"))
             })?;
             Ok(Destination::Bucket { endpoint, region, bucket, prefix, credentials })
         }

@@ -69,14 +69,20 @@ impl Worker {
         self.say(Kind::Piece, piece).await
     }
 
-    /// That was all of it. Returns when it is durable.
+    /// Ends the archive. Returns when the backup is durable and was listed and read back.
     ///
     /// # Errors
     /// Nothing comes of it; the text is for operators.
     pub async fn finish(mut self) -> io::Result<Made> {
         self.say(Kind::End, &[]).await?;
-        let (_, made) = timeout(SILENCE_LIMIT, self.hear()).await.map_err(|_| silent(SILENCE_LIMIT))??;
-        Ok(serde_json::from_slice(&made)?)
+        // The worker sends empty pieces while it reads the backup back, which can take hours.
+        loop {
+            let (kind, made) =
+                timeout(SILENCE_LIMIT, self.hear()).await.map_err(|_| silent(SILENCE_LIMIT))??;
+            if kind == Kind::End {
+                return Ok(serde_json::from_slice(&made)?);
+            }
+        }
     }
 
     /// The next piece of what was asked for; `None`: that was all, and it is as it was kept.

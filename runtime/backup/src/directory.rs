@@ -188,6 +188,8 @@ impl Write for Writing<'_> {
 impl Upload for Writing<'_> {
     fn finish(&mut self) -> io::Result<u64> {
         self.opened.sync_all()?;
+        // Best effort: verification should read from the destination, not from the page cache.
+        let _ = rustix::fs::fadvise(&self.opened, 0, None, rustix::fs::Advice::DontNeed);
         let directory = self.store.directory.as_fd();
         renameat(directory, &self.part, directory, &self.file)?;
         self.is_done = true;

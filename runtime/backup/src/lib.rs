@@ -10,21 +10,24 @@
 //! ```
 #![forbid(unsafe_code)]
 
+mod backoff;
 mod caller;
+mod credentials;
 mod directory;
 mod error_text;
 mod names;
 mod protocol;
 mod s3_bucket;
+mod verify;
 pub mod worker;
 
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 pub use caller::Worker;
+pub use credentials::Credentials;
 pub use names::Backup;
 
 /// Where backups are kept.
@@ -50,38 +53,6 @@ pub enum Destination {
 
 /// For a disk that others need, too.
 pub const KEEP_FREE_BYTES: u64 = 1 << 30;
-
-/// To an S3-compatible store.
-#[derive(Serialize, Deserialize)]
-pub struct Credentials {
-    key: String,
-    secret: String,
-    token: Option<String>,
-}
-
-impl Credentials {
-    /// Reads what Amazon's own tools keep in `~/.aws/credentials`, or the variables that they take. Of several profiles, the first.
-    pub fn parse(text: &str) -> Option<Self> {
-        let find = |wanted: &str| {
-            let pairs =
-                text.lines().filter_map(|line| line.trim().trim_start_matches("export ").split_once('='));
-            let mut values = pairs.filter(|(key, _)| key.trim().eq_ignore_ascii_case(wanted));
-            let value = values.next()?.1.trim().trim_matches('"').to_owned();
-            Some(value).filter(|value| !value.is_empty())
-        };
-        Some(Self {
-            key: find("aws_access_key_id")?,
-            secret: find("aws_secret_access_key")?,
-            token: find("aws_session_token"),
-        })
-    }
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("key", &self.key).finish_non_exhaustive()
-    }
-}
 
 /// What a worker is to do, about backups of one name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -132,21 +103,4 @@ trait Store {
 trait Upload: Write {
     /// Returns when all of it is durable under its name: how many bytes that are.
     fn finish(&mut self) -> io::Result<u64>;
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_are_read_as_amazons_tools_write_them() {
-        let file = "[default]\naws_access_key_id = AK\naws_secret_access_key=a/b=\n[other]\naws_access_key_id = no\n";
-        let found = Credentials::parse(file).unwrap();
-        assert_eq!((&*found.key, &*found.secret, found.token.as_deref()), ("AK", "a/b=", None));
-        let variables = "export AWS_ACCESS_KEY_ID=\"AK\"\nAWS_SECRET_ACCESS_KEY=s\nAWS_SESSION_TOKEN=t\n";
-        let found = Credentials::parse(variables).unwrap();
-        assert_eq!((&*found.key, &*found.secret, found.token.as_deref()), ("AK", "s", Some("t")));
-        assert!(!format!("{found:?}").contains("\"s\""));
-        assert!(Credentials::parse("AK:secret").is_none());
-    }
 }

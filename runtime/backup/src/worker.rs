@@ -10,6 +10,7 @@ use crate::error_text::chain;
 use crate::names::{Backup, surplus};
 use crate::protocol::{self, Kind, Pieces};
 use crate::s3_bucket::Bucket;
+use crate::verify::verify_or_remove;
 use crate::{Destination, Job, Made, Store, Task};
 
 /// The argument by which the program is to be a worker.
@@ -78,16 +79,18 @@ fn put(
     keep: Option<u32>,
     (hears, says): (&mut impl Read, &mut impl Write),
 ) -> io::Result<()> {
+    // Verification needs the listing, so fail before the upload if the listing is denied.
+    store.list().map_err(|error| io::Error::other(format!("cannot list backups: {}", chain(&error))))?;
     let mut upload = store.write(&backup.file())?;
     protocol::write(says, Kind::Begin, &[])?;
     let mut encoder = zstd::Encoder::new(&mut *upload, LEVEL)?;
     // Whoever decompresses it verifies that.
     encoder.include_checksum(true)?;
-    io::copy(&mut Pieces::new(hears), &mut encoder)?;
+    let archive_bytes = io::copy(&mut Pieces::new(hears), &mut encoder)?;
     encoder.finish()?;
     backup.bytes = upload.finish()?;
     drop(upload);
-    // Only now is there another one that they could do without.
+    verify_or_remove(store, &backup, archive_bytes, || protocol::write(says, Kind::Piece, &[]))?;
     let deleted = keep.map_or(Ok(()), |keep| delete_surplus(store, &backup.name, keep));
     let undeleted = deleted.err().map(|error| format!("cannot delete older backups: {}", chain(&error)));
     protocol::write(says, Kind::End, &serde_json::to_vec(&Made { backup, undeleted })?)
@@ -160,6 +163,7 @@ mod tests {
             put(&store, backup, Some(1), (&mut &archive[..], &mut says)).unwrap();
             let mut says = &says[..];
             assert_eq!(protocol::read(&mut says).unwrap().0, Kind::Begin);
+            assert_eq!(protocol::read(&mut says).unwrap(), (Kind::Piece, Vec::new()));
             let (kind, made) = protocol::read(&mut says).unwrap();
             assert_eq!(kind, Kind::End);
             serde_json::from_slice(&made).unwrap()
@@ -170,5 +174,7 @@ mod tests {
     }
 }
 
+#[cfg(test)]
+mod s3_tests;
 #[cfg(test)]
 mod stored_tests;

@@ -1,0 +1,151 @@
+//! Parses the S3 credentials that a user saved as a secret. Errors never contain text from the file.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+const KEY: &str = "aws_access_key_id";
+const SECRET: &str = "aws_secret_access_key";
+const TOKEN: &str = "aws_session_token";
+
+/// Credentials for an S3-compatible store.
+#[derive(Serialize, Deserialize)]
+pub struct Credentials {
+    pub(crate) key: String,
+    pub(crate) secret: String,
+    pub(crate) token: Option<String>,
+}
+
+impl Credentials {
+    /// Parses `~/.aws/credentials` or an environment file. All values come from one profile: `default` if it has
+    /// keys, or else the first that has.
+    ///
+    /// # Errors
+    /// The profile is missing or incomplete. The text is for operators.
+    pub fn parse(file: &[u8]) -> Result<Self, String> {
+        let text = decode(file);
+        let mut profiles = profiles(&text);
+        profiles.retain(|profile| profile.value(KEY).is_some() || profile.value(SECRET).is_some());
+        let profile = profiles.iter().find(|profile| profile.is_default).or(profiles.first());
+        let profile = profile.ok_or_else(|| format!("expected the lines {KEY} = … and {SECRET} = …"))?;
+        let which = if profile.is_default { "the default profile" } else { "the first profile with keys" };
+        let required = |name: &str| profile.value(name).ok_or_else(|| format!("{which} has no {name}"));
+        Ok(Self { key: required(KEY)?, secret: required(SECRET)?, token: profile.value(TOKEN) })
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("key", &self.key).finish_non_exhaustive()
+    }
+}
+
+struct Profile<'a> {
+    is_default: bool,
+    settings: Vec<(&'a str, &'a str)>,
+}
+
+impl Profile<'_> {
+    fn value(&self, wanted: &str) -> Option<String> {
+        let &(_, value) = self.settings.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
+        (!value.is_empty()).then(|| value.to_owned())
+    }
+}
+
+/// Windows PowerShell writes UTF-16. Decoding is lossy so that a comment may have any encoding.
+fn decode(file: &[u8]) -> String {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    match file {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8_lossy(file).into_owned(),
+    }
+}
+
+/// Lines before the first header form a default profile.
+fn profiles(text: &str) -> Vec<Profile<'_>> {
+    let mut profiles = vec![Profile { is_default: true, settings: Vec::new() }];
+    let lines = text.split(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}').trim());
+    for line in lines.filter(|line| !line.starts_with(['#', ';'])) {
+        if let Some(header) = line.strip_prefix('[') {
+            let name = header.split_once(']').map_or(header, |(name, _)| name);
+            let is_default = without_keyword(name, "profile").eq_ignore_ascii_case("default");
+            profiles.push(Profile { is_default, settings: Vec::new() });
+        } else if let (Some((name, value)), Some(profile)) = (line.split_once('='), profiles.last_mut()) {
+            profile.settings.push((without_keyword(name, "export"), bare_value(value)));
+        }
+    }
+    profiles
+}
+
+fn without_keyword<'a>(text: &'a str, keyword: &str) -> &'a str {
+    match text.trim().split_once(char::is_whitespace) {
+        Some((first, rest)) if first == keyword => rest.trim(),
+        _ => text.trim(),
+    }
+}
+
+/// Removes quotes and a trailing comment. Passwords may contain `#` and `;`, so these start a comment only after
+/// whitespace, and at the start of a value only if whitespace follows too.
+fn bare_value(text: &str) -> &str {
+    let text = text.trim();
+    for quote in ['"', '\''] {
+        if let Some((quoted, _)) = text.strip_prefix(quote).and_then(|rest| rest.split_once(quote)) {
+            return quoted;
+        }
+    }
+    let comment = text.match_indices(['#', ';']).map(|(at, _)| at).find(|&at| match at {
+        0 => text[1..].starts_with(char::is_whitespace),
+        _ => text[..at].ends_with(char::is_whitespace),
+    });
+    text[..comment.unwrap_or(text.len())].trim_end()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(file: impl AsRef<[u8]>, expected: &str) {
+        let found = match Credentials::parse(file.as_ref()) {
+            Ok(Credentials { key, secret, token }) => format!("{key}|{secret}|{}", token.unwrap_or_default()),
+            Err(reason) => reason,
+        };
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn profiles_are_never_mixed() {
+        let work = format!("[work]\n{KEY}=W\n{SECRET}=w\n{TOKEN}=t\n");
+        let keys = format!("{KEY}=K\n{SECRET}=s\n");
+        check(format!("[default]\n{keys}{work}"), "K|s|");
+        check(format!("{work}[default]\n{keys}"), "K|s|");
+        check(format!("{work}[ profile  default ] # main\n{keys}"), "K|s|");
+        check(format!("[home]\n{keys}{work}"), "K|s|");
+        check(format!("[default]\nregion=x\n{work}"), "W|w|t");
+        check(format!("[default]\n{KEY}=K\n{work}"), "the default profile has no aws_secret_access_key");
+        check("K:secret", "expected the lines aws_access_key_id = … and aws_secret_access_key = …");
+    }
+
+    #[test]
+    fn handwritten_files_are_accepted() {
+        let file =
+            format!("\u{feff}{KEY}\t=  K # new\r\n\r\n# {SECRET}=old\r\n ;[old]\r\n  {SECRET}=a/b= ; x\r\n");
+        check(&file, "K|a/b=|");
+        check(file.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(), "K|a/b=|");
+        check(file.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<_>>(), "K|a/b=|");
+        check(format!("{KEY}=K\n{SECRET} = #a;b#\n{TOKEN} = # none"), "K|#a;b#|");
+        check(
+            "export  AWS_ACCESS_KEY_ID=\"K\"\nAWS_SECRET_ACCESS_KEY='a #b' # x\nAWS_SESSION_TOKEN=t",
+            "K|a #b|t",
+        );
+    }
+
+    #[test]
+    fn debug_output_hides_the_secret_and_token() {
+        let found = Credentials::parse(format!("{KEY}=K\n{SECRET}=s\n{TOKEN}=t").as_bytes()).unwrap();
+        assert_eq!(format!("{found:?}"), "Credentials { key: \"K\", .. }");
+    }
+}

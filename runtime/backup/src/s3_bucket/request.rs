@@ -1,0 +1,168 @@
+//! Sends a signed S3 request, and retries temporary failures.
+
+use std::io;
+use std::time::Duration;
+
+use base64::Engine;
+use bytes::Bytes;
+use md5::{Digest, Md5};
+use reqwest::header::{CONTENT_LENGTH, HeaderMap, RANGE};
+use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
+use rusty_s3::Method;
+
+use super::xml;
+use crate::backoff;
+use crate::error_text::chain;
+
+pub(super) const CONTENT_MD5: &str = "content-md5";
+/// The longest wait for the next chunk of an object.
+pub(super) const IDLE_LIMIT: Duration = Duration::from_secs(60);
+/// Long enough to upload one part.
+const REQUEST_LIMIT: Duration = Duration::from_secs(600);
+/// For responses other than objects. A listing has 1,000 keys of up to 1 KiB.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+pub(super) struct Request {
+    pub http: Client,
+    pub method: Method,
+    pub url: Url,
+    pub checksum: Option<String>,
+    pub body: Bytes,
+}
+
+impl Request {
+    /// A response that `parse` rejects is retried, because it may have been cut off.
+    pub async fn send<T>(self, parse: fn(&HeaderMap, &str) -> io::Result<T>) -> io::Result<T> {
+        let mut pauses = backoff::pauses();
+        loop {
+            let pause = match self.send_once(parse).await {
+                Ok(parsed) => return Ok(parsed),
+                Err(failure) => failure.retry_after(pauses.next())?,
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Starts to download an object at `offset`. Returns the first chunk, and the response with the others.
+    pub async fn open(self, offset: u64) -> io::Result<(Bytes, Response)> {
+        let timed_out = || Failure::Temporary(io::Error::other("timed out waiting for the S3 endpoint"));
+        let mut pauses = backoff::pauses();
+        loop {
+            let pause = match tokio::time::timeout(IDLE_LIMIT, self.open_once(offset)).await {
+                Ok(Ok(opened)) => return Ok(opened),
+                Ok(Err(failure)) => failure.retry_after(pauses.next())?,
+                Err(_) => timed_out().retry_after(pauses.next())?,
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn send_once<T>(&self, parse: fn(&HeaderMap, &str) -> io::Result<T>) -> Result<T, Failure> {
+        let response = self.build().timeout(REQUEST_LIMIT).send().await?;
+        let (status, headers) = (response.status(), response.headers().clone());
+        let body = text(Vec::new(), response).await?;
+        // S3 may send status 200 before it knows the result.
+        if !status.is_success() || xml::error(&body).is_some() {
+            return Err(Failure::of_response(status, &body));
+        }
+        parse(&headers, &body).map_err(Failure::Temporary)
+    }
+
+    async fn open_once(&self, offset: u64) -> Result<(Bytes, Response), Failure> {
+        let mut response = self.build().header(RANGE, format!("bytes={offset}-")).send().await?;
+        let status = response.status();
+        let first = response.chunk().await?.unwrap_or_default();
+        let is_whole = status != StatusCode::PARTIAL_CONTENT;
+        // A zstd file never starts like an XML document.
+        if !status.is_success() || (is_whole && first.trim_ascii_start().starts_with(b"<")) {
+            return Err(Failure::of_response(status, &text(first.to_vec(), response).await?));
+        }
+        if is_whole && offset > 0 {
+            let reason = "cannot resume the download: the S3 endpoint does not support range requests";
+            return Err(Failure::Permanent(io::Error::other(reason)));
+        }
+        Ok((first, response))
+    }
+
+    fn build(&self) -> RequestBuilder {
+        // hyper omits the length of an empty body, which Google rejects with status 411.
+        let with_body =
+            |request: RequestBuilder| request.header(CONTENT_LENGTH, self.body.len()).body(self.body.clone());
+        let url = self.url.clone();
+        let request = match self.method {
+            Method::Head => self.http.head(url),
+            Method::Get => self.http.get(url),
+            Method::Delete => self.http.delete(url),
+            Method::Post => with_body(self.http.post(url)),
+            Method::Put => with_body(self.http.put(url)),
+        };
+        match &self.checksum {
+            Some(checksum) => request.header(CONTENT_MD5, checksum.as_str()),
+            None => request,
+        }
+    }
+}
+
+enum Failure {
+    Temporary(io::Error),
+    Permanent(io::Error),
+}
+
+impl Failure {
+    fn of_response(status: StatusCode, body: &str) -> Self {
+        let xml::ErrorBody { code, message } = xml::error(body).unwrap_or_default();
+        let reason = match (code.as_str(), message.as_str()) {
+            ("", "") => format!("unexpected response with status {status}"),
+            (only, "") | ("", only) => only.to_owned(),
+            _ => format!("{code}: {message}"),
+        };
+        let text = format!("the S3 request failed: {reason}");
+        match (code.as_str(), status.as_u16()) {
+            ("NoSuchKey" | "NoSuchUpload", _) => {
+                Self::Permanent(io::Error::new(io::ErrorKind::NotFound, text))
+            }
+            ("BadDigest" | "IncompleteBody" | "RequestTimeout", _) | (_, 200 | 408 | 429 | 500..=599) => {
+                Self::Temporary(io::Error::other(text))
+            }
+            _ => Self::Permanent(io::Error::other(text)),
+        }
+    }
+
+    /// Returns the error if it is permanent or no pause is left.
+    fn retry_after(self, pause: Option<Duration>) -> io::Result<Duration> {
+        match self {
+            Self::Temporary(error) => pause.ok_or(error),
+            Self::Permanent(error) => Err(error),
+        }
+    }
+}
+
+impl From<reqwest::Error> for Failure {
+    fn from(error: reqwest::Error) -> Self {
+        // The URL contains the signature.
+        let reason = chain(&error.without_url());
+        Self::Temporary(io::Error::other(format!("the S3 endpoint is unreachable: {reason}")))
+    }
+}
+
+async fn text(mut bytes: Vec<u8>, mut response: Response) -> Result<String, Failure> {
+    while let Some(chunk) = response.chunk().await? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > MAX_RESPONSE_BYTES {
+            return Err(Failure::Permanent(io::Error::other("the S3 response exceeds the size limit")));
+        }
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+pub(super) fn content_md5(body: &[u8]) -> String {
+    base64::engine::general_purpose::STANDARD.encode(Md5::digest(body))
+}
+
+/// For requests that consume their target: if the response to a successful attempt is lost, the retry finds nothing.
+pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

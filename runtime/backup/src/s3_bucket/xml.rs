@@ -1,0 +1,87 @@
+//! The XML bodies of S3. Namespaces and unknown elements are ignored, because they differ between stores.
+
+use std::io;
+
+use percent_encoding::percent_decode_str;
+use roxmltree::{Document, Node};
+
+/// One page of a listing.
+pub(super) struct Page {
+    /// Keys and sizes in bytes.
+    pub objects: Vec<(String, u64)>,
+    /// The continuation token.
+    pub next: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct ErrorBody {
+    pub code: String,
+    pub message: String,
+}
+
+pub(super) fn page(body: &str) -> io::Result<Page> {
+    let document = parse(body, "ListBucket")?;
+    let root = document.root_element();
+    let is_encoded = field(root, "EncodingType") == Some("url");
+    let mut objects = Vec::new();
+    for object in root.children().filter(|child| child.tag_name().name() == "Contents") {
+        let mut key = required(object, "Key")?.to_owned();
+        if is_encoded {
+            key = percent_decode_str(&key.replace('+', " ")).decode_utf8_lossy().into_owned();
+        }
+        let bytes = field(object, "Size").unwrap_or("0").trim().parse::<u64>().map_err(invalid)?;
+        objects.push((key, bytes));
+    }
+    let next = match field(root, "IsTruncated") {
+        Some("false") => None,
+        Some("true") => Some(required(root, "NextContinuationToken")?),
+        _ => field(root, "NextContinuationToken"),
+    };
+    Ok(Page { objects, next: next.map(str::to_owned) })
+}
+
+pub(super) fn upload_id(body: &str) -> io::Result<String> {
+    let document = parse(body, "InitiateMultipartUpload")?;
+    required(document.root_element(), "UploadId").map(str::to_owned)
+}
+
+pub(super) fn completion_request(etags: &[String]) -> String {
+    let mut parts = String::new();
+    for (index, etag) in etags.iter().enumerate() {
+        let etag = etag.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        parts += &format!("<Part><PartNumber>{}</PartNumber><ETag>{etag}</ETag></Part>", index + 1);
+    }
+    format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")
+}
+
+pub(super) fn check_completion(body: &str) -> io::Result<()> {
+    parse(body, "CompleteMultipartUpload").map(drop)
+}
+
+pub(super) fn error(body: &str) -> Option<ErrorBody> {
+    let document = parse(body, "Error").ok()?;
+    let text = |name: &str| field(document.root_element(), name).unwrap_or_default().trim().to_owned();
+    Some(ErrorBody { code: text("Code"), message: text("Message") })
+}
+
+/// `root` is the start of the root element's name, because rclone omits the suffix `Result` in one response.
+fn parse<'a>(body: &'a str, root: &str) -> io::Result<Document<'a>> {
+    // Stores send whitespace to keep the connection open, even before the XML declaration.
+    let document = Document::parse(body.trim_start()).map_err(invalid)?;
+    if !document.root_element().tag_name().name().starts_with(root) {
+        return Err(invalid(format!("expected a {root} result")));
+    }
+    Ok(document)
+}
+
+fn field<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    parent.children().find(|child| child.tag_name().name() == name)?.text()
+}
+
+fn required<'a>(parent: Node<'a, '_>, name: &str) -> io::Result<&'a str> {
+    field(parent, name).ok_or_else(|| invalid(format!("{name} is missing")))
+}
+
+fn invalid(reason: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("invalid S3 response: {reason}"))
+}

@@ -1,0 +1,180 @@
+//! Whole jobs against S3 servers on loopback.
+
+mod mock;
+mod rclone;
+
+use std::io;
+
+use self::mock::{Call, Fault, Mock, error, listing};
+use crate::credentials::Credentials;
+use crate::names::Backup;
+use crate::protocol::{self, Kind};
+use crate::{Destination, Job, Made, Task};
+
+const ARCHIVE: &[u8] = b"the archive of a volume";
+
+struct Client {
+    endpoint: String,
+    prefix: &'static str,
+    credentials: &'static str,
+}
+
+impl Client {
+    fn new(endpoint: &str) -> Self {
+        let credentials = "aws_access_key_id=key\naws_secret_access_key=secret";
+        Self { endpoint: endpoint.to_owned(), prefix: "", credentials }
+    }
+
+    /// Returns the contents of the worker's messages of the kind `wanted`.
+    fn run(&self, task: Task, archive: &[u8], wanted: Kind) -> io::Result<Vec<Vec<u8>>> {
+        let destination = Destination::Bucket {
+            endpoint: Some(self.endpoint.clone()),
+            region: "us-east-1".to_owned(),
+            bucket: "bucket".to_owned(),
+            prefix: self.prefix.to_owned(),
+            credentials: Credentials::parse(self.credentials.as_bytes()).unwrap(),
+        };
+        let job = Job { destination, name: "data".to_owned(), task };
+        let (mut input, mut output) = (Vec::<u8>::new(), Vec::<u8>::new());
+        protocol::write(&mut input, Kind::Begin, &serde_json::to_vec(&job)?)?;
+        for piece in archive.chunks(protocol::MAX_BYTES) {
+            protocol::write(&mut input, Kind::Piece, piece)?;
+        }
+        protocol::write(&mut input, Kind::End, &[])?;
+        super::work(&mut &input[..], &mut output)?;
+        let mut output = &output[..];
+        let messages = std::iter::from_fn(|| protocol::read(&mut output).ok());
+        Ok(messages.filter(|(kind, _)| *kind == wanted).map(|(_, bytes)| bytes).collect())
+    }
+
+    fn put(&self, second: u64, keep: u32, archive: &[u8]) -> io::Result<Backup> {
+        let task = Task::Put { at_micros: second * 1_000_000, keep: Some(keep), expected_bytes: 0 };
+        let made: Made = serde_json::from_slice(&self.run(task, archive, Kind::End)?[0])?;
+        assert_eq!(made.undeleted, None);
+        Ok(made.backup)
+    }
+
+    fn list(&self) -> io::Result<Vec<Backup>> {
+        let pieces = self.run(Task::List, &[], Kind::Piece)?;
+        Ok(pieces.iter().map(|piece| serde_json::from_slice(piece).unwrap()).collect())
+    }
+
+    fn restore(&self) -> Vec<u8> {
+        self.run(Task::Get { backup: None }, &[], Kind::Piece).unwrap().concat()
+    }
+}
+
+fn start() -> (Mock, Client) {
+    let mock = Mock::start();
+    let client = Client::new(&mock.endpoint);
+    (mock, client)
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: io::Result<T>, expected: &str) {
+    let text = result.unwrap_err().to_string();
+    assert!(text.contains(expected), "expected {expected:?} in: {text}");
+}
+
+/// Checks that a backup replaces an older one despite the fault. Returns the affected request and later ones.
+fn check_recovers(call: Call, times: usize, fault: Fault) -> Vec<mock::Request> {
+    let (mock, client) = start();
+    client.put(1, 1, b"old").unwrap();
+    let earlier = mock.requests(call).len();
+    mock.inject(call, times, fault);
+    let made = client.put(2, 1, ARCHIVE).unwrap();
+    let requests = mock.requests(call).split_off(earlier);
+    assert_eq!(client.list().unwrap(), [made], "{call:?}");
+    assert_eq!(client.restore(), ARCHIVE, "{call:?}");
+    requests
+}
+
+/// Checks that a lasting fault fails a backup and leaves the bucket unchanged.
+fn check_fails(call: Call, fault: Fault, expected: &str) -> Mock {
+    let (mock, client) = start();
+    client.put(1, 1, b"old").unwrap();
+    let before = mock.state().objects.clone();
+    mock.inject(call, 1000, fault);
+    assert_fails(client.put(2, 1, ARCHIVE), expected);
+    assert_eq!(mock.state().objects, before);
+    assert_eq!(mock.state().upload, None);
+    mock
+}
+
+#[test]
+fn responses_of_gcs_and_rclone_are_parsed() {
+    let (_mock, client) = start();
+    let made = [1, 2, 3].map(|second| client.put(second, 3, ARCHIVE).unwrap());
+    assert_eq!(client.list().unwrap(), made);
+    assert_eq!(client.restore(), ARCHIVE);
+}
+
+#[test]
+fn an_empty_post_has_a_content_length() {
+    let (mock, client) = start();
+    client.put(1, 1, ARCHIVE).unwrap();
+    assert_eq!(mock.requests(Call::Create)[0].headers["content-length"], "0");
+}
+
+#[test]
+fn requests_are_signed_with_one_profile() {
+    let (mock, mut client) = start();
+    client.credentials = "\u{feff}[work]\r\naws_access_key_id=W\r\naws_session_token=t\r\n\
+                          [default]\r\naws_access_key_id=D\r\naws_secret_access_key=d\r\n";
+    client.list().unwrap();
+    let query = mock.requests(Call::List).remove(0).query;
+    assert!(query["X-Amz-Credential"].starts_with("D/"), "{query:?}");
+    assert!(!query.contains_key("X-Amz-Security-Token"), "{query:?}");
+}
+
+#[test]
+fn a_corrupted_part_fails_its_checksum_and_is_resent() {
+    let parts = check_recovers(Call::Part, 1, Fault::CorruptRequest);
+    assert_eq!(parts.len(), 2);
+    assert_eq!(parts[0].query["X-Amz-SignedHeaders"], "content-md5;host");
+}
+
+#[test]
+fn an_error_body_with_status_200_is_retried() {
+    let fault = Fault::Respond(200, error("InternalError"));
+    for call in [Call::Create, Call::Part, Call::Complete, Call::Get, Call::Delete] {
+        assert_eq!(check_recovers(call, 2, fault.clone()).len(), 3, "{call:?}");
+    }
+    check_recovers(Call::List, 2, fault.clone());
+    check_fails(Call::Complete, fault, "InternalError");
+}
+
+#[test]
+fn interrupted_responses_do_not_fail_a_backup() {
+    assert_eq!(check_recovers(Call::Complete, 1, Fault::Disconnect).len(), 2);
+    assert_eq!(check_recovers(Call::Complete, 1, Fault::Respond(200, "  ".to_owned())).len(), 2);
+    assert_eq!(check_recovers(Call::Get, 2, Fault::Disconnect).len(), 3);
+}
+
+#[test]
+fn a_backup_counts_only_once_it_is_listed() {
+    check_recovers(Call::List, 3, Fault::Respond(200, listing("")));
+    check_fails(Call::List, Fault::Respond(200, listing("")), "does not list the file");
+    let short = "<Contents><Key>data/19700101T000002.000Z-scheduled.tar.zst</Key><Size>1</Size></Contents>";
+    check_fails(Call::List, Fault::Respond(200, listing(short)), "lists 1 bytes");
+    let mock = check_fails(Call::List, Fault::Respond(403, error("AccessDenied")), "cannot list backups");
+    assert_eq!(mock.requests(Call::Create).len(), 1, "only the older backup was uploaded");
+}
+
+#[test]
+fn a_backup_counts_only_once_it_is_read_back() {
+    check_fails(Call::Get, Fault::CorruptResponse, "cannot verify backup");
+    check_fails(Call::Get, Fault::Respond(200, String::new()), "cannot verify backup");
+    check_fails(Call::Get, Fault::Respond(403, error("AccessDenied")), "AccessDenied; the file was deleted");
+}
+
+#[test]
+fn invalid_and_endless_listings_fail() {
+    let check = |body: String, expected: &str| check_fails(Call::List, Fault::Respond(200, body), expected);
+    check("<html/>".to_owned(), "invalid S3 response");
+    check(listing("<IsTruncated>true</IsTruncated>"), "NextContinuationToken is missing");
+    check(listing("<NextContinuationToken>again</NextContinuationToken>"), "more than 200 pages");
+    let (mock, client) = start();
+    mock.inject(Call::List, 1, Fault::Respond(200, " ".repeat(5 << 20)));
+    assert_fails(client.list(), "exceeds the size limit");
+}
