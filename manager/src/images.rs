@@ -5,6 +5,7 @@
 
 mod backup;
 mod by_id;
+mod credential_helper;
 mod declared_volumes;
 mod error;
 mod export;
@@ -12,6 +13,7 @@ mod garbage;
 mod majority;
 mod receive_built;
 mod registries;
+mod renew_logins;
 mod replicate;
 mod resolve;
 mod retry;

@@ -230,6 +230,7 @@ impl Manager {
         let tasks = vec![
             tokio::spawn(clean_up_once(engine.clone(), operations.images.clone())),
             tokio::spawn(operations.images.clone().replicate()),
+            tokio::spawn(operations.images.clone().renew_logins()),
             tokio::spawn(expel(engine.clone(), operations.expelled.clone())),
             tokio::spawn(follow_autolock(engine.clone(), keyring.clone())),
             tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),

@@ -90,6 +90,10 @@ impl Store {
             layers.extend(image.iter().flat_map(|it| &it.layers).flat_map(|it| [it.diff_id, it.blob.digest]));
         }
         blobs.extend(self.unassembled.lock().values().flat_map(|renewal| renewal.sources()));
+        // A ready image may have an extra layer that its manifest does not list.
+        for ready in self.ready.lock().values() {
+            layers.extend(ready.layers.iter().filter_map(|directory| LayerStore::layer_in(directory)));
+        }
         match needed.layers {
             Ok(in_use) => {
                 layers.extend(in_use.iter().filter_map(|directory| LayerStore::layer_in(directory)));

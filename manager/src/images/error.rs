@@ -6,6 +6,7 @@ use swarm_image::archive::{ImportError, SaveError};
 use swarm_image::{DigestError, ManifestError, Reference, ReferenceError, RegistryError, StoreError};
 use swarm_manager_core::api::ApiError;
 
+use super::credential_helper::HelperError;
 use crate::error_text::chain;
 
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +78,12 @@ pub enum ImageError {
         name: String,
         #[source]
         source: Box<RegistryError>,
+    },
+    #[error("credential helper docker-credential-{helper} failed on the leader")]
+    Helper {
+        helper: String,
+        #[source]
+        source: HelperError,
     },
     #[error("the registry check failed, so nothing was changed")]
     NotLoggedIn {

@@ -10,7 +10,7 @@ use swarm_image::{Access, Credentials, Registry, RegistryError, registry_domain}
 use swarm_manager_core::api::{CreateFile, ListFiles, RemoveFile, UpdateFile};
 use swarm_model::{Content, FileKind, FileObject, Principal};
 
-use super::{ImageError, Images};
+use super::{ImageError, Images, credential_helper};
 
 /// A registry of which something was said.
 #[derive(Debug, Clone)]
@@ -26,6 +26,8 @@ pub struct KnownRegistry {
 pub struct RegistryChange {
     /// Without a name: none any more.
     pub credentials: Option<Credentials>,
+    /// Takes precedence over `credentials`. The caller must check that an admin chose the helper.
+    pub credential_helper: Option<String>,
     pub plain_http: Option<bool>,
     pub certificates: Option<String>,
     pub mirrors: Option<Vec<String>>,
@@ -76,9 +78,12 @@ impl Images {
         &self,
         by: Principal,
         name: &str,
-        change: RegistryChange,
+        mut change: RegistryChange,
     ) -> Result<KnownRegistry, ImageError> {
         let name = registry_domain(name).map_err(|source| ImageError::Name { source })?;
+        if let Some(helper) = &change.credential_helper {
+            change.credentials = Some(from_helper(helper, &name).await?);
+        }
         let known = self.registries().await?.remove(&name);
         let (file, mut access) = known.map_or((None, Access::default()), |known| (known.file, known.access));
         let is_logout = change.credentials.as_ref().is_some_and(|user| user.username.is_empty());
@@ -90,6 +95,19 @@ impl Images {
         }
         let file = self.keep_access(by, &name, file, &access).await?;
         Ok(KnownRegistry { name, file, access })
+    }
+
+    /// Stores the helper's current credentials. Fails if an operator has changed the registry since `known` was read.
+    pub(super) async fn renew_login(&self, known: KnownRegistry) -> Result<(), ImageError> {
+        let KnownRegistry { name, file, mut access } = known;
+        let Some(helper) = &access.credential_helper else { return Ok(()) };
+        let credentials = Some(from_helper(helper, &name).await?);
+        if credentials != access.credentials {
+            access.credentials = credentials;
+            self.try_access(&name, &access).await?;
+            self.keep_access(Principal::Manager, &name, file, &access).await?;
+        }
+        Ok(())
     }
 
     async fn try_access(&self, name: &str, access: &Access) -> Result<(), ImageError> {
@@ -137,6 +155,7 @@ impl RegistryChange {
     fn apply(self, access: &mut Access) -> Result<(), ImageError> {
         if let Some(credentials) = self.credentials {
             access.credentials = Some(credentials).filter(|user| !user.username.is_empty());
+            access.credential_helper = self.credential_helper;
         }
         access.plain_http = self.plain_http.unwrap_or(access.plain_http);
         if let Some(certificates) = self.certificates {
@@ -148,6 +167,11 @@ impl RegistryChange {
         }
         Ok(())
     }
+}
+
+async fn from_helper(helper: &str, domain: &str) -> Result<Credentials, ImageError> {
+    let credentials = credential_helper::credentials(helper, domain).await;
+    credentials.map_err(|source| ImageError::Helper { helper: helper.to_owned(), source })
 }
 
 /// A domain, and the path that was given with it.

@@ -7,6 +7,8 @@ use swarm_image::RegistryError;
 
 /// Before each further attempt.
 const PAUSES_S: [u64; 4] = [1, 2, 4, 8];
+/// The longest `Retry-After` that an operator waits for.
+const MAX_RETRY_AFTER: Duration = Duration::from_mins(1);
 
 /// How long it is tried.
 #[derive(Default)]
@@ -25,15 +27,32 @@ impl Patience {
     /// name may be wrong.
     pub fn pause(&mut self, error: &RegistryError) -> Option<Duration> {
         let has_moved = std::mem::take(self.has_moved.get_mut());
-        let pause = PAUSES_S.get(self.attempts).filter(|_| has_moved && error.is_transient())?;
+        let requested = error.retry_after();
+        let may_retry = requested.map_or(has_moved && error.is_transient(), |delay| delay <= MAX_RETRY_AFTER);
+        let pause = PAUSES_S.get(self.attempts).filter(|_| may_retry)?;
         self.attempts += 1;
-        Some(Duration::from_secs(*pause))
+        Some(Duration::from_secs(*pause).max(requested.unwrap_or_default()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_after_sets_the_pause_up_to_a_minute() {
+        let pause = |seconds| {
+            let (registry, message) = (String::new(), String::new());
+            let retry_after = Some(Duration::from_secs(seconds));
+            Patience::default().pause(&RegistryError::Unavailable {
+                registry,
+                status: 429,
+                message,
+                retry_after,
+            })
+        };
+        assert_eq!([pause(30), pause(61)], [Some(Duration::from_secs(30)), None]);
+    }
 
     #[test]
     fn what_moved_is_tried_again_and_not_for_ever() {

@@ -84,6 +84,7 @@ impl From<ImageError> for Status {
             | ImageError::NotWhole(_)
             | ImageError::NotPushed { .. }
             | ImageError::NotLoggedIn { .. }
+            | ImageError::Helper { .. }
             | ImageError::NoWay { .. }
             | ImageError::NoMajority { .. }
             | ImageError::SeveralNames { .. } => Code::FailedPrecondition,

@@ -18,7 +18,14 @@ use crate::task_streams::Base;
 impl Registries for Operations {
     async fn update(&self, request: Request<v1::UpdateRegistryRequest>) -> Reply<v1::Registry> {
         let (by, request) = asked(request)?;
-        let v1::UpdateRegistryRequest { name, credentials, plain_http, certificates, mirrors } = request;
+        let v1::UpdateRegistryRequest {
+            name,
+            credentials,
+            credential_helper,
+            plain_http,
+            certificates,
+            mirrors,
+        } = request;
         let credentials =
             credentials.map(|given| Credentials { username: given.username, password: given.password });
         let decides = plain_http.is_some() || certificates.is_some() || mirrors.is_some();
@@ -29,8 +36,15 @@ impl Registries for Operations {
             );
             return Err(from_api(&ApiError::Denied(text)));
         }
+        if let Some(by) = by.lacking(OperatorRole::Admin).filter(|_| credential_helper.is_some()) {
+            let text = format!(
+                "you are {by}; setting a credential helper requires the admin role, because the \
+                 helper runs as root on the managers"
+            );
+            return Err(from_api(&ApiError::Denied(text)));
+        }
         let mirrors = mirrors.map(|given| given.mirrors);
-        let change = RegistryChange { credentials, plain_http, certificates, mirrors };
+        let change = RegistryChange { credentials, credential_helper, plain_http, certificates, mirrors };
         Ok(Response::new(view(&self.images.change_registry(by, &name, change).await?)))
     }
 
@@ -69,6 +83,7 @@ fn view(KnownRegistry { name, file, access }: &KnownRegistry) -> v1::Registry {
             updated_at: file.updated_at.as_micros(),
         }),
         username: user.map(|user| user.username.clone()).unwrap_or_default(),
+        credential_helper: access.credential_helper.clone().unwrap_or_default(),
         plain_http: access.plain_http,
         certificates: access.certificates.clone(),
         mirrors: access.mirrors.clone(),

@@ -78,7 +78,7 @@ enum Decoder<R: BufRead> {
     /// Of one member after the other. `None`: the last one has ended.
     Gzip(Option<Box<GzDecoder<R>>>),
     Zstd(Box<zstd::stream::read::Decoder<'static, R>>),
-    /// These two are of archives alone: no media type of a layer names them.
+    /// No media type names these two; they are only detected from content.
     Xz(Box<XzReader<R>>),
     Bzip2(Box<MultiBzDecoder<R>>),
 }

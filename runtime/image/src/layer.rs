@@ -31,14 +31,16 @@ use crate::{ContentStore, Digest, ImageManifest, IngestError, Renewal, StoreErro
 mod confined;
 mod delta;
 mod frame_index;
+mod implicit_parents;
 mod pack;
 mod path;
 mod unpack;
 
 use delta::{Base, Delta};
+use implicit_parents::ListedLayer;
 pub use pack::{PackedLayer, pack_layer};
-use unpack::UnpackLimits;
 pub use unpack::{MAX_ENTRIES, MAX_LAYER_BYTES, unpack_archive};
+use unpack::{UnpackLimits, Unpacked, Unpacker};
 
 /// Layers that are unpacked at the same time, by all callers together. Decompressing and hashing take some 4 ns a byte
 /// of a core, and the containers that run on the node need their share.
@@ -48,6 +50,7 @@ const MAX_DELTAS: usize = 8;
 /// Kinds of notes.
 const INDEXES: &str = "indexes";
 const DELTAS: &str = "deltas";
+const IMPLICIT_PARENTS: &str = "implicit-parents";
 
 /// Unpacked layers below one directory. Clones share one store.
 #[derive(Debug, Clone)]
@@ -221,6 +224,7 @@ impl LayerStore {
     ///
     /// Callers that want the same layer wait for one another. Overlayfs takes the directories as `lowerdir`s, in the
     /// opposite order. The layers must be among those that are kept when [`LayerStore::remove_unused`] is called.
+    /// The last directory may be an extra layer that the image does not list; [`LayerStore::layer_in`] returns its name.
     pub fn unpack(&self, image: &ImageManifest, store: &ContentStore) -> Result<Vec<PathBuf>, LayerError> {
         self.unpack_renewed(image, store, &BTreeMap::new())
     }
@@ -252,7 +256,41 @@ impl LayerStore {
             }
             directories.push(self.path(&layer.diff_id));
         }
+        let extra = self.correct_implicit_parents(&directories)?;
+        directories.extend(extra);
         Ok(directories)
+    }
+
+    /// Returns the extra layer that these layers need, if any; see [`implicit_parents`].
+    fn correct_implicit_parents(&self, directories: &[PathBuf]) -> Result<Option<PathBuf>, LayerError> {
+        let mut lists = Vec::new();
+        for name in directories.iter().filter_map(|directory| Self::layer_in(directory)) {
+            let note = self.note_path(IMPLICIT_PARENTS, &name);
+            lists.push(match fs::read(&note) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                list => list.map_err(StoreError::io("read", &note))?,
+            });
+        }
+        let layers: Vec<_> =
+            directories.iter().zip(&lists).map(|(root, list)| ListedLayer::new(root, list)).collect();
+        let corrections =
+            implicit_parents::corrections(&layers).map_err(StoreError::io("read", &self.shared.layers))?;
+        if corrections.is_empty() {
+            return Ok(None);
+        }
+        let name = implicit_parents::name(&corrections);
+        let _turn = self.turn_to_unpack(name);
+        if !self.path(&name).exists() {
+            let staging = Staging::create(self.shared.staging.join(name.hex()))?;
+            let mut unpacker = Unpacker::new(name, io::empty(), &staging.path, self.shared.limits)?;
+            for (path, layer) in corrections {
+                unpacker
+                    .apply(&delta::directory_entry(layer, path).map_err(StoreError::io("read", layer))?)?;
+            }
+            unpacker.end()?;
+            self.put_in_place(&staging, &name)?;
+        }
+        Ok(Some(self.path(&name)))
     }
 
     fn ensure_all(&self, missing: &[&Layer], store: &ContentStore) -> Result<(), LayerError> {
@@ -290,7 +328,7 @@ impl LayerStore {
                 removed.push(diff_id);
             }
         }
-        for kind in [INDEXES, DELTAS] {
+        for kind in [INDEXES, DELTAS, IMPLICIT_PARENTS] {
             for layer in digests(&self.shared.notes.join(kind)).unwrap_or_default() {
                 if let Some(_turn) = self.turn_to_remove(layer).filter(|_| !self.path(&layer).exists()) {
                     let note = self.note_path(kind, &layer);
@@ -317,7 +355,15 @@ impl LayerStore {
             return Ok(());
         }
         let staging = Staging::create(self.shared.staging.join(layer.diff_id.hex()))?;
-        if let Some(index) = unpack::unpack(layer, store, &staging.path, self.shared.limits)? {
+        let Unpacked { index, implicit } = unpack::unpack(layer, store, &staging.path, self.shared.limits)?;
+        if !implicit.is_empty() {
+            let root = staging.path.join(unpack::ROOT);
+            let list = implicit_parents::list(&root, implicit).map_err(StoreError::io("list", &root))?;
+            let note = self.note_path(IMPLICIT_PARENTS, &layer.diff_id);
+            create_private_dir(&self.shared.notes.join(IMPLICIT_PARENTS))?;
+            fs::write(&note, list).map_err(StoreError::io("write", &note))?;
+        }
+        if let Some(index) = index {
             // Without it the next version is unpacked as a whole.
             let _ = self.write_note(INDEXES, &layer.diff_id, &index);
         }

@@ -56,6 +56,6 @@ pub use layer::{
 
 mod registry;
 pub use registry::{
-    Access, Credentials, Progress, Registry, RegistryError, RegistryOptions, Resolved, Timeouts,
-    registry_domain,
+    Access, Credentials, Progress, Registry, RegistryCache, RegistryError, RegistryOptions, Resolved,
+    Timeouts, registry_domain,
 };

@@ -5,17 +5,20 @@
 //! on the loopback interface are spoken to in plain HTTP, all others through TLS with the system's root certificates,
 //! unless their [`Access`] says otherwise. Mirrors are asked first; what they do not give comes from the registry itself.
 //!
-//! A download that breaks off goes on from there. Else nothing is retried here: when and how often is the caller's decision
+//! A download that breaks off goes on from there. A request is repeated after a refused token or a short
+//! `Retry-After`. Other retries are the caller's decision
 //! ([`RegistryError::is_transient`]). Blobs that a failed pull already brought are kept, verified, for the next attempt.
 
 mod access;
 mod auth;
+mod cache;
 mod download;
 mod error;
 mod http;
 mod login;
 mod pull;
 mod push;
+mod retry_after;
 mod source;
 mod tls;
 
@@ -27,6 +30,7 @@ use std::time::Duration;
 use crate::{ContentStore, Descriptor, Digest, ImageManifest, Parts, Platform, Reference};
 
 pub use access::{Access, Credentials, registry_domain};
+pub use cache::RegistryCache;
 pub use error::RegistryError;
 
 /// How registries are reached.
@@ -36,6 +40,8 @@ pub struct RegistryOptions {
     pub access: BTreeMap<String, Access>,
     /// Limits on waiting.
     pub timeouts: Timeouts,
+    /// Shared by all clients that are created from these options or their clones.
+    pub cache: Arc<RegistryCache>,
 }
 
 impl RegistryOptions {
@@ -43,7 +49,7 @@ impl RegistryOptions {
     pub fn plain_http(domains: &[String]) -> Self {
         let access = Access { plain_http: true, ..Access::default() };
         let access = domains.iter().map(|domain| (domain.clone(), access.clone())).collect();
-        Self { access, timeouts: Timeouts::default() }
+        Self { access, ..Self::default() }
     }
 
     /// With what is said of single registries elsewhere, too, which goes first.
@@ -106,6 +112,7 @@ struct Shared {
     /// For all others.
     http: http::Http,
     tokens: auth::Tokens,
+    cache: Arc<RegistryCache>,
 }
 
 impl fmt::Debug for Registry {
@@ -160,7 +167,7 @@ impl Registry {
     /// A client. The TLS side is set up when it is first needed, so a host without root certificates can still use
     /// local registries.
     pub fn new(options: RegistryOptions) -> Self {
-        let RegistryOptions { access, timeouts } = options;
+        let RegistryOptions { access, timeouts, cache } = options;
         let http = |domain: &str, timeouts| {
             let certificates = access.get(domain).map(|access| access.certificates.clone());
             (domain.to_owned(), http::Http::new(timeouts, certificates.unwrap_or_default()))
@@ -171,6 +178,7 @@ impl Registry {
             http_of_mirrors: mirrors.map(|domain| http(domain, MIRROR_TIMEOUTS)).collect(),
             http: http::Http::new(timeouts, String::new()),
             tokens: auth::Tokens::default(),
+            cache,
             access,
         };
         Self { shared: Arc::new(shared) }

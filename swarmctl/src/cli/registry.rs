@@ -53,6 +53,9 @@ pub struct LoginArgs {
     /// Read the password from stdin
     #[arg(long, requires = "username")]
     pub password_stdin: bool,
+    /// Get and renew the login with docker-credential-NAME on the managers, e.g. ecr-login; requires the admin role
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["username", "password", "password_stdin"])]
+    pub credential_helper: Option<String>,
     #[command(flatten)]
     pub args: RegistryArgs,
 }

@@ -49,7 +49,11 @@ pub async fn run(client: &Client, command: RegistryCommand) -> Result<()> {
 }
 
 async fn login(client: &Client, args: LoginArgs) -> Result<()> {
-    let LoginArgs { registry, username, password, password_stdin, args } = args;
+    let LoginArgs { registry, username, password, password_stdin, credential_helper, args } = args;
+    if credential_helper.is_some() {
+        let request = v1::UpdateRegistryRequest { credential_helper, ..said(registry, args)? };
+        return login_with_helper(client, request).await;
+    }
     let known = if username.is_none() { docker_login::find(&registry).await? } else { None };
     let credentials = match (known, username, password) {
         (Some(login), ..) => {
@@ -72,11 +76,23 @@ async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     if registry.expires_at > 0 {
         eprintln!(
             "This password is a temporary token (expiry: {}). Nodes cannot pull from {} after it \
-             expires. Log in again before then, or use long-lived credentials.",
+             expires. To have the cluster renew it, log in with --credential-helper NAME.",
             until(registry.expires_at),
             registry.name
         );
     }
+    Ok(())
+}
+
+async fn login_with_helper(client: &Client, request: v1::UpdateRegistryRequest) -> Result<()> {
+    let helper = client.registries().update(request).await?.into_inner().credential_helper;
+    // An older manager ignores the field.
+    if helper.is_empty() {
+        return Err(Failure::failed("the leader's version does not support --credential-helper")
+            .next("upgrade all managers, then log in again"));
+    }
+    println!("Login Succeeded");
+    eprintln!("The leader renews this login. Install docker-credential-{helper} on every manager.");
     Ok(())
 }
 
@@ -176,6 +192,7 @@ fn row(registry: &v1::Registry) -> Row {
         .column("UPDATED", "Updated", ago(updated))
         .column("CONNECTION", "Connection", connection)
         .column("MIRRORS", "Mirrors", registry.mirrors.join(", "))
+        .field("CredentialHelper", registry.credential_helper.clone())
         .field("EndsAt", rfc3339(registry.expires_at))
         .field("UpdatedAt", rfc3339(updated))
 }

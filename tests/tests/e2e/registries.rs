@@ -8,6 +8,7 @@ use std::process::Command;
 use swarm_test_support::run_bounded;
 use swarm_tests::e2e::{Cluster, Options, Registry, USER, demo_image, eventually, get, try_get};
 
+use crate::operators::{Laptop, managers, token};
 use crate::secrets::{holding, with_input};
 
 #[test]
@@ -88,6 +89,47 @@ fn login_of_docker(swarmctl: &mut Command, directory: &Path, host: &str) {
     std::fs::write(directory.join("config.json"), config).expect("a file");
     let path = format!("{}:{}", directory.display(), std::env::var("PATH").unwrap_or_default());
     swarmctl.env("DOCKER_CONFIG", directory).env("PATH", path).env("LOGIN", USER.0).env("SECRET", USER.1);
+}
+
+#[test]
+fn the_leader_renews_a_login_with_the_helper_that_an_admin_chose() {
+    /// A password in ECR's format: `{"expiration":1700000000}` in base64.
+    const EXPIRED: &str = "eyJleHBpcmF0aW9uIjoxNzAwMDAwMDAwfQ==";
+    let cluster = Cluster::with(Options { nodes: 1, registry: true, ..Options::default() });
+    let host = cluster.registry().host();
+    // This directory is in the PATH of the daemon, and not in that of swarmctl.
+    let helper = cluster.directory().join("1.bin/docker-credential-mock");
+    let script = format!(
+        r#"#!/bin/sh
+if [ -e "$0.ran" ]; then user=renewed secret=new-password; else user=first secret={EXPIRED}; fi
+touch "$0.ran"
+[ "$1 $(cat)" = "get {host}" ] && printf '{{"Username": "%s", "Secret": "%s"}}' $user $secret
+"#
+    );
+    std::fs::write(&helper, script).expect("a file");
+    std::fs::set_permissions(&helper, Permissions::from_mode(0o755)).expect("it can be run");
+    let login = |name: &'static str| ["registry", "login", "--credential-helper", name, host.as_str()];
+
+    let deployer = Laptop::new(&cluster, "deployer");
+    let (manager, token) = (managers(&cluster, 1..=1), token(&cluster, "dora", "deployer", &[]));
+    deployer.ok(&["context", "create", "prod", "--manager", &manager, "--token", &token]);
+    deployer.refused(&login("mock"), 5, "requires the admin role");
+    for invalid in ["", "dir/mock", "mock get"] {
+        cluster.ctl_fails(&login(invalid), 1, "invalid name");
+    }
+    cluster.ctl_fails(&login("missing"), 1, "install it in the PATH of swarmd");
+    assert!(!helper.with_extension("ran").exists());
+
+    cluster.ctl_ok(&login("mock"));
+    let listed = || cluster.ctl_ok(&["registry", "ls", "--format", "{{.User}}/{{.CredentialHelper}}"]);
+    eventually("the login is renewed", || {
+        let listed = listed();
+        if listed.trim() == "renewed/mock" { Ok(()) } else { Err(listed) }
+    });
+    assert!(!cluster.logs().contains("new-password"));
+    cluster.ctl_ok(&["registry", "logout", &host]);
+    assert_eq!(cluster.ctl_ok(&["registry", "ls", "-q"]), "", "logout removes the helper");
+    cluster.finish();
 }
 
 #[test]

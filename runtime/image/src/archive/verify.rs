@@ -24,13 +24,12 @@ pub(super) fn layers(files: &Files, candidates: &[Candidate]) -> Result<(), Impo
 
 fn verify(files: &Files, layer: &Layer) -> Result<(), ImportError> {
     let blob = layer.blob.digest;
-    let actual = match (files.known.diff_id(&blob), layer.compression) {
-        (Some(known), _) => known,
-        (None, Compression::None) => blob,
-        (None, Compression::Gzip | Compression::Zstd) => {
+    let actual = match files.known.diff_id(&blob) {
+        Some(known) => known,
+        None if blob == layer.diff_id && layer.compression == Compression::None => blob,
+        None => {
             let content = files.reader(&blob).ok_or(ManifestError::Missing { digest: blob })?;
-            decompressed(content, layer.compression)
-                .map_err(|source| ImportError::Layer { layer: blob, source })?
+            decompressed(content).map_err(|source| ImportError::Layer { layer: blob, source })?
         }
     };
     if actual != layer.diff_id {
@@ -39,8 +38,8 @@ fn verify(files: &Files, layer: &Layer) -> Result<(), ImportError> {
     Ok(())
 }
 
-fn decompressed(content: impl Read, compression: Compression) -> io::Result<Digest> {
-    let mut inflated = Inflate::new(content, compression, InflateLimits::up_to(MAX_LAYER_BYTES))?;
+fn decompressed(content: impl Read) -> io::Result<Digest> {
+    let mut inflated = Inflate::sniffed(content, InflateLimits::up_to(MAX_LAYER_BYTES))?;
     let mut hasher = Hasher::default();
     let mut buffer = vec![0; 256 << 10];
     loop {

@@ -4,6 +4,7 @@
 //! is a symbolic link is followed as a container would see it, inside the root; links are never followed otherwise.
 //! No operation uses a path from outside.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -14,6 +15,8 @@ use crate::tarball::Time;
 
 /// For directories that no entry describes.
 const IMPLIED_DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
+/// Bounds the memory for [`Tree::implicit`].
+const MAX_IMPLICIT: usize = 1_000_000;
 const READ_DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 /// `openat2` gives up when anything on the machine is renamed or mounted while it walks through `..`.
@@ -51,6 +54,8 @@ pub(super) struct Tree {
     max_depth: usize,
     /// The directory that the last entry was created in: entries of one directory usually follow one another.
     current: Option<Current>,
+    /// The inodes of the directories that were created as parents and have no entry of their own.
+    pub(super) implicit: BTreeSet<u64>,
 }
 
 struct Current {
@@ -62,7 +67,7 @@ struct Current {
 
 impl Tree {
     pub(super) fn new(root: OwnedFd, trash: OwnedFd, max_depth: usize) -> Self {
-        Self { root, trash, trashed: 0, max_depth, current: None }
+        Self { root, trash, trashed: 0, max_depth, current: None, implicit: BTreeSet::new() }
     }
 
     /// Makes `path` the directory that the following operations work in; it is created if it does not exist.
@@ -108,6 +113,9 @@ impl Tree {
         }
         let dir = rustix::fs::openat(self.current(), name, READ_DIRECTORY, Mode::empty())
             .map_err(failed("open directory"))?;
+        if existing == Some(Existing::Directory) {
+            self.implicit.remove(&rustix::fs::fstat(&dir).map_err(failed("stat"))?.st_ino);
+        }
         if existing == Some(Existing::Whiteout) {
             set_opaque(&dir)?;
         }
@@ -230,7 +238,7 @@ impl Tree {
         rustix::fs::renameat(self.current(), name, &self.trash, place).map_err(failed("replace directory"))
     }
 
-    fn open_dir(&self, path: &[u8], missing: Missing) -> Result<OwnedFd, Failure> {
+    fn open_dir(&mut self, path: &[u8], missing: Missing) -> Result<OwnedFd, Failure> {
         let path = if path.is_empty() { b"." } else { path };
         match self.resolve(path, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS) {
             Ok(dir) => return Ok(dir),
@@ -251,7 +259,7 @@ impl Tree {
         }
     }
 
-    fn create_dir(&self, path: &[u8]) -> Result<OwnedFd, Failure> {
+    fn create_dir(&mut self, path: &[u8]) -> Result<OwnedFd, Failure> {
         let (parent, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(slash) => (&path[..slash], &path[slash + 1..]),
             None => (&b""[..], path),
@@ -264,7 +272,12 @@ impl Tree {
             Err(errno) => return Err(failed("create the parent directory of")(errno)),
         }
         let dir = rustix::fs::openat(&parent, name, READ_DIRECTORY, Mode::empty());
-        self.checked_depth(dir.map_err(failed("open the parent directory of"))?)
+        let dir = dir.map_err(failed("open the parent directory of"))?;
+        if self.implicit.len() < MAX_IMPLICIT {
+            let stat = rustix::fs::fstat(&dir).map_err(failed("stat the parent directory of"))?;
+            self.implicit.insert(stat.st_ino);
+        }
+        self.checked_depth(dir)
     }
 
     fn resolve(&self, path: &[u8], how: ResolveFlags) -> Result<OwnedFd, Errno> {

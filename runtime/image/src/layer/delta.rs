@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -168,7 +169,7 @@ impl<R: Read> Writer<'_, R> {
     fn hide(&mut self, path: &str) -> Option<()> {
         let (parent, name) = path.split_at(parent(path).map_or(0, |parent| parent.len() + 1));
         let mark = format!("{parent}.wh.{name}");
-        self.write(&mark, &entry(&mark, EntryKind::File { size: 0 }))
+        self.write(&mark, &entry(mark.as_bytes(), EntryKind::File { size: 0 }))
     }
 
     /// The topmost directory of a name says whose it is: those on the way are repeated as the base has them.
@@ -176,7 +177,9 @@ impl<R: Read> Writer<'_, R> {
         for directory in path.match_indices('/').map(|(at, _)| &path[..at]) {
             if !self.directories.contains(directory) {
                 self.old.get(directory).filter(|kind| ***kind == Kind::Directory)?;
-                self.unpacker.apply(&directory_entry(&self.base.directory, directory).ok()?).ok()?;
+                self.unpacker
+                    .apply(&directory_entry(&self.base.directory, Path::new(directory)).ok()?)
+                    .ok()?;
                 self.directories.insert(directory.to_owned());
             }
         }
@@ -187,11 +190,12 @@ impl<R: Read> Writer<'_, R> {
     }
 }
 
-fn entry(path: &str, kind: EntryKind) -> Entry {
+fn entry(path: &[u8], kind: EntryKind) -> Entry {
     Entry { path: path.into(), kind, mode: 0, uid: 0, gid: 0, mtime: Time::default(), xattrs: Vec::new() }
 }
 
-fn directory_entry(root: &Path, path: &str) -> io::Result<Entry> {
+/// Returns an entry that recreates the directory `path` of the layer in `root`.
+pub(super) fn directory_entry(root: &Path, path: &Path) -> io::Result<Entry> {
     let there = root.join(path);
     let found = fs::symlink_metadata(&there)?;
     Ok(Entry {
@@ -200,7 +204,7 @@ fn directory_entry(root: &Path, path: &str) -> io::Result<Entry> {
         gid: found.gid(),
         mtime: Time { seconds: found.mtime(), nanoseconds: u32::try_from(found.mtime_nsec()).unwrap_or(0) },
         xattrs: attributes(&there)?.into_iter().map(|(name, value)| (name.into(), value)).collect(),
-        ..entry(path, EntryKind::Directory)
+        ..entry(path.as_os_str().as_bytes(), EntryKind::Directory)
     })
 }
 

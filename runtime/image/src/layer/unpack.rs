@@ -48,18 +48,31 @@ impl UnpackLimits {
     };
 }
 
+/// Facts about a layer that its directory does not show.
+pub(super) struct Unpacked {
+    pub(super) index: Option<Index>,
+    /// The inodes of the directories that have no entry in the archive.
+    pub(super) implicit: BTreeSet<u64>,
+}
+
 /// Unpacks `layer` into `<staging>/root` and verifies it. It is not durable yet.
 pub(super) fn unpack(
     layer: &Layer,
     store: &ContentStore,
     staging: &Path,
     limits: UnpackLimits,
-) -> Result<Option<Index>, LayerError> {
+) -> Result<Unpacked, LayerError> {
     let digest = layer.blob.digest;
     let blob = store.open_blob(&digest)?;
     let archive = |source| LayerError::Archive { layer: digest, source };
     let unreadable = |source| archive(crate::TarError::Read { offset: 0, source });
-    let inflated = Inflate::new(blob, layer.compression, limits.inflate).map_err(unreadable)?;
+    // Some tools write the wrong media type, so the content decides. Equal digests prove that there is no compression.
+    let inflated = if digest == layer.diff_id {
+        Inflate::new(blob, Compression::None, limits.inflate)
+    } else {
+        Inflate::sniffed(blob, limits.inflate)
+    };
+    let inflated = inflated.map_err(unreadable)?;
     let mut hashed = Hashed { source: inflated, hasher: Hasher::default() };
 
     let frames = if layer.compression == Compression::Gzip { store.frames(&digest)? } else { Vec::new() };
@@ -70,13 +83,15 @@ pub(super) fn unpack(
         listing.take_if(|listing| listing.add(&entry, unpacker.end_of_entry()).is_none());
         unpacker.apply(&entry)?;
     }
+    let implicit = std::mem::take(&mut unpacker.tree.implicit);
     unpacker.end()?;
 
     let actual = hashed.hasher.finish();
     if actual != layer.diff_id {
         return Err(LayerError::WrongDigest { layer: digest, expected: layer.diff_id, actual });
     }
-    Ok(listing.and_then(|listing| listing.into_index(&frames, hashed.source.members())))
+    let index = listing.and_then(|listing| listing.into_index(&frames, hashed.source.members()));
+    Ok(Unpacked { index, implicit })
 }
 
 /// Offset of the end of `ustar` in a tar header.

@@ -14,6 +14,9 @@ use crate::{Reference, ReferenceError};
 pub struct Access {
     /// Who pulls from it; `None`: anybody may.
     pub credentials: Option<Credentials>,
+    /// The Docker credential helper that renews `credentials`, e.g. `ecr-login`. This crate never runs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credential_helper: Option<String>,
     /// It is spoken to without encryption.
     pub plain_http: bool,
     /// PEM, believed beside the system's; empty: none.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use reqwest::Url;
 use reqwest::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
@@ -9,22 +10,54 @@ use serde::Deserialize;
 
 use super::Credentials;
 use super::http::{self, Ask, Http, HttpError};
+use super::retry_after::Busy;
 
 /// A token is a signed document of a few KiB.
 const MAX_TOKEN_ANSWER_BYTES: u64 = 64 << 10;
 /// Repositories whose token is remembered; more than a node pulls from before tokens expire.
 const MAX_TOKENS: usize = 256;
+/// The token protocol's default for `expires_in`.
+const DEFAULT_LIFETIME: Duration = Duration::from_mins(1);
+const MAX_LIFETIME: Duration = Duration::from_hours(24);
+/// The detail of an error for [`AuthError::Busy`].
+pub(super) const FROM_TOKEN_SERVICE: &str = "from its token service";
 
-/// The `Authorization` that was last accepted, by domain and repository. Expiry shows when it is refused.
+/// The value of an `Authorization` header.
+pub(super) struct Token {
+    pub(super) header: HeaderValue,
+    renew_at: Instant,
+}
+
+impl Token {
+    /// The last quarter of the lifetime is a margin for requests in progress.
+    fn new(header: HeaderValue, lifetime: Duration) -> Self {
+        Self { header, renew_at: Instant::now() + lifetime.min(MAX_LIFETIME) * 3 / 4 }
+    }
+}
+
+/// The operation that a token must allow.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Action {
+    Pull,
+    Push,
+}
+
+/// The last accepted tokens, by domain, repository and action.
 #[derive(Default)]
-pub(super) struct Tokens(Mutex<BTreeMap<String, HeaderValue>>);
+pub(super) struct Tokens(Mutex<BTreeMap<String, Token>>);
 
 impl Tokens {
     pub(super) fn get(&self, name: &str) -> Option<HeaderValue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        let tokens = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tokens.get(name).filter(|token| Instant::now() < token.renew_at).map(|token| token.header.clone())
     }
 
-    pub(super) fn set(&self, name: String, value: HeaderValue) {
+    /// Keeps a newer token that a parallel request has stored.
+    pub(super) fn remove(&self, refused: &HeaderValue) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, token| token.header != *refused);
+    }
+
+    pub(super) fn set(&self, name: String, value: Token) {
         let mut tokens = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if tokens.len() >= MAX_TOKENS {
             tokens.clear();
@@ -38,6 +71,8 @@ impl Tokens {
 pub(super) enum AuthError {
     /// The answer is no; what was said about it.
     Denied(String),
+    /// The token service is temporarily unavailable.
+    Busy(Busy),
     Http(HttpError),
 }
 
@@ -54,43 +89,56 @@ enum Challenge {
     Bearer { realm: String, service: Option<String>, scope: Option<String> },
 }
 
-/// Answers the challenge in `headers`, which came from `registry`. `repository`: what is to be read, where the challenge does
-/// not say it.
+/// Answers the challenge in `headers`, which came from `registry`. `repository` is `None` for a login.
 pub(super) async fn authorize(
     http: &Http,
     registry: &Url,
     headers: &HeaderMap,
-    repository: Option<&str>,
+    repository: Option<(&str, Action)>,
     credentials: Option<&Credentials>,
-) -> Result<HeaderValue, AuthError> {
+) -> Result<Token, AuthError> {
     let challenges = headers.get_all(WWW_AUTHENTICATE);
     let challenge = challenges.iter().filter_map(|value| value.to_str().ok()).find_map(Challenge::parse);
     match (challenge, credentials) {
-        (Some(Challenge::Basic), Some(credentials)) => Ok(basic(credentials)),
+        (Some(Challenge::Basic), Some(credentials)) => Ok(Token::new(basic(credentials), MAX_LIFETIME)),
         (Some(Challenge::Basic), None) => {
             Err(AuthError::Denied("a username and password are required".into()))
         }
         (Some(Challenge::Bearer { realm, service, scope }), credentials) => {
-            let scope = scope.or_else(|| repository.map(|name| format!("repository:{name}:pull")));
-            let realm = realm_url(registry, &realm, service, scope)?;
+            let realm = realm_url(registry, &realm, service, scopes(&scope.unwrap_or_default(), repository))?;
             token(http, realm, credentials).await
         }
         (None, _) => Err(AuthError::Denied("the registry offers no supported authentication method".into())),
     }
 }
 
+/// A push starts with reads, whose challenges name only `pull`. Quay does not name `push` later, so a push requests both.
+fn scopes(challenged: &str, repository: Option<(&str, Action)>) -> Vec<String> {
+    let mut scopes: Vec<String> = challenged.split_whitespace().map(str::to_owned).collect();
+    match repository {
+        Some((name, Action::Push)) => {
+            let resource = format!("repository:{name}:");
+            scopes.retain(|scope| !scope.starts_with(&resource));
+            scopes.push(format!("{resource}pull,push"));
+        }
+        Some((name, Action::Pull)) if scopes.is_empty() => scopes.push(format!("repository:{name}:pull")),
+        Some((_, Action::Pull)) | None => {}
+    }
+    scopes
+}
+
 fn realm_url(
     registry: &Url,
     realm: &str,
     service: Option<String>,
-    scope: Option<String>,
+    scopes: Vec<String>,
 ) -> Result<Url, HttpError> {
     let bad = |problem: &str| HttpError::Bad(format!("the token service {problem}"));
     let mut url = Url::parse(realm).map_err(|_| bad("has an invalid URL"))?;
     if registry.scheme() == "https" && url.scheme() != "https" {
         return Err(bad("does not use TLS"));
     }
-    if let Some(scope) = scope {
+    for scope in scopes {
         url.query_pairs_mut().append_pair("scope", &scope);
     }
     if let Some(service) = service {
@@ -99,14 +147,19 @@ fn realm_url(
     Ok(url)
 }
 
-async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Result<HeaderValue, AuthError> {
+async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Result<Token, AuthError> {
     #[derive(Deserialize)]
     struct Answer {
         token: Option<String>,
         access_token: Option<String>,
+        #[serde(default)]
+        expires_in: serde_json::Value,
     }
     let authorization = credentials.map(basic);
     let response = http.send(&Ask::get(realm, "application/json"), authorization.as_ref()).await?;
+    if let Some(busy) = Busy::of(&response) {
+        return Err(AuthError::Busy(busy));
+    }
     let status = response.status();
     if status.is_client_error() {
         return Err(AuthError::Denied(format!("the token service returned HTTP status {}", status.as_u16())));
@@ -120,7 +173,9 @@ async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Re
     let malformed = || HttpError::Bad("the token service returned no valid token".into());
     let answer: Answer = serde_json::from_slice(&body).map_err(|_| malformed())?;
     let token = answer.token.or(answer.access_token).ok_or_else(malformed)?;
-    Ok(sensitive(&format!("Bearer {token}")).ok_or_else(malformed)?)
+    let header = sensitive(&format!("Bearer {token}")).ok_or_else(malformed)?;
+    let seconds = answer.expires_in.as_u64().filter(|seconds| *seconds > 0);
+    Ok(Token::new(header, seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs)))
 }
 
 fn basic(credentials: &Credentials) -> HeaderValue {
@@ -194,7 +249,7 @@ mod tests {
     #[test]
     fn credentials_do_not_leave_tls() {
         let registry = Url::parse("https://ghcr.io/v2/").unwrap();
-        let url = |realm: &str| realm_url(&registry, realm, None, Some("repository:a/b:pull".into()));
+        let url = |realm: &str| realm_url(&registry, realm, None, vec!["repository:a/b:pull".into()]);
         assert!(url("http://ghcr.io/token").is_err());
         assert!(url("nonsense").is_err());
         assert_eq!(

@@ -65,7 +65,10 @@ pub enum RegistryError {
         after: Duration,
     },
     /// The registry is there, but cannot serve now.
-    #[error("the registry {registry} is unavailable: HTTP status {status}{}", detail(.message))]
+    #[error(
+        "the registry {registry} is unavailable: HTTP status {status}{}{}",
+        detail(.message), retry_hint(.retry_after)
+    )]
     Unavailable {
         /// The registry's domain.
         registry: String,
@@ -73,6 +76,8 @@ pub enum RegistryError {
         status: u16,
         /// What the registry says about it; may be empty.
         message: String,
+        /// The delay that the registry requested.
+        retry_after: Option<Duration>,
     },
     /// The registry's answer breaks the protocol.
     #[error("the registry {registry} sent an invalid response for {}: {problem}", reference.familiar())]
@@ -126,7 +131,16 @@ fn detail(message: &str) -> String {
     if message.is_empty() { String::new() } else { format!(" ({message})") }
 }
 
+fn retry_hint(delay: &Option<Duration>) -> String {
+    delay.map(|delay| format!("; retry in {} s", delay.as_secs_f32().ceil())).unwrap_or_default()
+}
+
 impl RegistryError {
+    /// How long the registry asked the client to wait before the next attempt.
+    pub fn retry_after(&self) -> Option<Duration> {
+        if let Self::Unavailable { retry_after, .. } = self { *retry_after } else { None }
+    }
+
     /// Whether trying again later may help, nothing else being changed.
     pub fn is_transient(&self) -> bool {
         match self {

@@ -92,7 +92,11 @@ impl Http {
                 (true, from) => {
                     request.header(ACCEPT, &ask.media_type).header(RANGE, format!("bytes={from}-"))
                 }
-                (false, _) => request.header(CONTENT_TYPE, &ask.media_type).body(ask.body.clone()),
+                // hyper omits the length of an empty body, and Google's registries then return 411.
+                (false, _) => request
+                    .header(CONTENT_TYPE, &ask.media_type)
+                    .header(CONTENT_LENGTH, ask.body.len())
+                    .body(ask.body.clone()),
             };
             let known = authorization.filter(|_| url.origin() == origin);
             let response = self.answer(authorized(request, known)).await?;

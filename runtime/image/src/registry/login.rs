@@ -4,6 +4,7 @@ use reqwest::{StatusCode, Url};
 
 use super::auth::{self, AuthError};
 use super::http::{Ask, HttpError};
+use super::retry_after::Busy;
 use super::source::{base_url, http_error};
 use super::{RegistryError, Shared};
 
@@ -25,18 +26,18 @@ pub(super) async fn check(shared: &Shared, domain: &str) -> Result<(), RegistryE
         let authorized = auth::authorize(http, &ask.url, response.headers(), None, Some(credentials)).await;
         let authorization = authorized.map_err(|error| match error {
             AuthError::Denied(message) => RegistryError::Refused { registry: registry(), message },
+            AuthError::Busy(busy) => busy.error(domain, auth::FROM_TOKEN_SERVICE),
             AuthError::Http(error) => failed(error),
         })?;
-        response = http.send(&ask, Some(&authorization)).await.map_err(failed)?;
+        response = http.send(&ask, Some(&authorization.header)).await.map_err(failed)?;
+    }
+    if let Some(busy) = Busy::of(&response) {
+        return Err(busy.error(domain, ""));
     }
     match response.status() {
         StatusCode::OK => Ok(()),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             Err(RegistryError::Refused { registry: registry(), message: String::new() })
-        }
-        status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-            let (status, message) = (status.as_u16(), String::new());
-            Err(RegistryError::Unavailable { registry: registry(), status, message })
         }
         status => Err(failed(HttpError::Bad(format!("HTTP status {}", status.as_u16())))),
     }

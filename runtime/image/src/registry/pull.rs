@@ -100,9 +100,38 @@ impl Source<'_> {
         Err(self.bad_answer("the index does not resolve to an image manifest".into()))
     }
 
+    /// Returns the document that the reference names. Docker Hub's quota counts GET requests but not HEAD requests.
+    async fn target(&self) -> Result<(Descriptor, Vec<u8>), RegistryError> {
+        // A pinned reference needs the request too: the image or the permission to read it may have been removed.
+        let stated = self.stated_digest().await?;
+        let digest = stated.filter(|stated| self.reference.digest().is_none_or(|pinned| pinned == stated));
+        match digest.and_then(|digest| self.shared.cache.document(&self.name(), &digest)) {
+            Some(found) => Ok(found),
+            None => self.download_target().await,
+        }
+    }
+
+    /// Sends a HEAD request. `None`: a GET request is needed.
+    async fn stated_digest(&self) -> Result<Option<Digest>, RegistryError> {
+        let ask = Ask { method: Method::HEAD, ..self.ask_for_target()? };
+        match self.call(&ask).await {
+            Ok(response) => {
+                let stated = http::header(response.headers(), "docker-content-digest");
+                Ok(stated.and_then(|stated| stated.parse().ok()))
+            }
+            // The registry may not support HEAD, and only the response to a GET contains an error message.
+            Err(
+                RegistryError::BadAnswer { .. }
+                | RegistryError::Unauthorized { .. }
+                | RegistryError::Unavailable { retry_after: None, .. },
+            ) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The document that the reference names, verified as far as it can be: against the reference's digest if it has
     /// one, else against the one that the registry states.
-    async fn target(&self) -> Result<(Descriptor, Vec<u8>), RegistryError> {
+    async fn download_target(&self) -> Result<(Descriptor, Vec<u8>), RegistryError> {
         let response = self.call(&self.ask_for_target()?).await?;
         let content_type = http::header(response.headers(), "content-type").unwrap_or_default();
         let media_type = content_type.split(';').next().unwrap_or_default().trim().to_owned();
@@ -127,7 +156,10 @@ impl Source<'_> {
                 self.bad_answer(format!("{media_type:?} is not the media type of an image or an index"))
             );
         }
-        Ok((Descriptor { media_type, digest, size: bytes.len() as u64 }, bytes))
+        let target = Descriptor { media_type, digest, size: bytes.len() as u64 };
+        self.image(Document::parse(&bytes, &target))?;
+        self.shared.cache.add_document(self.name(), &target, &bytes);
+        Ok((target, bytes))
     }
 
     fn ask_for_target(&self) -> Result<Ask, RegistryError> {
@@ -138,13 +170,10 @@ impl Source<'_> {
     }
 
     async fn digest(&self) -> Result<Digest, RegistryError> {
-        let ask = Ask { method: Method::HEAD, ..self.ask_for_target()? };
-        let response = self.call(&ask).await?;
-        let stated = http::header(response.headers(), "docker-content-digest");
-        match stated.and_then(|stated| stated.parse().ok()) {
+        match self.stated_digest().await? {
             Some(digest) => Ok(digest),
             // Not every registry says it. The document does.
-            None => Ok(self.target().await?.0.digest),
+            None => Ok(self.download_target().await?.0.digest),
         }
     }
 
@@ -168,6 +197,9 @@ impl Source<'_> {
     /// Downloads a manifest or configuration and verifies its digest.
     async fn document(&self, kind: &str, blob: &Descriptor, accept: &str) -> Result<Vec<u8>, RegistryError> {
         self.image(manifest::check_document_size(blob))?;
+        if let Some((_, bytes)) = self.shared.cache.document(&self.name(), &blob.digest) {
+            return Ok(bytes);
+        }
         let response = self.get(&format!("{kind}/{}", blob.digest), accept).await?;
         let body = http::body(response, blob.size, self.http_client().timeouts()).await;
         let bytes = body.map_err(|error| self.http(error))?;
@@ -175,6 +207,8 @@ impl Source<'_> {
         if expected != actual {
             return Err(self.blob(IngestError::WrongDigest { expected, actual }));
         }
+        let verified = Descriptor { size: bytes.len() as u64, ..blob.clone() };
+        self.shared.cache.add_document(self.name(), &verified, &bytes);
         Ok(bytes)
     }
 

@@ -10,6 +10,7 @@ use reqwest::{Body, Method, Response, Url};
 use tokio::time::{Instant, timeout};
 use tokio_util::io::ReaderStream;
 
+use super::auth::Action;
 use super::http::{self, Ask, HttpError};
 use super::pull::MAX_PARALLEL;
 use super::source::Source;
@@ -30,7 +31,7 @@ pub(super) async fn push(
     store: &ContentStore,
     progress: &(impl Fn(Progress) + Send + Sync),
 ) -> Result<(), RegistryError> {
-    let registry = Source::of(shared, reference);
+    let registry = Source::of(shared, reference, Action::Push);
     let is_document = |blob: &Descriptor| matches!(blob.kind(), MediaKind::Index | MediaKind::Manifest);
     let (documents, blobs): (Vec<_>, Vec<_>) = image.blobs().iter().cloned().partition(is_document);
     let missing: Vec<Descriptor> = stream::iter(blobs)
@@ -74,7 +75,8 @@ impl Source<'_> {
         let url = self.url("blobs/uploads/")?;
         let media_type = "application/octet-stream".to_owned();
         let begin = Ask { method: Method::POST, url, media_type, body: Vec::new(), from: 0 };
-        let place = self.upload_url(&begin, &blob, &self.call(&begin).await?)?;
+        let (begun, authorization) = self.call_with_retries(&begin).await?;
+        let place = self.upload_url(&begin, &blob, &begun)?;
         let file = store.open_blob(&blob.digest).map_err(|source| self.unreadable(source))?;
         let sent = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&sent);
@@ -83,7 +85,7 @@ impl Source<'_> {
             counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         });
         // An upload may lie elsewhere, and has its own authorisation in its address then.
-        let authorization = self.authorization().filter(|_| place.origin() == begin.url.origin());
+        let authorization = authorization.filter(|_| place.origin() == begin.url.origin());
         let sending =
             self.http_client().upload(place, blob.size, Body::wrap_stream(chunks), authorization.as_ref());
         let mut sending = std::pin::pin!(sending);

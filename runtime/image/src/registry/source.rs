@@ -1,20 +1,28 @@
 //! An image where it is asked for, and how: authorised, and with errors that name both.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use reqwest::header::HeaderValue;
 use reqwest::{Response, StatusCode, Url};
 use serde::Deserialize;
 
-use super::auth::{self, AuthError};
+use super::auth::{self, Action, AuthError};
 use super::http::{self, Ask, Http, HttpError};
+use super::retry_after::Busy;
 use super::{Credentials, RegistryError, Shared};
 use crate::digest::printable;
 use crate::{IngestError, ManifestError, Reference};
 
 /// What is read of an error's body.
 const MAX_ERROR_BYTES: u64 = 8 << 10;
+/// Repetitions of one request after a `Retry-After`.
+const MAX_RETRIES: usize = 3;
+/// The total wait for those repetitions. The caller decides about longer delays.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+
+/// A successful response, and the `Authorization` header of its request.
+type Accepted = (Response, Option<HeaderValue>);
 
 const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_REGISTRY: &str = "registry-1.docker.io";
@@ -27,6 +35,7 @@ pub(super) struct Source<'a> {
     domain: String,
     /// What it is called there.
     repository: String,
+    action: Action,
 }
 
 impl Shared {
@@ -44,20 +53,20 @@ impl Shared {
         for (domain, repository) in
             access.into_iter().flat_map(|access| access.mirrors_of(reference.repository()))
         {
-            let mirror = Source { shared: self, reference, domain, repository };
+            let mirror = Source { shared: self, reference, domain, repository, action: Action::Pull };
             if let Ok(given) = attempt(mirror).await {
                 return Ok(given);
             }
         }
-        attempt(Source::of(self, reference)).await
+        attempt(Source::of(self, reference, Action::Pull)).await
     }
 }
 
 impl<'a> Source<'a> {
     /// The image at its registry.
-    pub(super) fn of(shared: &'a Shared, reference: &'a Reference) -> Self {
+    pub(super) fn of(shared: &'a Shared, reference: &'a Reference, action: Action) -> Self {
         let (domain, repository) = (reference.domain().to_owned(), reference.repository().to_owned());
-        Self { shared, reference, domain, repository }
+        Self { shared, reference, domain, repository, action }
     }
 
     pub(super) fn http_client(&self) -> &'a Http {
@@ -66,17 +75,12 @@ impl<'a> Source<'a> {
         mirror.unwrap_or_else(|| self.shared.http(&self.domain))
     }
 
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         format!("{}/{}", self.domain, self.repository)
     }
 
     fn credentials(&self) -> Option<&'a Credentials> {
         self.shared.access.get(&self.domain)?.credentials.as_ref()
-    }
-
-    /// What was accepted last.
-    pub(super) fn authorization(&self) -> Option<HeaderValue> {
-        self.shared.tokens.get(&self.name())
     }
 
     /// The answer to a GET below the repository.
@@ -86,26 +90,69 @@ impl<'a> Source<'a> {
 
     /// The answer, authorised if the registry asks for it.
     pub(super) async fn call(&self, ask: &Ask) -> Result<Response, RegistryError> {
-        let (http, tokens) = (self.http_client(), &self.shared.tokens);
-        let known = self.authorization();
-        let response = http.send(ask, known.as_ref()).await.map_err(|error| self.http(error))?;
-        // A host that the registry redirects to has no say in where credentials go.
-        if response.status() != StatusCode::UNAUTHORIZED || response.url().origin() != ask.url.origin() {
-            return self.successful(response).await;
+        Ok(self.call_with_retries(ask).await?.0)
+    }
+
+    /// Like [`Self::call`], and also returns the accepted `Authorization` header.
+    pub(super) async fn call_with_retries(&self, ask: &Ask) -> Result<Accepted, RegistryError> {
+        // The next source replaces a busy mirror without a wait.
+        let retries = if self.domain == self.reference.domain() { MAX_RETRIES } else { 0 };
+        let mut remaining = MAX_WAIT;
+        for _ in 0..retries {
+            let delay = match self.call_unless_delayed(ask).await {
+                Ok(accepted) => return Ok(accepted),
+                Err(error) => error.retry_after().filter(|delay| *delay <= remaining).ok_or(error)?,
+            };
+            remaining -= delay;
+            tokio::time::sleep(delay).await;
         }
-        let credentials = self.credentials();
-        let repository = Some(self.repository.as_str());
-        let authorized = auth::authorize(http, &ask.url, response.headers(), repository, credentials).await;
-        let authorization = authorized.map_err(|error| match error {
+        self.call_unless_delayed(ask).await
+    }
+
+    async fn call_unless_delayed(&self, ask: &Ask) -> Result<Accepted, RegistryError> {
+        // Quotas depend on the user, and do not apply to every kind of request.
+        let user = self.credentials().map_or("", |credentials| credentials.username.as_str());
+        let request = format!("{} {} {user}", ask.method, ask.url);
+        if let Some((status, delay)) = self.shared.cache.delay(&request) {
+            let (registry, message) = (self.domain.clone(), String::new());
+            return Err(RegistryError::Unavailable { registry, status, message, retry_after: Some(delay) });
+        }
+        let result = self.call_authorized(ask).await;
+        if let Err(RegistryError::Unavailable { status, retry_after: Some(delay), .. }) = &result {
+            self.shared.cache.add_delay(request, *status, *delay);
+        }
+        result
+    }
+
+    async fn call_authorized(&self, ask: &Ask) -> Result<Accepted, RegistryError> {
+        let (http, tokens) = (self.http_client(), &self.shared.tokens);
+        let key = format!("{} {:?}", self.name(), self.action);
+        if let Some(known) = tokens.get(&key) {
+            let response = http.send(ask, Some(&known)).await.map_err(|error| self.http(error))?;
+            if !refuses_token(ask, &response) {
+                return Ok((self.successful(response).await?, Some(known)));
+            }
+            // Harbor refuses a token with a Basic challenge. Only a request without a token gets the right challenge.
+            tokens.remove(&known);
+        }
+        let response = http.send(ask, None).await.map_err(|error| self.http(error))?;
+        // A host that the registry redirects to must not choose where credentials go.
+        if response.status() != StatusCode::UNAUTHORIZED || response.url().origin() != ask.url.origin() {
+            return Ok((self.successful(response).await?, None));
+        }
+        let repository = Some((self.repository.as_str(), self.action));
+        let token = auth::authorize(http, &ask.url, response.headers(), repository, self.credentials()).await;
+        let token = token.map_err(|error| match error {
             AuthError::Denied(message) => self.unauthorized(message),
+            AuthError::Busy(busy) => busy.error(&self.domain, auth::FROM_TOKEN_SERVICE),
             AuthError::Http(error) => self.http(error),
         })?;
-        let response = http.send(ask, Some(&authorization)).await.map_err(|error| self.http(error))?;
-        // That something is not there was said to somebody who may know.
-        if response.status() != StatusCode::UNAUTHORIZED {
-            tokens.set(self.name(), authorization);
+        let header = token.header.clone();
+        let response = http.send(ask, Some(&header)).await.map_err(|error| self.http(error))?;
+        if !refuses_token(ask, &response) {
+            tokens.set(key, token);
         }
-        self.successful(response).await
+        Ok((self.successful(response).await?, Some(header)))
     }
 
     pub(super) fn url(&self, path: &str) -> Result<Url, RegistryError> {
@@ -122,15 +169,11 @@ impl<'a> Source<'a> {
         if status == StatusCode::NOT_FOUND {
             return Err(RegistryError::NotFound { reference, registry });
         }
+        let busy = Busy::of(&response);
         let message = self.message(response).await;
-        Err(match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.unauthorized(message),
-            StatusCode::TOO_MANY_REQUESTS => {
-                RegistryError::Unavailable { registry, status: status.as_u16(), message }
-            }
-            _ if status.is_server_error() => {
-                RegistryError::Unavailable { registry, status: status.as_u16(), message }
-            }
+        Err(match (busy, status) {
+            (Some(busy), _) => busy.error(&registry, &message),
+            (None, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => self.unauthorized(message),
             _ => self.bad_answer(format!("HTTP status {} {message}", status.as_u16())),
         })
     }
@@ -179,6 +222,12 @@ impl<'a> Source<'a> {
     pub(super) fn http(&self, error: HttpError) -> RegistryError {
         http_error(&self.domain, error, |problem| self.bad_answer(problem))
     }
+}
+
+/// ECR Public returns 400 for an expired token.
+fn refuses_token(ask: &Ask, response: &Response) -> bool {
+    matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+        && response.url().origin() == ask.url.origin()
 }
 
 /// Seconds since 1970.

@@ -4,6 +4,7 @@
 
 mod archives;
 mod deltas;
+mod hosted_registries;
 mod layers;
 mod overlay;
 mod real_registry;

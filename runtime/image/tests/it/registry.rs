@@ -99,6 +99,7 @@ async fn an_image_is_resolved_and_pulled_once() {
     assert_eq!(image.layers.len(), 4);
     assert_eq!(stored.lock().unwrap().len(), 5);
 
+    f.server.tag(&f.image, "1");
     f.server.requests();
     f.pull(":1").await.unwrap();
     assert_eq!(f.server.requests(), ["/v2/app/manifests/1"], "only the name is asked for again");

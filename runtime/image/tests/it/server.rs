@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use swarm_image::media_type::OCI_MANIFEST;
 use swarm_image::{Digest, Reference};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::Image;
@@ -34,10 +34,23 @@ pub enum Reply {
     },
 }
 
+/// The head of a request.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    pub method: String,
+    pub path: String,
+    pub authorization: Option<String>,
+    pub length: Option<usize>,
+}
+
+/// Replaces the fixed reply if it returns one.
+type Rule = Box<dyn FnMut(&Request) -> Option<Reply> + Send>;
+
 #[derive(Default)]
 pub struct State {
+    rule: Option<Rule>,
     pub replies: BTreeMap<String, Reply>,
-    pub requests: Vec<String>,
+    pub requests: Vec<Request>,
 }
 
 /// A server of fixed replies; it ends with the test's runtime.
@@ -82,7 +95,22 @@ impl Server {
         format!("127.0.0.1:{}/app{rest}", self.port).parse().unwrap()
     }
 
+    pub fn rule(&self, rule: impl FnMut(&Request) -> Option<Reply> + Send + 'static) {
+        self.state.lock().unwrap().rule = Some(Box::new(rule));
+    }
+
+    /// Serves the manifest of `image` with a digest header.
+    pub fn tag(&self, image: &Image, tag: &str) {
+        let digest = image.target().digest.to_string();
+        let headers = vec![("docker-content-digest", digest), ("content-type", OCI_MANIFEST.into())];
+        self.on(&format!("/v2/app/manifests/{tag}"), Reply::Status(200, headers, image.manifest.clone()));
+    }
+
     pub fn requests(&self) -> Vec<String> {
+        self.take_requests().into_iter().map(|request| request.path).collect()
+    }
+
+    pub fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut self.state.lock().unwrap().requests)
     }
 }
@@ -93,30 +121,40 @@ pub fn blob_path(blob: &[u8]) -> String {
 
 async fn serve(stream: TcpStream, state: Arc<Mutex<State>>) {
     let mut stream = BufReader::new(stream);
-    let (mut path, mut authorization, mut from) = (String::new(), None, None);
+    let (mut request, mut from) = (Request::default(), None);
     loop {
         let mut line = String::new();
         if stream.read_line(&mut line).await.unwrap_or(0) == 0 {
             return;
         }
         let line = line.trim_end();
-        if let Some(rest) = line.strip_prefix("GET ").or_else(|| line.strip_prefix("HEAD ")) {
-            path = rest.split(' ').next().unwrap().to_owned();
+        if request.method.is_empty() {
+            let mut words = line.split(' ').map(str::to_owned);
+            (request.method, request.path) = (words.next().unwrap(), words.next().unwrap());
         } else if let Some(value) = line.strip_prefix("authorization: ") {
-            authorization = Some(value.to_owned());
+            request.authorization = Some(value.to_owned());
+        } else if let Some(value) = line.strip_prefix("content-length: ") {
+            request.length = Some(value.parse().unwrap());
         } else if let Some(value) = line.strip_prefix("range: bytes=") {
             from = Some(value.trim_end_matches('-').parse().unwrap());
         } else if line.is_empty() {
             break;
         }
     }
+    let mut body = vec![0; request.length.unwrap_or(0)];
+    stream.read_exact(&mut body).await.unwrap();
     let reply = {
         let mut state = state.lock().unwrap();
-        state.requests.push(path.clone());
-        let without_query = path.split('?').next().unwrap();
-        state.replies.get(without_query).cloned().unwrap_or(Reply::Status(404, vec![], vec![]))
+        state.requests.push(request.clone());
+        let without_query = request.path.split('?').next().unwrap();
+        let ruled = state.rule.as_mut().and_then(|rule| rule(&request));
+        ruled.or_else(|| state.replies.get(without_query).cloned()).unwrap_or(Reply::Status(
+            404,
+            vec![],
+            vec![],
+        ))
     };
-    answer(&mut stream, reply, authorization, from).await;
+    answer(&mut stream, reply, request.authorization, from).await;
 }
 
 async fn answer(

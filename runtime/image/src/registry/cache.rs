@@ -1,0 +1,79 @@
+//! Verified manifests and configurations, and the delays that registries requested.
+//!
+//! The cache contains no password or token, so it can outlive a pull or a login.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::{Descriptor, Digest};
+
+const MAX_ENTRIES: usize = 1024;
+/// [`MAX_ENTRIES`] documents of 16 KiB, the size of an index with many platforms.
+const MAX_BYTES: usize = 16 << 20;
+
+/// Responses that save later requests to registries.
+#[derive(Default)]
+pub struct RegistryCache {
+    /// The most recently used document is last.
+    documents: Mutex<VecDeque<Document>>,
+    delays: Mutex<VecDeque<Delay>>,
+}
+
+struct Document {
+    repository: String,
+    descriptor: Descriptor,
+    bytes: Vec<u8>,
+}
+
+struct Delay {
+    request: String,
+    status: u16,
+    until: Instant,
+}
+
+impl RegistryCache {
+    /// `repository` includes the domain: a registry cannot refer to the documents of another registry.
+    pub(super) fn document(&self, repository: &str, digest: &Digest) -> Option<(Descriptor, Vec<u8>)> {
+        let mut documents = self.documents.lock().unwrap_or_else(PoisonError::into_inner);
+        let index =
+            documents.iter().position(|it| it.descriptor.digest == *digest && it.repository == repository)?;
+        let document = documents.remove(index)?;
+        let found = (document.descriptor.clone(), document.bytes.clone());
+        documents.push_back(document);
+        Some(found)
+    }
+
+    pub(super) fn add_document(&self, repository: String, descriptor: &Descriptor, bytes: &[u8]) {
+        let mut documents = self.documents.lock().unwrap_or_else(PoisonError::into_inner);
+        documents.retain(|it| it.descriptor.digest != descriptor.digest || it.repository != repository);
+        documents.push_back(Document { repository, descriptor: descriptor.clone(), bytes: bytes.to_vec() });
+        while documents.len() > MAX_ENTRIES
+            || documents.iter().map(|it| it.bytes.len()).sum::<usize>() > MAX_BYTES
+        {
+            documents.pop_front();
+        }
+    }
+
+    /// Returns the last HTTP status and the remaining time if `request` must not be sent yet.
+    pub(super) fn delay(&self, request: &str) -> Option<(u16, Duration)> {
+        let delays = self.delays.lock().unwrap_or_else(PoisonError::into_inner);
+        let delay = delays.iter().rfind(|it| it.request == request)?;
+        Some((delay.status, delay.until.checked_duration_since(Instant::now())?))
+    }
+
+    pub(super) fn add_delay(&self, request: String, status: u16, delay: Duration) {
+        let mut delays = self.delays.lock().unwrap_or_else(PoisonError::into_inner);
+        if delays.len() >= MAX_ENTRIES {
+            delays.pop_front();
+        }
+        delays.push_back(Delay { request, status, until: Instant::now() + delay });
+    }
+}
+
+impl fmt::Debug for RegistryCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RegistryCache").finish_non_exhaustive()
+    }
+}
