@@ -7,6 +7,7 @@ mod operators;
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use swarm_manager_core::api::{
     AdmitNode, ApiError, ClusterView, GetMember, GetSecrets, NewNode, RotateRoot, SeatManager,
 };
@@ -46,6 +47,8 @@ pub struct Candidate {
     pub manager_address: String,
     /// Of a member that comes back after its certificate expired; else empty. PEM.
     pub expired_certificate: String,
+    /// The host's IPv4 addresses and routes, in CIDR notation. Older nodes send none.
+    pub host_networks: Vec<String>,
 }
 
 /// A new member's certificate.
@@ -169,6 +172,7 @@ impl ClusterAuthority {
         if !candidate.expired_certificate.is_empty() {
             return self.take_back(&cluster, role, &request, candidate).await;
         }
+        check_pool(cluster.gateway_pool, &candidate)?;
         let node = NewNode::id_of_key(&request.key_digest());
         self.enter(node, role, candidate).await?;
         let member = self.member(node).await?;
@@ -318,6 +322,20 @@ impl ClusterAuthority {
 
     async fn cluster(&self) -> Result<Arc<Cluster>, AdmissionError> {
         Ok(self.engine.query(GetSecrets).await?)
+    }
+}
+
+/// A route that is larger than the pool is no conflict, because the cluster's more specific routes take precedence.
+fn check_pool(pool: Ipv4Net, candidate: &Candidate) -> Result<(), ApiError> {
+    let own = format!("{}/32", candidate.data_address);
+    let mut networks =
+        candidate.host_networks.iter().chain([&own]).filter_map(|it| it.parse::<Ipv4Net>().ok());
+    match networks.find(|network| pool.contains(network)) {
+        Some(network) => Err(ApiError::FailedPrecondition(format!(
+            "this host uses {network}, which is inside the cluster's gateway pool {pool}; remove that \
+             address or route, or create the cluster with another --gateway-pool"
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -11,6 +11,7 @@
 //! namespace comes as an open file descriptor. Everything is synchronous.
 
 pub mod allocator;
+pub mod apparmor;
 
 mod spec;
 
@@ -61,3 +62,4 @@ pub use spec::{
     ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks, IfMissing,
     InvalidSpec, Mount, Network, Resources, Ulimit, WindowSize,
 };
+pub use sys::has_mount_setattr;

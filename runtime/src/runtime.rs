@@ -11,6 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_remove::remove_tree;
 
+use crate::apparmor;
 use crate::cgroup::{Cgroup, Cpusets, DeviceProgram, DeviceRule, Layout};
 use crate::container::Container;
 use crate::container_directory::{Directory, Launch, OWN, State, WRITTEN};
@@ -61,6 +62,7 @@ pub struct Runtime {
     spawner: Spawner,
     unanswered: UnansweredPaths,
     shared: SharedDirectories,
+    uses_apparmor: bool,
 }
 
 /// A container that an earlier process left.
@@ -106,7 +108,16 @@ impl Runtime {
         let shared = SharedDirectories::open(&config.root)
             .map_err(|source| OpenError::ReadRoot { root: config.root.clone(), source })?;
         let spawner = Spawner::new(program, layout.shims(&parent));
-        Ok(Self { config, parent, layout, devices, spawner, shared, unanswered: UnansweredPaths::default() })
+        Ok(Self {
+            config,
+            parent,
+            layout,
+            devices,
+            spawner,
+            shared,
+            unanswered: UnansweredPaths::default(),
+            uses_apparmor: apparmor::load(),
+        })
     }
 
     /// Starts a container; returns when its command runs.
@@ -150,6 +161,9 @@ impl Runtime {
         clean_up: fn(&Self, &str) -> Result<(), RemoveError>,
     ) -> Result<Container, StartError> {
         let id = spec.id.clone();
+        if self.uses_apparmor {
+            apparmor::restore();
+        }
         let started = self.start_in_directory(spec);
         if let Err(StartError::Failed { failure, .. }) = &started {
             self.unanswered.learn(failure);

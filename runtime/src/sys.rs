@@ -77,6 +77,16 @@ pub fn map_owners(mount: BorrowedFd<'_>, users: BorrowedFd<'_>) -> io::Result<()
     change_mount(mount, &attributes, libc::AT_EMPTY_PATH | libc::AT_RECURSIVE)
 }
 
+/// Whether the kernel has `mount_setattr`, which every container needs.
+#[must_use]
+pub fn has_mount_setattr() -> bool {
+    // SAFETY: the kernel rejects the size 0 before it reads either pointer.
+    let result = unsafe {
+        libc::syscall(libc::SYS_mount_setattr, -1, c"".as_ptr(), 0, std::ptr::null::<u8>(), 0usize)
+    };
+    check(result).err().and_then(|error| error.raw_os_error()) != Some(libc::ENOSYS)
+}
+
 fn change_mount(mount: BorrowedFd<'_>, change: &libc::mount_attr, flags: libc::c_int) -> io::Result<()> {
     // SAFETY: the path is an empty string, as the flag asks for, and the structure has the size
     // that is passed.

@@ -6,6 +6,7 @@ mod data_dir;
 mod departure;
 mod discovery;
 mod doctor;
+mod gateway_pool;
 mod local_service;
 mod membership;
 mod recovery;

@@ -33,6 +33,8 @@ pub struct NodeNetworkConfig {
     /// Have the kernel keep the firewall's tables when nobody has their socket any more, if it can (Linux 6.9). Without, a
     /// node does what it does on older kernels.
     pub lasting_tables: bool,
+    /// Use the nftables egress hook if the kernel has it. On by default, unless `SWARM_NO_EGRESS_HOOK` is set.
+    pub egress_hook: bool,
 }
 
 impl NodeNetworkConfig {
@@ -58,6 +60,7 @@ impl NodeNetworkConfig {
             open_to_tasks: Self::DEFAULT_OPEN_TO_TASKS.into(),
             open_metadata: false,
             lasting_tables: true,
+            egress_hook: std::env::var_os("SWARM_NO_EGRESS_HOOK").is_none(),
         }
     }
 }

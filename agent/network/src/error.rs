@@ -22,10 +22,8 @@ pub enum OpenError {
     NoDevice { address: Ipv4Addr },
     #[error("the host network's MTU of {mtu} bytes is too small: the VXLAN tunnel needs at least {least}")]
     MtuTooSmall { mtu: u16, least: u16 },
-    #[error("kernel {release} is too old: the routing mesh needs Linux 5.16 or later")]
-    OldKernel { release: String },
-    #[error("cannot read the kernel's version")]
-    Kernel(#[source] io::Error),
+    #[error("cannot create a network namespace to test the kernel's features")]
+    Probe(#[source] io::Error),
     #[error("cannot enable IP forwarding ({path})")]
     Forwarding { path: &'static str, source: io::Error },
     #[error("cannot configure the network: permission denied; run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")]

@@ -1,11 +1,15 @@
 //! What on this machine is in the way of the cluster's network: a look that changes nothing, for an operator in doubt.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net};
+
 use crate::error::OpenError;
+use crate::netlink::route::{LOCAL_TABLE, ORIGIN, RouteTarget, routes};
 use crate::netlink::{NetlinkError, Socket, Subsystem, address, link, rule};
 use crate::nft::{Family, TABLE, read};
-use crate::node::{TUNNEL, foreign_firewalls, kernel_features};
+use crate::node::{SEALED, TUNNEL, foreign_firewalls, kernel_features};
 use crate::shared_tables;
 
 /// What was seen in the calling thread's network namespace.
@@ -22,9 +26,8 @@ pub struct Examined {
 }
 
 /// # Errors
-/// The kernel is too old or cannot be asked.
+/// The kernel cannot be asked.
 pub fn examine(data_address: Ipv4Addr) -> Result<Examined, OpenError> {
-    kernel_features::check_kernel()?;
     let (mut route, mut netfilter) = (Socket::open(Subsystem::Route)?, Socket::open(Subsystem::Netfilter)?);
     Ok(Examined {
         mtu: kernel_features::underlay_mtu(&mut route, data_address)?,
@@ -71,4 +74,35 @@ pub fn addresses() -> Result<Vec<(String, Ipv4Addr)>, OpenError> {
         Some((link.name.clone(), address))
     });
     Ok(named.collect())
+}
+
+/// The firewall chains that deny incoming packets by default, each as `FAMILY TABLE CHAIN`.
+///
+/// # Errors
+/// The chains cannot be read.
+pub fn closed_inputs() -> Result<Vec<String>, NetlinkError> {
+    foreign_firewalls::closed_inputs(&mut Socket::open(Subsystem::Netfilter)?)
+}
+
+/// The IPv4 ranges that this host uses apart from the cluster: its addresses, next hops and route destinations.
+///
+/// # Errors
+/// The addresses or routes cannot be read.
+pub fn host_networks() -> Result<Vec<Ipv4Net>, OpenError> {
+    /// Larger ranges are default routes, or the halves of one that VPNs add.
+    const SHORTEST_PREFIX: u8 = 8;
+    let own = addresses()?.into_iter().filter(|(name, _)| ![TUNNEL, SEALED].contains(&name.as_str()));
+    let mut networks: BTreeSet<Ipv4Net> = own.map(|(_, address)| address.into()).collect();
+    let listed = routes(&mut Socket::open(Subsystem::Route)?)?;
+    for route in listed.into_iter().filter(|route| route.origin != ORIGIN && route.table != LOCAL_TABLE) {
+        if let IpNet::V4(destination) = route.destination
+            && destination.prefix_len() >= SHORTEST_PREFIX
+        {
+            networks.insert(destination);
+        }
+        if let Some(RouteTarget::Gateway(IpAddr::V4(next_hop), _)) = route.target {
+            networks.insert(next_hop.into());
+        }
+    }
+    Ok(networks.into_iter().collect())
 }

@@ -40,6 +40,7 @@ impl CertificateAuthority for Operations {
                 data_address: request.data_address,
                 manager_address: request.manager_address,
                 expired_certificate: request.expired_certificate,
+                host_networks: request.host_networks,
             })
             .await?;
         let identity = admission.identity;

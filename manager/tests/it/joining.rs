@@ -13,6 +13,7 @@ fn request(cluster: &Cluster, token: JoinToken) -> JoinRequest {
         hostname: "node-2".to_owned(),
         data_address: "10.0.0.2".to_owned(),
         manager_address: String::new(),
+        host_networks: Vec::new(),
     }
 }
 
@@ -81,4 +82,20 @@ async fn what_a_joining_node_says_of_itself_is_checked() {
             "{hostname:?} {data_address:?}: {error}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_host_that_uses_the_gateway_pool_is_refused_and_leaves_no_node() {
+    let cluster = Cluster::new().await;
+    let token: JoinToken = cluster.token(v1::NodeRole::Worker).await.parse().unwrap();
+    let routing =
+        |network: &str| JoinRequest { host_networks: vec![network.to_owned()], ..request(&cluster, token) };
+    let inside = JoinRequest { data_address: "10.200.0.2".to_owned(), ..request(&cluster, token) };
+    for conflict in [routing("10.200.0.0/24"), inside] {
+        let error = join(&conflict).await.unwrap_err().to_string();
+        assert!(error.contains("uses 10.200.0.") && error.contains("pool 10.192.0.0/10"), "{error}");
+    }
+    join(&routing("10.0.0.0/8")).await.unwrap();
+    let mut nodes = v1::nodes_client::NodesClient::new(cluster.operator.clone());
+    assert_eq!(nodes.list(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes.len(), 2);
 }

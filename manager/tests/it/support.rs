@@ -90,6 +90,7 @@ impl Cluster {
             hostname: hostname.to_owned(),
             data_address: "10.0.0.3".to_owned(),
             manager_address: String::new(),
+            host_networks: Vec::new(),
         };
         join(&request).await.unwrap().credentials
     }

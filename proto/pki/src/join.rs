@@ -35,6 +35,8 @@ pub struct JoinRequest {
     pub data_address: String,
     /// Where it will answer, if the token makes it a manager; without a port, at that of the manager by which it joins.
     pub manager_address: String,
+    /// The host's IPv4 addresses and routes, in CIDR notation.
+    pub host_networks: Vec<String>,
 }
 
 /// Why a node did not become a member. Nothing was kept.
@@ -190,6 +192,7 @@ async fn join_at(
         data_address: request.data_address.clone(),
         manager_address: own_address(&request.manager_address, address),
         expired_certificate: expired_certificate.to_owned(),
+        host_networks: request.host_networks.clone(),
     });
     call.set_timeout(CALL_TIMEOUT);
     let issued = CertificateAuthorityClient::new(channel).issue_node_certificate(call).await;

@@ -144,10 +144,9 @@ fn quota_micros(nanos: u64) -> u64 {
     (micros_per_second / periods_per_second).max(CPU_QUOTA_LEAST_MICROS)
 }
 
-/// Version 1 shares (2 to 262,144) on version 2's scale (1 to 10,000), as runc converts them.
+/// Converts version 1 shares to a version 2 weight. The default of 1024 becomes the default of 100, and ratios are kept.
 pub fn weight(shares: u64) -> u64 {
-    let shares = shares.clamp(2, 262_144);
-    1 + (shares - 2) * 9_999 / 262_142
+    (shares.saturating_mul(100).saturating_add(512) / 1024).clamp(1, 10_000)
 }
 
 #[cfg(test)]
@@ -162,6 +161,11 @@ mod tests {
 
     #[test]
     fn shares_cover_the_whole_scale_of_weights() {
-        assert_eq!([0, 2, 1024, 262_144, u64::MAX].map(weight), [1, 1, 39, 10_000, 10_000]);
+        assert_eq!([0, 2, 1024, 262_144, u64::MAX].map(weight), [1, 1, 100, 10_000, 10_000]);
+    }
+
+    #[test]
+    fn weights_are_proportional_to_reserved_cpus() {
+        assert_eq!([102, 512, 1024, 2048, 65_536].map(weight), [10, 50, 100, 200, 6_400]);
     }
 }

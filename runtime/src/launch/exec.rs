@@ -98,6 +98,7 @@ pub fn process_of(spec: &ContainerSpec, exec: &ExecSpec) -> Result<Process, Fail
 fn prepare(cgroup: &Cgroup, process: &Process, parts: Parts, report: &OwnedFd) -> Result<Prepared, Failure> {
     let Parts { init, users, standard, nothing, reaps_orphans: _ } = parts;
     set_oom_score(process)?;
+    privileges::confine(process)?;
     enter(cgroup, init)?;
     let root = RootFs::of_this_process()?;
     let user = user::resolve(&root, &process.user)?;

@@ -186,6 +186,7 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     }
     exec::wait_for_word(report);
     errands.run(&errands.hooks.create_container)?;
+    privileges::confine(&process)?;
     root.enter(&workdir, blueprint.root_propagation)?;
     standard
         .install()

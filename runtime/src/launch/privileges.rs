@@ -1,6 +1,5 @@
 //! What the container's first process may do: its resource limits, user, groups and capabilities.
 
-use std::fs;
 use std::io;
 
 use rustix::fs::{Gid, Uid};
@@ -16,6 +15,7 @@ use super::blueprint::{Capabilities, Process, Rights};
 use super::standard_files::StandardFiles;
 use super::user::User;
 use super::user_namespace::{UserNamespace, owner_outside};
+use crate::apparmor;
 use crate::failure::Failure;
 use crate::spec::{Ulimit, limited_resource};
 
@@ -36,9 +36,6 @@ pub fn take_on(
     let (owner, _) = owner_outside(users, (user.uid, user.gid)).map_err(failed)?;
     files.allow_reopening();
     files.give_to(owner).map_err(failed)?;
-    if let Some(profile) = &process.apparmor_profile {
-        confine(profile).map_err(|error| Failure::setup("set the AppArmor profile", &error))?;
-    }
     if !process.new_privileges {
         set_no_new_privs(true).map_err(|error| failed(error.into()))?;
     }
@@ -73,10 +70,10 @@ impl Capabilities {
     }
 }
 
-/// From the next program on.
-fn confine(profile: &str) -> io::Result<()> {
-    let set = |file: &str| fs::write(file, format!("exec {profile}"));
-    set("/proc/self/attr/apparmor/exec").or_else(|_| set("/proc/self/attr/exec"))
+/// Sets the AppArmor profile of the command. Call it while `/proc` is the host's: a container controls its own.
+pub fn confine(process: &Process) -> Result<(), Failure> {
+    let confined = process.apparmor_profile.as_deref().map_or(Ok(()), apparmor::confine);
+    confined.map_err(|error| Failure::setup("set the AppArmor profile", &error))
 }
 
 /// Stays root, or becomes that of `users`, but for files only: of this process's own namespaces, of which that of mounts is a

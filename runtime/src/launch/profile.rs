@@ -9,6 +9,7 @@ use rustix::mount::{MountAttrFlags, MountPropagationFlags};
 use super::blueprint::{Blueprint, Content, Identity, MountPoint, Node, Process, Rights, Root};
 use super::mounts::INERT;
 use super::seccomp;
+use crate::apparmor;
 use crate::confidential::Confidential;
 use crate::container_directory::Launch;
 use crate::devices::DeviceNode;
@@ -83,7 +84,7 @@ pub fn process(spec: &ContainerSpec) -> Result<Process, Failure> {
         filter: seccomp::program(spec)?,
         is_foreign_filter: false,
         oom_score_adj: Some(spec.oom_score_adj),
-        apparmor_profile: None,
+        apparmor_profile: apparmor::profile_for(spec, held),
         init: spec.init,
         further_files: 0,
     })

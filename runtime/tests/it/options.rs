@@ -97,7 +97,7 @@ fn shares_of_cpus_and_disks_are_as_asked() {
     let script = "cat /sys/fs/cgroup/cpu/cpu.shares /sys/fs/cgroup/cpu.weight 2>/dev/null; \
                   grep Mems_allowed_list /proc/self/status | tr -d '\t'";
     let told = seen(shares, script);
-    assert!(["512\nMems_allowed_list:0\n", "20\nMems_allowed_list:0\n"].contains(&told.as_str()), "{told}");
+    assert!(["512\nMems_allowed_list:0\n", "50\nMems_allowed_list:0\n"].contains(&told.as_str()), "{told}");
     let host = Host::new();
     let mut spec =
         host.shell("disk", "cat /sys/fs/cgroup/io.weight /sys/fs/cgroup/io.bfq.weight 2>/dev/null; true");

@@ -3,6 +3,7 @@
 //! Each check is a function that gives one finding or some; a check that cannot look says so as a finding. What needs
 //! the cluster's state, quorum and other nodes, is the operator's tool's, which has that state.
 
+mod kernel;
 mod machine;
 mod managers;
 
@@ -56,11 +57,19 @@ pub fn locked() -> Finding {
     Finding::failure("lock", "this manager is locked; its containers keep running", "swarmctl cluster unlock")
 }
 
+/// Fails if the kernel cannot run a node.
+pub async fn require_kernel() -> anyhow::Result<()> {
+    let Finding { severity, found, advice, .. } = tokio::task::spawn_blocking(kernel::features).await?;
+    anyhow::ensure!(severity != Failure, "this host cannot be a node: {found}; {advice}");
+    Ok(())
+}
+
 /// Of the machine, in a cluster or not. Blocks for the time of some disk writes.
 pub fn examine_machine(directory: &Path, data_address: Option<Ipv4Addr>) -> Vec<Finding> {
-    let mut findings = vec![machine::kernel(), machine::cgroups(), machine::overlay()];
+    let mut findings = vec![kernel::features(), machine::cgroups(), machine::overlay()];
+    findings.extend(kernel::security_modules());
     findings.extend(machine::disk(directory));
-    findings.extend(data_address.into_iter().flat_map(machine::network));
+    findings.extend(data_address.map_or_else(machine::firewall_before_joining, machine::network));
     findings
 }
 

@@ -17,10 +17,10 @@ use tracing::info;
 use super::data_dir::{DataDir, Record, Seat, everywhere};
 use super::membership::{Beginning, Membership, abandon, join_request};
 use super::recovery::Upload;
-use super::{CHANGE_LIMIT, Node, Renewal, address, departure, doctor};
+use super::{CHANGE_LIMIT, Node, Renewal, address, departure, doctor, gateway_pool};
 
-/// Addresses of the tasks' gateway network, unless the operator names others (docs/adr/0004).
-const DEFAULT_GATEWAY_POOL: &str = "10.192.0.0/10";
+/// Limits the size of a join request from a host with a very large routing table.
+const MAX_HOST_NETWORKS: usize = 1024;
 
 pub struct LocalService(Arc<Node>);
 
@@ -59,18 +59,11 @@ impl LocalService {
             0 => DataPort::USUAL,
             number => chosen_port(number)?,
         };
-        let pool = if request.gateway_pool.is_empty() { DEFAULT_GATEWAY_POOL } else { &request.gateway_pool };
-        let pool: ipnet::Ipv4Net = pool
-            .parse()
-            .map_err(|_| anyhow::anyhow!("invalid gateway pool {pool:?}: must be an IPv4 CIDR block"))?;
-        anyhow::ensure!(
-            pool.prefix_len() <= 20,
-            "the gateway pool {pool} is too small: must be /20 or larger (a /20 supports 3 nodes, a \
-             /10 supports 4095)"
-        );
+        let pool = gateway_pool::choose(&request.gateway_pool, &swarm_network::host_networks()?)?;
+        doctor::require_kernel().await?;
         let availability = v1::NodeAvailability::try_from(request.availability).unwrap_or_default();
         let bootstrap = swarm_manager::Bootstrap {
-            gateway_pool: pool.trunc(),
+            gateway_pool: pool,
             data_port,
             availability: Availability::from(availability),
         };
@@ -96,8 +89,11 @@ impl LocalService {
         let token = request.token.trim().parse::<swarm_pki::JoinToken>()?;
         let engine = node.engine(addresses.data);
         let manager_address = addresses.manager(node.config.listen);
-        let joined =
-            swarm_pki::join(&join_request(token, request.managers, &engine, manager_address)).await?;
+        doctor::require_kernel().await?;
+        let mut asked = join_request(token, request.managers, &engine, manager_address);
+        let networks = swarm_network::host_networks()?;
+        asked.host_networks = networks.iter().take(MAX_HOST_NETWORKS).map(ToString::to_string).collect();
+        let joined = swarm_pki::join(&asked).await?;
         let port = swarm_pki::port_of(&joined.by).unwrap_or(MANAGER_PORT);
         let listen = node.config.listen.unwrap_or(everywhere(port));
         let managers = if joined.managers.is_empty() { vec![joined.by] } else { joined.managers };
@@ -215,6 +211,7 @@ impl Local for LocalService {
         request: Request<Streaming<v1::RestoreRequest>>,
     ) -> Result<Response<v1::RestoreResponse>, Status> {
         self.refuse_member().await?;
+        doctor::require_kernel().await.map_err(|error| told(&error))?;
         let place = super::data_dir::DataDir::new(&self.0.config);
         let upload = Upload::receive(request.into_inner(), &place).await.map_err(|error| told(&error))?;
         let _change = self.0.change.lock().await;

@@ -38,6 +38,7 @@ pub fn join_request(
         hostname: engine.hostname.clone(),
         data_address: engine.data_address.to_string(),
         manager_address,
+        host_networks: Vec::new(),
     }
 }
 

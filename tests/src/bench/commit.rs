@@ -164,6 +164,7 @@ async fn join_nodes(count: u16, managers: &Managers, leader: u16) -> anyhow::Res
         hostname: format!("write-{number}"),
         data_address: Ipv4Addr::from(NOWHERE.to_bits() + 1 + u32::from(number)).to_string(),
         manager_address: String::new(),
+        host_networks: Vec::new(),
     });
     stream::iter(joins)
         .map(|request| async move { join(&request).await.map(drop) })

@@ -235,3 +235,35 @@ fn a_full_disk_of_a_manager_is_reported() {
     cluster.kill(1);
     drop(disk);
 }
+
+#[test]
+fn firewalls_and_address_conflicts_are_found_before_a_host_becomes_a_node() {
+    if !require_program("nft") {
+        return;
+    }
+    let cluster = Cluster::with(Options { nodes: 2, unformed: true, ..Options::default() });
+    let ip = |node, arguments: &str| {
+        let mut ip =
+            cluster.network().spawn(node, Command::new("ip").args(arguments.split(' '))).expect("ip starts");
+        assert!(ip.wait_bounded().expect("ip ends").success());
+    };
+    nft(&cluster, 1, "table ip host { chain closed { type filter hook forward priority 0; reject; }; }");
+    wait_for(&cluster, &["cluster", "doctor"], 1, &["nft insert rule ip host closed"]);
+    nft(&cluster, 1, "delete table ip host");
+
+    // The test's own network is inside the second candidate, 10.64.0.0/10.
+    ip(1, "route add 10.200.0.0/24 dev eth0");
+    let manager = cluster.address(1).to_string();
+    cluster.ctl_ok(&["cluster", "init", "--advertise-addr", &manager]);
+    assert_eq!(cluster.ctl_ok(&["cluster", "info", "--format", "{{.GatewayPool}}"]).trim(), "100.64.0.0/10");
+
+    ip(2, "route add 100.64.4.0/24 dev eth0");
+    let token = cluster.ctl_ok(&["cluster", "join-token", "-q", "worker"]);
+    let refused = cluster.ctl_at(2, &["cluster", "join", "--token", token.trim(), &manager]);
+    assert!(refused.code != 0 && refused.stderr.contains("100.64.4.0/24"), "{refused:?}");
+    ip(2, "route del 100.64.4.0/24 dev eth0");
+    cluster.join(2, token.trim());
+    cluster.wait_node(2, "Ready");
+    assert_eq!(cluster.node_states().len(), 2);
+    cluster.finish();
+}

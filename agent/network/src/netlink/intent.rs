@@ -5,6 +5,8 @@
 pub enum KernelFeature {
     Vxlan,
     Veth,
+    Bridge,
+    TrafficControl,
     Forward,
     EgressHook,
     NetdevTables,
@@ -24,6 +26,8 @@ impl KernelFeature {
         match self {
             Self::Vxlan => "CONFIG_VXLAN (module vxlan)",
             Self::Veth => "CONFIG_VETH (module veth)",
+            Self::Bridge => "CONFIG_BRIDGE (module bridge)",
+            Self::TrafficControl => "one of the modules sch_ingress, cls_u32 and act_mirred",
             Self::Forward => "CONFIG_NFT_FWD_NETDEV (module nft_fwd_netdev)",
             Self::EgressHook => "CONFIG_NETFILTER_EGRESS and CONFIG_NF_TABLES_NETDEV",
             Self::NetdevTables => "CONFIG_NF_TABLES_NETDEV",

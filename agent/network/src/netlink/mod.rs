@@ -10,6 +10,7 @@ pub mod link;
 pub mod message;
 mod monitor;
 pub mod neighbour;
+pub mod redirect;
 pub mod route;
 pub mod rule;
 mod socket;

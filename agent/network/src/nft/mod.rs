@@ -5,6 +5,7 @@
 
 mod changes;
 pub mod expression;
+pub mod foreign_rules;
 pub mod read;
 mod rule;
 pub mod rule_builder;

@@ -186,34 +186,3 @@ fn parse_chain(body: &[u8]) -> Option<ListedChain> {
         drops: find(5).and_then(Attribute::be32) == Some(0),
     })
 }
-
-/// The rules of a chain and of those that it leads to, each as the kernel tells it.
-pub fn rules_from(socket: &mut Socket, chain: &ListedChain) -> Result<Vec<Vec<u8>>, NetlinkError> {
-    let mut chains: BTreeMap<String, Vec<Vec<u8>>> = BTreeMap::new();
-    let each = |body: &[u8]| {
-        let find = |kind| Attribute::find(body.get(4..).unwrap_or_default(), kind).and_then(Attribute::text);
-        if let Some(name) = find(2).filter(|_| find(1) == Some(&chain.table)) {
-            chains.entry(name.to_owned()).or_default().push(body.to_vec());
-        }
-    };
-    socket.dump(
-        &format!("read nftables table {}", chain.table),
-        Message::GetRule.number(),
-        &header(chain.family),
-        |_| {},
-        each,
-    )?;
-    let mut rules = chains.remove(&chain.name).unwrap_or_default();
-    let mut next = 0;
-    while let Some(rule) = rules.get(next) {
-        // A jump has the chain's name, which ends with a zero.
-        let is_named = |name: &String| {
-            rule.windows(name.len() + 1).any(|it| it.strip_suffix(&[0]) == Some(name.as_bytes()))
-        };
-        let reached: Vec<_> =
-            chains.extract_if(.., |name, _| is_named(name)).flat_map(|(_, rules)| rules).collect();
-        rules.extend(reached);
-        next += 1;
-    }
-    Ok(rules)
-}

@@ -9,7 +9,8 @@ use super::ruleset::TUNNEL;
 use crate::address_plan::AddressPlan;
 use crate::netlink::route::{self, LOCAL_TABLE, ORIGIN};
 use crate::netlink::{NetlinkError, Socket};
-use crate::nft::{TABLE, read};
+use crate::nft::read::{self, ListedChain};
+use crate::nft::{TABLE, foreign_rules};
 
 /// The table of that program.
 const FIREWALLD: &str = "firewalld";
@@ -66,17 +67,8 @@ fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>,
 /// chain in which there is something that it does not know itself, as groups of devices.
 pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<DroppingChain>, NetlinkError> {
     const FORWARD: u32 = 2;
-    let families = [(1, "inet"), (2, "ip"), (10, "ip6")];
     let mut found = Vec::new();
-    for chain in read::base_chains(socket)? {
-        let Some((_, family)) = families.into_iter().find(|&(number, _)| number == chain.family) else {
-            continue;
-        };
-        // firewalld's chain accepts by default, and has a last rule that refuses everything.
-        if chain.hook != FORWARD || !(chain.drops || chain.table == FIREWALLD) || chain.table == TABLE {
-            continue;
-        }
-        let rules = read::rules_from(socket, &chain)?;
+    for DenyingChain { family, chain, rules } in denying_chains(socket, FORWARD)? {
         let naming = |name: &str| rules.iter().filter(|rule| names(rule, name)).count();
         // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them. firewalld
         // lets what is translated through by itself, and the rest from its zone `trusted`.
@@ -101,6 +93,36 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Drop
             open_chain(&place, devices)
         };
         found.push(DroppingChain { problem, advice: format!("allow the traffic with: {commands}") });
+    }
+    Ok(found)
+}
+
+/// The chains of other software that deny incoming packets by default, each as `FAMILY TABLE CHAIN`.
+pub fn closed_inputs(socket: &mut Socket) -> Result<Vec<String>, NetlinkError> {
+    const INPUT: u32 = 1;
+    // Nodes use IPv4 between each other.
+    let chains = denying_chains(socket, INPUT)?.into_iter().filter(|it| it.family != "ip6");
+    Ok(chains.map(|it| format!("{} {} {}", it.family, it.chain.table, it.chain.name)).collect())
+}
+
+struct DenyingChain {
+    family: &'static str,
+    chain: ListedChain,
+    rules: Vec<Vec<u8>>,
+}
+
+fn denying_chains(socket: &mut Socket, hook: u32) -> Result<Vec<DenyingChain>, NetlinkError> {
+    let families = [(1, "inet"), (2, "ip"), (10, "ip6")];
+    let mut found = Vec::new();
+    for chain in read::base_chains(socket)?.into_iter().filter(|it| it.hook == hook && it.table != TABLE) {
+        let Some((_, family)) = families.into_iter().find(|&(number, _)| number == chain.family) else {
+            continue;
+        };
+        let reachable = foreign_rules::reachable(socket, &chain)?;
+        // firewalld decides per zone, so its default zone does not show what the others deny.
+        if reachable.denies_by_default || chain.table == FIREWALLD {
+            found.push(DenyingChain { family, chain, rules: reachable.rules });
+        }
     }
     Ok(found)
 }

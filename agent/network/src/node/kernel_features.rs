@@ -1,30 +1,9 @@
-//! What this machine's kernel can do, and what its refusals mean.
+//! Classifies the kernel's errors, and reads the MTU of the host network.
 
 use std::io;
 use std::net::Ipv4Addr;
 
-use crate::error::OpenError;
 use crate::netlink::{KernelFeature, NetlinkError, Socket, address, link};
-
-/// The first kernel with nf_tables on the way out of a device, which brings answers back to the right node.
-const OLDEST_KERNEL: (u32, u32) = (5, 16);
-
-/// Refuses kernels that are too old.
-pub fn check_kernel() -> Result<(), OpenError> {
-    let system = nix::sys::utsname::uname().map_err(|errno| OpenError::Kernel(errno.into()))?;
-    let release = system.release().to_string_lossy();
-    match parse_release(&release) {
-        Some(version) if version < OLDEST_KERNEL => {
-            Err(OpenError::OldKernel { release: release.into_owned() })
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-fn parse_release(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
 
 /// Which kernel option a refusal of this error number points at, if the action needs one.
 pub fn missing_feature(error: &NetlinkError) -> Option<&'static str> {
@@ -65,14 +44,6 @@ pub fn is_permission(error: &NetlinkError) -> bool {
 mod tests {
     use super::*;
     use crate::netlink::Intent;
-
-    #[test]
-    fn releases_are_compared_by_their_numbers() {
-        assert_eq!(parse_release("6.18.44-fc-v595"), Some((6, 18)));
-        assert_eq!(parse_release("5.9-rc1"), Some((5, 9)));
-        assert!(parse_release("5.9.0").unwrap() < OLDEST_KERNEL);
-        assert!(parse_release("10.0").unwrap() > OLDEST_KERNEL);
-    }
 
     fn refused(intent: Intent, errno: i32) -> NetlinkError {
         let source = io::Error::from_raw_os_error(errno);

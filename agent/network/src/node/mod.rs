@@ -12,6 +12,7 @@ pub(crate) mod forwarding;
 mod host_ips;
 mod host_programs;
 pub(crate) mod kernel_features;
+pub(crate) mod kernel_probe;
 mod kernel_state;
 mod leftovers;
 mod mesh;
@@ -41,7 +42,9 @@ use crate::listeners::HostIps;
 use crate::netlink::{NetlinkError, Socket, Subsystem};
 use crate::netns;
 use crate::nft::TABLE;
-use crate::overlay::{Member, NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay};
+use crate::overlay::{
+    LEAST_IPV6_MTU, Member, NameSockets, Numbers, Overlay, OverlayError, Overlays, Underlay,
+};
 use crate::tunnels::{self, Told, TunnelError, Tunnels};
 use crate::{
     HostPort, Mesh, MeshError, NodeNetworkConfig, OpenError, OverlayReport, PortFigures, Protocol, Target,
@@ -52,15 +55,12 @@ use kernel_state::State;
 use netns_pool::Pool;
 pub use netns_pool::loopback_alone;
 use repair_loop::Watcher;
-pub(crate) use ruleset::{DEV_PROXY, LOOPBACK, TUNNEL};
+pub(crate) use ruleset::{DEV_PROXY, LOOPBACK, SEALED, TUNNEL};
 use ruleset::{NO_ROUTER, Parameters};
 use tunnel::{TUNNEL_OVERHEAD, Tunnel, Wanted};
 
 /// Every host has to take packets of this size (RFC 791), so no link is smaller.
 const LEAST_MTU: u16 = 576;
-
-/// The same for IPv6 (RFC 8200). Devices below that have no such addresses.
-const LEAST_IPV6_MTU: u16 = 1280;
 
 /// Headers of TCP and IPv6 in a packet: 20 + 40 bytes.
 const TCP_OVERHEAD: u16 = 60;
@@ -106,7 +106,6 @@ impl NodeNetwork {
     /// node programmed stays in force until the first [`Self::apply_mesh`] and [`Self::sweep`]. From then on what other software
     /// changes about it is put right at once.
     pub fn open(config: NodeNetworkConfig, mut firewall: FirewallSocket) -> Result<Self, OpenError> {
-        kernel_features::check_kernel()?;
         let plan = AddressPlan::new(config.pool)?;
         plan.check(config.index)?;
         if plan.pool().contains(&config.data_address) {
@@ -137,6 +136,7 @@ impl NodeNetwork {
             sealed_segment: sealed_mtu.saturating_sub(TCP_OVERHEAD),
             open_metadata: config.open_metadata,
             was_no_router,
+            egress_hook: config.egress_hook && kernel_probe::has_egress_hook()?,
         };
         let wanted = Wanted { parameters, data_address: config.data_address, mtu };
         let tunnel = Tunnel::open(&mut route, &wanted)?;

@@ -128,6 +128,8 @@ pub struct Parameters {
     pub open_metadata: bool,
     /// The machine forwarded nothing before this node switched that on: of IPv4, and of IPv6.
     pub was_no_router: [bool; 2],
+    /// The egress hook picks the node that a reply returns through. Otherwise one routing rule per node does.
+    pub egress_hook: bool,
 }
 
 impl Parameters {
@@ -173,8 +175,19 @@ pub fn netdev_table(parameters: &Parameters) -> Table {
         comment: parameters.comment(),
         ownership: Ownership::Shared,
         sets: vec![Set { name: PEER_MAC, key: &[Field::Mark], value: SetValue::Fields(&[Field::Ether]) }],
-        chains: vec![to_peer],
+        chains: if parameters.egress_hook { vec![to_peer] } else { Vec::new() },
     }
+}
+
+/// Sets the marks that [`netdev_table`] sets, on a kernel without the egress hook. The packet has been routed by now.
+fn tunnel_marks() -> Chain {
+    let rules = [
+        rule().oif(Different, TUNNEL).accept(),
+        rule().sent_by_user().mark(TUNNELLED).accept(),
+        rule().unmarked(MARK_FLAG).accept(),
+        rule().unmark(),
+    ];
+    Chain::base("tunnel_marks", "filter", HookPoint::Postrouting, 300, rules)
 }
 
 /// The table for everything else.
@@ -201,6 +214,7 @@ pub fn inet_table(parameters: &Parameters) -> Table {
         ]
         .into_iter()
         .chain(closed)
+        .chain((!parameters.egress_hook).then(tunnel_marks))
         .collect(),
     }
 }

@@ -195,6 +195,7 @@ impl State {
             address: self.address_of(name)?,
             ipv6_subnet: self.tunnel.parameters.ipv6,
             ipv6_next_hop: IPV6_NEXT_HOP,
+            egress_hook: self.tunnel.parameters.egress_hook,
             node_mac: NODE_END_MAC,
             node_address: self.data_address,
         })

@@ -7,18 +7,19 @@ use ipnet::{IpNet, Ipv4Net};
 use super::netns_pool::{TASK_END_MAC, node_end};
 use super::routing_entries::{Device, Entry, PathFilter};
 use super::ruleset::{Parameters, TUNNEL};
-use crate::address_plan::{MARK_FLAG, index_of_mac, tunnel_mac};
+use crate::address_plan::{MARK_FLAG, MARK_MASK, index_of_mac, mark, tunnel_mac};
 use crate::netlink::address::Address;
 use crate::netlink::link::{self, Vxlan};
 use crate::netlink::neighbour::{self, Neighbour, TunnelEnd};
 use crate::netlink::route::{MAIN_TABLE, ORIGIN, Route, RouteTarget};
-use crate::netlink::rule::Rule;
+use crate::netlink::rule::{self, Rule};
 use crate::netlink::{Batch, IpFamily, NetlinkError, Socket};
 
 /// Routing table of packets that have to go back through another node.
 const RETURN_TABLE: u32 = 21_335;
 /// Before the main table (32766) and what VPN software usually takes.
 const RETURN_PREFERENCE: u32 = 1000;
+const PEER_RETURN_PREFERENCE: u32 = RETURN_PREFERENCE - 1;
 const SENDER_PREFERENCE: u32 = 900;
 /// VXLAN over IPv4 adds an outer Ethernet, IP, UDP and VXLAN header: 14 + 20 + 8 + 8 bytes.
 pub const TUNNEL_OVERHEAD: u16 = 50;
@@ -146,10 +147,31 @@ impl Tunnel {
     pub fn peer_entries(&self, index: u16, data_address: Ipv4Addr) -> Vec<Entry> {
         let (device, mac) = (self.device, tunnel_mac(index));
         let address = self.parameters.plan.tunnel_address(index).into();
-        self.in_both([
+        let mut entries = self.in_both([
             Entry::TunnelEnd(TunnelEnd { device, mac, remote: data_address }),
             Entry::Neighbour(Neighbour { device, address, mac }),
             Entry::Route(self.peer_route(index)),
+        ]);
+        if !self.parameters.egress_hook {
+            entries.extend(self.peer_return_entries(index, address));
+        }
+        entries
+    }
+
+    /// Routes the replies that carry a node's mark to that node. A reply with an unknown mark reaches [`RETURN_RULE`],
+    /// whose next hop does not exist, so it never leaves through the host's default route.
+    fn peer_return_entries(&self, index: u16, next_hop: IpAddr) -> Vec<Entry> {
+        let table = RETURN_TABLE + u32::from(index);
+        let target = RouteTarget::Gateway(next_hop, self.device);
+        self.in_both([
+            Entry::Route(Route { table, target, ..self.return_route() }),
+            Entry::Rule(Rule::MarkedToTable {
+                family: IpFamily::V4,
+                preference: PEER_RETURN_PREFERENCE,
+                mark: mark(index),
+                mask: MARK_MASK,
+                table,
+            }),
         ])
     }
 
@@ -182,6 +204,9 @@ impl Tunnel {
         let rules = [Entry::Rule(RETURN_RULE), Entry::Rule(self.sender_rule())];
         self.in_both(rules).iter().for_each(|rule| rule.delete(&mut batch));
         self.in_both([Entry::Route(self.block_route())]).iter().for_each(|route| route.delete(&mut batch));
+        let is_of_peer =
+            |rule: &Rule| matches!(rule, Rule::MarkedToTable { preference: PEER_RETURN_PREFERENCE, .. });
+        rule::own(socket)?.into_iter().filter(is_of_peer).for_each(|rule| rule.delete(&mut batch));
         link::delete(&mut batch, self.device);
         socket.execute(batch)
     }

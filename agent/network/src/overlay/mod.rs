@@ -36,6 +36,8 @@ pub use primary::Uplink;
 pub use report::OverlayReport;
 use segment::Segment;
 
+/// The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200).
+pub const LEAST_IPV6_MTU: u16 = 1280;
 /// Within this time a task that lives has answered whoever was led to it last. Clients repeat their attempts after a second.
 const ANSWER_LIMIT: Duration = Duration::from_millis(200);
 /// For comparing tasks' tables at one look: changes of networks wait meanwhile.
@@ -142,6 +144,8 @@ impl Underlays {
         let underlay = self.of(overlay).ok_or(OverlayError::NoTunnels)?;
         let vxlan = Vxlan { vni: numbers.vni + u32::from(number), local: underlay.local, port: numbers.port };
         let mtu = overlay.mtu.map_or(underlay.mtu, |wanted| wanted.min(underlay.mtu));
+        // If the host network is too small for that, the kernel fragments the outer IPv4 packets.
+        let mtu = if overlay.ipv6_subnet.is_some() { mtu.max(LEAST_IPV6_MTU) } else { mtu };
         Ok((underlay, vxlan, mtu))
     }
 

@@ -16,15 +16,14 @@ use crate::netlink::address::{self, Address};
 use crate::netlink::link::{self, Link, Mac, Setting};
 use crate::netlink::neighbour::Neighbour;
 use crate::netlink::route::{MAIN_TABLE, Route, RouteTarget, STATIC, anywhere};
-use crate::netlink::{Batch, IpFamily, NetlinkError, Socket};
+use crate::netlink::{Batch, IpFamily, NetlinkError, Socket, redirect};
 use crate::nft::expression::Compare::Equal;
 use crate::nft::rule_builder::rule;
 use crate::nft::table::HookPoint;
 use crate::nft::{Chain, Family, Ownership, Table, Transaction, read};
 
 const TABLE: &str = "swarm_primary";
-/// Three chains translate addresses, and one redirects frames.
-const CHAINS: usize = 4;
+const TRANSLATION_CHAINS: usize = 3;
 
 /// Replaces the gateway address, which programs would otherwise find and advertise to their peers. The interface needs some
 /// address: without one, even a loose reverse path filter drops every packet that arrives there.
@@ -42,6 +41,8 @@ pub struct Uplink {
     pub ipv6_next_hop: IpAddr,
     pub node_mac: Mac,
     pub node_address: Ipv4Addr,
+    /// Without the nftables egress hook, a traffic control filter moves the frames.
+    pub egress_hook: bool,
 }
 
 #[derive(Debug)]
@@ -71,7 +72,13 @@ impl Primary {
         let (overlay, uplink) = overlay.zip(uplink).ok_or(OverlayError::Vanished)?;
         let mut transaction = Transaction::new();
         transaction.replace_table(&self.translation_table(overlay));
-        transaction.replace_table(&self.redirection_table(overlay, uplink));
+        if self.uplink.egress_hook {
+            transaction.replace_table(&self.redirection_table(overlay, uplink));
+        } else {
+            let mut batch = Batch::new();
+            redirect::set(&mut batch, overlay.index, self.uplink.node_mac, uplink.index);
+            route.execute(batch)?;
+        }
         transaction.commit(netfilter)?;
         let mut batch = Batch::new();
         link::configure(&mut batch, uplink.index, &[(Setting::RpFilter, LOOSE_PATH_FILTER)]);
@@ -90,7 +97,17 @@ impl Primary {
     /// False if the task has flushed its tables, or if its gateway interface was recreated.
     pub fn is_applied(&self, route: &mut Socket, netfilter: &mut Socket) -> Result<bool, NetlinkError> {
         let chains = read::base_chains(netfilter)?.into_iter().filter(|chain| chain.table == TABLE);
-        Ok(chains.count() == CHAINS && self.unmoved(route)?.is_empty())
+        let is_complete = if self.uplink.egress_hook {
+            chains.count() == TRANSLATION_CHAINS + 1
+        } else {
+            chains.count() >= TRANSLATION_CHAINS && self.has_filter(route)?
+        };
+        Ok(is_complete && self.unmoved(route)?.is_empty())
+    }
+
+    fn has_filter(&self, route: &mut Socket) -> Result<bool, NetlinkError> {
+        let overlay = link::list(route)?.into_iter().find(|link| link.mac == Some(mac(self.address)));
+        overlay.map_or(Ok(false), |overlay| redirect::is_set(route, overlay.index))
     }
 
     /// IPv6 stays on the gateway interface if the network has no IPv6 addresses.

@@ -13,6 +13,11 @@ use crate::world::{
     Answer, Connection, SILENCE, Server, World, host_port, tcp, with_adapted_nodes, with_nodes,
 };
 
+fn with_and_without_egress_hook(count: u16, test: fn(&mut World)) {
+    with_nodes(count, test);
+    with_adapted_nodes(count, |config| config.egress_hook = false, test);
+}
+
 /// Tries a connection that must not come about.
 fn blocked(to: SocketAddrV4) -> bool {
     match Connection::open(to, SILENCE) {
@@ -26,7 +31,7 @@ fn blocked(to: SocketAddrV4) -> bool {
 
 #[test]
 fn tasks_reach_each_others_gateway_addresses_neither_here_nor_there() {
-    with_nodes(2, |world| {
+    with_and_without_egress_hook(2, |world| {
         let (one, beside, there) =
             (world.task(1, 0, "one"), world.task(1, 1, "beside"), world.task(2, 0, "there"));
         world.publish(8080, &[&there]);
@@ -55,7 +60,7 @@ fn a_nodes_users_reach_its_tasks_by_published_ports_alone() {
 
 #[test]
 fn nodes_serve_each_other_and_nobody_else() {
-    with_nodes(2, |world| {
+    with_and_without_egress_hook(2, |world| {
         let (netns, address) = world.node(2).attach_service(&[7946]).unwrap();
         let service = SocketAddrV4::new(address, 7946);
         let (_server, _other) = (Server::start(&netns, "two", 7946), Server::start(&netns, "closed", 7947));
@@ -139,7 +144,7 @@ fn tasks_read_the_credentials_of_their_hosts_cloud_only_if_they_are_opened() {
 /// Frames from a node's address are believed, so its users must not be able to send any.
 #[test]
 fn a_nodes_own_users_do_not_speak_on_the_tunnel() {
-    with_nodes(2, |world| {
+    with_and_without_egress_hook(2, |world| {
         let victim = world.task(1, 0, "victim");
         let port = NodeNetworkConfig::DEFAULT_VXLAN_PORT;
         let send = |from: u16, user: u32, to: u16| {
@@ -171,7 +176,7 @@ fn a_nodes_own_users_do_not_speak_on_the_tunnel() {
 
 #[test]
 fn only_nodes_may_speak_on_the_tunnel() {
-    with_nodes(2, |world| {
+    with_and_without_egress_hook(2, |world| {
         let (victim, attacker) = (world.task(1, 0, "victim"), world.task(2, 0, "attacker"));
         world.publish(8080, &[]);
         drop_server(world, victim.netns.try_clone().unwrap(), |heard| {

@@ -253,3 +253,41 @@ fn services_of_a_network_have_ipv6_addresses_too() {
         }
     });
 }
+
+#[test]
+fn ipv6_replies_return_without_the_egress_hook() {
+    with_ipv6(2, |world| {
+        world.adapt = |config| (config.ipv6, config.egress_hook) = (Some(GATEWAYS.parse().unwrap()), false);
+        world.open_alone(2);
+        let task = world.task(2, 0, "web.1");
+        let _server = serve(&task, "web.1");
+        world.publish(PORT, &[&task]);
+        for answer in world.at_client(|| ask((of(NODES, 1), PORT))) {
+            assert_eq!(answer.peer.ip(), of(CLIENTS, 1));
+        }
+    });
+}
+
+#[test]
+fn an_ipv6_network_works_over_a_host_network_with_mtu_1280() {
+    with_ipv6(2, |world| {
+        for node in 1..=2 {
+            assert_eq!(world.shell(node, "ip link set eth0 mtu 1280"), Some(0));
+            world.open_alone(node);
+        }
+        world.apply(&world.mesh(PORT, &[]));
+        let endpoints = [(Ipv4Addr::new(10, 128, 0, 11), 1), (Ipv4Addr::new(10, 128, 0, 12), 2)];
+        let network = overlay(1, &endpoints, &[]);
+        let [(client, _held), (server, _also_held)] = endpoints.map(|(address, node)| {
+            world.node(node).apply_overlay(1, Some(&network)).unwrap();
+            (world.task(node, 0, "web"), world.node(node).join("web", 1, address).unwrap())
+        });
+        let (ipv4, port) = (endpoints[1].0, TASK_PORT + 1);
+        let _server = Server::start_at(&server.netns, "web", (Ipv6Addr::UNSPECIFIED, port));
+        let ipv6 = in_ipv6(network.ipv6_subnet.unwrap(), ipv4);
+        for to in [SocketAddr::from((ipv6, port)), SocketAddr::from((ipv4, port))] {
+            let stream = client.within(|| TcpStream::connect_timeout(&to, PATIENCE)).unwrap();
+            Connection::greet(stream).unwrap().echo(&"x".repeat(100_000)).unwrap();
+        }
+    });
+}

@@ -9,6 +9,7 @@ mod guard;
 mod ipv6;
 mod lifecycle;
 mod mesh;
+mod no_egress_hook;
 mod overlay;
 mod programs;
 mod repair;

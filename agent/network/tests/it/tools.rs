@@ -57,3 +57,40 @@ fn a_firewall_that_drops_forwarded_packets_is_named_until_it_lets_ours_through()
         assert_eq!(world.at_client(|| tcp(world.endpoint(1, 8080))).unwrap().name, "web.1");
     });
 }
+
+#[test]
+fn a_firewall_that_ends_in_reject_is_reported_until_an_earlier_rule_accepts() {
+    if !require_program("nft") {
+        return;
+    }
+    let too_late = r#"reject; iifname "sw-mesh" accept; oifname "sw-mesh" accept; iifname "swt*" accept; oifname "swt*" accept"#;
+    let cases = [
+        ("counter reject with icmp type host-prohibited", 1),
+        ("log drop", 1),
+        ("jump deny", 1),
+        (too_late, 1),
+        ("tcp dport 25 reject", 0),
+        ("tcp dport 25 jump deny", 0),
+        ("accept; reject", 0),
+    ];
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        world.publish(8080, &[&task]);
+        for (rules, expected) in cases {
+            let chain = |hook| format!("chain on_{hook} {{ type filter hook {hook} priority 0; {rules}; }};");
+            let chains = ["forward", "input"].map(chain).concat();
+            let load = format!("nft 'table ip filter {{ chain deny {{ reject; }}; {chains} }}'");
+            assert_eq!(world.shell(1, &load), Some(0), "{load}");
+            assert_eq!(world.at_node(1, swarm_network::closed_inputs).unwrap().len(), expected, "{rules}");
+            let found = world.at_node(1, swarm_network::firewalls).unwrap();
+            assert_eq!(found.len(), expected, "{rules}");
+            for chain in found {
+                let (_, commands) = chain.advice.split_once("allow the traffic with: ").unwrap();
+                assert_eq!(world.shell(1, commands), Some(0), "{commands}");
+            }
+            assert_eq!(world.at_node(1, swarm_network::firewalls).unwrap(), []);
+            assert_eq!(world.at_client(|| tcp(world.endpoint(1, 8080))).unwrap().name, "web.1");
+            assert_eq!(world.shell(1, "nft delete table ip filter"), Some(0));
+        }
+    });
+}

@@ -27,7 +27,7 @@ pub const TASK_PORT: u16 = 80;
 type Adapt = fn(&mut NodeNetworkConfig);
 
 pub struct World {
-    adapt: Adapt,
+    pub adapt: Adapt,
     pub hosts: DevNetwork,
     pub clients: DevNetwork,
     pub nodes: BTreeMap<u16, NodeNetwork>,

@@ -172,6 +172,7 @@ fn request(token: JoinToken, managers: &[&str]) -> JoinRequest {
         hostname: "node-7".to_owned(),
         data_address: "10.0.0.7".to_owned(),
         manager_address: String::new(),
+        host_networks: Vec::new(),
     }
 }
 

@@ -6,6 +6,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use swarm_model::{DataPort, MANAGER_PORT};
+use swarm_network::DroppingChain;
+
 use super::Finding;
 
 /// The controllers that limit containers.
@@ -19,11 +22,8 @@ const LEAST_FREE_BYTES: u64 = 2 << 30;
 const LEAST_FREE_PERCENT: u64 = 10;
 /// The tunnel to other nodes takes 50 bytes of each packet.
 const USUAL_MTU: u16 = 1450;
-
-pub fn kernel() -> Finding {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    Finding::fine("kernel", release)
-}
+/// IPv6 needs 1280 bytes inside the tunnel.
+const IPV6_MTU: u16 = 1330;
 
 pub fn cgroups() -> Finding {
     const SUBJECT: &str = "cgroups";
@@ -170,6 +170,11 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
             "assign the address to this machine again, or leave and rejoin with a different \
              --data-path-addr",
         ),
+        Some(mtu) if mtu < IPV6_MTU => Finding::warning(
+            SUBJECT,
+            format!("{data_address}, MTU {mtu}: published ports and outbound connections use only IPv4"),
+            format!("for IPv6, raise the MTU of the network interface to at least {IPV6_MTU}"),
+        ),
         Some(mtu) if mtu < USUAL_MTU => Finding::warning(
             SUBJECT,
             format!("{data_address}, MTU {mtu}: the MTU in containers is only {}", mtu.saturating_sub(50)),
@@ -189,17 +194,33 @@ pub fn network(data_address: Ipv4Addr) -> Vec<Finding> {
     findings.extend(
         examined.small_tables.into_iter().map(|(found, advice)| Finding::warning(SUBJECT, found, advice)),
     );
-    match &examined.firewalls[..] {
-        [] => findings.push(Finding::fine("firewall", "no firewall drops forwarded packets")),
-        dropping => {
-            findings.extend(
-                dropping
-                    .iter()
-                    .map(|chain| Finding::failure("firewall", chain.problem.clone(), &chain.advice)),
-            );
-        }
-    }
+    findings.extend(forwarding(&examined.firewalls));
     findings
+}
+
+fn forwarding(dropping: &[DroppingChain]) -> Vec<Finding> {
+    if dropping.is_empty() {
+        return vec![Finding::fine("firewall", "no firewall drops forwarded packets")];
+    }
+    dropping.iter().map(|chain| Finding::failure("firewall", chain.problem.clone(), &chain.advice)).collect()
+}
+
+/// Input chains are reported only here, because a member tests its ports with real connections.
+pub fn firewall_before_joining() -> Vec<Finding> {
+    let (dropping, inputs) = match (swarm_network::firewalls(), swarm_network::closed_inputs()) {
+        (Ok(dropping), Ok(inputs)) => (dropping, inputs),
+        (Err(error), _) | (_, Err(error)) => {
+            let found = format!("{:#}", anyhow::Error::new(error));
+            return vec![Finding::warning("firewall", found, "check the rules with: nft list ruleset")];
+        }
+    };
+    let (vxlan, wireguard) = (DataPort::USUAL.0, DataPort::USUAL.0 + 1);
+    let advice =
+        format!("check that other nodes can reach TCP {MANAGER_PORT}, UDP {vxlan} and UDP {wireguard}");
+    let closed = |chain: String| {
+        Finding::warning("firewall", format!("chain {chain} denies incoming packets by default"), &advice)
+    };
+    forwarding(&dropping).into_iter().chain(inputs.into_iter().map(closed)).collect()
 }
 
 #[cfg(test)]

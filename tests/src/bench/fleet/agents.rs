@@ -53,6 +53,7 @@ async fn join_one(
         hostname: engine.hostname.clone(),
         data_address: engine.data_address.to_string(),
         manager_address: String::new(),
+        host_networks: Vec::new(),
     };
     let joined = join(&request).await?;
     let identity = joined.credentials.identity();

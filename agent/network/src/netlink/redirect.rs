@@ -1,0 +1,69 @@
+//! A traffic control filter that moves outgoing frames to another interface. It replaces the nftables egress hook.
+
+use super::link::Mac;
+use super::message::REPLACE;
+use super::{Attributes, Batch, Intent, KernelFeature, NetlinkError, Socket};
+
+const TCA_KIND: u16 = 1;
+const TCA_OPTIONS: u16 = 2;
+const TCA_U32_SEL: u16 = 5;
+const TCA_U32_ACT: u16 = 7;
+const TCA_MIRRED_PARMS: u16 = 2;
+const TC_U32_TERMINAL: u8 = 1;
+const TC_ACT_STOLEN: u32 = 4;
+const TCA_EGRESS_REDIR: u32 = 1;
+const CLSACT_HANDLE: u32 = 0xffff_0000;
+const CLSACT_PARENT: u32 = 0xffff_fff1;
+const EGRESS_PARENT: u32 = 0xffff_fff3;
+/// `800::800`. With a fixed handle, a repeated request replaces the filter without a gap.
+const FILTER_HANDLE: u32 = 0x8000_0800;
+/// Priority 1, and the protocol `ETH_P_ALL`.
+const FILTER_INFO: u32 = 1 << 16 | 3u16.to_be() as u32;
+
+/// Frames for `receiver` that leave the interface `from` are sent through the interface `to` instead.
+pub fn set(batch: &mut Batch, from: u32, receiver: Mac, to: u32) {
+    let qdisc = header(from, CLSACT_HANDLE, CLSACT_PARENT, 0);
+    let action = format!("add a clsact qdisc to interface {from}");
+    let create = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
+    batch.push_tolerating(action, &[libc::EEXIST], libc::RTM_NEWQDISC, create, &qdisc, |a| {
+        a.text(TCA_KIND, "clsact")
+    });
+    batch.intend(Intent::needing(KernelFeature::TrafficControl));
+    let filter = header(from, FILTER_HANDLE, EGRESS_PARENT, FILTER_INFO);
+    let action = format!("redirect frames from interface {from} to {to}");
+    batch.push(action, libc::RTM_NEWTFILTER, REPLACE, &filter, |a| {
+        a.text(TCA_KIND, "u32");
+        a.nest(TCA_OPTIONS, |a| {
+            a.bytes(TCA_U32_SEL, &selector(receiver));
+            a.nest(TCA_U32_ACT, |a| a.nest(1, |a| mirred(a, to)));
+        });
+    });
+    batch.intend(Intent::needing(KernelFeature::TrafficControl));
+}
+
+pub fn is_set(socket: &mut Socket, from: u32) -> Result<bool, NetlinkError> {
+    let (request, mut found) = (header(from, 0, EGRESS_PARENT, FILTER_INFO), false);
+    let each = |body: &[u8]| found |= body.get(8..12) == Some(&FILTER_HANDLE.to_ne_bytes()[..]);
+    socket.dump("list traffic control filters", libc::RTM_GETTFILTER, &request, |_| {}, each)?;
+    Ok(found)
+}
+
+/// `struct tcmsg`.
+fn header(device: u32, handle: u32, parent: u32, info: u32) -> Vec<u8> {
+    [0, device, handle, parent, info].map(u32::to_ne_bytes).concat()
+}
+
+/// `struct tc_u32_sel` with two overlapping keys of four bytes. Offsets are relative to the IP header.
+fn selector(receiver: Mac) -> Vec<u8> {
+    let [a, b, c, d, e, f] = receiver;
+    let key = |value: [u8; 4], offset: i32| [[0xff; 4], value, offset.to_ne_bytes(), [0; 4]];
+    let head = [[TC_U32_TERMINAL, 0, 2, 0], [0; 4], [0; 4], [0; 4]];
+    [head, key([a, b, c, d], -14), key([c, d, e, f], -12)].concat().concat()
+}
+
+/// The action, with a `struct tc_mirred`.
+fn mirred(action: &mut Attributes<'_>, to: u32) {
+    let parameters = [0, 0, TC_ACT_STOLEN, 0, 0, TCA_EGRESS_REDIR, to].map(u32::to_ne_bytes).concat();
+    action.text(TCA_KIND, "mirred");
+    action.nest(TCA_OPTIONS, |a| a.bytes(TCA_MIRRED_PARMS, &parameters));
+}

@@ -1,0 +1,80 @@
+//! The data path on a kernel without the nftables egress hook. `guard.rs` and `ipv6.rs` have further cases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::process::Command;
+
+use swarm_network::{NodeNetwork, Overlay};
+
+use crate::world::{Server, World, devices, eventually, isolated, tcp, udp, with_adapted_nodes, within};
+
+const PORT: u16 = 8080;
+
+/// Node 3 uses the hook, as in a cluster with different kernels.
+fn with_mixed_nodes(test: impl FnOnce(&mut World) + Send) {
+    with_adapted_nodes(3, |config| config.egress_hook = config.index == 3, test);
+}
+
+fn check_every_node(world: &World) {
+    for node in 1..=3 {
+        for ask in [tcp, udp] {
+            let answer = world.at_client(|| ask(world.endpoint(node, PORT))).unwrap();
+            assert_eq!(answer.peer.ip(), world.clients.address(1), "through node {node}");
+        }
+    }
+}
+
+#[test]
+fn the_kernel_probe_leaves_nothing_on_the_host() {
+    isolated(|| {
+        let before = devices();
+        swarm_network::probe_kernel().unwrap();
+        assert_eq!(devices(), before);
+        assert_eq!(NodeNetwork::leftovers().unwrap(), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn replies_return_by_routing_rules_that_are_repaired_and_removed() {
+    with_mixed_nodes(|world| {
+        let task = world.task(1, 0, "web.1");
+        world.publish(PORT, &[&task]);
+        check_every_node(world);
+        assert_eq!(world.shell(1, "ip rule del pref 999"), Some(0));
+        eventually("the rule is restored", || world.node(1).differences().unwrap().is_empty());
+        check_every_node(world);
+        let node = world.nodes.remove(&1).unwrap();
+        world.at_node(1, || node.teardown()).unwrap();
+        assert_eq!(world.at_node(1, NodeNetwork::leftovers).unwrap(), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn a_primary_network_gets_published_traffic_through_a_traffic_control_filter() {
+    with_mixed_nodes(|world| {
+        let (address, gateway) = (Ipv4Addr::new(10, 128, 0, 10), Ipv4Addr::new(10, 128, 0, 1));
+        let overlay = Overlay {
+            subnet: "10.128.0.0/22".parse().unwrap(),
+            ipv6_subnet: None,
+            encrypted: false,
+            mtu: None,
+            endpoints: BTreeMap::from([(address, 1)]),
+            services: BTreeMap::new(),
+            by_client: BTreeSet::new(),
+        };
+        let mut task = world.task(1, 0, "web.1");
+        world.publish(PORT, &[&task]);
+        world.node(1).apply_overlay(1, Some(&overlay)).unwrap();
+        let _held = world.node(1).join("web.1", 1, address).unwrap();
+        drop(task.server.take());
+        let _server = Server::start_at(&task.netns, "web.1", SocketAddrV4::new(address, 80));
+        // A daemon that restarts sets the primary network again.
+        for _ in 0..2 {
+            world.node(1).set_primary("web.1", 1, address, gateway).unwrap();
+            check_every_node(world);
+        }
+        let show = ["filter", "show", "dev", "eth0", "egress"];
+        let filters = within(&task.netns, || Command::new("tc").args(show).output()).unwrap();
+        assert_eq!(String::from_utf8_lossy(&filters.stdout).matches("mirred").count(), 1, "{filters:?}");
+    });
+}

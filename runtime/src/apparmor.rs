@@ -1,0 +1,126 @@
+//! Loads the default AppArmor profile and confines processes.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::thread::CapabilitySet;
+
+use crate::spec::ContainerSpec;
+
+/// The name of the default profile.
+pub const PROFILE: &str = "swarm-default";
+const SOURCE: &str = include_str!("apparmor.profile");
+
+const PARSERS: [&str; 2] = ["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"];
+const PARSER_TIMEOUT: Duration = Duration::from_secs(30);
+const PARSER_POLL: Duration = Duration::from_millis(5);
+const MAX_ERROR_BYTES: u64 = 1024;
+
+/// Whether the kernel enforces AppArmor profiles.
+#[must_use]
+pub fn is_enabled() -> bool {
+    fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|value| value.starts_with(b"Y"))
+}
+
+/// Checks that the default profile is loaded or compiles. Changes nothing.
+///
+/// # Errors
+/// `apparmor_parser` is missing or rejects the profile.
+pub fn check() -> io::Result<()> {
+    if is_loaded() { Ok(()) } else { run_parser("--skip-kernel-load") }
+}
+
+/// Loads or replaces the default profile. Returns whether the host supports it.
+pub(crate) fn load() -> bool {
+    let warn = |error: &io::Error| {
+        tracing::warn!(%error, "cannot load the default AppArmor profile; containers run without it");
+    };
+    is_enabled() && run_parser("--replace").inspect_err(warn).is_ok()
+}
+
+/// Loads the profile again if it was removed, e.g. by `aa-remove-unknown`.
+pub(crate) fn restore() {
+    if !is_loaded() {
+        load();
+    }
+}
+
+fn is_loaded() -> bool {
+    let profiles = fs::read_to_string("/sys/kernel/security/apparmor/profiles").unwrap_or_default();
+    profiles.lines().any(|line| line.split(' ').next() == Some(PROFILE))
+}
+
+/// The profile forbids mounts and tracing host processes, so it does not apply with the options that grant those.
+pub(crate) fn profile_for(spec: &ContainerSpec, held: CapabilitySet) -> Option<String> {
+    let is_exempt = spec.privileged
+        || spec.host_pid
+        || spec.seccomp_unconfined
+        || held.contains(CapabilitySet::SYS_ADMIN);
+    (!is_exempt).then(|| PROFILE.to_owned())
+}
+
+/// Applies a profile at the next `execve` of this process or its children. The default profile is optional.
+pub(crate) fn confine(profile: &str) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open("/proc/self/attr/apparmor/exec");
+    let is_unavailable =
+        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINVAL));
+    match file.and_then(|mut file| file.write_all(format!("exec {profile}").as_bytes())) {
+        Err(error) if profile == PROFILE && is_unavailable(&error) => Ok(()),
+        result => result,
+    }
+}
+
+fn run_parser(action: &str) -> io::Result<()> {
+    let program = PARSERS.into_iter().find(|path| Path::new(path).exists());
+    let program = program.ok_or_else(|| io::Error::other("apparmor_parser not found"))?;
+    // The profile is smaller than a pipe's buffer, so this does not block.
+    let (input, mut source) = io::pipe()?;
+    source.write_all(SOURCE.as_bytes())?;
+    drop(source);
+    let mut parser = Command::new(program)
+        .args([action, "--skip-cache"])
+        .stdin(input)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let deadline = Instant::now() + PARSER_TIMEOUT;
+    while parser.try_wait()?.is_none() {
+        if Instant::now() >= deadline {
+            parser.kill()?;
+            parser.wait()?;
+            return Err(io::Error::other("apparmor_parser timed out"));
+        }
+        std::thread::sleep(PARSER_POLL);
+    }
+    if parser.wait()?.success() {
+        return Ok(());
+    }
+    let mut message = Vec::new();
+    if let Some(errors) = parser.stderr.take() {
+        errors.take(MAX_ERROR_BYTES).read_to_end(&mut message)?;
+    }
+    Err(io::Error::other(format!("apparmor_parser failed: {}", String::from_utf8_lossy(&message).trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_profile_applies_unless_an_option_grants_what_it_forbids() {
+        let plain = || ContainerSpec::new("web", ["true"]);
+        assert!(SOURCE.contains(&format!("profile {PROFILE} ")));
+        assert_eq!(profile_for(&plain(), CapabilitySet::NET_ADMIN).as_deref(), Some(PROFILE));
+        assert_eq!(profile_for(&plain(), CapabilitySet::SYS_ADMIN), None);
+        for exempt in [
+            ContainerSpec { privileged: true, ..plain() },
+            ContainerSpec { host_pid: true, ..plain() },
+            ContainerSpec { seccomp_unconfined: true, ..plain() },
+        ] {
+            assert_eq!(profile_for(&exempt, CapabilitySet::empty()), None);
+        }
+    }
+}

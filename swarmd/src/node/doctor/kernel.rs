@@ -1,0 +1,76 @@
+//! Checks the kernel's features and security modules.
+
+use swarm_network::{KernelSupport, OpenError};
+use swarm_runtime::apparmor;
+
+use super::Finding;
+
+const SUBJECT: &str = "kernel";
+
+pub fn features() -> Finding {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    if !swarm_runtime::has_mount_setattr() {
+        let found = format!("Linux {release} lacks the system call mount_setattr");
+        return Finding::failure(SUBJECT, found, "install Linux 5.12 or later, and reboot");
+    }
+    networking(&release, swarm_network::probe_kernel())
+}
+
+fn networking(release: &str, probed: Result<KernelSupport, OpenError>) -> Finding {
+    let error = match probed {
+        Ok(KernelSupport { egress_hook: true }) => return Finding::fine(SUBJECT, release),
+        Ok(KernelSupport { egress_hook: false }) => {
+            return Finding::fine(
+                SUBJECT,
+                format!("{release}; routing rules replace the nftables egress hook"),
+            );
+        }
+        Err(error) => error,
+    };
+    let advice = if matches!(error, OpenError::Probe(_) | OpenError::Permission(_)) {
+        "run swarmd as root, on a host that allows network namespaces".to_owned()
+    } else {
+        format!(
+            "install the kernel's modules (Ubuntu: linux-modules-extra-{release}, RHEL: \
+             kernel-modules-extra), or reboot if the kernel was upgraded"
+        )
+    };
+    Finding::failure(SUBJECT, format!("Linux {release}: {:#}", anyhow::Error::new(error)), advice)
+}
+
+pub fn security_modules() -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if apparmor::is_enabled() {
+        findings.push(match apparmor::check() {
+            Ok(()) => Finding::fine("AppArmor", format!("the default profile is {}", apparmor::PROFILE)),
+            Err(error) => Finding::warning(
+                "AppArmor",
+                format!("containers run without a profile: {error}"),
+                "install the package apparmor, and restart swarmd",
+            ),
+        });
+    }
+    if std::fs::read_to_string("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.trim() == "1") {
+        findings.push(Finding::warning(
+            "SELinux",
+            "enforcing, but containers get no SELinux labels of their own",
+            "for more isolation, create services with --userns private",
+        ));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::FindingSeverity::{Failure, Fine};
+
+    use super::*;
+
+    #[test]
+    fn the_probe_decides_and_not_the_version() {
+        assert_eq!(networking("5.14.0", Ok(KernelSupport { egress_hook: false })).severity, Fine);
+        let denied = networking("6.12.0", Err(OpenError::Probe(std::io::ErrorKind::PermissionDenied.into())));
+        assert_eq!(denied.severity, Failure);
+        assert!(denied.advice.contains("as root"), "{}", denied.advice);
+    }
+}
