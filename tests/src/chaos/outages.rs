@@ -123,8 +123,12 @@ impl Scene<'_> {
 
     pub fn crash_without_quorum(mut self) -> anyhow::Result<()> {
         let survivor = self.follower();
-        let containers: Vec<i32> = checks::containers(self.cluster)?.into_values().collect();
         let lost = managers_except(survivor);
+        // Only a running agent can restart a container or report its exit.
+        let mut tasks = self.cluster.running(SERVICE);
+        tasks.retain(|task| lost.iter().all(|number| task.node != name(*number)));
+        let containers: Vec<i32> = tasks.iter().map(|task| self.cluster.pid(&task.id)).collect();
+        ensure!(!containers.is_empty(), "all tasks run on nodes {lost:?}");
         lost.iter().for_each(|number| self.cluster.kill(*number));
         kill(containers[self.random.random_range(0..containers.len())]);
         sleep(LAG);
