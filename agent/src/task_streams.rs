@@ -130,13 +130,7 @@ impl Node {
                     let manager = build::Manager { client, stream: call.stream };
                     build::build(self, manager, wanted, ends).await
                 }
-                _ => {
-                    refuse(
-                        ends,
-                        not_tried("this operation is not supported by the node's swarmd version".to_owned()),
-                    )
-                    .await
-                }
+                _ => refuse(ends, not_tried(UNSUPPORTED.to_owned())).await,
             };
         };
         match begin.what {
@@ -175,13 +169,7 @@ impl Node {
                 | What::FetchLayers(_)
                 | What::ExamineNetworks(_),
             )
-            | None => {
-                refuse(
-                    ends,
-                    not_tried("this operation is not supported by the node's swarmd version".to_owned()),
-                )
-                .await
-            }
+            | None => refuse(ends, not_tried(UNSUPPORTED.to_owned())).await,
         }
     }
 

@@ -4,7 +4,7 @@ use crate::v1;
 
 impl v1::Problem {
     /// The problem's state, for display.
-    pub fn label(&self) -> &str {
+    pub fn label(&self) -> String {
         state_label(&self.state)
     }
 }
@@ -34,8 +34,12 @@ impl v1::explanation::Fact {
     }
 }
 
-fn state_label(state: &str) -> &str {
-    match state {
+fn state_label(state: &str) -> String {
+    let is_count = |text: &&str| text.split(" of ").all(|number| number.parse::<u32>().is_ok());
+    if let Some(count) = state.strip_suffix(" run").filter(is_count) {
+        return format!("{count} running");
+    }
+    let label = match state {
         "certificate ends" => "certificate expiring",
         "copy is behind" => "warm copy lagging",
         "is on its way back" => "is rolling back",
@@ -52,7 +56,8 @@ fn state_label(state: &str) -> &str {
         "went back to what it was" => "was rolled back",
         "would not start again" => "cannot be restarted",
         state => state,
-    }
+    };
+    label.to_owned()
 }
 
 #[cfg(test)]
@@ -63,6 +68,7 @@ mod tests {
     fn released_values_get_labels_and_other_values_are_shown_unchanged() {
         let problem = |state: &str| v1::Problem { state: state.to_owned(), ..Default::default() };
         assert_eq!(problem("silent").label(), "not responding");
+        assert_eq!(problem("4 of 6 run").label(), "4 of 6 running");
         assert_eq!(problem("down").label(), "down");
         let explanation = v1::Explanation { verdict: "node-2: silent".to_owned(), ..Default::default() };
         assert_eq!(explanation.label(), "node-2: not responding");

@@ -264,7 +264,10 @@ impl Read for PieceReader {
                 }
                 Some(None) => self.is_whole = true,
                 None => {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "unexpected end of the archive"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        "unexpected end of the archive",
+                    ));
                 }
             }
         }

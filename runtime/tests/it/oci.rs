@@ -80,7 +80,7 @@ fn a_bundle_is_created_started_visited_and_deleted() {
     });
     nix::unistd::mkfifo(&bundle.file("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     assert_eq!(bundle.create("one"), "");
-    assert_eq!(bundle.create("one"), "container one exists already");
+    assert_eq!(bundle.create("one"), "container one already exists");
     let state = bundle.containers.state("one").unwrap();
     assert_eq!((state.status, state.pid > 0), (Status::Created, true));
     assert!(!bundle.file("out").exists(), "it ran before its start");

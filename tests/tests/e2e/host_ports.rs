@@ -84,7 +84,7 @@ fn up_warns_of_a_loopback_port_that_a_host_program_holds() {
     let shop = Project::start(&format!("name: shop\nservices: {{web: {web}}}"));
     let _program = shop.0.network().within(1, || TcpListener::bind((LOOPBACK, 8081))).unwrap().unwrap();
     let up = shop.run("up --monitor");
-    assert!(up.code == 0 && up.stderr.contains("warning: port 8081/tcp"), "{up:?}");
+    assert!(up.code == 0 && up.stderr.contains("warning: published port 8081/tcp"), "{up:?}");
     shop.0.finish();
 }
 

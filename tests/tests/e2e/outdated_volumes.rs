@@ -66,7 +66,7 @@ fn a_failover_since_the_backup_is_detected_before_the_service_starts() {
 
     restore(&mut cluster, &backup);
     point_at_new_manager(&cluster, 2);
-    wait_for_output(&cluster, 4, &["service", "ps", "--no-trunc", "db"], 0, "waiting for node-3");
+    wait_for_output(&cluster, 4, &["service", "ps", "--no-trunc", "db"], 0, "waiting for node node-3");
     point_at_new_manager(&cluster, 3);
     wait_for_output(&cluster, 4, &["status"], 1, "swarmctl volume move --adopt data node-3");
     wait_for_output(&cluster, 4, &["volume", "move", "--adopt", "data", "node-3"], 0, "");

@@ -131,7 +131,8 @@ fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
 /// Copies of two volumes are of two moments, and what a program wrote to both would not fit together.
 fn mounted_alone(warm: &str, other: &str) -> ApiError {
     ApiError::FailedPrecondition(format!(
-        "volume {warm} has warm copies, so a task cannot mount it together with volume {other}; \
+        "volume {warm} has warm copies (replicas on other nodes), so it must be the task's only volume and \
+         cannot be mounted together with volume {other}; \
          keep all data in one volume and mount its directories with volume-subpath"
     ))
 }

@@ -232,9 +232,11 @@ impl<'a> Destinations<'a> {
                 mib(needs.disk_bytes)
             ));
         }
-        if force {
-            return Ok(());
-        }
+        if force { Ok(()) } else { self.check_no_old_copy(volumes, to) }
+    }
+
+    fn check_no_old_copy(&self, volumes: &BTreeSet<String>, to: &Node) -> Check {
+        let hostname = &to.engine.hostname;
         // Whatever is there under the name is deleted if the move is given up. After a restore only the node knows of it.
         self.check_has_said(to.id)?;
         let is_old = |it: &&Arc<Volume>| {

@@ -105,7 +105,7 @@ impl fmt::Display for Refusal {
         if let Some(node) = &self.data_on {
             match self.is_global {
                 true => write!(f, "cannot run on {node}: ")?,
-                false => write!(f, "can run only on {node}, which has its data: ")?,
+                false => write!(f, "the data is on {node}, but that node is unsuitable: ")?,
             }
             return match self.excluded.first() {
                 Some(exclusion) => exclusion.describe(f),

@@ -375,7 +375,7 @@ fn security(it: &mut Draft, node: &Node) -> Result<(), Error> {
             (it.container().new_privileges, it.container().no_new_privileges) = (true, false)
         }
         "seccomp=unconfined" => it.container().seccomp_unconfined = true,
-        // Nothing of it confines a container here.
+        // The options that need these, e.g. SYS_ADMIN, already lift the AppArmor profile (docs/hosts.md).
         "apparmor=unconfined" | "label=disable" | "systempaths=unconfined" => {}
         other => {
             let advice = "supported options: no-new-privileges, seccomp=unconfined";

@@ -190,7 +190,7 @@ mod tests {
         page.problem(&problem);
         let lines = [
             "",
-            "✕ shop_worker  4 of 6 run  since ?",
+            "✕ shop_worker  4 of 6 running  since ?",
             "  worker.2 and worker.5 are killed: out",
             "  of memory (limit 2 GiB)",
             &format!("    {command}"),

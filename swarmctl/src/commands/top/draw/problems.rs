@@ -171,7 +171,7 @@ fn problem_entry(seen: &Seen, state: &State) -> Entry {
         choice: Choice::Problem(problem.id.clone()),
         mark: mark(problem, *solved),
         name: problem.subject.as_ref().map(|subject| subject.name.clone()).unwrap_or_default(),
-        state: if *solved { "resolved".to_owned() } else { problem.label().to_owned() },
+        state: if *solved { "resolved".to_owned() } else { problem.label() },
         since: when(problem.since, state),
         text: problem.cause.clone(),
     }
