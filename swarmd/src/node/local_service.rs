@@ -144,38 +144,53 @@ impl LocalService {
     }
 }
 
+/// Finishes a membership change even if the caller disconnects. A half-joined node would stay in the managers' list.
+async fn uninterrupted<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::spawn(change).await.map_err(|error| Status::internal(error.to_string()))?
+}
+
 impl Local for LocalService {
     async fn status(&self, _: Request<v1::LocalStatusRequest>) -> Result<Response<v1::LocalStatus>, Status> {
         Ok(self.answer().await)
     }
 
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::LocalStatus>, Status> {
-        let _change = self.0.change.lock().await;
-        self.refuse_member().await?;
-        self.init(request.into_inner()).await.map_err(|error| told(&error))?;
-        Ok(self.answer().await)
+        let service = Self(Arc::clone(&self.0));
+        uninterrupted(async move {
+            let _change = service.0.change.lock().await;
+            service.refuse_member().await?;
+            service.init(request.into_inner()).await.map_err(|error| told(&error))?;
+            Ok(service.answer().await)
+        })
+        .await
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::LocalStatus>, Status> {
-        let _change = self.0.change.lock().await;
-        let request = request.into_inner();
-        if self.0.may_join_again(&request.managers).await {
-            self.join_again(request).await.map_err(|error| told(&error))?;
-            return Ok(self.answer().await);
-        }
-        self.refuse_member().await?;
-        self.join(request).await.map_err(|error| told(&error))?;
-        Ok(self.answer().await)
+        let (service, request) = (Self(Arc::clone(&self.0)), request.into_inner());
+        uninterrupted(async move {
+            let _change = service.0.change.lock().await;
+            if service.0.may_join_again(&request.managers).await {
+                service.join_again(request).await.map_err(|error| told(&error))?;
+            } else {
+                service.refuse_member().await?;
+                service.join(request).await.map_err(|error| told(&error))?;
+            }
+            Ok(service.answer().await)
+        })
+        .await
     }
 
     async fn reconnect(
         &self,
         request: Request<v1::ReconnectRequest>,
     ) -> Result<Response<v1::LocalStatus>, Status> {
-        // In a task of its own: a caller that disconnects must not interrupt the restart.
         let node = Arc::clone(&self.0);
-        let done = tokio::spawn(async move { node.reconnect(request.into_inner()).await }).await;
-        done.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| told(&error))?;
+        uninterrupted(
+            async move { node.reconnect(request.into_inner()).await.map_err(|error| told(&error)) },
+        )
+        .await?;
         Ok(self.answer().await)
     }
 
