@@ -1,0 +1,60 @@
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    runs-on: ubuntu-24.04
+    # Programs built on Debian 12 also run on Ubuntu 22.04 and RHEL 9.
+    container: rust:1.95-bookworm
+    timeout-minutes: 90
+    strategy:
+      matrix:
+        arch: [x86_64, aarch64]
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$PWD"
+      - run: rustup target add ${{ matrix.arch }}-unknown-linux-gnu
+      - run: tools/package ${{ matrix.arch }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: linux-${{ matrix.arch }}
+          path: target/packages/swarm*
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 --profile minimal --target x86_64-apple-darwin
+      - run: cargo +1.95 build --locked --release -p swarmctl --target aarch64-apple-darwin --target x86_64-apple-darwin
+      - run: lipo -create -output target/swarmctl target/*-apple-darwin/release/swarmctl
+      - run: target/swarmctl stack config -c deploy/examples/shop/compose.yaml
+      - run: tar -czf swarmctl-macos.tar.gz LICENSE -C target swarmctl
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos
+          path: swarmctl-macos.tar.gz
+
+  draft:
+    if: github.ref_type == 'tag'
+    needs: [linux, macos]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - run: sha256sum swarm* >SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." swarm* SHA256SUMS
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
