@@ -12,6 +12,7 @@ mod image;
 mod late_host;
 mod network;
 mod node;
+mod provision;
 mod registry;
 mod run;
 mod service;
@@ -41,6 +42,7 @@ pub use file::{FileCommand, FileUpdateArgs};
 pub use image::ImageCommand;
 pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
 pub use node::{Availability, NodeChange, NodeCommand, Role};
+pub use provision::{AddNodeArgs, CreateClusterArgs, InstallArgs, NewHostsArgs, UpgradeClusterArgs};
 pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
 pub use run::RunArgs;
 pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
@@ -58,8 +60,8 @@ pub struct Cli {
     /// Context of the cluster to use, e.g. "dev" for swarmd dev
     #[arg(long, global = true, env = CONTEXT_VARIABLE, value_name = "NAME")]
     pub context: Option<String>,
-    /// Unix socket of swarmd to use instead of a context
-    #[arg(short = 'H', long, env = HOST_VARIABLE, value_name = "unix:///PATH")]
+    /// Node to use instead of a context: unix:///PATH or ssh://[USER@]HOST[:PORT]
+    #[arg(short = 'H', long, env = HOST_VARIABLE, value_name = "URL")]
     pub host: Option<String>,
     #[command(subcommand)]
     pub command: Command,

@@ -9,8 +9,10 @@ use swarm_pki::OperatorDialler;
 use swarm_proto::v1;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::context::{Files, Remote, Target};
+use crate::context::{Entry, Files, Remote, Target};
 use crate::failure::{Code, Failure, Result};
+use crate::ssh::Destination;
+use crate::ssh::tunnel::Tunnel;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a call is made again. Managers that lost their leader have another one within a second or two.
@@ -22,8 +24,14 @@ const MAX_MESSAGE_BYTES: usize = 256 << 20;
 #[derive(Clone)]
 pub struct Client {
     channel: Channel,
-    /// With a context of managers: its name, and who dials them.
-    remote: Option<(String, OperatorDialler)>,
+    /// With a context of managers: its name, and how it connects.
+    remote: Option<(String, Transport)>,
+}
+
+#[derive(Clone)]
+enum Transport {
+    Tls(OperatorDialler),
+    Ssh,
 }
 
 impl Client {
@@ -33,7 +41,32 @@ impl Client {
         match target {
             Target::Socket(path) => Self::local_socket(path).await,
             Target::Managers(remote) => Self::managers(remote).await,
+            Target::SshNode(host) => {
+                Tunnel::to_node(host.clone(), "swarmctl").connect().await.map(Self::of_node)
+            }
+            Target::SshManagers { name, hosts, cluster } => Self::ssh_managers(name, hosts, cluster).await,
         }
+    }
+
+    /// `channel` leads to a node's own socket.
+    pub fn of_node(channel: Channel) -> Self {
+        Self { channel, remote: None }
+    }
+
+    async fn ssh_managers(name: &str, hosts: &[Destination], cluster: &str) -> Result<Self> {
+        let tunnel = Tunnel::to_managers(hosts.to_vec(), cluster);
+        let channel = tunnel.connect().await?;
+        if tunnel.hosts() != hosts {
+            // The new order only saves time, so a read-only context is no error.
+            let entry = Entry::Ssh { ssh: tunnel.hosts(), cluster: cluster.to_owned() };
+            let _ = Files::open().and_then(|files| files.save_entry(name, &entry));
+        }
+        Ok(Self { channel, remote: Some((name.to_owned(), Transport::Ssh)) })
+    }
+
+    /// The name of the context, if it uses SSH.
+    pub fn ssh_context(&self) -> Option<&str> {
+        if let Some((name, Transport::Ssh)) = &self.remote { Some(name) } else { None }
     }
 
     async fn local_socket(path: &Path) -> Result<Self> {
@@ -47,7 +80,7 @@ impl Client {
             .connect_with_connector(connector)
             .await
             .map_err(|error| unreachable_failure(path, &error))?;
-        Ok(Self { channel, remote: None })
+        Ok(Self::of_node(channel))
     }
 
     async fn managers(remote: &Remote) -> Result<Self> {
@@ -66,7 +99,7 @@ impl Client {
         let dialler = OperatorDialler::new(credentials, managers.clone());
         let dialler = dialler.map_err(|error| unusable(error.to_string()))?;
         let channel = dialler.connect().await.map_err(|error| Failure::unreachable(&error))?;
-        Ok(Self { channel, remote: Some((name.clone(), dialler)) })
+        Ok(Self { channel, remote: Some((name.clone(), Transport::Tls(dialler))) })
     }
 
     /// Whether it talks to managers elsewhere.
@@ -100,14 +133,14 @@ impl Client {
 
     /// Adds manager addresses to those of the context, and returns all of them.
     pub fn learn_managers(&self, reported: &[String]) -> Vec<String> {
-        let Some((_, dialler)) = &self.remote else { return Vec::new() };
+        let Some((_, Transport::Tls(dialler))) = &self.remote else { return Vec::new() };
         dialler.learn(reported);
         dialler.managers()
     }
 
     /// Tries the manager first next time that answered this time. That it cannot be noted fails no command.
     pub fn remember(&self, known: &[String]) {
-        let Some((name, dialler)) = &self.remote else { return };
+        let Some((name, Transport::Tls(dialler))) = &self.remote else { return };
         let managers = dialler.managers();
         if managers != known
             && let Ok(files) = Files::open()
@@ -189,9 +222,13 @@ impl Client {
     pub fn local(&self, command: &str) -> Result<v1::local_client::LocalClient<Channel>> {
         match &self.remote {
             None => Ok(v1::local_client::LocalClient::new(self.channel())),
-            Some((name, _)) => Err(Failure::usage(format!("{command} must be run locally on the node"))
-                .why(format!("context {name:?} connects to remote managers"))
-                .next(format!("run as root on the node: swarmctl --context default {command}"))),
+            Some((_, Transport::Ssh)) => Err(Failure::usage(format!("{command} applies to a single node"))
+                .next(format!("swarmctl -H ssh://USER@HOST {command}"))),
+            Some((name, Transport::Tls(_))) => {
+                Err(Failure::usage(format!("{command} must be run locally on the node"))
+                    .why(format!("context {name:?} connects to remote managers"))
+                    .next(format!("run as root on the node: swarmctl --context default {command}")))
+            }
         }
     }
 }

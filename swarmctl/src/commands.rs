@@ -19,6 +19,7 @@ mod node_conditions;
 mod operator;
 mod overview;
 mod port_forward;
+mod provision;
 mod recovery;
 mod registry;
 mod relocate;
@@ -43,11 +44,13 @@ use swarm_proto::v1;
 
 use crate::certificate_renewal::Renewal;
 use crate::cli::{
-    Cli, Command, ContainerCommand, ImageCommand, KillArgs, StackCommand, SystemCommand, TopArgs,
+    Cli, ClusterCommand, Command, ContainerCommand, ImageCommand, KillArgs, StackCommand, SystemCommand,
+    TopArgs,
 };
 use crate::client::Client;
-use crate::context::{Place, Remote, Target, target};
+use crate::context::{LOCAL_SOCKET, Place, Remote, Target, target};
 use crate::failure::{Failure, Result};
+use crate::ssh::tunnel;
 
 /// Runs the command.
 ///
@@ -78,11 +81,24 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
     if let Command::Version(args) = &cli.command {
         return version::show(target, &args.format).await.map(|()| ExitCode::SUCCESS);
     }
+    if let Command::Cluster(ClusterCommand::Create(args)) = cli.command {
+        return provision::create(args).await.map(|()| ExitCode::SUCCESS);
+    }
+    if let Command::Cluster(ClusterCommand::Upgrade(args)) = cli.command {
+        return provision::upgrade(target, args).await.map(|()| ExitCode::SUCCESS);
+    }
+    if let Command::System(SystemCommand::DialStdio { manager_of }) = &cli.command {
+        // Root's own current context must not redirect the connection.
+        let daemon = Client::connect(&Target::Socket(LOCAL_SOCKET.into())).await?.channel();
+        return tunnel::relay(daemon, LOCAL_SOCKET.as_ref(), manager_of.as_deref())
+            .await
+            .map(|()| ExitCode::SUCCESS);
+    }
     let target = target?;
     let client = Client::connect(&target).await?;
     let remote = match &target {
         Target::Managers(remote) => Some(remote),
-        Target::Socket(_) => None,
+        Target::Socket(_) | Target::SshNode(_) | Target::SshManagers { .. } => None,
     };
     let renewal = Renewal::start(&client, remote);
     let place = Place::of(cli.host.as_deref(), cli.context.as_deref(), &target);
@@ -144,7 +160,10 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
         | Command::Pull { .. }
         | Command::Login(_)
         | Command::Logout { .. } => unreachable!("Command::canonical replaces aliases"),
-        Command::Version(_) | Command::Completion { .. } | Command::Context(_) => {}
+        Command::Version(_)
+        | Command::Completion { .. }
+        | Command::Context(_)
+        | Command::System(SystemCommand::DialStdio { .. }) => {}
     }
     Ok(ExitCode::SUCCESS)
 }

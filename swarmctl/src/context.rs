@@ -1,4 +1,4 @@
-//! Contexts: names for clusters. Each is a file `contexts/NAME.json` with a socket or with addresses of managers; with
+//! Contexts: names for clusters. Each is a file `contexts/NAME.json` with a socket, SSH hosts or addresses of managers; with
 //! addresses goes `contexts/NAME.pem`, the operator's key, certificate and the cluster's roots. `current` names the one
 //! that is used where none is asked for. All under `$XDG_CONFIG_HOME/swarmctl`, else `~/.config/swarmctl`, for the
 //! owner only (`swarmd dev` writes a context named `dev` there).
@@ -12,10 +12,11 @@ use swarm_model::OperatorRole;
 use swarm_pki::OperatorCredentials;
 
 use crate::failure::{Failure, Result};
+use crate::ssh::Destination;
 pub use storage::{Files, check_name};
 
 /// Where `swarmd` listens on its own machine.
-const LOCAL_SOCKET: &str = "/run/swarm/swarmd.sock";
+pub const LOCAL_SOCKET: &str = "/run/swarm/swarmd.sock";
 /// The name that always stands for it.
 pub const LOCAL: &str = "default";
 /// Variables that say what is talked to; the first one wins.
@@ -28,6 +29,14 @@ pub enum Target {
     /// A node's own socket.
     Socket(PathBuf),
     Managers(Remote),
+    /// A node's own socket, through SSH.
+    SshNode(Destination),
+    /// The context `name`, with the fields of [`Entry::Ssh`].
+    SshManagers {
+        name: String,
+        hosts: Vec<Destination>,
+        cluster: String,
+    },
 }
 
 /// Managers of a cluster, and who we are there.
@@ -52,7 +61,7 @@ pub struct Place {
 impl Place {
     pub fn of(host: Option<&str>, context: Option<&str>, target: &Target) -> Self {
         let role = match target {
-            Target::Socket(_) => OperatorRole::Admin,
+            Target::Socket(_) | Target::SshNode(_) | Target::SshManagers { .. } => OperatorRole::Admin,
             Target::Managers(remote) => remote.credentials.identity().role,
         };
         if let Some(host) = host {
@@ -74,8 +83,17 @@ impl Place {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Entry {
-    Socket { endpoint: String },
-    Managers { managers: Vec<String> },
+    Socket {
+        endpoint: String,
+    },
+    Managers {
+        managers: Vec<String>,
+    },
+    /// Nodes of any role, and the ID of their cluster.
+    Ssh {
+        ssh: Vec<Destination>,
+        cluster: String,
+    },
 }
 
 /// Whom to talk to: `--host`, else the context that was asked for, else the current one, else this machine's daemon.
@@ -84,6 +102,9 @@ pub enum Entry {
 /// There is no such context, it cannot be read, or nothing was chosen and there is no daemon here.
 pub fn target(host: Option<String>, context: Option<&str>) -> Result<Target> {
     if let Some(host) = host {
+        if host.starts_with("ssh://") {
+            return host.parse().map(Target::SshNode).map_err(Failure::usage);
+        }
         return socket(&host).map(Target::Socket);
     }
     match context.map(str::to_owned) {
@@ -109,8 +130,8 @@ fn unasked() -> Result<Target> {
     Err(match known.first() {
         Some(name) => failure.next(format!("swarmctl context use {name}   or: swarmctl --context {name} …")),
         None => failure.next(
-            "to create a context, run swarmctl cluster operator-token on a manager and follow the \
-             instructions",
+            "create a cluster with swarmctl cluster create USER@HOST; to use an existing cluster, \
+             run swarmctl cluster operator-token on a manager",
         ),
     })
 }
@@ -118,7 +139,7 @@ fn unasked() -> Result<Target> {
 fn socket(endpoint: &str) -> Result<PathBuf> {
     endpoint.strip_prefix("unix://").map(PathBuf::from).ok_or_else(|| {
         Failure::usage(format!("invalid socket address {endpoint:?}"))
-            .why("--host must be a local socket (unix:///path); remote managers require a context")
+            .why("--host must be unix:///PATH or ssh://[USER@]HOST; TCP connections require a context")
             .next("swarmctl context create NAME --manager HOST --token TOKEN")
     })
 }

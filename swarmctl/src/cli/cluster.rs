@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Availability, FormatArgs, ListArgs, Role};
+use super::{Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs};
 use crate::output::Format;
 use crate::parse;
+use crate::ssh::Destination;
 
 /// What an operator may do; each may what those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -34,25 +35,31 @@ pub enum OperatorCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Create a context from a token of 'swarmctl cluster operator-token'
+    /// Create a context that uses SSH or a token from 'swarmctl cluster operator-token'
     Create {
         name: String,
         /// Manager addresses, tried in order
-        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
+        #[arg(long, required_unless_present = "ssh", value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
+        /// Connect through SSH to the first of these nodes that is a manager; needs root or passwordless sudo
+        #[arg(long, conflicts_with = "manager", value_delimiter = ',', value_name = "[USER@]HOST[:PORT]")]
+        ssh: Vec<Destination>,
         /// Token from swarmctl cluster operator-token
-        #[arg(long, env = "SWARMCTL_TOKEN", hide_env_values = true)]
-        token: String,
+        #[arg(long, required_unless_present = "ssh", env = "SWARMCTL_TOKEN", hide_env_values = true)]
+        token: Option<String>,
         /// Overwrite an existing context with this name
         #[arg(short, long)]
         force: bool,
     },
-    /// Replace the manager addresses of a context and keep its certificate
+    /// Replace the manager addresses or SSH hosts of a context
     Update {
         name: String,
         /// Manager addresses, tried in order [default port: that of the context]
-        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]")]
+        #[arg(long, required_unless_present = "ssh", value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
+        /// Connect through SSH to the first of these nodes that is a manager; needs root or passwordless sudo
+        #[arg(long, conflicts_with = "manager", value_delimiter = ',', value_name = "[USER@]HOST[:PORT]")]
+        ssh: Vec<Destination>,
     },
     /// Set the current context; "default" is the swarmd on this machine
     Use { name: String },
@@ -128,6 +135,10 @@ pub struct SilenceArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Install swarmd on servers over SSH, form a cluster and create a context for it
+    Create(CreateClusterArgs),
+    /// Upgrade the nodes over SSH, one at a time, and stop at the first unhealthy node
+    Upgrade(UpgradeClusterArgs),
     /// Create a cluster with this node as its first manager
     Init(InitArgs),
     /// Change the cluster's settings

@@ -74,4 +74,11 @@ pub struct KillArgs {
 pub enum SystemCommand {
     /// Show the disk space used by volumes and by one copy of the cluster's images
     Df(FormatArgs),
+    /// Relay stdin and stdout to the local swarmd; SSH connections run this command
+    #[command(hide = true)]
+    DialStdio {
+        /// Fail unless this node is a manager of the cluster with this ID
+        #[arg(long, value_name = "ID")]
+        manager_of: Option<String>,
+    },
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::ListArgs;
+use super::{AddNodeArgs, ListArgs};
 use crate::output::Format;
 use crate::parse;
 
@@ -43,6 +43,8 @@ pub struct NodeChange {
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// Install swarmd on servers over SSH and join them to the cluster
+    Add(AddNodeArgs),
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(ListArgs),

@@ -8,19 +8,33 @@ use swarm_pki::{
     EnrolError, JoinError, OperatorCredentials, OperatorToken, Unreachable, enrol, manager_addresses,
     port_of, with_port,
 };
+use swarm_proto::v1;
 
 use crate::cli::ContextCommand;
-use crate::context::{Entry, Files, LOCAL, check_name};
+use crate::client::Client;
+use crate::context::{Entry, Files, LOCAL, Target, check_name};
 use crate::failure::{Code, Failure, Result};
 use crate::output::{Format, Row, print, rfc3339};
+use crate::ssh::Destination;
 
 pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
     let files = Files::open()?;
     match command {
-        ContextCommand::Create { name, manager, token, force } => {
-            create(&files, &name, &manager, &token, force).await
+        ContextCommand::Create { name, manager, ssh, token, force } => {
+            check_name(&name)?;
+            if !force && files.names()?.contains(&name) {
+                return Err(Failure::failed(format!("context {name:?} already exists"))
+                    .next(format!("choose another name, or: swarmctl context rm {name}")));
+            }
+            if ssh.is_empty() {
+                create(&files, &name, &manager, &token.unwrap_or_default()).await?;
+            } else {
+                create_ssh(&files, &name, ssh).await?;
+            }
+            use_if_first(&files, &name)
         }
-        ContextCommand::Update { name, manager } => update(&files, &name, &manager),
+        ContextCommand::Update { name, manager, ssh } if ssh.is_empty() => update(&files, &name, &manager),
+        ContextCommand::Update { name, ssh, .. } => update_ssh(&files, &name, ssh),
         ContextCommand::Use { name } => {
             if name == LOCAL {
                 return files.set_current(None);
@@ -51,12 +65,7 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
     }
 }
 
-async fn create(files: &Files, name: &str, managers: &[String], token: &str, force: bool) -> Result<()> {
-    check_name(name)?;
-    if !force && files.names()?.iter().any(|known| known == name) {
-        return Err(Failure::failed(format!("context {name:?} already exists"))
-            .next(format!("choose another name, or: swarmctl context rm {name}")));
-    }
+async fn create(files: &Files, name: &str, managers: &[String], token: &str) -> Result<()> {
     let token: OperatorToken =
         token.parse().map_err(|error| Failure::usage("invalid operator token").why(format!("{error}")))?;
     let (enrolled, answered) = enrol(&token, managers).await.map_err(|error| refused(&error))?;
@@ -69,10 +78,6 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
     let mut seen = std::collections::BTreeSet::new();
     all.retain(|address| seen.insert(address.clone()));
     files.save(name, &all, &credentials)?;
-    let first = files.current()?.is_none();
-    if first {
-        files.set_current(Some(name))?;
-    }
     let role = credentials.identity().role;
     println!(
         "Created context {name:?} for operator {} ({role}) in cluster {}, valid until {}.",
@@ -80,7 +85,34 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
         credentials.identity().cluster,
         until(&credentials)
     );
-    if first {
+    Ok(())
+}
+
+async fn create_ssh(files: &Files, name: &str, ssh: Vec<Destination>) -> Result<()> {
+    let mut local = Client::connect(&Target::SshNode(ssh[0].clone())).await?.local("context create")?;
+    let cluster = local.status(v1::LocalStatusRequest {}).await?.into_inner().cluster_id;
+    if cluster.is_empty() {
+        return Err(Failure::failed(format!("{} is not part of a cluster", ssh[0]))
+            .next("swarmctl cluster create USER@HOST..."));
+    }
+    files.save_entry(name, &Entry::Ssh { ssh, cluster: cluster.clone() })?;
+    println!("Created context {name:?} for cluster {cluster}.");
+    Ok(())
+}
+
+fn update_ssh(files: &Files, name: &str, ssh: Vec<Destination>) -> Result<()> {
+    let Entry::Ssh { cluster, .. } = files.entry(name)? else {
+        return Err(Failure::failed(format!("context {name:?} does not use SSH"))
+            .next("swarmctl context create NAME --ssh USER@HOST"));
+    };
+    files.save_entry(name, &Entry::Ssh { ssh, cluster })?;
+    println!("{name}");
+    Ok(())
+}
+
+fn use_if_first(files: &Files, name: &str) -> Result<()> {
+    if files.current()?.is_none() {
+        files.set_current(Some(name))?;
         println!("This is now the current context.");
     } else {
         println!("To switch to this context: swarmctl context use {name}");
@@ -91,7 +123,7 @@ async fn create(files: &Files, name: &str, managers: &[String], token: &str, for
 fn update(files: &Files, name: &str, named: &[String]) -> Result<()> {
     let Entry::Managers { managers } = files.entry(name)? else {
         return Err(Failure::failed(format!(
-            "context {name:?} uses a local socket and has no manager addresses"
+            "context {name:?} uses SSH or a local socket, and has no manager addresses"
         )));
     };
     for address in named {
@@ -150,6 +182,7 @@ fn row(files: &Files, name: &str, current: bool) -> Row {
     let [mut operator, mut role, mut expires, mut error] = [const { String::new() }; 4];
     let managers = match files.entry(name) {
         Ok(Entry::Socket { endpoint }) => vec![endpoint],
+        Ok(Entry::Ssh { ssh, .. }) => ssh.iter().map(|host| format!("ssh://{host}")).collect(),
         Ok(Entry::Managers { managers }) => {
             match files.credentials(name) {
                 Ok(credentials) => {
@@ -181,6 +214,10 @@ fn show(files: &Files, name: &str, format: Option<&Format>) -> Result<()> {
     let mut object = serde_json::json!({ "Name": name, "Current": current });
     match files.entry(name)? {
         Entry::Socket { endpoint } => object["Endpoint"] = Value::from(endpoint),
+        Entry::Ssh { ssh, cluster } => {
+            object["SSH"] = ssh.into_iter().map(String::from).collect();
+            object["ClusterID"] = Value::from(cluster);
+        }
         Entry::Managers { managers } => {
             let credentials = files.credentials(name)?;
             object["Managers"] = Value::from(managers);

@@ -23,6 +23,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 pub async fn run(client: &Client, command: NodeCommand) -> Result<()> {
     match command {
+        NodeCommand::Add(args) => super::provision::add(client, args).await,
         NodeCommand::Ls(args) => list(client, &args).await,
         NodeCommand::Inspect { nodes, pretty, format } => {
             let mut found = Vec::new();

@@ -11,6 +11,7 @@ use swarm_pki::OperatorCredentials;
 use super::{Entry, LOCAL, Remote, Target, socket};
 use crate::failure::{Failure, Result};
 use crate::parse::similar;
+use crate::ssh::Destination;
 
 const CURRENT: &str = "current";
 /// A context's files have a few KiB.
@@ -82,6 +83,9 @@ impl Files {
     pub fn target(&self, name: &str) -> Result<Target> {
         match self.entry(name)? {
             Entry::Socket { endpoint } => socket(&endpoint).map(Target::Socket),
+            Entry::Ssh { ssh, cluster } => {
+                Ok(Target::SshManagers { name: name.to_owned(), hosts: ssh, cluster })
+            }
             Entry::Managers { managers } => {
                 let credentials = self.credentials(name)?;
                 Ok(Target::Managers(Remote { name: name.to_owned(), managers, credentials }))
@@ -110,8 +114,25 @@ impl Files {
     /// # Errors
     /// The file cannot be written.
     pub fn save_managers(&self, name: &str, managers: &[String]) -> Result<()> {
-        let entry = Entry::Managers { managers: managers.to_vec() };
-        let text = serde_json::to_string(&entry).map_err(io::Error::from)?;
+        self.save_entry(name, &Entry::Managers { managers: managers.to_vec() })
+    }
+
+    /// Adds a host to an SSH context, and creates the context if necessary.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn add_ssh_host(&self, name: &str, cluster: &str, host: &Destination) -> Result<()> {
+        let mut ssh = if let Ok(Entry::Ssh { ssh, .. }) = self.entry(name) { ssh } else { Vec::new() };
+        if !ssh.contains(host) {
+            ssh.push(host.clone());
+        }
+        self.save_entry(name, &Entry::Ssh { ssh, cluster: cluster.to_owned() })
+    }
+
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save_entry(&self, name: &str, entry: &Entry) -> Result<()> {
+        let text = serde_json::to_string(entry).map_err(io::Error::from)?;
         self.write(&Path::new("contexts").join(format!("{name}.json")), &format!("{text}\n"))
     }
 

@@ -45,6 +45,7 @@ mod run;
 mod secrets;
 mod sidecars;
 mod single_container;
+mod ssh;
 mod stack_names;
 mod stack_volumes;
 mod status;

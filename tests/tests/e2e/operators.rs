@@ -19,13 +19,15 @@ impl Laptop {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary("swarmctl"));
         command.args(arguments).env("XDG_CONFIG_HOME", &self.0);
+        command
+            .env("PATH", format!("{}/bin:{}", self.0.display(), std::env::var("PATH").expect("PATH is set")));
         for variable in ["SWARMCTL_CONTEXT", "SWARM_HOST", "SWARMCTL_TOKEN"] {
             command.env_remove(variable);
         }
         command
     }
 
-    fn ctl(&self, arguments: &[&str]) -> Output {
+    pub fn ctl(&self, arguments: &[&str]) -> Output {
         let output = run_bounded(&mut self.command(arguments)).expect("swarmctl runs");
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Output {

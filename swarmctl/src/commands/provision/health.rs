@@ -1,0 +1,135 @@
+//! Decides when a node is healthy enough to continue with the next one.
+
+use std::time::Duration;
+
+use swarm_proto::v1::{self, FindingSeverity, ManagerStatus, NodeCheck, NodeState};
+use tokio::time::Instant;
+
+use super::host::{Daemon, Host};
+use crate::client::Client;
+use crate::commands::doctor::hostname;
+use crate::commands::{network, node_conditions};
+use crate::failure::{Failure, Result};
+
+const POLL: Duration = Duration::from_millis(500);
+/// A daemon that crashes soon after its start must not count as healthy.
+const STABLE: Duration = Duration::from_secs(3);
+const REPORT_AFTER: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// Connected to the leader and, for a manager, voting.
+    Ready,
+    /// Ready, and all checks pass. Some checks also fail if another node is down.
+    Healthy,
+}
+
+/// Runs the checks of `cluster doctor` on the node, and returns the warnings.
+///
+/// # Errors
+/// A check failed.
+pub async fn examine(daemon: &Daemon) -> Result<Vec<String>> {
+    let findings = daemon.local.clone().examine(v1::ExamineRequest {}).await?.into_inner().findings;
+    let lines = |severity: FindingSeverity| -> Vec<String> {
+        let findings = findings.iter().filter(|it| it.severity() == severity);
+        findings.map(|it| format!("{}: {}; {}", it.subject, it.found, it.advice)).collect()
+    };
+    match lines(FindingSeverity::Failure) {
+        failures if failures.is_empty() => Ok(lines(FindingSeverity::Warning)),
+        failures => Err(Failure::failed("host checks failed").why(failures.join("\n       "))),
+    }
+}
+
+/// Waits until the tunnel between the nodes works. It uses another port than the managers, which a firewall may block.
+pub async fn wait_for_tunnel(manager: &Client, limit: Duration) -> Result<()> {
+    eprintln!("Checking the network between the nodes");
+    let start = Instant::now();
+    loop {
+        let findings = network::doctor::examine(manager, None).await?;
+        let is_broken = |it: &v1::Finding| {
+            it.severity() == FindingSeverity::Failure && it.network_part() == v1::NetworkPart::Tunnel
+        };
+        let Some(broken) = findings.into_iter().find(is_broken) else { return Ok(()) };
+        if start.elapsed() >= limit {
+            return Err(Failure::failed("the nodes have joined, but cannot exchange container traffic")
+                .why(broken.found)
+                .next(broken.advice));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+pub async fn nodes(manager: &Client) -> Result<Vec<v1::Node>> {
+    let list = || async { manager.nodes().list(v1::ListNodesRequest {}).await };
+    Ok(manager.persist(list).await?.into_inner().nodes)
+}
+
+/// Waits until both the node and the leader have reported for a few seconds that the node meets the goal.
+pub async fn wait(host: &Host, daemon: &Daemon, manager: &Client, goal: Goal, limit: Duration) -> Result<()> {
+    let start = Instant::now();
+    let mut healthy_since: Option<Instant> = None;
+    let mut has_reported = false;
+    loop {
+        let checked = tokio::time::timeout(CALL_TIMEOUT, check(daemon, manager, goal)).await;
+        match checked.unwrap_or_else(|_| Err(Failure::failed("swarmd is not responding"))) {
+            Ok(()) if healthy_since.get_or_insert_with(Instant::now).elapsed() >= STABLE => return Ok(()),
+            Ok(()) => {}
+            Err(cause) if start.elapsed() < limit => {
+                healthy_since = None;
+                if start.elapsed() >= REPORT_AFTER && !std::mem::replace(&mut has_reported, true) {
+                    host.report(format_args!("still waiting: {}", cause.in_a_line()));
+                }
+            }
+            Err(cause) => {
+                let failure = Failure::failed(format!("the node is not healthy after {} s", limit.as_secs()));
+                return Err(host.failure(failure).why(cause.in_a_line()).next(
+                    "run swarmctl cluster doctor on that host, fix the cause, then run this command again",
+                ));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn check(daemon: &Daemon, manager: &Client, goal: Goal) -> Result<()> {
+    let status = daemon.refreshed().await?.status;
+    if status.locked {
+        return Err(Failure::failed("the manager is locked; run swarmctl cluster unlock"));
+    }
+    if !status.connected {
+        return Err(Failure::failed(format!("the node is not connected to a leader. {}", status.notice)));
+    }
+    // A leader of an earlier release knows no node conditions.
+    if goal == Goal::Healthy {
+        examine(daemon).await?;
+    }
+    let nodes = nodes(manager).await?;
+    let node = nodes.iter().find(|node| node.id == status.node_id);
+    let fault =
+        node.map_or_else(|| Some("the node is not in the node list".to_owned()), |node| fault(node, goal));
+    fault.map_or(Ok(()), |fault| Err(Failure::failed(fault)))
+}
+
+fn fault(node: &v1::Node, goal: Goal) -> Option<String> {
+    if node.state() != NodeState::Ready || !node.state_message.is_empty() {
+        return Some(format!("{} is not ready. {}", hostname(node), node.state_message));
+    }
+    if goal == Goal::Ready {
+        return missing_vote(node);
+    }
+    // Ports and mounts fail because of an application, not because of the node.
+    let is_own = |it: &&v1::NodeCondition| !matches!(it.check(), NodeCheck::Ports | NodeCheck::Mounts);
+    missing_vote(node).or_else(|| node_conditions::failing(node).find(is_own).map(|it| it.message.clone()))
+}
+
+/// Why a manager does not count towards the quorum.
+pub fn missing_vote(node: &v1::Node) -> Option<String> {
+    let state = match node.manager_status() {
+        ManagerStatus::Unspecified | ManagerStatus::Leader | ManagerStatus::Reachable => return None,
+        ManagerStatus::Joining => "still joining",
+        ManagerStatus::Unreachable => "unreachable",
+        ManagerStatus::Leaving => "being demoted",
+    };
+    Some(format!("manager {} is {state}", hostname(node)))
+}

@@ -1,0 +1,131 @@
+//! One server, and the steps of `host.sh` on it.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::process::Stdio;
+use std::time::Duration;
+
+use swarm_proto::v1;
+use swarm_proto::v1::local_client::LocalClient;
+use tonic::transport::Channel;
+
+use super::package::{Format, Package, Platform};
+use crate::cli::InstallArgs;
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::output::memory;
+use crate::ssh::tunnel::Tunnel;
+use crate::ssh::{self, Destination, LOGIN_TIMEOUT, NewHostKey};
+
+const SCRIPT: &str = include_str!("host.sh");
+/// The new `swarmctl` after [`Host::stage`]. The installed one may be too old to relay.
+pub const STAGED_SWARMCTL: &str = "/usr/local/lib/swarm-staging/usr/bin/swarmctl";
+pub const PARALLEL_UPLOADS: usize = 4;
+/// Enough to upload 100 MB at 1 Mbit/s.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+pub struct Host {
+    pub destination: Destination,
+    pub hostname: String,
+    pub platform: Platform,
+    pub runs_daemon: bool,
+}
+
+/// A connection to a host's daemon, and the daemon's status at that time.
+pub struct Daemon {
+    pub client: Client,
+    pub local: LocalClient<Channel>,
+    pub status: v1::LocalStatus,
+}
+
+impl Daemon {
+    async fn new(client: Client) -> Result<Self> {
+        let mut local = LocalClient::new(client.channel());
+        let status = local.status(v1::LocalStatusRequest {}).await?.into_inner();
+        Ok(Self { client, local, status })
+    }
+
+    /// The same connection with the current status.
+    pub async fn refreshed(&self) -> Result<Self> {
+        Self::new(self.client.clone()).await
+    }
+}
+
+impl Host {
+    /// Logs in to one host after the other, because `ssh` may ask questions. Changes nothing.
+    pub async fn probe_all(destinations: &[Destination], args: &InstallArgs) -> Result<Vec<Self>> {
+        let new_key = if args.accept_new_host_keys { NewHostKey::Accept } else { NewHostKey::Ask };
+        let mut hosts = Vec::new();
+        for (index, destination) in destinations.iter().enumerate() {
+            if destinations[..index].contains(destination) {
+                return Err(Failure::usage(format!("host {destination} is listed twice")));
+            }
+            eprintln!("{destination}: connecting");
+            let output =
+                ssh::run(destination, new_key, &command(&["probe"]), Stdio::null(), LOGIN_TIMEOUT).await?;
+            let invalid = || {
+                Failure::failed(format!("{destination}: unexpected output from the host")).why(output.trim())
+            };
+            hosts.push(Self::from_probe(destination, &output).ok_or_else(invalid)?);
+        }
+        Ok(hosts)
+    }
+
+    fn from_probe(destination: &Destination, output: &str) -> Option<Self> {
+        let facts: BTreeMap<&str, &str> = output.lines().filter_map(|line| line.split_once('=')).collect();
+        let fact = |key: &str| facts.get(key).copied();
+        let platform = Platform {
+            arch: fact("arch")?.to_owned(),
+            native: Format::named(fact("native")?)?,
+            installed: Format::named(fact("installed")?),
+        };
+        let runs_daemon = fact("pid")?.parse::<u32>().ok()? != 0;
+        Some(Self {
+            destination: destination.clone(),
+            hostname: fact("hostname")?.to_owned(),
+            platform,
+            runs_daemon,
+        })
+    }
+
+    pub fn report(&self, progress: impl Display) {
+        eprintln!("{}: {progress}", self.destination);
+    }
+
+    pub fn failure(&self, failure: impl Into<Failure>) -> Failure {
+        failure.into().about(&self.destination.to_string())
+    }
+
+    /// Uploads and unpacks the package. Returns whether the host already runs its programs.
+    pub async fn stage(&self, package: &Package) -> Result<bool> {
+        let file = std::fs::File::open(&package.path)?;
+        self.report(format_args!("uploading {} ({})", package.name, memory(file.metadata()?.len())));
+        let output = self.step(&["stage", package.format.name(), &package.sha256], file.into()).await?;
+        Ok(output.lines().any(|line| line == "current=yes"))
+    }
+
+    /// Installs the staged package and starts or restarts the daemon.
+    pub async fn activate(&self, package: &Package) -> Result<()> {
+        self.report("installing");
+        self.step(&["activate", package.format.name()], Stdio::null()).await.map(drop)
+    }
+
+    /// Removes the staged package.
+    pub async fn clean(&self) -> Result<()> {
+        self.step(&["clean"], Stdio::null()).await.map(drop)
+    }
+
+    async fn step(&self, step: &[&str], stdin: Stdio) -> Result<String> {
+        ssh::run(&self.destination, NewHostKey::Ask, &command(step), stdin, STEP_TIMEOUT).await
+    }
+
+    /// Connects through the program `swarmctl` on the host.
+    pub async fn daemon(&self, swarmctl: &str) -> Result<Daemon> {
+        let client = Client::of_node(Tunnel::to_node(self.destination.clone(), swarmctl).connect().await?);
+        Daemon::new(client).await.map_err(|failure| self.failure(failure))
+    }
+}
+
+fn command<'a>(step: &[&'a str]) -> Vec<&'a str> {
+    [&["sh", "-c", SCRIPT, "sh"], step].concat()
+}

@@ -1,0 +1,98 @@
+# shellcheck shell=sh
+# The steps of an installation that run on the server, as root. The arguments name a function. Every step can be repeated.
+set -eu
+umask 022
+# Hardened hosts forbid running programs from /tmp and /var.
+staging=/usr/local/lib/swarm-staging
+
+fail() {
+  echo "$*" >&2
+  exit 1
+}
+
+has() { command -v "$1" >/dev/null; }
+
+digest() { sha256sum <"$1" | cut -d ' ' -f 1; }
+
+daemon_pid() { systemctl show --property MainPID --value swarmd; }
+
+# Waits for a step of an interrupted command, which continues on the server.
+lock() {
+  exec 9>/run/swarm-install.lock
+  flock -w 300 9 || fail "timed out waiting for another installation on this host"
+}
+
+probe() {
+  [ -d /run/systemd/system ] || fail "the host does not run Linux with systemd"
+  has tar || fail "tar not found; install it, e.g. with: dnf install tar"
+  native=tar installed=none
+  if has rpm; then native=rpm; fi
+  if has dpkg; then native=deb; fi
+  if [ -e /usr/bin/swarmd ]; then installed=$native; fi
+  if [ -e /usr/local/bin/swarmd ]; then installed=tar; fi
+  printf '\n%s\n' "hostname=$(uname -n)" "arch=$(uname -m)" "native=$native" "installed=$installed" "pid=$(daemon_pid)"
+}
+
+# stage FORMAT SHA256: unpacks the package from stdin and checks that its programs run here. Changes no installed file.
+stage() {
+  lock
+  rm -rf "$staging"
+  mkdir -p "$staging/usr"
+  trap 'rm -rf "$staging"' EXIT
+  package=$staging/package.$1
+  cat >"$package"
+  [ "$(digest "$package")" = "$2" ] || fail "the upload is incomplete or corrupt"
+  case $1 in
+    deb) dpkg-deb --extract "$package" "$staging" ;;
+    rpm) rpm2archive - <"$package" | tar -xzf - -C "$staging" ;;
+    tar) tar -xf "$package" -C "$staging/usr" --strip-components 1 --no-same-owner --no-same-permissions ;;
+  esac
+  for program in swarmd swarmctl; do
+    "$staging/usr/bin/$program" --version >/dev/null || fail "the package's $program cannot run on this host"
+  done
+  trap - EXIT
+  if runs_staged && is_installed swarmd && is_installed swarmctl; then printf '\ncurrent=yes\n'; fi
+}
+
+is_installed() { has "$1" && [ "$(digest "$(command -v "$1")")" = "$(digest "$staging/usr/bin/$1")" ]; }
+
+runs_staged() {
+  pid=$(daemon_pid)
+  [ "$pid" != 0 ] && [ "$(digest "/proc/$pid/exe")" = "$(digest "$staging/usr/bin/swarmd")" ]
+}
+
+# A rename replaces each file, so a full disk or a power cut leaves either version whole.
+copy_files() {
+  (cd "$staging/usr" && find . -type f) | while read -r file; do
+    mkdir -p "/usr/local/${file%/*}" && cp "$staging/usr/$file" "/usr/local/$file.new" && sync "/usr/local/$file.new" &&
+      mv -f "/usr/local/$file.new" "/usr/local/$file" || exit
+  done
+}
+
+install_package() {
+  case $1 in
+    # apt-get waits for the automatic updates of a newly booted server; dpkg would fail.
+    deb) DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall --allow-downgrades --no-install-recommends \
+      --no-remove -o DPkg::Lock::Timeout=300 "$staging/package.deb" ;;
+    rpm) rpm --upgrade --replacepkgs --oldpackage "$staging/package.rpm" ;;
+    tar) copy_files ;;
+  esac
+}
+
+# activate FORMAT: installs the staged package and starts its daemon.
+activate() {
+  lock
+  # The output is captured, so that a lost connection cannot interrupt the package manager.
+  output=$(install_package "$1" 2>&1 9>&-) || fail "cannot install the package: $output"
+  systemctl daemon-reload
+  systemctl enable --quiet swarmd
+  runs_staged || systemctl restart swarmd 9>&- || fail "swarmd does not start: $(journalctl -u swarmd -n 10 -o cat)"
+  runs_staged || fail "the swarmd service does not run the installed program; check: systemctl status swarmd"
+}
+
+clean() {
+  lock
+  rm -rf "$staging"
+}
+
+"$@"

@@ -1,0 +1,188 @@
+//! `cluster create` and `node add`. Neither restarts a running daemon nor takes a node out of another cluster.
+
+use std::num::NonZeroUsize;
+
+use futures_util::{StreamExt, TryStreamExt, future, stream};
+use swarm_proto::v1;
+
+use super::health::{self, Goal};
+use super::host::{Daemon, Host, PARALLEL_UPLOADS};
+use super::package::{Package, Packages};
+use crate::cli::{AddNodeArgs, CreateClusterArgs, NewHostsArgs, Role};
+use crate::client::Client;
+use crate::commands::cluster::{role_name, wire_role};
+use crate::commands::doctor::hostname;
+use crate::context::{Entry, Files, check_name};
+use crate::failure::{Failure, Result};
+
+pub async fn create(args: CreateClusterArgs) -> Result<()> {
+    let CreateClusterArgs { name, managers, gateway_pool, new } = args;
+    check_name(&name)?;
+    let managers = managers.map_or(if new.hosts.len() < 3 { 1 } else { 3 }, NonZeroUsize::get);
+    if managers > new.hosts.len() {
+        return Err(Failure::usage(format!("--managers {managers} exceeds the number of hosts")));
+    }
+    let files = Files::open()?;
+    let hosts = Host::probe_all(&new.hosts, &new.install).await?;
+    let running = running_daemons(&hosts).await?;
+    let cluster = running[0].as_ref().map(|daemon| daemon.status.cluster_id.clone()).unwrap_or_default();
+    check_context(&files, &name, &cluster)?;
+    let mut daemons = prepare(&hosts, running, &cluster, &new).await?;
+
+    let first = &mut daemons[0];
+    if first.status.cluster_id.is_empty() {
+        hosts[0].report("creating the cluster");
+        let request = v1::InitRequest {
+            advertise_address: new.advertise_addr.clone().unwrap_or_default(),
+            gateway_pool: gateway_pool.unwrap_or_default(),
+            availability: v1::NodeAvailability::Active as i32,
+            ..Default::default()
+        };
+        first.status = first.local.init(request).await.map_err(|error| hosts[0].failure(error))?.into_inner();
+    }
+    let (manager, cluster) = (first.client.clone(), first.status.cluster_id.clone());
+    for (index, (host, daemon)) in hosts.iter().zip(&daemons).enumerate() {
+        let role = if index < managers { Role::Manager } else { Role::Worker };
+        join(host, daemon, &manager, role, &new).await?;
+        files.add_ssh_host(&name, &cluster, &host.destination)?;
+    }
+    files.set_current(Some(&name))?;
+    health::wait_for_tunnel(&manager, new.install.timeout).await?;
+    let waits = hosts
+        .iter()
+        .zip(&daemons)
+        .map(|(host, daemon)| health::wait(host, daemon, &manager, Goal::Healthy, new.install.timeout));
+    future::try_join_all(waits).await?;
+    println!("The cluster is ready, and {name:?} is now the current context.");
+    println!("To deploy an application, run this in a directory with a compose.yaml: swarmctl up");
+    Ok(())
+}
+
+pub async fn add(manager: &Client, args: AddNodeArgs) -> Result<()> {
+    let AddNodeArgs { role, new } = args;
+    // Fails without the admin role, before any host is changed.
+    token(manager, role).await?;
+    let cluster = manager.clusters().get(v1::GetClusterRequest {}).await?.into_inner().id;
+    let hosts = Host::probe_all(&new.hosts, &new.install).await?;
+    let daemons = prepare(&hosts, running_daemons(&hosts).await?, &cluster, &new).await?;
+    for (host, daemon) in hosts.iter().zip(&daemons) {
+        join(host, daemon, manager, role, &new).await?;
+        if let Some(context) = manager.ssh_context() {
+            Files::open()?.add_ssh_host(context, &cluster, &host.destination)?;
+        }
+        println!("{}", daemon.status.hostname);
+    }
+    health::wait_for_tunnel(manager, new.install.timeout).await
+}
+
+/// An existing context is kept, unless an earlier run wrote it for the same cluster.
+fn check_context(files: &Files, name: &str, cluster: &str) -> Result<()> {
+    let exists = files.names()?.iter().any(|known| known == name);
+    if !exists || matches!(files.entry(name)?, Entry::Ssh { cluster: known, .. } if known == cluster) {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("context {name:?} already exists"))
+        .next("choose another name with --name, or add the hosts to its cluster: swarmctl node add HOST..."))
+}
+
+async fn running_daemons(hosts: &[Host]) -> Result<Vec<Option<Daemon>>> {
+    let mut daemons = Vec::new();
+    for host in hosts {
+        daemons.push(if host.runs_daemon { Some(host.daemon("swarmctl").await?) } else { None });
+    }
+    Ok(daemons)
+}
+
+/// Installs and checks all hosts before the first one joins. `cluster` is empty if it does not exist yet.
+async fn prepare(
+    hosts: &[Host],
+    running: Vec<Option<Daemon>>,
+    cluster: &str,
+    args: &NewHostsArgs,
+) -> Result<Vec<Daemon>> {
+    let mut packages = Packages::new(args.install.package.clone());
+    let (mut names, mut missing) = (Vec::new(), Vec::new());
+    for (host, daemon) in hosts.iter().zip(&running) {
+        let name = daemon.as_ref().map_or(&host.hostname, |daemon| &daemon.status.hostname);
+        if names.contains(&name) {
+            return Err(name_taken(host, name));
+        }
+        names.push(name);
+        match daemon {
+            Some(daemon) => check_cluster(host, daemon, cluster)?,
+            None => missing.push((host, packages.choose(&host.platform).map_err(|it| host.failure(it))?)),
+        }
+    }
+    let installs = stream::iter(&missing).map(|(host, package)| install(host, package));
+    installs.buffer_unordered(PARALLEL_UPLOADS).try_collect::<()>().await?;
+
+    let mut daemons = Vec::new();
+    for (host, daemon) in hosts.iter().zip(running) {
+        let daemon = if let Some(daemon) = daemon { daemon } else { host.daemon("swarmctl").await? };
+        host.clean().await?;
+        check_cluster(host, &daemon, cluster)?;
+        if daemon.status.cluster_id.is_empty() {
+            host.report("checking the host");
+            for warning in health::examine(&daemon).await.map_err(|failure| host.failure(failure))? {
+                host.report(format_args!("warning: {warning}"));
+            }
+        }
+        daemons.push(daemon);
+    }
+    Ok(daemons)
+}
+
+async fn install(host: &Host, package: &Package) -> Result<()> {
+    host.stage(package).await?;
+    host.activate(package).await
+}
+
+fn check_cluster(host: &Host, daemon: &Daemon, cluster: &str) -> Result<()> {
+    let own = &daemon.status.cluster_id;
+    if own.is_empty() || own == cluster {
+        return Ok(());
+    }
+    Err(host
+        .failure(Failure::failed(format!("the host is already a node of cluster {own}")))
+        .next("omit this host; to extend its cluster, use swarmctl node add with a context of that cluster"))
+}
+
+fn name_taken(host: &Host, name: &str) -> Failure {
+    host.failure(Failure::failed(format!("another node has the host name {name:?}")))
+        .next("run hostnamectl set-hostname NAME on the host, and restart swarmd if it is installed")
+}
+
+async fn join(host: &Host, daemon: &Daemon, manager: &Client, role: Role, args: &NewHostsArgs) -> Result<()> {
+    // The join of an interrupted run may have finished since the connection was made.
+    let daemon = &daemon.refreshed().await.map_err(|failure| host.failure(failure))?;
+    if daemon.status.cluster_id.is_empty() {
+        let has_name = |node: &v1::Node| {
+            node.state() == v1::NodeState::Ready && hostname(node) == daemon.status.hostname
+        };
+        if health::nodes(manager).await?.iter().any(has_name) {
+            return Err(name_taken(host, &daemon.status.hostname));
+        }
+        host.report(format_args!("joining as a {}", role_name(role)));
+        let (token, managers) = token(manager, role).await?;
+        let advertise_address = args.advertise_addr.clone().unwrap_or_default();
+        let request = v1::JoinRequest { token, managers, advertise_address, ..Default::default() };
+        daemon.local.clone().join(request).await.map_err(|error| host.failure(error))?;
+    } else if matches!(role, Role::Manager) && daemon.status.role() != v1::NodeRole::Manager {
+        return Err(host
+            .failure(Failure::failed("the node has already joined as a worker"))
+            .next(format!("swarmctl node promote {}", daemon.status.hostname)));
+    }
+    // Not `Healthy`: a manager that is down must not block the join of its replacement.
+    health::wait(host, daemon, manager, Goal::Ready, args.install.timeout).await?;
+    host.report("ready");
+    Ok(())
+}
+
+/// The join token and the managers' addresses.
+async fn token(manager: &Client, role: Role) -> Result<(String, Vec<String>)> {
+    let call = || async {
+        manager.clusters().get_join_token(v1::GetJoinTokenRequest { role: wire_role(role) }).await
+    };
+    let response = manager.persist(call).await?.into_inner();
+    Ok((response.token, response.managers))
+}

@@ -1,0 +1,151 @@
+//! `cluster upgrade`: restarts one daemon at a time with a new package. Containers keep running.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use swarm_proto::v1;
+
+use super::health::{self, Goal};
+use super::host::{Daemon, Host, PARALLEL_UPLOADS, STAGED_SWARMCTL};
+use super::package::{Package, Packages};
+use crate::cli::UpgradeClusterArgs;
+use crate::client::Client;
+use crate::commands::doctor::hostname;
+use crate::context::Target;
+use crate::failure::{Failure, Result};
+use crate::ssh::Destination;
+
+/// A node that has received its package.
+struct Member {
+    host: Host,
+    package: Package,
+    daemon: Daemon,
+    is_current: bool,
+}
+
+/// `context` is used only if the arguments name no hosts.
+pub async fn upgrade(context: Result<Target>, args: UpgradeClusterArgs) -> Result<()> {
+    let (hosts, cluster) = match context {
+        _ if !args.hosts.is_empty() => (args.hosts.clone(), None),
+        Ok(Target::SshManagers { hosts, cluster, .. }) => (hosts, Some(cluster)),
+        other => {
+            let why = other.map_or_else(|it| it.in_a_line(), |_| "the context has no SSH hosts".to_owned());
+            return Err(Failure::usage("no hosts to upgrade")
+                .why(why)
+                .next("swarmctl cluster upgrade USER@HOST..."));
+        }
+    };
+    let mut members = prepare(&hosts, &args).await?;
+    let manager = find_manager(&members, cluster.as_deref())?;
+    let nodes = health::nodes(&manager).await?;
+    // A repeated run checks the upgraded nodes first. The leader follows the other managers, so that it changes only once.
+    members.sort_by_key(|Member { daemon: Daemon { status, .. }, is_current, .. }| {
+        let is_leader = nodes.iter().any(|node| node.leader && node.id == status.node_id);
+        (!is_current, status.connected, status.role() != v1::NodeRole::Manager, is_leader)
+    });
+    for (index, member) in members.iter().enumerate() {
+        let stopped = format!("upgrade stopped after {index} of {} nodes", members.len());
+        upgrade_node(member, &manager, &args).await.map_err(|failure| failure.about(&stopped))?;
+    }
+    for member in &members {
+        member.host.clean().await?;
+    }
+    let is_listed = |node: &v1::Node| members.iter().any(|member| member.daemon.status.node_id == node.id);
+    let others: Vec<&str> = nodes.iter().filter(|node| !is_listed(node)).map(hostname).collect();
+    if others.is_empty() {
+        println!("All nodes are up to date.");
+    } else if args.hosts.is_empty() {
+        return Err(Failure::failed(format!(
+            "these nodes are not in the context and were skipped: {}",
+            others.join(", ")
+        ))
+        .next("add them to the context with swarmctl node add USER@HOST, or list all hosts as arguments"));
+    } else {
+        println!("The listed nodes are up to date. Not listed: {}", others.join(", "));
+    }
+    Ok(())
+}
+
+/// Uploads the packages to all hosts and connects to their daemons. No running daemon is restarted.
+async fn prepare(destinations: &[Destination], args: &UpgradeClusterArgs) -> Result<Vec<Member>> {
+    let mut packages = Packages::new(args.install.package.clone());
+    let mut chosen = Vec::new();
+    for host in Host::probe_all(destinations, &args.install).await? {
+        if host.platform.installed.is_none() {
+            return Err(host
+                .failure(Failure::failed("swarmd is not installed in /usr/bin or /usr/local/bin"))
+                .next(OMIT));
+        }
+        if !host.runs_daemon && !args.start_stopped {
+            return Err(host
+                .failure(Failure::failed("swarmd is not running"))
+                .next("start swarmd on that host, or pass --start-stopped to upgrade and start it"));
+        }
+        chosen.push((packages.choose(&host.platform).map_err(|failure| host.failure(failure))?, host));
+    }
+    let uploads = stream::iter(&chosen).map(|(package, host)| host.stage(package));
+    let current: Vec<bool> = uploads.buffered(PARALLEL_UPLOADS).try_collect().await?;
+    let mut members = Vec::new();
+    for ((package, host), mut is_current) in chosen.into_iter().zip(current) {
+        // The package may be the fix for a daemon that cannot start.
+        if !host.runs_daemon {
+            host.activate(&package).await?;
+            is_current = true;
+        }
+        members.push(Member { daemon: host.daemon(STAGED_SWARMCTL).await?, host, package, is_current });
+    }
+    Ok(members)
+}
+
+const OMIT: &str =
+    "omit this host, or remove it from the context: swarmctl context update NAME --ssh HOST,HOST";
+
+/// Returns a connection to a manager, after checking that all hosts are in one cluster.
+fn find_manager(members: &[Member], cluster: Option<&str>) -> Result<Client> {
+    let daemons = members.iter().map(|member| &member.daemon);
+    let managers = daemons.filter(|daemon| daemon.status.role() == v1::NodeRole::Manager);
+    let manager =
+        managers.min_by_key(|daemon| (daemon.status.locked, !daemon.status.connected)).ok_or_else(|| {
+            Failure::usage("none of the hosts is a manager")
+                .next("also list a manager; a node that is up to date is not restarted")
+        })?;
+    let cluster = cluster.unwrap_or(&manager.status.cluster_id);
+    match members.iter().find(|member| member.daemon.status.cluster_id != cluster) {
+        Some(Member { host, .. }) => Err(host
+            .failure(Failure::failed(format!("the host is not a node of cluster {cluster}")))
+            .next(OMIT)),
+        None => Ok(manager.client.clone()),
+    }
+}
+
+async fn upgrade_node(member: &Member, manager: &Client, args: &UpgradeClusterArgs) -> Result<()> {
+    let Member { host, package, is_current, .. } = member;
+    // Read before the restart, which locks a manager if the cluster uses autolock.
+    let get_key = || async { manager.clusters().get_unlock_key(v1::GetUnlockKeyRequest {}).await };
+    let unlock_key = manager.persist(get_key).await?.into_inner().unlock_key;
+    if !is_current {
+        if !args.force {
+            let advice =
+                "fix the cause and run this command again, or pass --force to restart the node anyway";
+            check_restart(member, manager, args).await.map_err(|failure| failure.next(advice))?;
+        }
+        if !unlock_key.is_empty() && member.daemon.status.role() == v1::NodeRole::Manager {
+            host.report("the restart locks this manager; if the upgrade is interrupted, run swarmctl cluster unlock there");
+        }
+        host.activate(package).await?;
+    }
+    let mut daemon = host.daemon(STAGED_SWARMCTL).await?;
+    if daemon.status.locked {
+        host.report("unlocking");
+        daemon.local.unlock(v1::UnlockRequest { unlock_key }).await.map_err(|error| host.failure(error))?;
+    }
+    let goal = if args.force { Goal::Ready } else { Goal::Healthy };
+    health::wait(host, &daemon, manager, goal, args.install.timeout).await?;
+    host.report(if *is_current { "up to date" } else { "upgraded" });
+    Ok(())
+}
+
+async fn check_restart(member: &Member, manager: &Client, args: &UpgradeClusterArgs) -> Result<()> {
+    member.host.report("checking the node's health");
+    health::wait(&member.host, &member.daemon, manager, Goal::Healthy, args.install.timeout).await?;
+    let missing = health::nodes(manager).await?.iter().find_map(health::missing_vote);
+    missing.map_or(Ok(()), |missing| Err(Failure::failed(missing)))
+}

@@ -1,0 +1,120 @@
+//! Runs commands as root on a server, with the system's `ssh` and the user's SSH configuration.
+
+mod destination;
+pub mod tunnel;
+
+use std::io::IsTerminal;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::{Child, Command};
+
+use crate::failure::{Code, Failure, Result};
+pub use destination::Destination;
+
+/// Includes the time to confirm a host key or type a password.
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(90);
+/// Further output of a remote command is discarded.
+const MAX_OUTPUT_BYTES: u64 = 64 << 10;
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILED: i32 = 255;
+/// `sudo` removes /usr/local/bin from the path on some distributions.
+const AS_ROOT: &str = r#"set -- env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"; [ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
+
+/// How to treat a host that is not in `known_hosts`. A changed key is always rejected.
+#[derive(Debug, Clone, Copy)]
+pub enum NewHostKey {
+    /// Ask on a terminal, otherwise reject.
+    Ask,
+    Accept,
+}
+
+/// The arguments of `ssh` that run `command` as root.
+async fn arguments(host: &Destination, new_key: NewHostKey, command: &[&str]) -> Result<Vec<String>> {
+    let mut options = vec![
+        "ConnectTimeout=10",
+        "ServerAliveInterval=5",
+        "ServerAliveCountMax=6",
+        "RemoteCommand=none",
+        "ClearAllForwardings=yes",
+    ];
+    options.push(match new_key {
+        NewHostKey::Ask if forbids_new_keys(host).await => "StrictHostKeyChecking=yes",
+        NewHostKey::Ask => "StrictHostKeyChecking=ask",
+        NewHostKey::Accept => "StrictHostKeyChecking=accept-new",
+    });
+    if !std::io::stderr().is_terminal() {
+        options.push("BatchMode=yes");
+    }
+    let remote = shlex::try_join(["sh", "-c", AS_ROOT, "sh"].iter().chain(command).copied())
+        .map_err(|error| Failure::failed(format!("invalid remote command: {error}")))?;
+    let options = options.iter().map(|option| format!("-o{option}"));
+    Ok(options.chain(["-Tax".to_owned()]).chain(host.arguments()).chain([remote]).collect())
+}
+
+/// Whether the user's SSH configuration is stricter than asking.
+async fn forbids_new_keys(host: &Destination) -> bool {
+    let config =
+        Command::new("ssh").arg("-G").args(host.arguments()).stdin(Stdio::null()).kill_on_drop(true).output();
+    let Ok(Ok(config)) = tokio::time::timeout(LOGIN_TIMEOUT, config).await else { return true };
+    String::from_utf8_lossy(&config.stdout).lines().any(|line| line == "stricthostkeychecking true")
+}
+
+/// Runs `command` to its end and returns its stdout.
+///
+/// # Errors
+/// The login or the command failed, or `limit` has passed.
+pub async fn run(
+    host: &Destination,
+    new_key: NewHostKey,
+    command: &[&str],
+    stdin: Stdio,
+    limit: Duration,
+) -> Result<String> {
+    let mut child = spawn(Command::new("ssh").args(arguments(host, new_key, command).await?).stdin(stdin))?;
+    let (stdout, stderr) = (text(child.stdout.take()), text(child.stderr.take()));
+    let finished = tokio::time::timeout(limit, async { tokio::join!(stdout, stderr, child.wait()) });
+    let (stdout, stderr, status) = finished.await.map_err(|_| timed_out(host, limit))?;
+    match status?.code() {
+        Some(0) => Ok(stdout),
+        code => Err(failure(host, code, &stderr)),
+    }
+}
+
+fn spawn(command: &mut Command) -> Result<Child> {
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
+    child.map_err(|error| {
+        Failure::failed("cannot run ssh").why(error.to_string()).next("install the OpenSSH client")
+    })
+}
+
+/// Reads a pipe to its end. Control characters are removed, because the text may be printed.
+async fn text(pipe: Option<impl AsyncRead + Unpin>) -> String {
+    let mut bytes = Vec::new();
+    if let Some(mut pipe) = pipe {
+        let _ = (&mut pipe).take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await;
+        let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+    }
+    String::from_utf8_lossy(&bytes).replace(|c: char| c.is_control() && c != '\n', "")
+}
+
+fn timed_out(host: &Destination, limit: Duration) -> Failure {
+    Failure::new(Code::Timeout, format!("{host}: timed out after {} s", limit.as_secs()))
+}
+
+/// `ssh` and `sudo` report their causes only as text, which selects the hint and nothing else.
+fn failure(host: &Destination, code: Option<i32>, stderr: &str) -> Failure {
+    let failure = match code {
+        Some(SSH_FAILED) => {
+            Failure::new(Code::Unreachable, format!("{host}: SSH connection failed")).next(format!(
+                "check that you can log in, and confirm the host key: ssh {}",
+                host.arguments().join(" ")
+            ))
+        }
+        _ if stderr.contains("sudo:") => Failure::failed(format!("{host}: remote command failed"))
+            .next("log in as root, or as a user who can run sudo without a password"),
+        _ => Failure::failed(format!("{host}: remote command failed")),
+    };
+    failure.why(stderr.trim().trim_start_matches("error: ").replace('\n', "\n       "))
+}

@@ -1,0 +1,156 @@
+//! Carries the API over SSH. On the server, `swarmctl system dial-stdio` relays stdin and stdout to the local socket.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use swarm_proto::v1;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Join};
+use tokio::process::{ChildStdin, ChildStdout, Command};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, NewHostKey};
+use crate::failure::{Code, Failure, Result};
+
+/// Ends the relay's first line. Shell startup files may print other text before it.
+const READY: &str = "swarmctl-relay-1\n";
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Detects a daemon that hangs behind a working SSH connection.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Commands still make calls after Ctrl-C, e.g. to remove a service. `ssh` exits when its stdin is closed.
+const SSH_WITHOUT_SIGINT: &str = r#"trap '' INT; exec ssh "$@""#;
+
+type Stream = Join<BufReader<ChildStdout>, ChildStdin>;
+
+/// Connects to the first host whose relay starts. Clones share the order of the hosts.
+#[derive(Debug, Clone)]
+pub struct Tunnel {
+    hosts: Arc<Mutex<Vec<Destination>>>,
+    relay: Vec<String>,
+}
+
+impl Tunnel {
+    /// To the daemon of one host. `swarmctl` is the program's name or path on that host.
+    pub fn to_node(host: Destination, swarmctl: &str) -> Self {
+        Self::new(vec![host], &[swarmctl, "system", "dial-stdio"])
+    }
+
+    /// To any of the hosts that is currently a manager of `cluster`.
+    pub fn to_managers(hosts: Vec<Destination>, cluster: &str) -> Self {
+        Self::new(hosts, &["swarmctl", "system", "dial-stdio", "--manager-of", cluster])
+    }
+
+    fn new(hosts: Vec<Destination>, relay: &[&str]) -> Self {
+        Self {
+            hosts: Arc::new(Mutex::new(hosts)),
+            relay: relay.iter().map(|&word| word.to_owned()).collect(),
+        }
+    }
+
+    /// The host of the last connection is first.
+    pub fn hosts(&self) -> Vec<Destination> {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Destination>> {
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The channel reconnects with the next call after a connection is lost.
+    ///
+    /// # Errors
+    /// No relay could be started.
+    pub async fn connect(&self) -> Result<Channel> {
+        let mut first = Some(self.dial().await?);
+        let tunnel = self.clone();
+        let connector = tower::service_fn(move |_: Uri| {
+            let (first, tunnel) = (first.take(), tunnel.clone());
+            async move {
+                let stream = if let Some(stream) = first { Ok(stream) } else { tunnel.dial().await };
+                stream.map(TokioIo::new).map_err(|failure| failure.in_a_line())
+            }
+        });
+        let endpoint = Endpoint::from_static("http://swarmd.local").http2_keep_alive_interval(PING_INTERVAL);
+        Ok(endpoint.keep_alive_timeout(LOGIN_TIMEOUT).connect_with_connector_lazy(connector))
+    }
+
+    async fn dial(&self) -> Result<Stream> {
+        let mut failures = Vec::new();
+        for host in self.hosts() {
+            match tokio::time::timeout(LOGIN_TIMEOUT, self.dial_at(&host)).await {
+                Ok(Ok(stream)) => {
+                    self.lock().sort_by_key(|other| *other != host);
+                    return Ok(stream);
+                }
+                Ok(Err(failure)) => failures.push(failure),
+                Err(_) => failures.push(super::timed_out(&host, LOGIN_TIMEOUT)),
+            }
+        }
+        let mut failure = if failures.len() == 1 {
+            failures.remove(0)
+        } else {
+            let lines: Vec<String> = failures.iter().map(Failure::in_a_line).collect();
+            Failure::failed("no manager could be reached over SSH").why(lines.join("\n       "))
+        };
+        failure.code = Code::Unreachable;
+        Err(failure)
+    }
+
+    async fn dial_at(&self, host: &Destination) -> Result<Stream> {
+        let relay: Vec<&str> = self.relay.iter().map(String::as_str).collect();
+        let arguments = super::arguments(host, NewHostKey::Ask, &relay).await?;
+        let mut child = super::spawn(
+            Command::new("sh").args(["-c", SSH_WITHOUT_SIGINT, "sh"]).args(arguments).stdin(Stdio::piped()),
+        )?;
+        let stderr = tokio::spawn(super::text(child.stderr.take()));
+        let stdin = child.stdin.take().expect("stdin is piped");
+        let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped")).take(MAX_OUTPUT_BYTES);
+        let mut start = Vec::new();
+        while stdout.read_until(b'\n', &mut start).await? > 0 {
+            if start.ends_with(READY.as_bytes()) {
+                tokio::spawn(async move { child.wait().await });
+                return Ok(tokio::io::join(stdout.into_inner(), stdin));
+            }
+        }
+        drop((stdin, stdout));
+        let code = child.wait().await?.code();
+        if code == Some(Code::Usage as i32) {
+            return Err(Failure::failed(format!(
+                "{host}: the installed swarmctl is too old for access over SSH"
+            ))
+            .next("upgrade the hosts: swarmctl cluster upgrade HOST..."));
+        }
+        Err(super::failure(host, code, &stderr.await.unwrap_or_default()))
+    }
+}
+
+/// The server's end. `daemon` is a connection to `socket`.
+///
+/// # Errors
+/// The node is not an unlocked manager of the cluster `manager_of`, or the connection broke.
+pub async fn relay(daemon: Channel, socket: &Path, manager_of: Option<&str>) -> Result<()> {
+    let mut local = v1::local_client::LocalClient::new(daemon);
+    let status = tokio::time::timeout(STATUS_TIMEOUT, local.status(v1::LocalStatusRequest {})).await;
+    let status = status.map_err(|_| Failure::failed("swarmd is not responding"))??.into_inner();
+    drop(local);
+    if let Some(cluster) = manager_of {
+        if status.cluster_id != cluster || status.role() != v1::NodeRole::Manager {
+            return Err(Failure::failed(format!("this node is not a manager of cluster {cluster}")));
+        }
+        if status.locked {
+            return Err(
+                Failure::failed("this manager is locked").next("swarmctl -H ssh://HOST cluster unlock")
+            );
+        }
+    }
+    let (from_daemon, mut to_daemon) = tokio::net::UnixStream::connect(socket).await?.into_split();
+    let mut output = READY.as_bytes().chain(from_daemon);
+    let (mut stdin, mut stdout) = (tokio::io::stdin(), tokio::io::stdout());
+    tokio::select! {
+        copied = tokio::io::copy(&mut stdin, &mut to_daemon) => copied?,
+        copied = tokio::io::copy(&mut output, &mut stdout) => copied?,
+    };
+    Ok(())
+}

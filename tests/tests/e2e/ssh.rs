@@ -1,0 +1,170 @@
+//! `cluster create`, `node add`, `cluster upgrade` and contexts over SSH.
+#![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
+
+mod servers;
+
+use std::fs;
+use std::process::Stdio;
+
+use swarm_tests::e2e::{binary, demo_image, eventually, get, try_get};
+
+use servers::Servers;
+
+const TRUST: &str = "--accept-new-host-keys";
+
+fn nodes(servers: &Servers) -> Vec<String> {
+    let nodes =
+        servers.laptop.ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
+    nodes.lines().map(|line| line.trim().replace("Leader", "Reachable")).collect()
+}
+
+fn deploy(servers: &Servers) {
+    let image = demo_image("demo:1", "1").write(servers.cluster.directory());
+    servers.laptop.ok(&["image", "load", "-i", image.to_str().unwrap()]);
+    let file = servers.path("compose.yaml");
+    fs::write(&file, "services: {web: {image: 'demo:1', ports: ['8080:80'], deploy: {replicas: 3}}}")
+        .unwrap();
+    servers.laptop.ok(&["up", "-f", file.to_str().unwrap()]);
+    eventually("the service responds", || try_get(servers.cluster.endpoint(1, 8080)));
+}
+
+#[test]
+fn an_interrupted_create_is_completed_by_running_it_again() {
+    let servers = Servers::start(4);
+    let (laptop, package) = (&servers.laptop, servers.package(1));
+    laptop.refused(&["cluster", "create", &package, "s1"], 6, "Host key verification failed");
+    laptop.refused(
+        &["cluster", "create", TRUST, &package, "s1", "root@s1"],
+        1,
+        "another node has the host name",
+    );
+    assert!(!servers.local(1, "bin").exists());
+
+    let create = ["cluster", "create", TRUST, &package, "s1", "s2", "s3"];
+    for step in ["uploading", "s2: joining"] {
+        let log = servers.path("create.log");
+        let mut child = laptop
+            .command(&create)
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log).unwrap())
+            .spawn()
+            .unwrap();
+        eventually(step, || {
+            let text = fs::read_to_string(&log).unwrap();
+            if text.contains(step) { Ok(()) } else { Err(text) }
+        });
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+    let first = servers.daemon_pid(1);
+    laptop.ok(&create);
+    assert_eq!(servers.daemon_pid(1), first);
+    laptop.refused(&["cluster", "create", TRUST, &package, "s4"], 1, "context \"swarm\" already exists");
+    laptop.refused(
+        &["cluster", "create", "--name", "b", &package, "s4", "s2"],
+        1,
+        "already a node of cluster",
+    );
+    assert!(!servers.local(4, "bin").exists());
+    let nft = |script: &str| servers.shell(&format!("ssh -F config s4 /usr/sbin/nft \"'{script}'\""));
+    nft("table inet wall { chain input { type filter hook input priority 0; udp dport 14789 drop; }; }");
+    laptop.refused(&["node", "add", "--timeout", "10s", "s4"], 1, "cannot exchange container traffic");
+    nft("delete table inet wall");
+    assert_eq!(laptop.ok(&["node", "add", "s4"]), "s4\n");
+    laptop.refused(&["node", "add", "--role", "manager", "s4"], 1, "swarmctl node promote s4");
+    assert_eq!(
+        nodes(&servers),
+        ["s1 Ready Reachable", "s2 Ready Reachable", "s3 Ready Reachable", "s4 Ready"]
+    );
+    deploy(&servers);
+    assert!(!fs::read_to_string(servers.path("commands")).unwrap().contains("SWMTKN"));
+
+    laptop.refused(&["cluster", "leave", "--force"], 64, "swarmctl -H ssh://");
+    assert_eq!(laptop.ok(&["-H", "ssh://s4", "cluster", "info", "--format", "{{.Role}}"]), "worker\n");
+    laptop.ok(&["context", "create", "b", "--ssh", "s4,s1,s2"]);
+    servers.shell(&format!("kill -KILL {first}"));
+    eventually("the context skips the worker and the dead manager", || {
+        let output = laptop.ctl(&["--context", "b", "service", "ls"]);
+        if output.stdout.contains("ssh_web") { Ok(()) } else { Err(output.stderr) }
+    });
+    assert!(laptop.ok(&["context", "ls"]).contains("ssh://s2, ssh://s4, ssh://s1"));
+
+    let address = servers.cluster.address(2);
+    servers.shell(&format!(
+        "ssh-keygen -q -t ed25519 -N '' -f other; echo {address} $(cat other.pub) >known_hosts"
+    ));
+    laptop.refused(&["cluster", "upgrade", TRUST, &package, "s2"], 6, "IDENTIFICATION HAS CHANGED");
+}
+
+#[test]
+fn an_upgrade_keeps_tasks_and_stops_at_the_first_unhealthy_node() {
+    let servers = Servers::start(3);
+    let laptop = &servers.laptop;
+    laptop.ok(&["cluster", "create", TRUST, &servers.package(1), "s1", "s2", "s3"]);
+    laptop.ok(&["cluster", "update", "--autolock=true"]);
+    deploy(&servers);
+    let tasks = || laptop.ok(&["service", "ps", "ssh_web", "--format", "{{.ID}} {{.State}}"]);
+    let daemons = || [1, 2, 3].map(|number| servers.daemon_pid(number));
+    let (tasks_before, before) = (tasks(), daemons());
+
+    servers.shell("echo 'exit 1' >swarm/bin/swarmd; tar -cf bad.tar swarm/bin/swarmd");
+    let bad = format!("--package={}", servers.path("bad.tar").display());
+    laptop.refused(&["cluster", "upgrade", &bad], 1, "swarmd cannot run on this host");
+    assert_eq!(daemons(), before);
+
+    let upgrade = ["cluster", "upgrade", &servers.package(2)];
+    servers.shell("touch s1/local/broken s2/local/broken s3/local/broken");
+    for error in ["swarmd does not start", "pass --start-stopped"] {
+        laptop.refused(&upgrade, 1, error);
+        assert_eq!(daemons().iter().filter(|pid| before.contains(pid)).count(), 2);
+    }
+    get(servers.cluster.endpoint(2, 8080));
+    // Restarting a second manager would end the quorum.
+    let running = format!("s{}", daemons().iter().position(|pid| before.contains(pid)).unwrap() + 1);
+    laptop.refused(&[&upgrade[..], &["--timeout", "1s", &running]].concat(), 1, "pass --force");
+    assert_eq!(daemons().iter().filter(|pid| before.contains(pid)).count(), 2);
+
+    servers.shell("rm s?/local/broken");
+    assert_eq!(laptop.ok(&[&upgrade[..], &["--start-stopped"]].concat()), "All nodes are up to date.\n");
+    let after = daemons();
+    for pid in &after {
+        assert_eq!(servers.shell(&format!("tail -c 2 /proc/{pid}/exe")), "2\n");
+    }
+    assert_eq!(nodes(&servers), ["s1 Ready Reachable", "s2 Ready Reachable", "s3 Ready Reachable"]);
+    assert_eq!(tasks(), tasks_before);
+    laptop.ok(&upgrade);
+    assert_eq!(daemons(), after);
+    assert!(!fs::read_to_string(servers.path("commands")).unwrap().contains("SWMKEY"));
+    assert!(!servers.local(1, "lib/swarm-staging").exists());
+}
+
+#[test]
+fn packages_contain_everything_and_the_tarball_runs_an_application() {
+    let servers = Servers::start(1);
+    let tool = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/package");
+    servers.shell(&format!(
+        "'{tool}' --output out --programs '{}'",
+        binary("swarmd").parent().unwrap().display()
+    ));
+    assert_eq!(servers.shell("cd out; sha256sum --check SHA256SUMS").matches(": OK").count(), 3);
+    servers.shell(
+        "dpkg-deb --extract out/*.deb deb; mkdir rpm; cat out/*.rpm | rpm2archive - | tar -xzf - -C rpm",
+    );
+    let tarball = servers.shell("realpath out/*.tar.gz");
+    servers.laptop.ok(&["cluster", "create", TRUST, "--package", tarball.trim(), "s1"]);
+    deploy(&servers);
+    for (directory, prefix) in [("deb/usr", "/usr"), ("rpm/usr", "/usr"), ("s1/local", "/usr/local")] {
+        let has = |command: &str, text: &str| {
+            assert!(
+                servers.shell(&format!("cd {directory}; {command}")).contains(text),
+                "{directory}: {command}"
+            );
+        };
+        has("bin/swarmd --version", "swarmd ");
+        has("cat lib/systemd/system/swarmd.service", &format!("ExecStart={prefix}/bin/swarmd\n"));
+        has("zcat share/man/man1/swarmctl.1.gz", "cluster create");
+        has("zcat share/man/man8/swarmd.8.gz", "swarmd.toml");
+        has("cat share/bash-completion/completions/swarmctl", "--package");
+        has("cat share/zsh/*/_swarmctl", "--package");
+    }
+}

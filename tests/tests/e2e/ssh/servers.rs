@@ -1,0 +1,107 @@
+//! Blank servers with a real sshd and a script in place of systemd, and a client machine that can log in to them.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use swarm_test_support::run_bounded;
+use swarm_tests::e2e::{Cluster, Options, binary, eventually};
+
+use crate::operators::Laptop;
+
+pub struct Servers {
+    pub cluster: Cluster,
+    pub laptop: Laptop,
+    sshd: Vec<Child>,
+}
+
+impl Servers {
+    /// The servers are `s1`, `s2` and so on. The client does not know their host keys.
+    pub fn start(count: u16) -> Self {
+        let cluster = Cluster::with(Options { nodes: count, unformed: true, ..Options::default() });
+        let mut servers = Self { laptop: Laptop::new(&cluster, "laptop"), cluster, sshd: Vec::new() };
+        fs::create_dir(servers.path("")).unwrap();
+        servers.shell("ssh-keygen -q -t ed25519 -N '' -f key");
+        let root = servers.path("").display().to_string();
+        // swarmctl must verify host keys in spite of this configuration.
+        let mut config = format!(
+            "User root\nIdentityFile {root}key\nUserKnownHostsFile {root}known_hosts\nStrictHostKeyChecking no\n"
+        );
+        for number in 1..=count {
+            config += &format!("Host s{number}\nHostName {}\n", servers.cluster.address(number));
+            servers.boot(number);
+        }
+        fs::write(servers.path("config"), config).unwrap();
+        let ssh =
+            format!("#!/bin/sh\necho \"$@\" >>{root}commands\nexec /usr/bin/ssh -F {root}config \"$@\"\n");
+        program(&servers.cluster.directory().join("laptop/bin/ssh"), &ssh);
+        servers
+    }
+
+    fn boot(&mut self, number: u16) {
+        self.cluster.terminate(number);
+        let cluster = &self.cluster;
+        program(&self.local(number, "sbin/systemctl"), include_str!("systemctl.sh"));
+        let start = format!(
+            "[ ! -e /usr/local/broken ] && exec swarmd --data-dir {} --cgroup-parent {} >>{} 2>&1",
+            cluster.data(number).display(),
+            cluster.cgroup_parent(number),
+            cluster.log(number).display()
+        );
+        fs::write(self.local(number, "start"), start).unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--uts", "sh", "-c", include_str!("boot.sh"), "sh"]);
+        command.arg(self.path("")).arg(format!("s{number}")).stdin(Stdio::null());
+        self.sshd.push(cluster.network().spawn(number, &mut command).unwrap());
+        eventually("sshd listens", || {
+            std::net::TcpStream::connect(cluster.endpoint(number, 22)).map_err(|error| error.to_string())
+        });
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.cluster.directory().join("ssh").join(name)
+    }
+
+    /// A path in a server's /usr/local.
+    pub fn local(&self, number: u16, name: &str) -> PathBuf {
+        self.path(&format!("s{number}/local/{name}"))
+    }
+
+    pub fn daemon_pid(&self, number: u16) -> String {
+        fs::read_to_string(self.local(number, "pid")).unwrap().trim().to_owned()
+    }
+
+    pub fn shell(&self, script: &str) -> String {
+        let output =
+            run_bounded(Command::new("sh").args(["-ec", script]).current_dir(self.path(""))).unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Packs this build's programs. The version is appended to swarmd, so each version has another checksum.
+    pub fn package(&self, version: u32) -> String {
+        self.shell(&format!(
+            "mkdir -p swarm/bin; strip -o swarm/bin/swarmd '{}'; strip -o swarm/bin/swarmctl '{}'
+             echo {version} >>swarm/bin/swarmd; tar -cf {version}.tar swarm",
+            binary("swarmd").display(),
+            binary("swarmctl").display()
+        ));
+        format!("--package={}", self.path(&format!("{version}.tar")).display())
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for sshd in &mut self.sshd {
+            let _ = sshd.kill();
+            let _ = sshd.wait();
+        }
+    }
+}
+
+fn program(path: &Path, text: &str) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+}
