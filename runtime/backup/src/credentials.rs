@@ -17,20 +17,20 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Parses `~/.aws/credentials` or an environment file. All values come from one profile: `default` if it has
-    /// keys, or else the first that has.
+    /// Parses `~/.aws/credentials` or an environment file. All values come from the first complete profile.
     ///
     /// # Errors
-    /// The profile is missing or incomplete. The text is for operators.
+    /// No profile has both a key and a secret. The text is for operators.
     pub fn parse(file: &[u8]) -> Result<Self, String> {
         let text = decode(file);
-        let mut profiles = profiles(&text);
-        profiles.retain(|profile| profile.value(KEY).is_some() || profile.value(SECRET).is_some());
-        let profile = profiles.iter().find(|profile| profile.is_default).or(profiles.first());
-        let profile = profile.ok_or_else(|| format!("expected the lines {KEY} = … and {SECRET} = …"))?;
-        let which = if profile.is_default { "the default profile" } else { "the first profile with keys" };
-        let required = |name: &str| profile.value(name).ok_or_else(|| format!("{which} has no {name}"));
-        Ok(Self { key: required(KEY)?, secret: required(SECRET)?, token: profile.value(TOKEN) })
+        let complete = profiles(&text).into_iter().find_map(|profile| {
+            Some(Self {
+                key: profile.value(KEY)?,
+                secret: profile.value(SECRET)?,
+                token: profile.value(TOKEN),
+            })
+        });
+        complete.ok_or_else(|| format!("expected the lines {KEY} = … and {SECRET} = … in one profile"))
     }
 }
 
@@ -41,7 +41,6 @@ impl fmt::Debug for Credentials {
 }
 
 struct Profile<'a> {
-    is_default: bool,
     settings: Vec<(&'a str, &'a str)>,
 }
 
@@ -64,15 +63,13 @@ fn decode(file: &[u8]) -> String {
     }
 }
 
-/// Lines before the first header form a default profile.
+/// Lines before the first header form a profile.
 fn profiles(text: &str) -> Vec<Profile<'_>> {
-    let mut profiles = vec![Profile { is_default: true, settings: Vec::new() }];
+    let mut profiles = vec![Profile { settings: Vec::new() }];
     let lines = text.split(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}').trim());
     for line in lines.filter(|line| !line.starts_with(['#', ';'])) {
-        if let Some(header) = line.strip_prefix('[') {
-            let name = header.split_once(']').map_or(header, |(name, _)| name);
-            let is_default = without_keyword(name, "profile").eq_ignore_ascii_case("default");
-            profiles.push(Profile { is_default, settings: Vec::new() });
+        if line.starts_with('[') {
+            profiles.push(Profile { settings: Vec::new() });
         } else if let (Some((name, value)), Some(profile)) = (line.split_once('='), profiles.last_mut()) {
             profile.settings.push((without_keyword(name, "export"), bare_value(value)));
         }
@@ -121,12 +118,15 @@ mod tests {
         let work = format!("[work]\n{KEY}=W\n{SECRET}=w\n{TOKEN}=t\n");
         let keys = format!("{KEY}=K\n{SECRET}=s\n");
         check(format!("[default]\n{keys}{work}"), "K|s|");
-        check(format!("{work}[default]\n{keys}"), "K|s|");
-        check(format!("{work}[ profile  default ] # main\n{keys}"), "K|s|");
+        check(format!("{work}[default]\n{keys}"), "W|w|t");
+        check(format!("[old]\n{TOKEN}=t\n[ profile  default ] # main\n{keys}"), "K|s|");
         check(format!("[home]\n{keys}{work}"), "K|s|");
         check(format!("[default]\nregion=x\n{work}"), "W|w|t");
-        check(format!("[default]\n{KEY}=K\n{work}"), "the default profile has no aws_secret_access_key");
-        check("K:secret", "expected the lines aws_access_key_id = … and aws_secret_access_key = …");
+        check(format!("[default]\n{KEY}=K\n{work}"), "W|w|t");
+        let incomplete =
+            "expected the lines aws_access_key_id = … and aws_secret_access_key = … in one profile";
+        check(format!("[a]\n{KEY}=K\n[b]\n{SECRET}=s"), incomplete);
+        check("K:secret", incomplete);
     }
 
     #[test]

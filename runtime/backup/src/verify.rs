@@ -1,5 +1,6 @@
 //! Checks that a restore could find and read a new backup.
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
@@ -11,37 +12,66 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// Far below the time after which the caller kills a silent worker.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Removes a backup that fails the check, because a restore would select it as the newest.
+const LIST_PERMISSION: &str =
+    "list the destination (on S3: s3:ListBucket, and s3:GetObject to read the file)";
+const READ_PERMISSION: &str = "read the file (on S3: s3:GetObject)";
+
+enum Failure {
+    /// The checksum or the length is wrong.
+    Corrupt(String),
+    /// The check could not finish, so the file may be intact.
+    Unverified(String),
+}
+
+impl Failure {
+    fn of_access(error: &io::Error, permission: &str) -> Self {
+        Self::Unverified(if error.kind() == io::ErrorKind::PermissionDenied {
+            format!("{}; grant permission to {permission}", chain(error))
+        } else {
+            chain(error)
+        })
+    }
+}
+
+/// Removes a corrupt backup, because a restore would select it as the newest. Keeps one that cannot be checked.
 /// `archive_bytes` is the size before compression. `report` is called periodically while data arrives.
-pub(crate) fn verify_or_remove(
+pub(crate) fn verify(
     store: &dyn Store,
     backup: &Backup,
     archive_bytes: u64,
     report: impl FnMut() -> io::Result<()>,
 ) -> io::Result<()> {
+    let file = backup.file();
     let verified =
         wait_until_listed(store, backup).and_then(|()| read_back(store, backup, archive_bytes, report));
-    verified.map_err(|error| {
-        let outcome = match store.remove(&backup.file()) {
-            Ok(()) => "the file was deleted".to_owned(),
-            Err(error) => format!("cannot delete the file: {}; delete it manually", chain(&error)),
-        };
-        io::Error::other(format!("cannot verify backup {}: {}; {outcome}", backup.file(), chain(&error)))
-    })
+    let message = match verified {
+        Ok(()) => return Ok(()),
+        Err(Failure::Unverified(reason)) => format!("backup {file} was uploaded but not verified: {reason}"),
+        Err(Failure::Corrupt(reason)) => {
+            let outcome = match store.remove(&file) {
+                Ok(()) => "the file was deleted".to_owned(),
+                Err(error) => format!("cannot delete the file: {}; delete it manually", chain(&error)),
+            };
+            format!("backup {file} is corrupt: {reason}; {outcome}")
+        }
+    };
+    Err(io::Error::other(message))
 }
 
 /// Some stores list a new object only after a delay.
-fn wait_until_listed(store: &dyn Store, backup: &Backup) -> io::Result<()> {
+fn wait_until_listed(store: &dyn Store, backup: &Backup) -> Result<(), Failure> {
     let mut pauses = backoff::pauses();
     loop {
-        let reason = match store.list()?.into_iter().find(|listed| listed.name == backup.name) {
+        let all = store.list().map_err(|error| Failure::of_access(&error, LIST_PERMISSION))?;
+        let failure = match all.into_iter().find(|listed| listed.name == backup.name) {
             Some(listed) if listed.bytes == backup.bytes => return Ok(()),
-            Some(listed) => {
-                format!("the destination lists {} bytes instead of {}", listed.bytes, backup.bytes)
-            }
-            None => "the destination does not list the file".to_owned(),
+            Some(listed) => Failure::Corrupt(format!(
+                "the destination lists {} bytes instead of {}",
+                listed.bytes, backup.bytes
+            )),
+            None => Failure::Unverified("the destination does not list the file".to_owned()),
         };
-        std::thread::sleep(pauses.next().ok_or_else(|| io::Error::other(reason))?);
+        std::thread::sleep(pauses.next().ok_or(failure)?);
     }
 }
 
@@ -51,22 +81,41 @@ fn read_back(
     backup: &Backup,
     expected: u64,
     mut report: impl FnMut() -> io::Result<()>,
-) -> io::Result<()> {
-    let mut decoder = zstd::Decoder::new(store.read(&backup.file())?)?;
+) -> Result<(), Failure> {
+    let unverified = |error: io::Error| Failure::of_access(&error, READ_PERMISSION);
+    let source_failed = Cell::new(false);
+    let source = Source { file: store.read(&backup.file()).map_err(unverified)?, failed: &source_failed };
+    let mut decoder = zstd::Decoder::new(source).map_err(unverified)?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let (mut total, mut next_report) = (0, Instant::now());
     loop {
-        let length = decoder.read(&mut buffer)?;
+        let length = match decoder.read(&mut buffer) {
+            Ok(length) => length,
+            Err(error) if source_failed.get() => return Err(unverified(error)),
+            Err(error) => return Err(Failure::Corrupt(chain(&error))),
+        };
         total += length as u64;
         if length == 0 && total == expected {
             return Ok(());
         }
         if length == 0 || total > expected {
-            return Err(io::Error::other(format!("read {total} bytes of the archive instead of {expected}")));
+            return Err(Failure::Corrupt(format!("read {total} bytes of the archive instead of {expected}")));
         }
         if Instant::now() >= next_report {
-            report()?;
+            report().map_err(unverified)?;
             next_report = Instant::now() + REPORT_EVERY;
         }
+    }
+}
+
+/// Records read errors, to distinguish them from the decoder's own errors.
+struct Source<'a, R> {
+    file: R,
+    failed: &'a Cell<bool>,
+}
+
+impl<R: Read> Read for Source<'_, R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.file.read(bytes).inspect_err(|_| self.failed.set(true))
     }
 }

@@ -10,7 +10,7 @@ use crate::error_text::chain;
 use crate::names::{Backup, surplus};
 use crate::protocol::{self, Kind, Pieces};
 use crate::s3_bucket::Bucket;
-use crate::verify::verify_or_remove;
+use crate::verify::verify;
 use crate::{Destination, Job, Made, Store, Task};
 
 /// The argument by which the program is to be a worker.
@@ -79,8 +79,6 @@ fn put(
     keep: Option<u32>,
     (hears, says): (&mut impl Read, &mut impl Write),
 ) -> io::Result<()> {
-    // Verification needs the listing, so fail before the upload if the listing is denied.
-    store.list().map_err(|error| io::Error::other(format!("cannot list backups: {}", chain(&error))))?;
     let mut upload = store.write(&backup.file())?;
     protocol::write(says, Kind::Begin, &[])?;
     let mut encoder = zstd::Encoder::new(&mut *upload, LEVEL)?;
@@ -90,7 +88,7 @@ fn put(
     encoder.finish()?;
     backup.bytes = upload.finish()?;
     drop(upload);
-    verify_or_remove(store, &backup, archive_bytes, || protocol::write(says, Kind::Piece, &[]))?;
+    verify(store, &backup, archive_bytes, || protocol::write(says, Kind::Piece, &[]))?;
     let deleted = keep.map_or(Ok(()), |keep| delete_surplus(store, &backup.name, keep));
     let undeleted = deleted.err().map(|error| format!("cannot delete older backups: {}", chain(&error)));
     protocol::write(says, Kind::End, &serde_json::to_vec(&Made { backup, undeleted })?)
@@ -148,6 +146,19 @@ mod tests {
         fn remove(&self, _: &str) -> io::Result<()> {
             Err(io::Error::other("Access Denied"))
         }
+    }
+
+    #[test]
+    fn a_backup_is_kept_if_the_caller_disconnects_during_verification() {
+        let home = tempfile::tempdir().unwrap();
+        let store = Directory::open(home.path(), &[], "/proc".as_ref(), "data", true).unwrap();
+        let mut backup = Backup::new(Timestamp::UNIX_EPOCH, true);
+        let mut upload = store.write(&backup.file()).unwrap();
+        upload.write_all(&zstd::encode_all(&b"archive"[..], LEVEL).unwrap()).unwrap();
+        backup.bytes = upload.finish().unwrap();
+        let error = verify(&store, &backup, 7, || Err(io::ErrorKind::BrokenPipe.into())).unwrap_err();
+        assert!(error.to_string().ends_with("not verified: broken pipe"), "{error}");
+        assert_eq!(store.list().unwrap(), [backup]);
     }
 
     #[test]

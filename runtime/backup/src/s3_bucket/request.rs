@@ -124,6 +124,7 @@ impl Failure {
             ("BadDigest" | "IncompleteBody" | "RequestTimeout", _) | (_, 200 | 408 | 429 | 500..=599) => {
                 Self::Temporary(io::Error::other(text))
             }
+            (_, 403) => Self::Permanent(io::Error::new(io::ErrorKind::PermissionDenied, text)),
             _ => Self::Permanent(io::Error::other(text)),
         }
     }

@@ -90,7 +90,7 @@ fn check_recovers(call: Call, times: usize, fault: Fault) -> Vec<mock::Request> 
 }
 
 /// Checks that a lasting fault fails a backup and leaves the bucket unchanged.
-fn check_fails(call: Call, fault: Fault, expected: &str) -> Mock {
+fn check_fails(call: Call, fault: Fault, expected: &str) {
     let (mock, client) = start();
     client.put(1, 1, b"old").unwrap();
     let before = mock.state().objects.clone();
@@ -98,7 +98,22 @@ fn check_fails(call: Call, fault: Fault, expected: &str) -> Mock {
     assert_fails(client.put(2, 1, ARCHIVE), expected);
     assert_eq!(mock.state().objects, before);
     assert_eq!(mock.state().upload, None);
-    mock
+}
+
+/// Checks that the faults fail a backup, but delete neither it nor the older one. The last fault persists.
+fn check_unverified(call: Call, faults: &[Fault], expected: &str) {
+    let (mock, client) = start();
+    client.put(1, 1, b"old").unwrap();
+    for fault in faults {
+        mock.inject(call, 1, fault.clone());
+    }
+    mock.inject(call, 1000, faults.last().unwrap().clone());
+    let text = client.put(2, 1, ARCHIVE).unwrap_err().to_string();
+    assert!(text.contains("was uploaded but not verified") && text.contains(expected), "{text}");
+    assert_eq!(text.contains("permission"), expected.starts_with("s3:"), "{text}");
+    let stored: Vec<Vec<u8>> =
+        mock.state().objects.values().map(|file| zstd::decode_all(file.as_slice()).unwrap()).collect();
+    assert_eq!(stored, [&b"old"[..], ARCHIVE]);
 }
 
 #[test]
@@ -154,23 +169,26 @@ fn interrupted_responses_do_not_fail_a_backup() {
 #[test]
 fn a_backup_counts_only_once_it_is_listed() {
     check_recovers(Call::List, 3, Fault::Respond(200, listing("")));
-    check_fails(Call::List, Fault::Respond(200, listing("")), "does not list the file");
+    check_unverified(Call::List, &[Fault::Respond(200, listing(""))], "does not list the file");
     let short = "<Contents><Key>data/19700101T000002.000Z-scheduled.tar.zst</Key><Size>1</Size></Contents>";
     check_fails(Call::List, Fault::Respond(200, listing(short)), "lists 1 bytes");
-    let mock = check_fails(Call::List, Fault::Respond(403, error("AccessDenied")), "cannot list backups");
-    assert_eq!(mock.requests(Call::Create).len(), 1, "only the older backup was uploaded");
+    check_unverified(Call::List, &[Fault::Respond(403, error("AccessDenied"))], "s3:ListBucket");
 }
 
 #[test]
 fn a_backup_counts_only_once_it_is_read_back() {
-    check_fails(Call::Get, Fault::CorruptResponse, "cannot verify backup");
-    check_fails(Call::Get, Fault::Respond(200, String::new()), "cannot verify backup");
-    check_fails(Call::Get, Fault::Respond(403, error("AccessDenied")), "AccessDenied; the file was deleted");
+    check_fails(Call::Get, Fault::CorruptResponse, "is corrupt");
+    check_fails(Call::Get, Fault::Respond(200, String::new()), "is corrupt");
+    check_unverified(Call::Get, &[Fault::Respond(403, error("AccessDenied"))], "s3:GetObject");
+    let busy = || Fault::Respond(503, error("SlowDown"));
+    check_unverified(Call::Get, &[busy()], "SlowDown");
+    check_unverified(Call::Get, &[Fault::Disconnect, busy()], "SlowDown");
 }
 
 #[test]
 fn invalid_and_endless_listings_fail() {
-    let check = |body: String, expected: &str| check_fails(Call::List, Fault::Respond(200, body), expected);
+    let check =
+        |body: String, expected: &str| check_unverified(Call::List, &[Fault::Respond(200, body)], expected);
     check("<html/>".to_owned(), "invalid S3 response");
     check(listing("<IsTruncated>true</IsTruncated>"), "NextContinuationToken is missing");
     check(listing("<NextContinuationToken>again</NextContinuationToken>"), "more than 200 pages");

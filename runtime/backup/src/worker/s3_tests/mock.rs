@@ -77,7 +77,7 @@ impl Mock {
     }
 
     pub fn inject(&self, call: Call, times: usize, fault: Fault) {
-        self.state().faults.insert(call, vec![fault; times].into());
+        self.state().faults.entry(call).or_default().extend(vec![fault; times]);
     }
 
     pub fn requests(&self, call: Call) -> Vec<Request> {
