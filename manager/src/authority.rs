@@ -4,12 +4,12 @@
 
 mod operators;
 
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use swarm_manager_core::api::{
-    AdmitNode, ApiError, ClusterView, GetMember, GetSecrets, NewNode, RotateRoot, SeatManager,
+    AdmitNode, ApiError, ClusterView, GetMember, GetSecrets, ListNodes, NewNode, RotateRoot, SeatManager,
 };
 use swarm_model::{
     Cluster, EngineDescription, JoinSecrets, Node, NodeId, NodeRole, Platform, Principal, Resources,
@@ -27,6 +27,8 @@ pub use operators::Grant;
 
 /// As in DNS.
 const MAX_HOSTNAME_BYTES: usize = 253;
+/// A joining host must not use this many address blocks after the last allocated one.
+const SPARE_BLOCKS: u32 = 8;
 
 /// Signs with the cluster's root, which it takes from the replicated state each time, so that there is one truth.
 #[derive(Clone)]
@@ -172,11 +174,38 @@ impl ClusterAuthority {
         if !candidate.expired_certificate.is_empty() {
             return self.take_back(&cluster, role, &request, candidate).await;
         }
-        check_pool(cluster.gateway_pool, &candidate)?;
+        self.check_pool(cluster.gateway_pool, &candidate).await?;
         let node = NewNode::id_of_key(&request.key_digest());
         self.enter(node, role, candidate).await?;
         let member = self.member(node).await?;
         self.certify(&request, &cluster, &member, role)
+    }
+
+    /// A route that is larger than the pool is no conflict, because the cluster's more specific routes take precedence.
+    async fn check_pool(&self, pool: Ipv4Net, candidate: &Candidate) -> Result<(), ApiError> {
+        let conflict = |used: Ipv4Net| {
+            ApiError::FailedPrecondition(format!(
+                "this host uses {used}, which is inside the cluster's gateway pool {pool}; remove that \
+                 address or route, or create the cluster with another --gateway-pool"
+            ))
+        };
+        if let Ok(address) = candidate.data_address.parse::<Ipv4Addr>()
+            && pool.contains(&address)
+        {
+            return Err(conflict(address.into()));
+        }
+        let lowest = candidate
+            .host_networks
+            .iter()
+            .filter_map(|it| it.parse::<Ipv4Net>().ok())
+            .filter(|it| pool.contains(it))
+            .min_by_key(Ipv4Net::network);
+        let Some(lowest) = lowest else { return Ok(()) };
+        let block =
+            (lowest.network().to_bits() - pool.network().to_bits()) >> (32 - Cluster::NODE_BLOCK_PREFIX);
+        let nodes = self.engine.query(ListNodes).await?;
+        let last_allocated = nodes.iter().map(|view| u32::from(view.node.index)).max().unwrap_or(0);
+        if block <= last_allocated + SPARE_BLOCKS { Err(conflict(lowest)) } else { Ok(()) }
     }
 
     /// A member whose certificate expired while it was off: it proves the key of that certificate, and has a token that is
@@ -322,20 +351,6 @@ impl ClusterAuthority {
 
     async fn cluster(&self) -> Result<Arc<Cluster>, AdmissionError> {
         Ok(self.engine.query(GetSecrets).await?)
-    }
-}
-
-/// A route that is larger than the pool is no conflict, because the cluster's more specific routes take precedence.
-fn check_pool(pool: Ipv4Net, candidate: &Candidate) -> Result<(), ApiError> {
-    let own = format!("{}/32", candidate.data_address);
-    let mut networks =
-        candidate.host_networks.iter().chain([&own]).filter_map(|it| it.parse::<Ipv4Net>().ok());
-    match networks.find(|network| pool.contains(network)) {
-        Some(network) => Err(ApiError::FailedPrecondition(format!(
-            "this host uses {network}, which is inside the cluster's gateway pool {pool}; remove that \
-             address or route, or create the cluster with another --gateway-pool"
-        ))),
-        None => Ok(()),
     }
 }
 

@@ -48,7 +48,9 @@ pub(crate) fn restore() {
     }
 }
 
-fn is_loaded() -> bool {
+/// Whether the kernel has the default profile.
+#[must_use]
+pub fn is_loaded() -> bool {
     let profiles = fs::read_to_string("/sys/kernel/security/apparmor/profiles").unwrap_or_default();
     profiles.lines().any(|line| line.split(' ').next() == Some(PROFILE))
 }

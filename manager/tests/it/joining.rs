@@ -91,11 +91,14 @@ async fn a_host_that_uses_the_gateway_pool_is_refused_and_leaves_no_node() {
     let routing =
         |network: &str| JoinRequest { host_networks: vec![network.to_owned()], ..request(&cluster, token) };
     let inside = JoinRequest { data_address: "10.200.0.2".to_owned(), ..request(&cluster, token) };
-    for conflict in [routing("10.200.0.0/24"), inside] {
+    // The first node has block 1, 10.192.4.0/22, so the spare blocks end at 10.192.39.255.
+    let routes = ["10.192.0.0/16", "10.192.4.0/24", "10.192.39.0/24"].map(|it| (routing(it), it));
+    for (conflict, used) in routes.into_iter().chain([(inside, "10.200.0.2")]) {
         let error = join(&conflict).await.unwrap_err().to_string();
-        assert!(error.contains("uses 10.200.0.") && error.contains("pool 10.192.0.0/10"), "{error}");
+        assert!(error.contains(&format!("uses {used}")) && error.contains("pool 10.192.0.0/10"), "{error}");
     }
-    join(&routing("10.0.0.0/8")).await.unwrap();
+    let host_networks = ["10.0.0.0/8", "10.192.40.0/24", "10.250.0.0/24"].map(str::to_owned).to_vec();
+    join(&JoinRequest { host_networks, ..request(&cluster, token) }).await.unwrap();
     let mut nodes = v1::nodes_client::NodesClient::new(cluster.operator.clone());
     assert_eq!(nodes.list(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes.len(), 2);
 }

@@ -67,7 +67,7 @@ pub async fn require_kernel() -> anyhow::Result<()> {
 /// Of the machine, in a cluster or not. Blocks for the time of some disk writes.
 pub fn examine_machine(directory: &Path, data_address: Option<Ipv4Addr>) -> Vec<Finding> {
     let mut findings = vec![kernel::features(), machine::cgroups(), machine::overlay()];
-    findings.extend(kernel::security_modules());
+    findings.extend(kernel::security_modules(data_address.is_some()));
     findings.extend(machine::disk(directory));
     findings.extend(data_address.map_or_else(machine::firewall_before_joining, machine::network));
     findings

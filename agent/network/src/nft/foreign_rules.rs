@@ -9,6 +9,8 @@ use crate::netlink::{Attribute, NetlinkError, Socket};
 
 /// The kernel's limit on nested jumps.
 const MAX_DEPTH: usize = 16;
+/// `NFTA_RULE_EXPRESSIONS`.
+const EXPRESSIONS: u16 = 4;
 
 /// The encoded rules of each chain of a table.
 type Chains = BTreeMap<String, Vec<Vec<u8>>>;
@@ -19,6 +21,8 @@ pub struct Reachable {
     pub rules: Vec<Vec<u8>>,
     /// The policy or an unconditional rule drops or rejects packets.
     pub denies_by_default: bool,
+    /// An unconditional rule denies packets, but an earlier rule may accept some.
+    pub has_exceptions: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +59,33 @@ pub fn reachable(socket: &mut Socket, chain: &ListedChain) -> Result<Reachable, 
         }
         next += 1;
     }
-    Ok(Reachable { rules, denies_by_default })
+    let has_exceptions = verdict == Verdict::Deny && rules.iter().any(|rule| may_accept(rule));
+    Ok(Reachable { rules, denies_by_default, has_exceptions })
+}
+
+/// Whether the rule can let a packet avoid a later rule that denies it.
+fn may_accept(rule: &[u8]) -> bool {
+    const LOOKUP_DESTINATION: u16 = 3;
+    const VERDICT_REGISTER: u32 = 0;
+    if let Some(verdict) = unconditional_verdict(rule) {
+        return verdict == Verdict::Accept;
+    }
+    let expressions = Attribute::find_path(rule.get(4..).unwrap_or_default(), &[EXPRESSIONS]);
+    Attribute::all(expressions.unwrap_or_default()).any(|expression| {
+        let data = Attribute::find_path(expression.value, &[2]).unwrap_or_default();
+        match Attribute::find(expression.value, 1).and_then(Attribute::text) {
+            Some("immediate") => matches!(
+                Attribute::find_path(data, &[2, DATA_VERDICT]).and_then(parse_verdict),
+                Some(Verdict::Accept | Verdict::Return | Verdict::Goto(_))
+            ),
+            Some("lookup") => {
+                Attribute::find(data, LOOKUP_DESTINATION).and_then(Attribute::be32) == Some(VERDICT_REGISTER)
+            }
+            Some("target") => Attribute::find(data, 1).and_then(Attribute::text) == Some("NFQUEUE"),
+            Some("queue") => true,
+            _ => false,
+        }
+    })
 }
 
 /// Moves a chain's rules to `passed`, up to the first that ends the chain for every packet. Each chain is read once.
@@ -80,7 +110,6 @@ fn follow(chains: &mut Chains, name: &str, depth: usize, passed: &mut Vec<Vec<u8
 }
 
 fn unconditional_verdict(rule: &[u8]) -> Option<Verdict> {
-    const EXPRESSIONS: u16 = 4;
     for expression in Attribute::all(Attribute::find(rule.get(4..)?, EXPRESSIONS)?.value) {
         let data = Attribute::find(expression.value, 2).map_or(&[][..], |data| data.value);
         // iptables stores its extensions as `match` and `target` expressions.

@@ -68,7 +68,7 @@ fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>,
 pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<DroppingChain>, NetlinkError> {
     const FORWARD: u32 = 2;
     let mut found = Vec::new();
-    for DenyingChain { family, chain, rules } in denying_chains(socket, FORWARD)? {
+    for DenyingChain { family, chain, rules, has_exceptions } in denying_chains(socket, FORWARD)? {
         let naming = |name: &str| rules.iter().filter(|rule| names(rule, name)).count();
         // Whoever names a device in a rule for each direction has let it through: nothing else is asked of them. firewalld
         // lets what is translated through by itself, and the rest from its zone `trusted`.
@@ -76,7 +76,10 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Drop
             FIREWALLD => rules.iter().any(|rule| names(rule, device) && names(rule, "trusted")),
             _ => naming(device) >= 2,
         };
-        if devices.iter().all(is_let_through) {
+        let is_ufw = naming("ufw-") + naming("ufw6-") > 0;
+        // An exception may cover the cluster's packets. The stock rules of ufw and firewalld have unrelated exceptions.
+        let may_pass = has_exceptions && !is_ufw && chain.table != FIREWALLD;
+        if may_pass || devices.iter().all(is_let_through) {
             continue;
         }
         let (table, name) = (chain.table, chain.name);
@@ -87,7 +90,7 @@ pub fn dropping_chains(socket: &mut Socket, devices: &[&str]) -> Result<Vec<Drop
         );
         let commands = if table == FIREWALLD {
             open_firewalld(devices)
-        } else if naming("ufw-") + naming("ufw6-") > 0 {
+        } else if is_ufw {
             open_ufw(devices)
         } else {
             open_chain(&place, devices)
@@ -109,6 +112,7 @@ struct DenyingChain {
     family: &'static str,
     chain: ListedChain,
     rules: Vec<Vec<u8>>,
+    has_exceptions: bool,
 }
 
 fn denying_chains(socket: &mut Socket, hook: u32) -> Result<Vec<DenyingChain>, NetlinkError> {
@@ -121,7 +125,12 @@ fn denying_chains(socket: &mut Socket, hook: u32) -> Result<Vec<DenyingChain>, N
         let reachable = foreign_rules::reachable(socket, &chain)?;
         // firewalld decides per zone, so its default zone does not show what the others deny.
         if reachable.denies_by_default || chain.table == FIREWALLD {
-            found.push(DenyingChain { family, chain, rules: reachable.rules });
+            found.push(DenyingChain {
+                family,
+                chain,
+                rules: reachable.rules,
+                has_exceptions: reachable.has_exceptions,
+            });
         }
     }
     Ok(found)

@@ -69,6 +69,7 @@ fn a_firewall_that_ends_in_reject_is_reported_until_an_earlier_rule_accepts() {
         ("log drop", 1),
         ("jump deny", 1),
         (too_late, 1),
+        ("tcp dport 25 drop; reject", 1),
         ("tcp dport 25 reject", 0),
         ("tcp dport 25 jump deny", 0),
         ("accept; reject", 0),
@@ -90,6 +91,35 @@ fn a_firewall_that_ends_in_reject_is_reported_until_an_earlier_rule_accepts() {
             }
             assert_eq!(world.at_node(1, swarm_network::firewalls).unwrap(), []);
             assert_eq!(world.at_client(|| tcp(world.endpoint(1, 8080))).unwrap().name, "web.1");
+            assert_eq!(world.shell(1, "nft delete table ip filter"), Some(0));
+        }
+    });
+}
+
+#[test]
+fn a_firewall_that_accepts_the_pool_before_its_reject_is_not_reported() {
+    if !require_program("nft") {
+        return;
+    }
+    let pool = swarm_network::NodeNetworkConfig::DEFAULT_POOL;
+    let cases = [
+        format!("{pool} accept"),
+        format!("{pool} return"),
+        format!("{pool} jump allowed"),
+        format!("vmap {{ {pool} : accept }}"),
+    ];
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "web.1");
+        world.publish(8080, &[&task]);
+        for case in &cases {
+            let rules =
+                format!("type filter hook forward priority 0; ip saddr {case}; ip daddr {case}; reject;");
+            let load = format!(
+                "nft 'table ip filter {{ chain allowed {{ accept; }}; chain closed {{ {rules} }}; }}'"
+            );
+            assert_eq!(world.shell(1, &load), Some(0), "{load}");
+            assert_eq!(world.at_client(|| tcp(world.endpoint(1, 8080))).unwrap().name, "web.1");
+            assert_eq!(world.at_node(1, swarm_network::firewalls).unwrap(), [], "{case}");
             assert_eq!(world.shell(1, "nft delete table ip filter"), Some(0));
         }
     });

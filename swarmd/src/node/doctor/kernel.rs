@@ -38,17 +38,27 @@ fn networking(release: &str, probed: Result<KernelSupport, OpenError>) -> Findin
     Finding::failure(SUBJECT, format!("Linux {release}: {:#}", anyhow::Error::new(error)), advice)
 }
 
-pub fn security_modules() -> Vec<Finding> {
+/// A host loads the profile when it becomes a member.
+fn apparmor_profile(compiled: std::io::Result<()>, is_loaded: bool, is_member: bool) -> Finding {
+    match compiled {
+        Ok(()) if is_member && !is_loaded => Finding::warning(
+            "AppArmor",
+            format!("containers run without a profile: {} is not loaded", apparmor::PROFILE),
+            "restart swarmd; if loading fails, its log shows why: journalctl -u swarmd",
+        ),
+        Ok(()) => Finding::fine("AppArmor", format!("the default profile is {}", apparmor::PROFILE)),
+        Err(error) => Finding::warning(
+            "AppArmor",
+            format!("containers run without a profile: {error}"),
+            "install the package apparmor, and restart swarmd",
+        ),
+    }
+}
+
+pub fn security_modules(is_member: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     if apparmor::is_enabled() {
-        findings.push(match apparmor::check() {
-            Ok(()) => Finding::fine("AppArmor", format!("the default profile is {}", apparmor::PROFILE)),
-            Err(error) => Finding::warning(
-                "AppArmor",
-                format!("containers run without a profile: {error}"),
-                "install the package apparmor, and restart swarmd",
-            ),
-        });
+        findings.push(apparmor_profile(apparmor::check(), apparmor::is_loaded(), is_member));
     }
     if std::fs::read_to_string("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.trim() == "1") {
         findings.push(Finding::warning(
@@ -62,9 +72,18 @@ pub fn security_modules() -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::FindingSeverity::{Failure, Fine};
+    use swarm_proto::v1::FindingSeverity::{Failure, Fine, Warning};
 
     use super::*;
+
+    #[test]
+    fn a_member_needs_the_apparmor_profile_loaded() {
+        for (is_loaded, is_member, expected) in
+            [(false, true, Warning), (true, true, Fine), (false, false, Fine)]
+        {
+            assert_eq!(apparmor_profile(Ok(()), is_loaded, is_member).severity, expected);
+        }
+    }
 
     #[test]
     fn the_probe_decides_and_not_the_version() {
