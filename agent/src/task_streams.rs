@@ -37,6 +37,8 @@ use crate::manager_connections::Managers;
 use crate::questions::{Questions, TaskAnswer};
 use crate::tunnel_check::Tunnels;
 
+const UNSUPPORTED: &str = "this operation is not supported by the node's swarmd version";
+
 /// Streams at the same time, of those who only look and of all others; one more is not answered, and its manager says so.
 const STREAMS_LIMIT: usize = 128;
 /// For an operator to take what a command said at last.
