@@ -67,7 +67,7 @@ impl Operations {
         let newer: BTreeMap<_, _> = stream::iter(images)
             .map(|image| self.newer(image, ask))
             .buffer_unordered(PARALLEL)
-            .filter_map(async |found| found)
+            .filter_map(std::future::ready)
             .collect()
             .await;
         for service in services {
