@@ -184,7 +184,8 @@ async fn list(client: &Client, args: &ListArgs) -> Result<()> {
     } else {
         client.local("node ls")?.status(v1::LocalStatusRequest {}).await?.into_inner().node_id
     };
-    let nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    let mut nodes = client.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes;
+    nodes.sort_by(|a, b| hostname(a).cmp(hostname(b)));
     let rows = nodes.iter().map(|node| row(node, &own, args)).collect();
     let keys = [
         ("id", "FullID", ANY),

@@ -164,7 +164,7 @@ fn what_a_warm_copy_cannot_save_is_refused() {
     create_copied(&mut world, "data", 1);
     create_copied(&mut world, "wal", 0);
     let text = refused(&mut world, mounting("db", 1, &["data", "wal"]));
-    assert!(text.contains("cannot mount it together with volume wal"), "{text}");
+    assert!(text.contains("cannot be mounted together with volume wal"), "{text}");
     let mut bound = warm("db", "data");
     let kind = MountKind::Bind { source: "/srv/db".to_owned(), create: false };
     bound.task.container.mounts.push(Mount { kind, target: "/srv".to_owned(), read_only: false });
