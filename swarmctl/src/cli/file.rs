@@ -25,7 +25,7 @@ pub enum FileCommand {
     /// List secrets or configs
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show details; the content of a secret is never shown
+    /// Show details, including the content of a config but never that of a secret
     Inspect {
         #[arg(required = true)]
         names: Vec<String>,

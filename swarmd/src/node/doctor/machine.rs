@@ -69,15 +69,10 @@ fn controllers(mounts: &str) -> (Vec<String>, Vec<String>) {
 
 pub fn overlay() -> Finding {
     const SUBJECT: &str = "overlayfs";
-    let known = fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    if known.lines().any(|line| line.split_whitespace().last() == Some("overlay")) {
-        Finding::fine(SUBJECT, "there")
-    } else {
-        Finding::warning(
-            SUBJECT,
-            "kernel module not loaded; if available, it is loaded when the first container starts",
-            "modprobe overlay",
-        )
+    // Unlike reading /proc/filesystems, this loads the module.
+    match rustix::mount::fsopen("overlay", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC) {
+        Ok(_) => Finding::fine(SUBJECT, "available"),
+        Err(error) => Finding::failure(SUBJECT, format!("not available, so containers cannot start: {error}"), "modprobe overlay"),
     }
 }
 
