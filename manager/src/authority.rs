@@ -91,7 +91,7 @@ pub enum AdmissionError {
     Leaving,
     #[error("invalid {what} {value:?}")]
     Description { what: &'static str, value: String },
-    #[error("the certificate signing request was rejected")]
+    #[error("cannot issue a certificate: the certificate signing request was rejected")]
     Request(#[source] AuthorityError),
     #[error("the cluster's certificate authority failed")]
     Authority(#[source] AuthorityError),

@@ -126,7 +126,8 @@ fn tell_of_repair(error: &CheckpointError) {
         }
         error => warn!(
             error = chain(error),
-            "cannot read one copy of the manager's checkpoint; recreating it from the other copy"
+            "cannot read one copy of the manager's checkpoint (its saved cluster state); recreating \
+             it from the other copy"
         ),
     }
 }

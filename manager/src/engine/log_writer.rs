@@ -44,9 +44,9 @@ enum CheckpointWork {
 pub(super) enum WriteError {
     #[error("cannot write the Raft log")]
     Log(#[from] LogError),
-    #[error("cannot write a received snapshot")]
+    #[error("cannot write a received snapshot of the cluster state to disk")]
     Snapshot(#[from] CheckpointError),
-    #[error("the checkpoint thread has exited")]
+    #[error("internal error: the checkpoint thread has exited")]
     Gone,
 }
 

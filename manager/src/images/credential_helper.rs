@@ -26,9 +26,9 @@ const AZURE_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
 pub enum HelperError {
     #[error("invalid name: use 1 to {MAX_NAME_BYTES} letters, digits, '-' or '_', e.g. ecr-login")]
     Name,
-    #[error("cannot start the program; install it in the PATH of swarmd on every manager")]
+    #[error("cannot start the credential helper; install it in the PATH of swarmd on every manager")]
     Start(#[source] io::Error),
-    #[error("cannot read the program's output")]
+    #[error("cannot read the credential helper's output")]
     Read(#[source] io::Error),
     #[error("timed out after {} s", TIMEOUT.as_secs())]
     TimedOut,

@@ -147,7 +147,7 @@ impl Images {
         let chunks = ImagesClient::new(channel).get_blob(request).await.map_err(refused)?;
         let mut chunks = chunks.into_inner();
         let Some(first) = chunks.message().await.map_err(refused)? else {
-            return Err(refused(tonic::Status::data_loss("empty response")));
+            return Err(refused(tonic::Status::data_loss("empty response from the other manager")));
         };
         let media_type = "application/octet-stream".to_owned();
         let expected = Descriptor { media_type, digest, size: first.total_bytes };

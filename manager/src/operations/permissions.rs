@@ -186,7 +186,7 @@ impl Audience {
             Admins => "requires the admin role",
             Managers => "requires a manager certificate",
             Nodes => "requires a node certificate",
-            Everyone => "requires an identified connection",
+            Everyone => "requires a connection over TLS or the local socket",
         }
     }
 }

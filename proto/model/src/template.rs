@@ -299,7 +299,7 @@ impl<'a> TaskFacts<'a> {
         if text.contains("{{") && !(is_plain(path) && path.starts_with(fixed_part(text))) {
             let shown: String = filled.chars().take(MAX_SHOWN).collect();
             return Err(TemplateError::Failed(format!(
-                "expanded path {shown:?} must stay inside {:?}",
+                "the template's expanded path {shown:?} must stay inside {:?}",
                 fixed_part(text)
             )));
         }

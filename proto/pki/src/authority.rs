@@ -49,11 +49,11 @@ pub enum AuthorityError {
     Make(#[source] rcgen::Error),
     #[error("cannot read the root CA certificate and key")]
     Load(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("the signing request is {0} bytes long, at most {MAX_REQUEST_BYTES} are allowed")]
+    #[error("the certificate signing request is {0} bytes long, at most {MAX_REQUEST_BYTES} are allowed")]
     RequestTooLong(usize),
     #[error("invalid certificate signing request")]
     Request(#[source] rcgen::Error),
-    #[error("the signing request's key is not ECDSA P-256")]
+    #[error("the certificate signing request's key is not ECDSA P-256")]
     KeyKind,
     #[error("cannot sign the operator's certificate")]
     SignOperator(#[source] rcgen::Error),

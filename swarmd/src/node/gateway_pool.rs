@@ -21,8 +21,8 @@ pub fn choose(requested: &str, host: &[Ipv4Net]) -> anyhow::Result<Ipv4Net> {
         let free = || CANDIDATES.into_iter().filter(|pool| conflict(*pool, host).is_none());
         let unrouted = free().find(|pool| !host.iter().any(|network| network.contains(pool)));
         return unrouted.or_else(|| free().next()).context(
-            "this host has addresses or routes in every default gateway pool; specify an unused \
-             range with --gateway-pool",
+            "this host has addresses or routes in every default gateway pool (the address range for \
+             tasks); specify an unused range with --gateway-pool",
         );
     }
     let invalid = |_| anyhow!("invalid gateway pool {requested:?}: must be an IPv4 CIDR block");

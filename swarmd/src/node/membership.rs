@@ -312,7 +312,8 @@ impl Membership {
 fn manager_config(config: &Config, record: &Record, engine: EngineDescription) -> ManagerConfig {
     let listen = record.listen_address(config.listen);
     if let Some(configured) = config.listen.filter(|configured| *configured != listen) {
-        warn!(%configured, %listen, "this host does not have the configured listen address; update `listen`");
+        warn!(%configured, %listen, "this host does not have the configured listen address; update `listen` in the swarmd \
+             configuration");
     }
     ManagerConfig {
         directory: DataDir::new(config).manager(),

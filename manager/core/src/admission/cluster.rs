@@ -180,7 +180,8 @@ impl Command for SetNodeLoss {
         };
         if [loss.host, loss.agent, loss.many].iter().any(|time| !SILENCES.contains(time)) {
             return Err(ApiError::FailedPrecondition(
-                "--host-silence, --agent-silence and --mass-silence must be between 1 second and 1 day"
+                "the node heartbeat timeouts --host-silence, --agent-silence and --mass-silence \
+                 must be between 1 second and 1 day"
                     .to_owned(),
             ));
         }

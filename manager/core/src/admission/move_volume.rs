@@ -51,7 +51,7 @@ impl MoveVolume {
             Some(from) if from == to.id => return Ok(Decision::AlreadyDone(subject)),
             _ => {
                 return Err(ApiError::FailedPrecondition(format!(
-                    "volume {name} is a per-slot volume, which cannot be moved"
+                    "volume {name} is a per-slot volume (one per replica), which cannot be moved"
                 )));
             }
         };

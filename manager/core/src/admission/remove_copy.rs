@@ -42,8 +42,9 @@ impl Command for RemoveCopy {
             format!("volume {name} is being moved; retry when the move has finished")
         } else if volume.copies.contains_key(&node.id) {
             format!(
-                "{hostname} also has a warm copy of volume {name}, which would be deleted too; pause that node until the warm \
-                 copy has moved, or first run: swarmctl volume update --warm-copy 0 {name}"
+                "{hostname} also has a warm copy of volume {name}, a standby for failover, which \
+                 would be deleted too; pause that node until the warm copy has moved, or first run: \
+                 swarmctl volume update --warm-copy 0 {name}"
             )
         } else {
             let actions = vec![Action::DiscardCopy { volume: name.clone(), node: node.id }];

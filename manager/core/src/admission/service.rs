@@ -245,7 +245,7 @@ impl Admission<'_> {
                     [one, other, ..] => {
                         return Err(ApiError::FailedPrecondition(format!(
                             "nodes {} and {} both have a volume {name} left by an earlier service, \
-                             but slot {slot} can use only one. Move the unwanted copy out of \
+                             but replica {slot} can use only one. Move the unwanted copy out of \
                              volumes/ in its node's data directory, or remove that node if it is \
                              permanently lost",
                             self.hostname(one),

@@ -99,8 +99,8 @@ impl Command for UpdateVolume {
         if let Some(service) = store.services_mounting(&name).find(needing).filter(|_| copies == 0) {
             let name = &service.spec.name;
             return Err(ApiError::FailedPrecondition(format!(
-                "service {name} needs a warm copy for failover; first run: swarmctl service update \
-                 --on-node-loss wait {name}"
+                "service {name} needs a warm copy (a standby copy of the volume on another node) \
+                 for failover; first run: swarmctl service update --on-node-loss wait {name}"
             )));
         }
         let services = store.services_mounting(&name).map(|service| service.id).collect();
@@ -116,7 +116,7 @@ fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
     match scope {
         VolumeScope::PerNode if copies > 0 => Err(ApiError::FailedPrecondition(
             "warm copies are not supported for --per-node volumes, which have different data on \
-             each node"
+             each node; omit --warm-copy"
                 .to_owned(),
         )),
         _ if copies > MAX_WARM_COPIES => Err(ApiError::TooLarge {
@@ -250,7 +250,8 @@ impl Admission<'_> {
         }
         if self.store.format() < 13 {
             let text = format!(
-                "volume {name} is unregistered, so this command works only after all nodes are upgraded"
+                "volume {name} is unregistered (it exists on a node, but not in the cluster state), \
+                 so this command works only after all nodes are upgraded"
             );
             return Err(ApiError::FailedPrecondition(text));
         }
@@ -297,9 +298,9 @@ impl Admission<'_> {
                 Ok(Some(Volume { owner, nodes: [node].into(), ..Volume::new(name.to_owned(), scope) }))
             }
             [one, other, ..] => Err(ApiError::FailedPrecondition(format!(
-                "nodes {} and {} both have an unregistered volume {name}, but only one can be used. \
-                 Move the unwanted copy out of volumes/ in its node's data directory, or choose \
-                 another name",
+                "nodes {} and {} both have an unregistered volume {name} (on disk, but not in the \
+                 cluster state), but only one can be used. Move the unwanted copy out of volumes/ in \
+                 its node's data directory, or choose another name",
                 self.hostname(one),
                 self.hostname(other)
             ))),
@@ -420,8 +421,9 @@ impl Admission<'_> {
         let Some(volume) = warm else {
             return if is_warm {
                 refuse(
-                    "--on-node-loss warm requires a volume with warm copies; first run: swarmctl \
-                     volume create --warm-copy 1 NAME, or swarmctl volume update --warm-copy 1 NAME"
+                    "--on-node-loss warm requires a volume with warm copies (standby copies on \
+                     other nodes); first run: swarmctl volume create --warm-copy 1 NAME, or swarmctl \
+                     volume update --warm-copy 1 NAME"
                         .to_owned(),
                 )
             } else {

@@ -19,21 +19,22 @@ pub(super) struct Received {
 pub(crate) enum MessageError {
     #[error("cannot decode Raft message")]
     Decode(#[source] prost011::DecodeError),
-    #[error("Raft message has unknown type {0}")]
+    #[error("protocol error: Raft message has unknown type {0}")]
     UnknownType(i32),
-    #[error("received local-only Raft message type {0:?} from a peer")]
+    #[error("protocol error: received local-only Raft message type {0:?} from a peer")]
     Local(MessageType),
-    #[error("Raft read index request has no context")]
+    #[error("protocol error: Raft read index request has no context")]
     NoContext,
-    #[error("Raft message contains an entry of unknown type {0}")]
+    #[error("protocol error: Raft message contains an entry of unknown type {0}")]
     UnknownEntry(i32),
     #[error("Raft message contains a corrupt snapshot")]
     Snapshot(#[source] Truncated),
-    #[error("Raft message has snapshot metadata without snapshot data, or data without metadata")]
+    #[error("protocol error: Raft message has snapshot metadata without snapshot data, or data without \
+         metadata")]
     NoState,
-    #[error("Raft message from {from} to {to} is not addressed to this manager")]
+    #[error("Raft message from Raft ID {from} to Raft ID {to} is not addressed to this manager")]
     Misrouted { from: u64, to: u64 },
-    #[error("Raft rejected the message")]
+    #[error("Raft rejected the message from another manager")]
     Refused(#[source] raft::Error),
 }
 

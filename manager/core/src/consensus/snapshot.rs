@@ -13,7 +13,7 @@ const PIECE_BYTES: usize = 512 << 10;
 
 /// A snapshot that does not hold what it says.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("snapshot is truncated")]
+#[error("the Raft snapshot is truncated")]
 pub(crate) struct Truncated;
 
 impl Capture {

@@ -135,7 +135,7 @@ impl Remark {
             Self::UpdatePaused { slots } => format!("update paused: {} not replaced", count(*slots)),
             Self::NextRun { at } => format!("next run at {at}"),
             Self::CreationContinues { slots } => {
-                format!("{} will be created in the next batch", count(*slots))
+                format!("{} will be created in the next batch of tasks", count(*slots))
             }
         }
     }
@@ -151,5 +151,5 @@ impl fmt::Display for Remark {
 }
 
 fn count(slots: u32) -> String {
-    if slots == 1 { "1 slot".to_owned() } else { format!("{slots} slots") }
+    if slots == 1 { "1 replica".to_owned() } else { format!("{slots} replicas") }
 }

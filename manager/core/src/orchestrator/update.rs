@@ -140,7 +140,7 @@ fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'
     } else if progress.updated() == 0 {
         "update completed: no task had to be replaced".to_owned()
     } else {
-        format!("update completed: {} of {} slots replaced", progress.updated(), progress.total())
+        format!("update completed: {} of {} replicas replaced", progress.updated(), progress.total())
     };
     Some(Next::Status(UpdateStatus {
         state: if rolled_back { UpdateState::RollbackCompleted } else { UpdateState::Completed },

@@ -395,15 +395,15 @@ pub(crate) struct Payload {
 #[derive(Debug, thiserror::Error)]
 pub enum PayloadError {
     #[error(
-        "Raft log entry has format {0}, but this swarmd supports format {FORMAT}: a newer manager \
-         wrote it"
+        "Raft log entry has encoding version {0}, but this swarmd supports version {FORMAT}: a \
+         newer manager wrote it; upgrade swarmd"
     )]
     Format(u8),
-    #[error("Raft log entry has no format byte")]
+    #[error("Raft log entry is corrupt: it is empty")]
     Empty,
     #[error(
-        "Raft log entry requires state format {0}, but this swarmd supports up to {STATE_FORMAT}: a \
-         newer manager wrote it"
+        "Raft log entry requires version {0} of the cluster state format, but this swarmd supports \
+         up to {STATE_FORMAT}: a newer manager wrote it; upgrade swarmd"
     )]
     State(u32),
     #[error("cannot decode Raft log entry")]

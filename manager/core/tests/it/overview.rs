@@ -343,7 +343,7 @@ fn an_update_that_paused_and_a_task_that_fails_again_and_again() {
     world.agents.iter_mut().for_each(|agent| agent.fails = Some("no such file"));
     update(&mut world, "web", specs::with_image(&spec, "2"));
     world.run_for(Duration::from_secs(5));
-    let paused = "web: update paused\nthe update is paused: slot 1: exit code 1: no such file (1 of 2 slots failed)\n\
+    let paused = "web: update paused\nthe update is paused: slot 1: exit code 1: no such file (1 of 2 replicas failed)\n\
                   the cluster changed the image 1 → 2 one second earlier\n\
                   $ swarmctl service rollback web\n$ swarmctl service update --force web # retries the failed version";
     check(&mut world, "One service needs attention. All 2 nodes are ready.", &[paused]);

@@ -124,7 +124,7 @@ impl Progress {
 
     pub fn failure_text(&self) -> String {
         let first = self.first_failure.as_deref().unwrap_or("unknown cause");
-        format!("{first} ({} of {} slots failed)", self.failed, self.total)
+        format!("{first} ({} of {} replicas failed)", self.failed, self.total)
     }
 
     /// Whether every slot arrived and was watched for long enough.
