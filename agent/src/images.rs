@@ -293,7 +293,7 @@ impl From<(Descriptor, ImageManifest)> for Fetched {
 enum UnpackError {
     #[error(transparent)]
     Layer(#[from] LayerError),
-    #[error("unpacking was interrupted")]
+    #[error("unpacking the image was interrupted")]
     Interrupted,
 }
 

@@ -160,7 +160,9 @@ impl Node {
     pub async fn failed(&self) -> anyhow::Error {
         let mut failure = self.failure.subscribe();
         let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        anyhow::anyhow!(reason.unwrap_or_else(|| "internal error: the node failed without reporting a cause".to_owned()))
+        anyhow::anyhow!(
+            reason.unwrap_or_else(|| "internal error: the node failed without reporting a cause".to_owned())
+        )
     }
 
     /// Stops in good order; containers go on, unless the node is ephemeral.

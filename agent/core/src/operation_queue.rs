@@ -31,7 +31,7 @@ impl Lane {
     }
 
     pub fn end(&mut self) {
-        assert!(self.busy > 0, "an operation ended that never began");
+        assert!(self.busy > 0, "internal error: an operation finished that was never started");
         self.busy -= 1;
     }
 }

@@ -11,7 +11,7 @@ use crate::netlink::NetlinkError;
 /// Opening, reading or removing a node's network.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    #[error("cannot allocate this node's subnet from the gateway pool")]
+    #[error("cannot allocate this node's subnet from the cluster's address range (--gateway-pool)")]
     Plan(#[from] PlanError),
     #[error("data path address {address} is inside the gateway pool {pool}: choose another pool")]
     DataAddressInPool { address: Ipv4Addr, pool: ipnet::Ipv4Net },
@@ -59,7 +59,7 @@ pub enum PrepareError {
 /// Programming the routing mesh.
 #[derive(Debug, Error)]
 pub enum MeshError {
-    #[error("a node in the routing mesh does not fit in the gateway pool")]
+    #[error("the cluster's address range (--gateway-pool) is too small for all nodes")]
     Node(#[source] PlanError),
     #[error("port {port} has {count} backends, which exceeds the limit of {limit}")]
     TooManyBackends { port: u16, count: usize, limit: usize },

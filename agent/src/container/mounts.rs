@@ -75,7 +75,7 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
     })?;
     for (name, epoch) in &assignment.volume_epochs {
         if let Err(error) = volumes.note_mounted(name, *epoch) {
-            tracing::warn!(volume = name, %error, "cannot update the volume's ownership record");
+            tracing::warn!(volume = name, %error, "cannot record that this node has the volume's current data");
         }
     }
     Ok(())

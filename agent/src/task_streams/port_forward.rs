@@ -106,7 +106,9 @@ async fn receive(
             Some(Heard::Input(piece)) => {
                 let sent = input.as_ref().map(|input| input.try_send(piece));
                 if let Some(Err(mpsc::error::TrySendError::Full(_))) = sent {
-                    return Err(Status::resource_exhausted("the input exceeds the flow control window"));
+                    return Err(Status::resource_exhausted(
+                        "protocol error: the client sent data faster than the node allows",
+                    ));
                 }
             }
             Some(Heard::InputEnd(_)) => input = None,

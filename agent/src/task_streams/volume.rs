@@ -112,7 +112,7 @@ pub async fn receive<T: Send + 'static>(
             message = inbound.message() => match message?.and_then(|message| message.message) {
                 Some(Heard::Input(piece)) => {
                     if let Some(Err(mpsc::error::TrySendError::Full(_))) = input.as_ref().map(|input| input.try_send(Some(piece))) {
-                        return Err(Status::resource_exhausted("the input exceeds the flow control window"));
+                        return Err(Status::resource_exhausted("protocol error: the client sent data faster than the node allows"));
                     }
                 }
                 Some(Heard::InputEnd(_)) => if let Some(input) = input.take() {

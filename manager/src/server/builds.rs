@@ -130,7 +130,9 @@ pub async fn find_base(
     };
     let digest = image.digest.as_deref().and_then(|digest| digest.parse().ok());
     if !operations.task_streams.allow_base(build, Base { digest, registry }) {
-        return Err(Status::resource_exhausted("cannot fetch a base image: the build has ended or uses too many base images"));
+        return Err(Status::resource_exhausted(
+            "cannot fetch a base image: the build has ended or uses too many base images",
+        ));
     }
     Ok(Response::new((&image).into()))
 }

@@ -16,7 +16,11 @@ impl Operators for Operations {
     async fn invite(&self, request: Request<v1::InviteOperatorRequest>) -> Reply<v1::InviteOperatorResponse> {
         let (by, request) = asked(request)?;
         let role = match request.role() {
-            v1::OperatorRole::Unspecified => return Err(Status::invalid_argument("the request has no role for the operator: must be admin, deployer or read-only")),
+            v1::OperatorRole::Unspecified => {
+                return Err(Status::invalid_argument(
+                    "the request has no role for the operator: must be admin, deployer or read-only",
+                ));
+            }
             v1::OperatorRole::ReadOnly => OperatorRole::ReadOnly,
             v1::OperatorRole::Deployer => OperatorRole::Deployer,
             v1::OperatorRole::Admin => OperatorRole::Admin,

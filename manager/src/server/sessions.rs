@@ -48,8 +48,9 @@ impl Sessions for SessionCalls {
     async fn open(&self, request: Request<Streaming<v1::AgentMessage>>) -> Reply<Self::OpenStream> {
         let node = calling_node(&request)?;
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room =
-            room.map_err(|_| Status::resource_exhausted("this manager has too many agent sessions (connections from nodes)"))?;
+        let room = room.map_err(|_| {
+            Status::resource_exhausted("this manager has too many agent sessions (connections from nodes)")
+        })?;
         let mut inbound = request.into_inner();
         let registration = registration(&mut inbound).await?;
         let Operations { engine, peers, stopping, .. } = &self.operations;
@@ -87,13 +88,14 @@ async fn registration(inbound: &mut Streaming<v1::AgentMessage>) -> Result<Regis
     let first = tokio::time::timeout(REGISTRATION_TIMEOUT, inbound.message()).await;
     let first =
         first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to register"))??;
-    let first =
-        first.ok_or_else(|| Status::invalid_argument("the node's session closed before the agent registered with this manager"))?;
+    let first = first.ok_or_else(|| {
+        Status::invalid_argument("the node's session closed before the agent registered with this manager")
+    })?;
     match FromAgent::try_from(first).map_err(from_convert)? {
         FromAgent::Registration(registration) => Ok(registration),
-        FromAgent::Message(_) => {
-            Err(Status::invalid_argument("protocol error: the first message of an agent session must be a registration"))
-        }
+        FromAgent::Message(_) => Err(Status::invalid_argument(
+            "protocol error: the first message of an agent session must be a registration",
+        )),
     }
 }
 

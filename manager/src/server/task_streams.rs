@@ -128,9 +128,12 @@ impl TaskStreams for TaskStreamCalls {
             return Err(Status::invalid_argument("protocol error: the request has no stream ID"));
         };
         let operator = id.parse().ok().and_then(|id| self.operations.task_streams.meet(id, node));
-        let operator = operator
-            .ok_or_else(|| Status::not_found("the requested exec, cp, build or other stream was not found: the client may have \
-                 disconnected"))?;
+        let operator = operator.ok_or_else(|| {
+            Status::not_found(
+                "the requested exec, cp, build or other stream was not found: the client may have \
+                 disconnected",
+            )
+        })?;
         let (begin, says) = operator.join(agent);
         let begin = v1::ToTask { message: Some(Heard::Begin(begin)) };
         let stopping = self.operations.stopping.clone().cancelled_owned();
@@ -142,7 +145,9 @@ impl TaskStreams for TaskStreamCalls {
     async fn call(&self, request: Request<v1::CallTaskRequest>) -> Reply<v1::CallTaskResponse> {
         let (by, v1::CallTaskRequest { begin, stream_id, manager }) = asked(request)?;
         let Some(v1::BeginTaskStream { task, what: Some(what) }) = begin else {
-            return Err(Status::invalid_argument("protocol error: the request does not specify an operation"));
+            return Err(Status::invalid_argument(
+                "protocol error: the request does not specify an operation",
+            ));
         };
         let node_hostname = match (backups::volume_call(&what, &stream_id, &manager)?, what) {
             (Some(call), _) => self.operations.call_volume(by, call).await?,
@@ -300,7 +305,9 @@ fn noted(what: What) -> Option<(&'static str, String)> {
 
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(BEGIN_TIMEOUT, stream.message()).await;
-    let message = message
-        .map_err(|_| Status::deadline_exceeded("protocol error: timed out waiting for the first message of the stream"))??;
-    message.ok_or_else(|| Status::invalid_argument("protocol error: the stream closed before its first message"))
+    let message = message.map_err(|_| {
+        Status::deadline_exceeded("protocol error: timed out waiting for the first message of the stream")
+    })??;
+    message
+        .ok_or_else(|| Status::invalid_argument("protocol error: the stream closed before its first message"))
 }

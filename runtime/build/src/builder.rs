@@ -47,7 +47,7 @@ impl<'a> Builder<'a> {
         let document = document.ok_or("the base image's configuration is not available");
         let mut state = match base {
             Origin::Stage(earlier) => {
-                let earlier = self.done.get(earlier).ok_or("the base stage was not built")?;
+                let earlier = self.done.get(earlier).ok_or("internal error: the base stage was not built")?;
                 self.build.budget.spend(earlier.size())?;
                 earlier.child()
             }
@@ -96,7 +96,11 @@ impl<'a> Builder<'a> {
     pub fn files(&self, place: usize, name: &str) -> Result<CopyFrom, String> {
         Ok(match self.build.source(place, name)? {
             Origin::Stage(earlier) => CopyFrom::Source(
-                self.done.get(&earlier).ok_or("the source stage was not built")?.files.clone(),
+                self.done
+                    .get(&earlier)
+                    .ok_or("internal error: the source stage was not built")?
+                    .files
+                    .clone(),
             ),
             Origin::Directory(name) => CopyFrom::NamedContext(name),
             Origin::Image(name) => CopyFrom::Source(Source::Image(name)),

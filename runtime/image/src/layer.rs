@@ -90,7 +90,7 @@ pub enum LayerError {
         dir: PathBuf,
     },
     /// The blob store or a directory of this one failed.
-    #[error("the layer store failed")]
+    #[error("cannot access the node's unpacked image layers")]
     Store {
         /// Why.
         #[source]

@@ -252,7 +252,7 @@ fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) ->
         let recorded = history.record(source, &answer[..length] == MOUNT_POINT);
         recorded.map_err(|error| Failure::setup("record the source of a bind mount", &error))?;
     }
-    let missing = || failed(io::Error::other("the helper process returned no file descriptor"));
+    let missing = || failed(io::Error::other("internal error: the mount helper returned no file descriptor"));
     Ok(Source { mount: files.into_iter().next().ok_or_else(missing)?, kind })
 }
 

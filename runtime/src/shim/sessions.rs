@@ -215,7 +215,12 @@ impl Subject {
             }
             Request::Resume => {
                 let resumed = self.standstill.resume();
-                self.answer(client, resumed, "the container did not stay paused", sessions)
+                self.answer(
+                    client,
+                    resumed,
+                    "the container was resumed while it should have been paused",
+                    sessions,
+                )
             }
             Request::Relay(ports) => {
                 let listens = self.relays.ensure(self.init, ports);
@@ -238,7 +243,7 @@ impl Subject {
                 }
             },
             Request::Signal(_) | Request::Resize(_) | Request::Detach => {
-                client.refuse("this request requires an active exec or attach session".to_owned());
+                client.refuse("protocol error: no exec or attach session is active".to_owned());
                 Session::Over
             }
         }

@@ -63,7 +63,7 @@ fn receive_into(
         let answer = failure.clone().map_or(Answer::Done, Answer::Failed);
         if commit && failure.is_none() {
             // The copy has its name, whether the other side hears of it or not. What is left of its way is removed first.
-            *incoming = Err("the volume transfer is already complete".to_owned());
+            *incoming = Err("protocol error: the volume transfer is already complete".to_owned());
             let _ = wire.send(&answer, &[]).and_then(|()| wire.flush());
             return Ok(());
         }

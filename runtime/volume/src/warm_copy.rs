@@ -52,7 +52,7 @@ pub fn hold(
     mut reached: impl FnMut(Moment),
 ) -> Result<(), ReceiveError> {
     let mut wire = Wire::new(stream);
-    let mut held = Held::open(to).map_err(|error| format!("cannot open the warm copy: {error}"));
+    let mut held = Held::open(to).map_err(|error| format!("cannot open the volume's replica: {error}"));
     let (mut buffer, mut told) = (vec![0; DATA_LIMIT_BYTES], None);
     loop {
         if let Ok(held) = &held
@@ -83,7 +83,7 @@ pub fn hold(
             && std::mem::take(&mut copy.is_due)
             && let Err(error) = copy.apply(false)
         {
-            held = Err(format!("cannot write to the warm copy: {error}"));
+            held = Err(format!("cannot write to the volume's replica: {error}"));
         }
     }
 }
@@ -100,7 +100,7 @@ pub fn take_over(to: Destination<'_>) -> io::Result<()> {
         return Ok(());
     }
     if !path.exists() || Held::open(to)?.moment.is_none() {
-        return Err(io::Error::other("this node has no complete warm copy of the volume"));
+        return Err(io::Error::other("this node has no complete warm copy (replica) of the volume"));
     }
     if volume.exists() {
         remove_named(to.directory, &format!("{}{ASIDE}", to.name))?;
@@ -198,7 +198,7 @@ impl<'a> Held<'a> {
     }
 
     fn take(&mut self, say: Say, data: &[u8]) -> Result<Answer, String> {
-        let unwritable = |error: io::Error| format!("cannot write to the warm copy: {error}");
+        let unwritable = |error: io::Error| format!("cannot write to the volume's replica: {error}");
         if let Say::Begin { bytes, .. } = &say {
             self.volume_bytes = *bytes;
         }
@@ -356,7 +356,9 @@ impl<'a> Held<'a> {
             }
             match say {
                 Say::Reuse { path, .. } if copy.take_back(&path)? => {}
-                Say::Reuse { .. } => return Err(io::Error::other("a file is missing from the warm copy")),
+                Say::Reuse { .. } => {
+                    return Err(io::Error::other("a file is missing from the volume's replica (warm copy)"));
+                }
                 Say::EndRound => return copy.sync(),
                 say => take(copy, say, data).map_err(io::Error::other)?,
             }

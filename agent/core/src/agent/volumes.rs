@@ -329,7 +329,11 @@ impl AgentCore {
                 it.failures += 1;
                 // Who holds a copy goes on doing that, and what is wrong is for the sender to say.
                 if !matches!(order, MoveOrder::Hold { .. }) {
-                    tracing::info!(volume = key.volume, reason, "warm copy sync was interrupted; retrying");
+                    tracing::info!(
+                        volume = key.volume,
+                        reason,
+                        "replication of a volume to its warm copy was interrupted; retrying"
+                    );
                     let problem = cut(reason);
                     it.stands = Some(match matches!(order, MoveOrder::Refresh { .. }) {
                         true => MoveState::Refreshes(Refresh { problem, ..Refresh::default() }),

@@ -221,7 +221,7 @@ pub fn set_port(batch: &mut Batch, index: u32, bridge: u32, takes_unknown: bool)
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| a.u32(libc::IFLA_MASTER, bridge));
     let mut header = header(index, 0, 0);
     header[0] = u8::try_from(libc::AF_BRIDGE).expect("a family is one byte");
-    let action = format!("set up port {index} of bridge {bridge}");
+    let action = format!("configure interface index {index} on its bridge (index {bridge})");
     batch.push(action, libc::RTM_SETLINK, 0, &header, |a| {
         a.nest(libc::IFLA_PROTINFO, |a| {
             a.u8(IFLA_BRPORT_LEARNING, 0);

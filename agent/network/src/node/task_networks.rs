@@ -59,7 +59,10 @@ impl NodeNetwork {
         if let Err(OverlayError::Netlink(error)) = &result
             && let Some(option) = missing_feature(error)
         {
-            tracing::warn!(task = name, "cannot set the task's primary network: the kernel lacks {option}");
+            tracing::warn!(
+                task = name,
+                "cannot move the task's default route to its overlay network: the kernel lacks {option}"
+            );
             return Ok(());
         }
         result

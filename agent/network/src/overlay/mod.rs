@@ -88,7 +88,7 @@ pub enum OverlayError {
     Unknown { number: u16 },
     #[error(transparent)]
     Task(#[from] TaskError),
-    #[error("cannot use a network namespace")]
+    #[error("cannot use the network namespace of a task or overlay network")]
     Namespace(#[source] io::Error),
     #[error("an interface of the overlay network is missing")]
     Vanished,

@@ -118,14 +118,14 @@ pub(super) async fn keep(node: Arc<Local>) {
             continue;
         };
         if end.replace(until).is_none() {
-            tracing::info!("the managers are renewing storage write leases again");
+            tracing::info!("the managers again permit tasks to write to their storage (leases renewed)");
         }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
         for (task, container) in renewed {
             // Not waited for: a shim that hangs must not cost others their leases.
             node.work.spawn_blocking(move || {
                 if let Err(error) = container.renew_lease(until) {
-                    tracing::warn!(task.id = %task, error = chain(&error), "cannot renew the task's storage write lease");
+                    tracing::warn!(task.id = %task, error = chain(&error), "cannot renew the task's lease (its time-limited permission to write to storage)");
                 }
             });
         }

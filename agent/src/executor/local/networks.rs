@@ -71,7 +71,7 @@ fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
     let mut program = |(id, table): (&NetworkId, &Arc<NetworkTable>)| {
         let Err(error) = apply(node, &network, table) else { return };
         if refused_before.get(id).is_none_or(|(_, before)| *before != error) {
-            tracing::error!(network = table.name, error, "cannot configure the network; retrying");
+            tracing::error!(network = table.name, error, "cannot configure the overlay network; retrying");
         }
         programmed.remove(id);
         refused.insert(*id, (Arc::clone(table), error));
@@ -86,7 +86,11 @@ fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
     let failed = refused_before.iter().map(|(id, (table, _))| (id, table));
     for (_, table) in before.iter().chain(failed).filter(|(id, _)| !tables.contains_key(id)) {
         if let Err(error) = network.apply_overlay(table.number, None) {
-            tracing::warn!(network = table.name, error = chain(&error), "cannot remove the network");
+            tracing::warn!(
+                network = table.name,
+                error = chain(&error),
+                "cannot remove the overlay network from this node"
+            );
         }
     }
     tables.iter().filter(|(id, _)| !before.contains_key(id)).for_each(program);
@@ -278,7 +282,7 @@ pub(super) fn adopt(
         .map_err(|error| format!("cannot recover the task's network state from its shim: {error}"))?
         .into_iter();
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
-        return Err("the task's shim has no saved network state".to_owned());
+        return Err("the container's shim process has no saved network state".to_owned());
     };
     for namespace in kept {
         network.adopt_overlay(namespace).map_err(|error| chain(&error))?;

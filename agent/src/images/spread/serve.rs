@@ -44,7 +44,11 @@ impl Spread {
                 }
                 (DOCUMENTS, Some(parts)) => self.give_documents(&mut call, &parts.documents).await?,
                 (PIECE, Some(parts)) => self.give_piece(&mut call, &image, parts).await?,
-                _ => return Err(io::Error::other("the peer sent an unknown request")),
+                _ => {
+                    return Err(io::Error::other(
+                        "protocol error: another node sent an unknown image request",
+                    ));
+                }
             }
         }
     }
@@ -64,7 +68,7 @@ impl Spread {
     async fn give_piece(&self, call: &mut Arrived, image: &SharedImage, parts: &Parts) -> io::Result<()> {
         let length = usize::from(within(call.read_u16()).await?);
         if length > Pieces::MAX_BYTES {
-            return Err(io::Error::other("the peer's request lists too many image chunks"));
+            return Err(io::Error::other("protocol error: another node requested too many image chunks"));
         }
         let wanted = Pieces(read(call, length).await?);
         let until = Instant::now() + WAIT;

@@ -109,7 +109,9 @@ impl Command for UpdateFile {
         let (mut following, mut claims) = (Vec::new(), Claims::default());
         match (&content, &signal) {
             (None, None) => admission.check_labels(&labels)?,
-            (None, Some(_)) => return Err(ApiError::Invalid(SpecError::Missing { field: "with --signal, new content" })),
+            (None, Some(_)) => {
+                return Err(ApiError::Invalid(SpecError::Missing { field: "with --signal, new content" }));
+            }
             (Some(content), signal) => {
                 admission.check_content(file, content, file.is_template(), &labels)?;
                 for service in admission.store.services_with_file(kind, &file.name) {

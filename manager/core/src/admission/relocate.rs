@@ -48,7 +48,9 @@ impl Command for RelocateService {
         let mut left_behind = BTreeSet::new();
         for slot in self.slots.iter().collect::<BTreeSet<_>>() {
             let Some(from) = admission.store.data_node(service, service.revision, *slot) else {
-                return Err(ApiError::FailedPrecondition(format!("{name}.{slot} has no data on any node, so there is nothing to relocate")));
+                return Err(ApiError::FailedPrecondition(format!(
+                    "{name}.{slot} has no data on any node, so there is nothing to relocate"
+                )));
             };
             admission.check_out_of_reach(service, *slot, from)?;
             actions.push(Action::GiveUpData { service: service.id, slot: *slot, from });

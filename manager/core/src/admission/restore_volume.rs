@@ -93,7 +93,10 @@ impl FinishRestore {
     /// Checks that the plan still holds, and that the target node has every restored volume.
     fn check(&self, admission: &Admission<'_>, plan: &RestorePlan, epoch: u64) -> Result<(), ApiError> {
         if epoch != self.epoch || plan.volumes != self.restored {
-            let text = format!("volume {} or its services changed during the restore; retry the restore", self.volume);
+            let text = format!(
+                "volume {} or its services changed during the restore; retry the restore",
+                self.volume
+            );
             return Err(ApiError::FailedPrecondition(text));
         }
         let (node, hostname) = (plan.to.id, &plan.to.engine.hostname);
@@ -102,10 +105,10 @@ impl FinishRestore {
                 && admission.store.volume(name).is_none_or(|it| it.nodes.contains(&node))
         };
         match self.restored.iter().find(|name| !is_reported(name)) {
-            Some(name) => {
-                Err(ApiError::FailedPrecondition(format!("cannot finish the restore: node {hostname} has not reported volume {name} to \
-                     the managers")))
-            }
+            Some(name) => Err(ApiError::FailedPrecondition(format!(
+                "cannot finish the restore: node {hostname} has not reported volume {name} to \
+                     the managers"
+            ))),
             None => Ok(()),
         }
     }

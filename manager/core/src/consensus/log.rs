@@ -34,8 +34,10 @@ pub enum RecoverError {
     LogBehind { checkpoint: u64, first: u64 },
     #[error("cannot decode the Raft hard state (term, vote and commit index) or membership")]
     State(#[source] prost011::DecodeError),
-    #[error("the Raft log is incomplete: the Raft commit index is {commit}, but the log ends at index \
-         {last}")]
+    #[error(
+        "the Raft log is incomplete: the Raft commit index is {commit}, but the log ends at index \
+         {last}"
+    )]
     CommitAhead { commit: u64, last: u64 },
     #[error("cannot start Raft from the recovered state")]
     Raft(#[source] raft::Error),

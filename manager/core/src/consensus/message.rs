@@ -29,8 +29,10 @@ pub(crate) enum MessageError {
     UnknownEntry(i32),
     #[error("Raft message contains a corrupt snapshot")]
     Snapshot(#[source] Truncated),
-    #[error("protocol error: Raft message has snapshot metadata without snapshot data, or data without \
-         metadata")]
+    #[error(
+        "protocol error: Raft message has snapshot metadata without snapshot data, or data without \
+         metadata"
+    )]
     NoState,
     #[error("Raft message from Raft ID {from} to Raft ID {to} is not addressed to this manager")]
     Misrouted { from: u64, to: u64 },

@@ -51,8 +51,10 @@ impl Leader {
             return match (state(*to, *id), self.observed.fleet.state(*to)) {
                 (Some(MoveState::Sent), _) => Some(Action::FinishMove { id: *id }),
                 (_, NodeState::Down) => {
-                    let reason = "the node with the warm copy also went down, so the volume cannot fail over \
-                         to it".to_owned();
+                    let reason =
+                        "the node with the warm copy also went down, so the volume cannot fail over \
+                         to it"
+                            .to_owned();
                     Some(Action::GiveUpMove { id: *id, reason })
                 }
                 (_, NodeState::Ready | NodeState::Unknown) => None,

@@ -83,8 +83,11 @@ impl ManagerCore {
         let Some(to) = leader.readable_format(&self.store) else { return };
         match self.propose(vec![Action::RaiseFormat { to }]) {
             Ok(proposal) => {
-                tracing::info!(format = to, "all nodes are upgraded; switching to the new storage format for the cluster \
-                     state, which older swarmd versions cannot read");
+                tracing::info!(
+                    format = to,
+                    "all nodes are upgraded; switching to the new storage format for the cluster \
+                     state, which older swarmd versions cannot read"
+                );
                 self.writes.add(proposal, Proposer::Format);
             }
             Err(_) => {

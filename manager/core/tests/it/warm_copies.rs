@@ -175,5 +175,10 @@ fn what_a_warm_copy_cannot_save_is_refused() {
     assert!(text.contains("on both services or on neither"), "{text}");
     let none = UpdateVolume { name: "data".to_owned(), warm_copies: 0 };
     let text = world.command(none).expect_err("it is needed").to_string();
-    assert!(text.contains("service db needs a warm copy (a standby copy of the volume on another node) for failover"), "{text}");
+    assert!(
+        text.contains(
+            "service db needs a warm copy (a standby copy of the volume on another node) for failover"
+        ),
+        "{text}"
+    );
 }

@@ -99,7 +99,7 @@ impl Attached {
                 | Request::Resume
                 | Request::Relay(_),
             ) => {
-                self.client.refuse("this request is not allowed in an attach session".to_owned());
+                self.client.refuse("protocol error: invalid request in an attach session".to_owned());
             }
         }
         Some(self)

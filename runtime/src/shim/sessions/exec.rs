@@ -157,7 +157,7 @@ impl Exec {
                 | Request::Resume
                 | Request::Relay(_),
             ) => {
-                client.refuse("this request is not allowed in an exec session".to_owned());
+                client.refuse("protocol error: invalid request in an exec session".to_owned());
                 Some(self)
             }
         }

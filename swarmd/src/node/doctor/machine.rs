@@ -72,7 +72,11 @@ pub fn overlay() -> Finding {
     // Unlike reading /proc/filesystems, this loads the module.
     match rustix::mount::fsopen("overlay", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC) {
         Ok(_) => Finding::fine(SUBJECT, "available"),
-        Err(error) => Finding::failure(SUBJECT, format!("not available, so containers cannot start: {error}"), "modprobe overlay"),
+        Err(error) => Finding::failure(
+            SUBJECT,
+            format!("not available, so containers cannot start: {error}"),
+            "modprobe overlay",
+        ),
     }
 }
 

@@ -32,8 +32,12 @@ impl<'a> Destinations<'a> {
         empty: &BTreeSet<String>,
     ) -> Result<RestorePlan, String> {
         let name = &volume.name;
-        let from = volume.owner.node.ok_or_else(|| format!("volume {name} has no data on a lost node (one that is down or removed), so it is not \
-             restored to another node"))?;
+        let from = volume.owner.node.ok_or_else(|| {
+            format!(
+                "volume {name} has no data on a lost node (one that is down or removed), so it is not \
+             restored to another node"
+            )
+        })?;
         let from_hostname = self.lost_hostname(from)?;
         let mut lost = self.store.together_with(vec![name.clone()]);
         lost.retain(|it| self.store.volume(it).is_some_and(|it| it.owner.node == Some(from)));
@@ -71,11 +75,15 @@ impl<'a> Destinations<'a> {
         }
         if self.store.format() < 13 {
             return Err("a lost per-slot volume (one per replica) can be restored only after all nodes are \
-                 upgraded".to_owned());
+                 upgraded"
+                .to_owned());
         }
-        let from =
-            service.data_node(slot).ok_or_else(|| format!("{name}.{slot} has no data on a lost node (one that is down or removed), so it is \
-                 not restored to another node"))?;
+        let from = service.data_node(slot).ok_or_else(|| {
+            format!(
+                "{name}.{slot} has no data on a lost node (one that is down or removed), so it is \
+                 not restored to another node"
+            )
+        })?;
         let from_hostname = self.lost_hostname(from)?;
         let lost: BTreeSet<String> = volumes_of_slot(&service.spec, slot).collect();
         check_empty(&lost, empty)?;

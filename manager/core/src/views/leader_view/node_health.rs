@@ -61,7 +61,10 @@ impl LeaderView<'_> {
             FaultScope::Peer(index) => {
                 let peer = self.store.node_at(index).filter(|peer| self.observed.expects_tunnel_to(*peer))?;
                 match fault.detail.as_str() {
-                    "" => format!("no reply from {} through the tunnel that carries overlay network traffic", self.hostname(peer)),
+                    "" => format!(
+                        "no reply from {} through the tunnel that carries overlay network traffic",
+                        self.hostname(peer)
+                    ),
                     dropped => format!("the tunnel to {} drops {dropped}", self.hostname(peer)),
                 }
             }
