@@ -167,7 +167,7 @@ impl Agent {
         if let Err(error) = self.driver.await
             && error.is_panic()
         {
-            tracing::error!("the agent panicked");
+            tracing::error!("internal error: the agent panicked");
         }
         self.executor
     }

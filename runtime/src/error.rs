@@ -125,7 +125,7 @@ pub enum SessionError {
          restart the container"
     )]
     OldShim { id: String },
-    #[error("container {id}: cannot communicate with the shim")]
+    #[error("container {id}: cannot communicate with the shim (its supervisor process)")]
     Shim {
         id: String,
         #[source]
@@ -147,7 +147,7 @@ pub struct AdoptError {
 pub enum RemoveError {
     #[error("invalid container name {0:?}")]
     Id(String),
-    #[error("container {id}: cannot stop the shim")]
+    #[error("container {id}: cannot stop the shim (its supervisor process)")]
     Shim {
         id: String,
         #[source]

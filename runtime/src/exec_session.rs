@@ -194,7 +194,7 @@ impl Opening {
             Answer::Refused { code, reason } => Err(SessionError::Refused { id, code, reason }),
             Answer::State { .. } | Answer::Skipped | Answer::Ended { .. } => Err(not_opened(
                 id,
-                io::Error::new(io::ErrorKind::InvalidData, format!("unexpected response {answer:?}")),
+                io::Error::new(io::ErrorKind::InvalidData, format!("protocol error: unexpected response {answer:?} from the shim")),
             )),
         }
     }
@@ -309,7 +309,7 @@ impl Session {
             Ok(Answer::Ended { code, signal }) => Ok(SessionEvent::Ended { code, signal }),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("unexpected message from the shim: {other:?}"),
+                format!("protocol error: unexpected message from the shim: {other:?}"),
             )),
         }
     }

@@ -151,7 +151,7 @@ impl Store {
         for renewal in renewals.into_values() {
             let (content, layer) = (self.content.clone(), renewal.blob.digest);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || renewal.assemble(&content)).await {
-                tracing::warn!(%layer, error = chain(&error), "cannot reconstruct the layer from its earlier version");
+                tracing::warn!(%layer, error = chain(&error), "cannot reconstruct the image layer from its earlier version");
             }
         }
     }

@@ -44,7 +44,7 @@ impl<'a> Builder<'a> {
     }
 
     fn begin(&mut self, base: &Origin, document: Option<Document>, line: u32) -> Result<State, String> {
-        let document = document.ok_or("the base image's configuration is not available");
+        let document = document.ok_or("internal error: the base image's configuration is not available");
         let mut state = match base {
             Origin::Stage(earlier) => {
                 let earlier = self.done.get(earlier).ok_or("internal error: the base stage was not built")?;

@@ -136,7 +136,7 @@ pub fn renew(
             std::thread::Builder::new()
                 .spawn_scoped(scope, exchange)?
                 .join()
-                .map_err(|_| io::Error::other("the thread that updates secrets and configs panicked"))?
+                .map_err(|_| io::Error::other("internal error: the thread that updates secrets and configs panicked"))?
         })?;
     }
     Ok(old.into_iter().chain(updated).map(|file| file.target.clone()).collect())

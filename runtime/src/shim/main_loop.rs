@@ -30,7 +30,7 @@ const PREVIEW_DELAY: Duration = Duration::from_secs(1);
 /// In its log, where whoever wonders about the gap looks.
 const STANDS_STILL: &str = "swarm: this task is frozen: its lease was not renewed by a quorum of managers, and a \
      replacement task may write to its storage";
-const GOES_ON: &str = "swarm: this task has resumed: its lease was renewed";
+const GOES_ON: &str = "swarm: this task has resumed: its lease was renewed by the managers, so it may write to its storage again";
 
 /// Serves until the container has ended and its record is written.
 pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits) {

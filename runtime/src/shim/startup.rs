@@ -71,7 +71,7 @@ pub fn start(directory: &Directory) -> Option<Started> {
     let socket = match take_socket() {
         Ok(socket) => socket,
         Err(error) => {
-            note!("the shim was started without a socket: {error}");
+            note!("internal error: the shim was started without a socket: {error}");
             return None;
         }
     };

@@ -603,7 +603,7 @@ impl<S: Read + Write> Sender<S> {
 
 fn start_trace(root: &OwnedFd, find: Find) -> io::Result<Trace> {
     if find == Find::Hashing {
-        return Err(io::Error::other("checksum comparison was requested"));
+        return Err(io::Error::other("write tracing is off: checksum comparison was requested"));
     }
     if !TRACED.contains(&(fstatfs(root)?.f_type as i64)) {
         return Err(io::Error::other("write tracing is only supported on ext4 and XFS"));

@@ -120,7 +120,7 @@ async fn receive(
         match (message.message, &output) {
             (Some(FromTask::Stdout(piece)), Some(output)) => output
                 .try_send(piece.into())
-                .map_err(|_| Failure::failed("the output exceeds the flow control window"))?,
+                .map_err(|_| Failure::failed("protocol error: the node sent data too fast; connection closed"))?,
             (Some(FromTask::Ended(_)), _) => output = None,
             (Some(FromTask::Taken(pieces)), _) => window.give(pieces),
             _ => return Err(Failure::failed("port-forward protocol error: unexpected message")),

@@ -60,7 +60,7 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
     let state = header.state.unwrap_or_default();
     let shown = if to_stdout { "stdout".to_owned() } else { path.display().to_string() };
     eprintln!(
-        "Backup of cluster {} at index {} written to {shown} ({}): {}.",
+        "Backup of cluster {} at Raft index {} written to {shown} ({}): {}.",
         state.cluster_id,
         state.index,
         size(bytes),

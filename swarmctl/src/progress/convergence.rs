@@ -227,7 +227,7 @@ impl Picture {
                 Verdict::Reached
             }
             Goal::Stopped if !self.is_stopped() => {
-                Verdict::Failed("the service was started again".to_owned())
+                Verdict::Failed("the service was started again before it had fully stopped".to_owned())
             }
             Goal::Stopped | Goal::Removed => Verdict::Going,
             Goal::Running if self.verifying(now) => Verdict::Going,

@@ -28,7 +28,7 @@ impl Address {
         let scope = if address.addr().is_loopback() { libc::RT_SCOPE_HOST } else { libc::RT_SCOPE_UNIVERSE };
         let mut header = [family as u8, address.prefix_len(), flags, scope, 0, 0, 0, 0];
         header[4..].copy_from_slice(&device.to_ne_bytes());
-        let action = format!("add address {address} to interface {device}");
+        let action = format!("add address {address} to interface index {device}");
         batch.push_tolerating(action, tolerated, libc::RTM_NEWADDR, REPLACE, &header, |a| {
             a.address(libc::IFA_LOCAL, address.addr());
             a.address(libc::IFA_ADDRESS, address.addr());
@@ -39,7 +39,7 @@ impl Address {
         let Self { device, address } = self;
         let mut header = [IpFamily::of(address.addr()) as u8, address.prefix_len(), 0, 0, 0, 0, 0, 0];
         header[4..].copy_from_slice(&device.to_ne_bytes());
-        let action = format!("delete address {address} from interface {device}");
+        let action = format!("delete address {address} from interface index {device}");
         batch.push(action, libc::RTM_DELADDR, 0, &header, |a| a.address(libc::IFA_LOCAL, address.addr()));
     }
 }

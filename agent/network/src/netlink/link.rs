@@ -217,7 +217,7 @@ pub fn add_bridge(batch: &mut Batch, name: &str, group: u32) {
 /// Puts a device under a bridge that learns nothing from it. `takes_unknown`: frames for hardware addresses that the bridge was
 /// not told of go there.
 pub fn set_port(batch: &mut Batch, index: u32, bridge: u32, takes_unknown: bool) {
-    let action = format!("attach interface {index} to bridge {bridge}");
+    let action = format!("attach interface index {index} to the bridge with index {bridge}");
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| a.u32(libc::IFLA_MASTER, bridge));
     let mut header = header(index, 0, 0);
     header[0] = u8::try_from(libc::AF_BRIDGE).expect("a family is one byte");
@@ -234,13 +234,13 @@ pub fn set_port(batch: &mut Batch, index: u32, bridge: u32, takes_unknown: bool)
 pub fn set_up(batch: &mut Batch, index: u32, up: bool) {
     let flags = if up { IFF_UP } else { 0 };
     let word = if up { "up" } else { "down" };
-    let action = format!("set interface {index} {word}");
+    let action = format!("set interface index {index} {word}");
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, flags, IFF_UP), |_| {});
 }
 
 /// Puts a device into a group and gives it a name for people (up to 255 bytes).
 pub fn set_group_and_alias(batch: &mut Batch, index: u32, group: u32, alias: &str) {
-    let action = format!("set the alias of interface {index} to {alias}");
+    let action = format!("set the alias of interface index {index} to {alias}");
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| {
         a.u32(libc::IFLA_GROUP, group);
         a.text(libc::IFLA_IFALIAS, alias);
@@ -249,13 +249,13 @@ pub fn set_group_and_alias(batch: &mut Batch, index: u32, group: u32, alias: &st
 
 /// Changes a device's MTU.
 pub fn set_mtu(batch: &mut Batch, index: u32, mtu: u16) {
-    let action = format!("set the MTU of interface {index} to {mtu}");
+    let action = format!("set the MTU of interface index {index} to {mtu}");
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| a.u32(libc::IFLA_MTU, mtu.into()));
 }
 
 /// Changes IPv4 settings of a device without the detour over files in /proc, which show only the reader's namespace.
 pub fn configure(batch: &mut Batch, index: u32, settings: &[(Setting, u32)]) {
-    let action = format!("configure IPv4 on interface {index}");
+    let action = format!("configure IPv4 on interface index {index}");
     batch.push(action, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| {
         a.nest(libc::IFLA_AF_SPEC, |a| {
             a.nest(family(libc::AF_INET), |a| {
@@ -273,7 +273,7 @@ pub fn configure(batch: &mut Batch, index: u32, settings: &[(Setting, u32)]) {
 pub fn without_ipv6(batch: &mut Batch, index: u32) {
     // A kernel without IPv6 refuses, and needs nothing.
     const NO_IPV6: &[i32] = &[libc::EAFNOSUPPORT, libc::EOPNOTSUPP];
-    let action = format!("disable IPv6 autoconfiguration on interface {index}");
+    let action = format!("disable IPv6 autoconfiguration on interface index {index}");
     batch.push_tolerating(action, NO_IPV6, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| {
         a.nest(libc::IFLA_AF_SPEC, |a| {
             a.nest(family(libc::AF_INET6), |a| a.u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE));
@@ -288,14 +288,14 @@ fn family(family: i32) -> u16 {
 /// Removes a device; it may be gone already.
 pub fn delete(batch: &mut Batch, index: u32) {
     const GONE: &[i32] = &[libc::ENODEV];
-    let action = format!("delete interface {index}");
+    let action = format!("delete interface index {index}");
     batch.push_tolerating(action, GONE, libc::RTM_DELLINK, 0, &header(index, 0, 0), |_| {});
 }
 
 /// Puts a device into another group.
 pub fn set_group(batch: &mut Batch, index: u32, group: u32) {
     const GONE: &[i32] = &[libc::ENODEV];
-    let action = format!("move interface {index} to group {group}");
+    let action = format!("move interface index {index} to link group {group}");
     batch.push_tolerating(action, GONE, libc::RTM_SETLINK, 0, &header(index, 0, 0), |a| {
         a.u32(libc::IFLA_GROUP, group);
     });
@@ -304,7 +304,7 @@ pub fn set_group(batch: &mut Batch, index: u32, group: u32) {
 /// Removes every device of a group at once, which costs the kernel no more than removing one.
 pub fn delete_group(batch: &mut Batch, group: u32) {
     const EMPTY: &[i32] = &[libc::ENODEV];
-    let action = format!("delete the interfaces in group {group}");
+    let action = format!("delete the interfaces in link group {group}");
     batch.push_tolerating(action, EMPTY, libc::RTM_DELLINK, 0, &header(0, 0, 0), |a| {
         a.u32(libc::IFLA_GROUP, group);
     });
@@ -332,7 +332,7 @@ pub fn find(socket: &mut Socket, name: &str) -> Result<Option<Link>, NetlinkErro
 
 /// The device of that number in the socket's namespace.
 pub fn by_index(socket: &mut Socket, index: u32) -> Result<Option<Link>, NetlinkError> {
-    one(socket, &format!("query interface {index}"), index, |_| {})
+    one(socket, &format!("query interface index {index}"), index, |_| {})
 }
 
 fn one(

@@ -46,7 +46,7 @@ fn header(family: u8, device: u32, flags: u8) -> [u8; 12] {
 
 impl Neighbour {
     pub fn set(&self, batch: &mut Batch) {
-        let action = format!("set neighbour entry {} on interface {}", self.address, self.device);
+        let action = format!("set neighbour entry {} on interface index {}", self.address, self.device);
         batch.push(action, libc::RTM_NEWNEIGH, REPLACE, &self.header(), |a| {
             a.address(NDA_DST, self.address);
             a.bytes(NDA_LLADDR, &self.mac);
@@ -55,7 +55,7 @@ impl Neighbour {
 
     /// It may be gone already.
     pub fn delete(&self, batch: &mut Batch) {
-        let action = format!("delete neighbour entry {} on interface {}", self.address, self.device);
+        let action = format!("delete neighbour entry {} on interface index {}", self.address, self.device);
         batch.push_tolerating(action, GONE, libc::RTM_DELNEIGH, 0, &self.header(), |a| {
             a.address(NDA_DST, self.address);
         });
@@ -68,7 +68,7 @@ impl Neighbour {
 
 impl TunnelEnd {
     pub fn set(&self, batch: &mut Batch) {
-        let action = format!("set the FDB entry for VXLAN peer {} on interface {}", self.remote, self.device);
+        let action = format!("set the FDB entry for VXLAN peer {} on interface index {}", self.remote, self.device);
         batch.push(action, libc::RTM_NEWNEIGH, REPLACE, &header(AF_BRIDGE, self.device, NTF_SELF), |a| {
             a.bytes(NDA_LLADDR, &self.mac);
             a.address(NDA_DST, self.remote);
@@ -78,7 +78,7 @@ impl TunnelEnd {
     /// It may be gone already.
     pub fn delete(&self, batch: &mut Batch) {
         let action =
-            format!("delete the FDB entry for VXLAN peer {} on interface {}", self.remote, self.device);
+            format!("delete the FDB entry for VXLAN peer {} on interface index {}", self.remote, self.device);
         let header = header(AF_BRIDGE, self.device, NTF_SELF);
         batch.push_tolerating(action, GONE, libc::RTM_DELNEIGH, 0, &header, |a| {
             a.bytes(NDA_LLADDR, &self.mac);
@@ -90,7 +90,7 @@ impl TunnelEnd {
 pub fn set_behind(batch: &mut Batch, device: u32, mac: Mac) {
     let mut header = header(AF_BRIDGE, device, NTF_MASTER);
     header[8..10].copy_from_slice(&NUD_NOARP.to_ne_bytes());
-    let action = format!("add a bridge FDB entry for interface {device}");
+    let action = format!("add a bridge FDB entry for interface index {device}");
     batch.push(action, libc::RTM_NEWNEIGH, REPLACE, &header, |a| a.bytes(NDA_LLADDR, &mac));
 }
 

@@ -23,14 +23,14 @@ const FILTER_INFO: u32 = 1 << 16 | 3u16.to_be() as u32;
 /// Frames for `receiver` that leave the interface `from` are sent through the interface `to` instead.
 pub fn set(batch: &mut Batch, from: u32, receiver: Mac, to: u32) {
     let qdisc = header(from, CLSACT_HANDLE, CLSACT_PARENT, 0);
-    let action = format!("add a clsact qdisc to interface {from}");
+    let action = format!("add a clsact qdisc to interface index {from}");
     let create = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
     batch.push_tolerating(action, &[libc::EEXIST], libc::RTM_NEWQDISC, create, &qdisc, |a| {
         a.text(TCA_KIND, "clsact")
     });
     batch.intend(Intent::needing(KernelFeature::TrafficControl));
     let filter = header(from, FILTER_HANDLE, EGRESS_PARENT, FILTER_INFO);
-    let action = format!("redirect frames from interface {from} to {to}");
+    let action = format!("redirect frames from interface index {from} to index {to}");
     batch.push(action, libc::RTM_NEWTFILTER, REPLACE, &filter, |a| {
         a.text(TCA_KIND, "u32");
         a.nest(TCA_OPTIONS, |a| {

@@ -210,7 +210,7 @@ fn exit_of(container: &Container) -> Exit {
     match container.exit_status() {
         Ok(Some(outcome)) => exit(outcome),
         Ok(None) => {
-            Exit::Lost { reason: "exit status unknown: the shim exited before the container".to_owned() }
+            Exit::Lost { reason: "exit status unknown: the shim (supervisor process) exited before the container".to_owned() }
         }
         Err(error) => Exit::Lost { reason: chain(&error) },
     }
@@ -223,7 +223,7 @@ pub(super) fn exit(outcome: Outcome) -> Exit {
             Exit::Code { code: exit.code, signal: signal.map(|signal| signal.to_string()), oom: exit.oom }
         }
         Outcome::Lost => {
-            Exit::Lost { reason: "exit status unknown: the container's shim was killed".to_owned() }
+            Exit::Lost { reason: "exit status unknown: the container's shim was killed (the shim is its supervisor process)".to_owned() }
         }
     }
 }

@@ -253,7 +253,7 @@ pub(super) fn take(node: &Local) -> Result<Option<NodeNetwork>, String> {
         }
         std::thread::sleep(TAKE_PAUSE);
     }
-    Err("the node's network is still in use".to_owned())
+    Err("timed out: the node's network is still in use by another swarmd operation".to_owned())
 }
 
 /// Takes over the networks of the containers that run; `false` if one could not be, or not yet, because its record was

@@ -110,7 +110,7 @@ pub(super) async fn keep(node: Arc<Local>) {
                 let tasks = tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 tracing::error!(
                     tasks,
-                    "tasks with shared storage or warm copies are frozen: cannot renew their write \
+                    "tasks with shared storage or warm copies (standby volume replicas) are frozen: cannot renew their write \
                      leases without a manager quorum. They resume when a quorum is reachable; run \
                      swarmctl cluster doctor"
                 );

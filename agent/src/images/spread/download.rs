@@ -296,7 +296,7 @@ impl Download<'_> {
         let place = parts
             .layout
             .place(piece)
-            .ok_or(Trouble::Lies("the peer offered an image chunk that does not exist"))?;
+            .ok_or(Trouble::Lies("protocol error: the peer offered an image chunk that does not exist"))?;
         let bytes = holder.take(place.length).await?;
         let layer = layers[place.blob].clone().expect("pieces of layers that are here are not wanted");
         let write = move || {

@@ -76,7 +76,7 @@ pub(super) fn next_frame(
     let [length @ .., kind] = head;
     let length = u32::from_be_bytes(length) as usize;
     if !(1..=MAX_FRAME_BYTES).contains(&length) {
-        return Err(io::Error::other(format!("invalid layer chunk size of {length} bytes")));
+        return Err(io::Error::other(format!("invalid layer chunk size of {length} bytes in the uploaded image")));
     }
     let mut bytes = vec![0; if kind == SENT { length } else { 32 }];
     patch.read_exact(&mut bytes)?;

@@ -70,7 +70,7 @@ impl Stack {
                 } else if spec.update.order == Some(UpdateOrder::StartFirst) && !is_shared {
                     Some("the update order is start-first")
                 } else if spec.task.container.volumes().any(|volume| warm.contains(volume)) {
-                    Some("the service mounts a volume with warm copies")
+                    Some("the service mounts a volume with warm copies (standby replicas)")
                 } else {
                     None
                 }

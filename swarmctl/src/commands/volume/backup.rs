@@ -209,7 +209,7 @@ pub async fn restore(client: &Client, mut source: Source, wanted: Restored) -> R
         }
         _ if !empty.is_empty() => {
             return Err(Failure::usage(format!(
-                "--empty does not apply: volume {name} is not on a lost node"
+                "--empty does not apply: volume {name} is not on a lost node (one that is down or removed)"
             )));
         }
         Some(_) => {}
