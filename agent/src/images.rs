@@ -404,8 +404,8 @@ impl Store {
     /// What came from other nodes.
     fn find_fetched(&self, digest: Digest) -> Result<(Descriptor, ImageManifest), Cause> {
         let target = stored_document(&self.content, digest);
-        let target =
-            target.ok_or_else(|| Cause::may_pass(format!("image blob {digest} was removed during the download")))?;
+        let target = target
+            .ok_or_else(|| Cause::may_pass(format!("image blob {digest} was removed during the download")))?;
         let manifest = ImageManifest::load(&self.content, &target, &Platform::current());
         Ok((target, manifest.map_err(|error| Cause::stays(chain(&error)))?))
     }

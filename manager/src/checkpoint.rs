@@ -122,7 +122,7 @@ impl CheckpointStore {
 fn tell_of_repair(error: &CheckpointError) {
     match error {
         CheckpointError::Unfinished { .. } => {
-            info!("{error}; recreating it from the other copy");
+            info!("{error}; recreating it from the manager's second copy");
         }
         error => warn!(
             error = chain(error),

@@ -117,7 +117,7 @@ struct Peer {
 enum LostError {
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("the Raft stream was closed")]
+    #[error("the Raft connection to another manager was closed")]
     Stream(#[source] tonic::Status),
 }
 
@@ -261,7 +261,7 @@ impl Peers {
             RaftClient::new(channel).send(messages).await.map_err(LostError::Stream)
         };
         if let Ok(Err(error)) = tokio::time::timeout(hold, call).await {
-            debug!(address, error = chain(&error), "cannot send this manager's address");
+            debug!(address, error = chain(&error), "cannot send this manager's address to another manager");
         }
     }
 

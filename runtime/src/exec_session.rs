@@ -194,7 +194,10 @@ impl Opening {
             Answer::Refused { code, reason } => Err(SessionError::Refused { id, code, reason }),
             Answer::State { .. } | Answer::Skipped | Answer::Ended { .. } => Err(not_opened(
                 id,
-                io::Error::new(io::ErrorKind::InvalidData, format!("protocol error: unexpected response {answer:?} from the shim")),
+                io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    format!("protocol error: unexpected response {answer:?} from the shim"),
+                ),
             )),
         }
     }

@@ -66,7 +66,7 @@ pub enum SalvageError {
     },
     #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },
-    #[error("the stored state contains no cluster")]
+    #[error("cannot recover: this manager's stored state contains no cluster")]
     NoCluster,
     #[error("cannot recover the cluster on node {0}: it is not a manager in the stored state")]
     NotAManager(NodeId),

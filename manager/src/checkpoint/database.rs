@@ -269,7 +269,7 @@ impl Database {
         for item in self.database.scan_prefix(b"o") {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             let prefix = key.get(..PREFIX_BYTES).filter(|_| key.len() == PREFIX_BYTES + 4);
-            let prefix = prefix.ok_or_else(|| self.damaged("invalid database key"))?;
+            let prefix = prefix.ok_or_else(|| self.damaged("a key in the manager's database is invalid"))?;
             pieces.entry(prefix.to_vec()).or_default().extend_from_slice(&value);
         }
         let objects = pieces.into_iter().map(|(prefix, value)| {

@@ -74,7 +74,7 @@ impl Operations {
     async fn volumes_of_image(&self, service: String, image: ImageRef) -> (String, DeclaredVolumes) {
         let paths = match self.images.declared_volumes(&image).await {
             Ok(Some(paths)) => Ok(paths),
-            Ok(None) => Err("the image was not resolved to a digest".to_owned()),
+            Ok(None) => Err("internal error: the image was not resolved to a digest".to_owned()),
             Err(error) => Err(error.to_string()),
         };
         (service, paths)

@@ -84,7 +84,7 @@ async fn pass<L: Future<Output = Loaded> + Send + 'static, N: Future<Output = ()
         }
     }
     drop(pieces);
-    let loaded = loading?.await.map_err(|_| Status::internal("loading the image was interrupted"));
+    let loaded = loading?.await.map_err(|_| Status::internal("storing the built image was interrupted"));
     Some(loaded.and_then(|loaded| Ok(loaded?)).map(|image| {
         let news = v1::BuildNews { news: Some(News::Built(image)) };
         v1::FromTask { message: Some(Said::Build(news)) }
@@ -178,8 +178,9 @@ pub async fn load_finished_layers(
     // None was possible meanwhile, and the build may have ended.
     operations.images.collect_garbage();
     let digest = digest.map_err(OperationError::from)?;
-    let digest =
-        Some(digest.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))?);
+    let digest = Some(digest.ok_or_else(|| {
+        Status::not_found("the image build was not found: it has finished or was cancelled")
+    })?);
     let name = names.into_iter().next().unwrap_or_default();
     Ok(Response::new((&ImageRef { name, digest, source: PullSource::Cluster }).into()))
 }
@@ -188,5 +189,5 @@ pub async fn load_finished_layers(
 fn find_build(operations: &Operations, stream: &str, node: NodeId) -> Result<(Id, Vec<String>), Status> {
     let found =
         stream.parse().ok().and_then(|id| Some((id, operations.task_streams.names_of_build(id, node)?)));
-    found.ok_or_else(|| Status::not_found("build not found: it has finished or was cancelled"))
+    found.ok_or_else(|| Status::not_found("the image build was not found: it has finished or was cancelled"))
 }

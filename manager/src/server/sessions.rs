@@ -110,9 +110,11 @@ async fn receive(node: NodeId, session: &AgentSession, mut inbound: Streaming<v1
         let message = match FromAgent::try_from(message) {
             Ok(FromAgent::Message(message)) => message,
             Ok(FromAgent::Registration(_)) => {
-                return debug!(node.id = %node, "closed an agent session: duplicate registration");
+                return debug!(node.id = %node, "protocol error: a node registered twice; closed its connection");
             }
-            Err(error) => return debug!(node.id = %node, %error, "closed an agent session: invalid message"),
+            Err(error) => {
+                return debug!(node.id = %node, %error, "protocol error: a node sent an invalid message; closed its connection");
+            }
         };
         if session.send(message).await.is_err() {
             return;
@@ -142,7 +144,7 @@ impl Outbound {
                 Some((Ok((&message).into()), Some(this)))
             }
             Some(Err(reason)) => Some((Err(this.closed(&reason)), None)),
-            None => Some((Err(Status::unavailable("the manager closed the agent session")), None)),
+            None => Some((Err(Status::unavailable("the manager closed the connection to this node")), None)),
         }
     }
 

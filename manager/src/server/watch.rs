@@ -34,8 +34,11 @@ impl Watch for WatchCalls {
             id => Some(id.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?),
         };
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room =
-            room.map_err(|_| Status::resource_exhausted("this manager has too many open watch requests"))?;
+        let room = room.map_err(|_| {
+            Status::resource_exhausted(
+                "too many clients are watching for changes on this manager; retry later",
+            )
+        })?;
         let told = self.operations.watch(Filter { services, tasks, nodes, service }, room).await?;
         Ok(answers(told, |told| {
             let (index, change) = told?;

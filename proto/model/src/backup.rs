@@ -43,7 +43,7 @@ impl BackupPlace {
     /// It is no such place; the text is for the operator.
     pub fn parse(to: &str, endpoint: &str, region: &str, secret: &str) -> Result<Self, String> {
         if [to, endpoint, region, secret].iter().map(|text| text.len()).sum::<usize>() > MAX_BYTES {
-            return Err("the backup location is too long".to_owned());
+            return Err("the backup's path or S3 URL is too long".to_owned());
         }
         let Some(name) = to.strip_prefix(BUCKET) else {
             if !is_plain(Path::new(to)) {

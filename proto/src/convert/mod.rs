@@ -28,6 +28,8 @@ pub enum ConvertError {
     Missing(&'static str),
     #[error("invalid {field} {value:?}")]
     Invalid { field: &'static str, value: String },
+    #[error("the {what} is {size}, which exceeds the limit of {limit}")]
+    TooLarge { what: &'static str, size: usize, limit: usize },
     #[error(transparent)]
     Spec(#[from] SpecError),
 }
@@ -37,6 +39,10 @@ const MAX_SHOWN: usize = 128;
 
 pub(crate) fn invalid(field: &'static str, value: impl fmt::Display) -> ConvertError {
     ConvertError::Invalid { field, value: value.to_string().chars().take(MAX_SHOWN).collect() }
+}
+
+pub(crate) fn too_large(what: &'static str, size: usize, limit: usize) -> ConvertError {
+    ConvertError::TooLarge { what, size, limit }
 }
 
 pub(crate) fn parse<T: FromStr>(field: &'static str, text: &str) -> Result<T, ConvertError> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_model as model;
 
-use super::{ConvertError, invalid, parse, required};
+use super::{ConvertError, invalid, parse, required, too_large};
 use crate::v1 as wire;
 
 impl TryFrom<wire::NodeSpec> for model::NodeSpec {
@@ -112,10 +112,10 @@ impl From<&model::EngineDescription> for wire::EngineDescription {
 
 fn devices(names: Vec<String>) -> Result<BTreeSet<String>, ConvertError> {
     if names.len() > model::MAX_DEVICE_NAMES {
-        return Err(invalid("number of devices", names.len()));
+        return Err(too_large("number of devices", names.len(), model::MAX_DEVICE_NAMES));
     }
     match names.iter().find(|name| model::device_name(name).is_none()) {
-        Some(wrong) => Err(invalid("device name of length", wrong.len())),
+        Some(wrong) => Err(invalid("device name", wrong)),
         None => Ok(names.into_iter().collect()),
     }
 }
@@ -126,12 +126,12 @@ fn generic_supplies(
 ) -> Result<BTreeMap<String, model::GenericSupply>, ConvertError> {
     let entries = list.iter().map(|resource| resource.names.len().max(1)).sum::<usize>();
     if entries > model::GenericSupply::MAX_ENTRIES {
-        return Err(invalid("number of generic resources", entries));
+        return Err(too_large("number of generic resources", entries, model::GenericSupply::MAX_ENTRIES));
     }
     let texts = list.iter().flat_map(|resource| resource.names.iter().chain([&resource.kind]));
     let longest = texts.map(String::len).max().unwrap_or(0);
     if longest > model::GenericSupply::MAX_BYTES {
-        return Err(invalid("generic resource name length", longest));
+        return Err(too_large("generic resource name length", longest, model::GenericSupply::MAX_BYTES));
     }
     let supply = |wire::GenericResource { kind, amount, names }| match names.is_empty() {
         true => (kind, model::GenericSupply::Count(amount)),

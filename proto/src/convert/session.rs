@@ -11,7 +11,7 @@ use super::object::{desired, wire_desired};
 use super::spec::{
     protocol, session_affinity, shared, traffic, wire_protocol, wire_session_affinity, wire_traffic,
 };
-use super::{ConvertError, invalid, nonempty, nonzero, parse, port, required};
+use super::{ConvertError, invalid, nonempty, nonzero, parse, port, required, too_large};
 use crate::v1 as wire;
 
 mod departure;
@@ -73,7 +73,11 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::Heartbeat(beat) => Self::Message(match beat.listening {
                 Some(listening) => model::AgentMessage::Listening(programs(listening)?),
                 None if beat.disk_shortage.len() > MAX_SHORTAGE_BYTES => {
-                    return Err(invalid("disk space warning length", beat.disk_shortage.len()));
+                    return Err(too_large(
+                        "disk space warning length",
+                        beat.disk_shortage.len(),
+                        MAX_SHORTAGE_BYTES,
+                    ));
                 }
                 None => model::AgentMessage::Heartbeat {
                     disk_shortage: nonempty(beat.disk_shortage),
@@ -94,7 +98,11 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
             Message::Certified(certified) => {
                 if certified.root_digest.len() > MAX_DIGEST_BYTES {
-                    return Err(invalid("root CA digest length", certified.root_digest.len()));
+                    return Err(too_large(
+                        "root CA digest length",
+                        certified.root_digest.len(),
+                        MAX_DIGEST_BYTES,
+                    ));
                 }
                 Self::Message(model::AgentMessage::Certified(model::Certificate {
                     root: certified.root_digest,
@@ -118,7 +126,11 @@ fn node_ids(ids: &[String]) -> Result<Vec<model::NodeId>, ConvertError> {
 }
 
 fn check_volume_count(count: usize) -> Result<(), ConvertError> {
-    if count > model::AgentMessage::MAX_VOLUMES { Err(invalid("number of volumes", count)) } else { Ok(()) }
+    if count > model::AgentMessage::MAX_VOLUMES {
+        Err(too_large("number of volumes", count, model::AgentMessage::MAX_VOLUMES))
+    } else {
+        Ok(())
+    }
 }
 
 /// Volumes by name, each with the epoch of its owner.
@@ -133,7 +145,7 @@ fn wire_epochs(volumes: &BTreeMap<String, u64>) -> Vec<wire::VolumeEpoch> {
 }
 
 fn volume_name(name: String) -> Result<String, ConvertError> {
-    model::volume_or_aside_name(&name).map_err(|_| invalid("volume name of length", name.len()))?;
+    model::volume_or_aside_name(&name).map_err(|_| invalid("volume name", &name))?;
     Ok(name)
 }
 
@@ -247,11 +259,15 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
 
 fn programs(listening: wire::ListeningPrograms) -> Result<BTreeMap<model::HostPort, String>, ConvertError> {
     if listening.programs.len() > model::AgentMessage::MAX_PROGRAMS {
-        return Err(invalid("number of listening programs", listening.programs.len()));
+        return Err(too_large(
+            "number of listening programs",
+            listening.programs.len(),
+            model::AgentMessage::MAX_PROGRAMS,
+        ));
     }
     let program = |program: wire::ListeningProgram| {
         if program.name.len() > MAX_PROGRAM_BYTES {
-            return Err(invalid("program name length", program.name.len()));
+            return Err(too_large("program name length", program.name.len(), MAX_PROGRAM_BYTES));
         }
         let number = model::HostPort {
             protocol: protocol(program.protocol)?,

@@ -133,10 +133,9 @@ pub fn renew(
         let users = UserNamespace::of_process(pid)?;
         let exchange = || exchange(init, &old, directory.path(), &users);
         std::thread::scope(|scope| {
-            std::thread::Builder::new()
-                .spawn_scoped(scope, exchange)?
-                .join()
-                .map_err(|_| io::Error::other("internal error: the thread that updates secrets and configs panicked"))?
+            std::thread::Builder::new().spawn_scoped(scope, exchange)?.join().map_err(|_| {
+                io::Error::other("internal error: the thread that updates secrets and configs panicked")
+            })?
         })?;
     }
     Ok(old.into_iter().chain(updated).map(|file| file.target.clone()).collect())

@@ -207,7 +207,12 @@ impl Subject {
             }
             Request::Lease(until) => {
                 let renewed = self.standstill.renew_lease(until);
-                self.answer(client, renewed, "cannot renew the container's lease to write to storage", sessions)
+                self.answer(
+                    client,
+                    renewed,
+                    "cannot renew the container's lease to write to storage",
+                    sessions,
+                )
             }
             Request::Pause(until) => {
                 let paused = self.standstill.pause(until);

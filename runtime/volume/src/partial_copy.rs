@@ -306,7 +306,9 @@ impl Incoming {
     }
 
     fn opened(&self) -> io::Result<&File> {
-        self.file.as_ref().ok_or_else(|| io::Error::other("protocol error: file data arrived, but no file is open"))
+        self.file
+            .as_ref()
+            .ok_or_else(|| io::Error::other("protocol error: file data arrived, but no file is open"))
     }
 
     /// The directory that a name is in, which is never outside of the copy, and the name.

@@ -120,7 +120,9 @@ impl Printer<'_> {
                 sorter.push(&line, self.format(&line)).map_err(sort_failure)?;
             }
             if sorter.is_full() {
-                eprintln!("warning: the logs are too large to sort at once; they are sorted in parts");
+                eprintln!(
+                    "warning: the logs are too large to sort at once, so some lines may be out of order"
+                );
                 print_sorted(std::mem::take(sorter)).await?;
             }
             if let Some(ends) = &mut ends

@@ -78,7 +78,7 @@ async fn open(client: &Client, task: &str, port: u16) -> Result<(Says, Streaming
     match inbound.message().await?.and_then(|message| message.message) {
         Some(FromTask::Begun(_)) => Ok((outbound, inbound)),
         Some(FromTask::Refused(refused)) => Err(Failure::failed(refused.reason)),
-        _ => Err(Failure::failed("the manager closed the stream before the connection was open")),
+        _ => Err(Failure::failed("the manager disconnected before the forwarded connection was open")),
     }
 }
 
@@ -118,9 +118,9 @@ async fn receive(
     let mut output = Some(output);
     while let Some(message) = inbound.message().await? {
         match (message.message, &output) {
-            (Some(FromTask::Stdout(piece)), Some(output)) => output
-                .try_send(piece.into())
-                .map_err(|_| Failure::failed("protocol error: the node sent data too fast; connection closed"))?,
+            (Some(FromTask::Stdout(piece)), Some(output)) => output.try_send(piece.into()).map_err(|_| {
+                Failure::failed("protocol error: the node sent data too fast; connection closed")
+            })?,
             (Some(FromTask::Ended(_)), _) => output = None,
             (Some(FromTask::Taken(pieces)), _) => window.give(pieces),
             _ => return Err(Failure::failed("port-forward protocol error: unexpected message")),

@@ -247,7 +247,9 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
         && let [before, now] = [before, now].map(|image| super::task::short_image(&image.name))
         && before != now
     {
-        eprintln!("warning: {name} now follows the image tag {now} instead of {before} for automatic updates");
+        eprintln!(
+            "warning: {name} now follows the image tag {now} instead of {before} for automatic updates"
+        );
     }
     if goal == Goal::Running && now == before.as_ref() && !wait.quiet {
         eprintln!("{name}: unchanged, the service already uses this image");

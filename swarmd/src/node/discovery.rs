@@ -123,7 +123,7 @@ impl Worker {
             if caller.role == NodeRole::Manager
                 && let Ok(Ok(address)) = timeout(INTERVAL, read_address(call)).await
             {
-                info!(node.id = %caller.node, %address, "a manager announced its address");
+                info!(node.id = %caller.node, %address, "received a manager's new address");
                 let addresses = vec![address.to_string()];
                 self.managers.add_addresses(&addresses);
                 name(addresses);

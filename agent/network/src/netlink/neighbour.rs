@@ -68,7 +68,8 @@ impl Neighbour {
 
 impl TunnelEnd {
     pub fn set(&self, batch: &mut Batch) {
-        let action = format!("set the FDB entry for VXLAN peer {} on interface index {}", self.remote, self.device);
+        let action =
+            format!("set the FDB entry for VXLAN peer {} on interface index {}", self.remote, self.device);
         batch.push(action, libc::RTM_NEWNEIGH, REPLACE, &header(AF_BRIDGE, self.device, NTF_SELF), |a| {
             a.bytes(NDA_LLADDR, &self.mac);
             a.address(NDA_DST, self.remote);

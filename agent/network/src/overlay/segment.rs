@@ -334,7 +334,9 @@ impl Display for Segment {
             Some(Overlay { subnet, services, .. }) => {
                 write!(formatter, "{subnet}  services: {}  tasks on other nodes: {remote}", services.len())
             }
-            None => write!(formatter, "created before swarmd restarted  tasks on other nodes: {remote}"),
+            None => {
+                write!(formatter, "(subnet unknown since swarmd restarted)  tasks on other nodes: {remote}")
+            }
         }
     }
 }

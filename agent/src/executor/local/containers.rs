@@ -209,9 +209,10 @@ pub(super) fn discard_files(node: &Arc<Local>, task: TaskId) {
 fn exit_of(container: &Container) -> Exit {
     match container.exit_status() {
         Ok(Some(outcome)) => exit(outcome),
-        Ok(None) => {
-            Exit::Lost { reason: "exit status unknown: the shim (supervisor process) exited before the container".to_owned() }
-        }
+        Ok(None) => Exit::Lost {
+            reason: "exit status unknown: the shim (supervisor process) exited before the container"
+                .to_owned(),
+        },
         Err(error) => Exit::Lost { reason: chain(&error) },
     }
 }
@@ -222,9 +223,11 @@ pub(super) fn exit(outcome: Outcome) -> Exit {
             let signal = exit.signal.and_then(|number| Signal::from_number(number).ok());
             Exit::Code { code: exit.code, signal: signal.map(|signal| signal.to_string()), oom: exit.oom }
         }
-        Outcome::Lost => {
-            Exit::Lost { reason: "exit status unknown: the container's shim was killed (the shim is its supervisor process)".to_owned() }
-        }
+        Outcome::Lost => Exit::Lost {
+            reason:
+                "exit status unknown: the container's shim was killed (the shim is its supervisor process)"
+                    .to_owned(),
+        },
     }
 }
 

@@ -180,7 +180,9 @@ fn copy(
     let stopped = Instant::now();
     while is_mounted(node, &volume)? {
         if stopped.elapsed() >= REMOVAL_LIMIT {
-            return Err(MoveFailure::Final("cannot finish the move: a container still has the volume mounted".to_owned()));
+            return Err(MoveFailure::Final(
+                "cannot finish the move: a container still has the volume mounted".to_owned(),
+            ));
         }
         std::thread::sleep(LOOK_AGAIN);
     }

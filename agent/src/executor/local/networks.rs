@@ -279,7 +279,9 @@ pub(super) fn adopt(
     }
     let mut kept = container
         .kept()
-        .map_err(|error| format!("cannot recover the task's network state from its shim (supervisor process): {error}"))?
+        .map_err(|error| {
+            format!("cannot recover the task's network state from its shim (supervisor process): {error}")
+        })?
         .into_iter();
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
         return Err("the container's shim process has no saved network state".to_owned());

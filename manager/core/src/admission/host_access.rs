@@ -27,7 +27,9 @@ impl Admission<'_> {
         match record.and_then(|record| record.service.task_spec(task.revision)) {
             Some(spec) => self.refuse_host_access(&spec.container, "anyone with access to such a container"),
             None => Err(ApiError::FailedPrecondition(
-                "cannot check permissions for the task: its service spec is no longer stored".to_owned(),
+                "cannot check permissions for the task: its service revision is no longer \
+                 stored; use a newer task"
+                    .to_owned(),
             )),
         }
     }

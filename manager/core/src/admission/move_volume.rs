@@ -177,7 +177,10 @@ impl Admission<'_> {
                  reported one yet; see: swarmctl volume inspect {name}"
             )
         } else if self.store.format() < 11 {
-            format!("cannot adopt the copy of volume {names} on {here} until all nodes are upgraded")
+            format!(
+                "cannot switch to the copy of volume {names} on {here} (--adopt) until all nodes \
+                 are upgraded"
+            )
         } else if !is_asked_for {
             format!(
                 "cannot move volume {names}: its data was not found on {there}. If a disk is \

@@ -26,7 +26,10 @@ impl Command for RemoveCopy {
         let is_intact =
             |owner| (admission.node_state)(owner) == NodeState::Ready && admission.volumes.has(owner, name);
         let refusal = if volume.scope != VolumeScope::Single {
-            format!("volume {name} is a per-node volume, which has no old copies")
+            format!(
+                "cannot remove an old copy of volume {name}: it is a per-node volume, so every \
+                 node has current data"
+            )
         } else if volume.owner.node == Some(node.id) {
             format!("{hostname} has the current data of volume {name}, not an old copy")
         } else if !volume.nodes.contains(&node.id) {

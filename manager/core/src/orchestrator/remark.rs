@@ -135,7 +135,7 @@ impl Remark {
             Self::UpdatePaused { slots } => format!("update paused: {} not replaced", count(*slots)),
             Self::NextRun { at } => format!("next run at {at}"),
             Self::CreationContinues { slots } => {
-                format!("{} will be created in the next batch of tasks", count(*slots))
+                format!("{} will be created shortly; tasks are created in batches", count(*slots))
             }
         }
     }

@@ -85,7 +85,7 @@ fn describe((at, change): (Timestamp, &ChangeRecord), since: Timestamp) -> Strin
     let who = change.by.as_ref().map_or("the cluster", |by| &by.name);
     let what = match change.verb.as_str() {
         "rollback" => "started a rollback".to_owned(),
-        "relocate" => "relocated the service away from its data".to_owned(),
+        "relocate" => "moved the service to another node without its data".to_owned(),
         _ => format!("changed {}", difference(&change.difference)),
     };
     format!("{who} {what} {} earlier", wording::span(since.since(at)))

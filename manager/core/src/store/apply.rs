@@ -68,7 +68,7 @@ pub(crate) enum ApplyError {
     NoCluster,
     #[error("{0} with this ID already exists")]
     IdTaken(&'static str),
-    #[error("node number {0} is already in use")]
+    #[error("internal node index {0} is already in use")]
     NodeIndexTaken(u16),
     #[error("{0} no longer exists")]
     Gone(&'static str),
@@ -84,13 +84,13 @@ pub(crate) enum ApplyError {
     InUse(&'static str),
     #[error("service revision has changed")]
     OtherRevision,
-    #[error("address is already in use or outside the node's subnet")]
+    #[error("the task's address is already in use or outside the node's subnet")]
     BadAddress,
     #[error("task is already assigned to a node or can no longer be scheduled")]
     NotPlaceable,
-    #[error("the data is now owned by another node")]
+    #[error("the volume's data is now on another node")]
     OtherOwner,
-    #[error("cannot revert to an earlier state")]
+    #[error("the object has already reached a later state")]
     WouldFall,
     #[error("node is the last manager")]
     LastManager,

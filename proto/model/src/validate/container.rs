@@ -187,7 +187,7 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
     if let Some(name) = container.primary_network.as_ref().filter(|name| !networks.contains_key(*name)) {
         return Err(invalid(
             "network",
-            format!("the primary network {name} is not one of the service's networks"),
+            format!("the primary network {name} (--primary-network) is not one of the service's networks"),
         ));
     }
     if networks.len() > MAX_NETWORKS {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use swarm_model as model;
 
-use crate::convert::{ConvertError, invalid, nonempty, port};
+use crate::convert::{ConvertError, invalid, nonempty, port, too_large};
 use crate::v1 as wire;
 
 pub(super) fn tunnel_keys(keys: Vec<wire::TunnelKey>) -> Result<Vec<model::TunnelKey>, ConvertError> {
     if keys.len() > model::TunnelKey::PLACES.into() {
-        return Err(invalid("number of WireGuard keys", keys.len()));
+        return Err(too_large("number of WireGuard keys", keys.len(), model::TunnelKey::PLACES.into()));
     }
     let key = |wire::TunnelKey { key, place }| {
         let place = port("WireGuard key index", place)?;
@@ -31,10 +31,14 @@ pub(super) fn encryption_report(
 ) -> Result<model::EncryptionReport, ConvertError> {
     let wire::EncryptionReport { failure, is_starting, in_clear } = report;
     if failure.len() > model::EncryptionReport::MAX_REASON_BYTES {
-        return Err(invalid("error message length", failure.len()));
+        return Err(too_large(
+            "error message length",
+            failure.len(),
+            model::EncryptionReport::MAX_REASON_BYTES,
+        ));
     }
     if in_clear.len() > model::EncryptionReport::MAX_NODES {
-        return Err(invalid("number of nodes", in_clear.len()));
+        return Err(too_large("number of nodes", in_clear.len(), model::EncryptionReport::MAX_NODES));
     }
     let in_clear: BTreeSet<u16> =
         in_clear.into_iter().map(|index| port("node index", index)).collect::<Result<_, _>>()?;

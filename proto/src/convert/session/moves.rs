@@ -8,7 +8,7 @@ use swarm_model::{
 };
 
 use super::{check_volume_count, volume_name};
-use crate::convert::{ConvertError, invalid, parse, required};
+use crate::convert::{ConvertError, invalid, parse, required, too_large};
 use crate::v1 as wire;
 use crate::v1::move_order::{self, Hold, Nothing, Order, Receive, Send, Stage};
 use crate::v1::move_report::{Empty, Holds, Refreshes, State};
@@ -94,7 +94,7 @@ pub(super) fn reports(report: wire::MovesReport) -> Result<BTreeMap<MoveKey, Mov
             }),
             State::Sent(Empty {}) => MoveState::Sent,
             State::Failed(reason) if reason.len() > AgentMessage::MAX_REASON_BYTES => {
-                return Err(invalid("reason", reason.len()));
+                return Err(too_large("error message length", reason.len(), AgentMessage::MAX_REASON_BYTES));
             }
             State::Failed(reason) => MoveState::Failed(reason),
             State::Holds(Holds { epoch: 0, at: 0 }) => MoveState::Holds(None),
@@ -102,7 +102,7 @@ pub(super) fn reports(report: wire::MovesReport) -> Result<BTreeMap<MoveKey, Mov
                 MoveState::Holds(Some(CopyMoment { epoch, at: Timestamp::from_micros(at) }))
             }
             State::Refreshes(Refreshes { problem, .. }) if problem.len() > AgentMessage::MAX_REASON_BYTES => {
-                return Err(invalid("reason", problem.len()));
+                return Err(too_large("error message length", problem.len(), AgentMessage::MAX_REASON_BYTES));
             }
             State::Refreshes(Refreshes { pause_micros, problem }) => {
                 MoveState::Refreshes(Refresh { pause: Duration::from_micros(pause_micros), problem })

@@ -76,7 +76,9 @@ pub(super) fn next_frame(
     let [length @ .., kind] = head;
     let length = u32::from_be_bytes(length) as usize;
     if !(1..=MAX_FRAME_BYTES).contains(&length) {
-        return Err(io::Error::other(format!("invalid layer chunk size of {length} bytes in the uploaded image")));
+        return Err(io::Error::other(format!(
+            "invalid layer chunk size of {length} bytes in the uploaded image"
+        )));
     }
     let mut bytes = vec![0; if kind == SENT { length } else { 32 }];
     patch.read_exact(&mut bytes)?;
@@ -89,7 +91,7 @@ pub(super) fn next_frame(
         .ok_or_else(|| io::Error::other(format!("layer chunk {frame} not found in the image store")))?;
     let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
     if Digest::of(&bytes) != frame {
-        let advice = "remove the previous version of the image with `swarmctl image rm --force`";
+        let advice = "remove the previous version of the image with `swarmctl image rm --force IMAGE`";
         return Err(io::Error::other(format!("the previously uploaded layer {blob} is corrupt: {advice}")));
     }
     Ok(Some(bytes))

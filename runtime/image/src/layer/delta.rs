@@ -222,7 +222,10 @@ impl Read for Frames<'_> {
             let Some(frame) = self.left.split_off_first() else { return Ok(0) };
             self.current = self.renewal.read(self.store, frame)?;
             if Digest::of(&self.current) != frame.digest {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "cannot rebuild the image layer: a layer chunk is corrupt"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "cannot rebuild the image layer: a layer chunk is corrupt",
+                ));
             }
         }
         (&mut self.current).reader().read(buffer)

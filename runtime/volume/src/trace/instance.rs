@@ -96,7 +96,9 @@ impl Cpu {
         if counts == 3 {
             Ok(lost)
         } else {
-            Err(io::Error::other("cannot track volume writes: the kernel does not report the number of lost trace events"))
+            Err(io::Error::other(
+                "cannot track volume writes: the kernel does not report the number of lost trace events",
+            ))
         }
     }
 }

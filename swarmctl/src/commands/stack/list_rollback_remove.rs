@@ -64,7 +64,9 @@ pub async fn roll_back(
     let request = v1::RollbackStackRequest { name, to_revision, dry_run, ..Default::default() };
     let answer = client.stacks().rollback(request).await?.into_inner();
     answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let stack = answer.stack.ok_or_else(|| Failure::failed("the manager's response contains no stack"))?;
+    let stack = answer
+        .stack
+        .ok_or_else(|| Failure::failed("protocol error: the manager's response contains no stack"))?;
     if dry_run {
         print_changes::full(&stack.name, &answer.changes, &[]).iter().for_each(|line| println!("{line}"));
         return Ok(if answer.changes.is_empty() { ExitCode::SUCCESS } else { super::deploy::PENDING.into() });

@@ -30,7 +30,7 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
             "volume {name} cannot have a schedule for backups: it is tracked only by its node, not \
              by the managers"
         ))
-        .next(format!("run swarmctl volume backup {name} --to PLACE from cron or a systemd timer")));
+        .next(format!("run swarmctl volume backup {name} --to DIRECTORY from cron or a systemd timer")));
     }
     let known = volume.backups;
     if stop_schedule {

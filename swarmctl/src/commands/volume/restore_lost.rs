@@ -41,7 +41,9 @@ pub async fn run_all(
     let volumes = with_unregistered(client).await?;
     let lost: Vec<&v1::Volume> = volumes.iter().filter(|volume| is_lost(volume)).collect();
     if let Some(other) = empty.iter().find(|name| lost.iter().all(|volume| volume.name != **name)) {
-        return Err(Failure::usage(format!("invalid --empty {other}: not a volume on a lost node (one that is down or removed)")));
+        return Err(Failure::usage(format!(
+            "invalid --empty {other}: not a volume on a lost node (one that is down or removed)"
+        )));
     }
     let (mut done, mut failed) = (BTreeSet::new(), Vec::new());
     for volume in &lost {
@@ -66,7 +68,10 @@ pub async fn run_all(
             copy.node_id == volume.owner_id && copy.node_state() == v1::NodeState::Unknown
         };
         if let Some(owner) = volume.copies.iter().find(is_unknown).filter(|_| !is_lost(volume)) {
-            eprintln!("volume {}: the state of node {} is not known yet; retry shortly", volume.name, owner.node_hostname);
+            eprintln!(
+                "volume {}: the state of node {} is not known yet; retry shortly",
+                volume.name, owner.node_hostname
+            );
             failed.push(&volume.name);
         }
     }
@@ -142,7 +147,7 @@ pub async fn run(
     let request = v1::FinishRestoreRequest { name: name.clone(), node, restored, empty, epoch: volume.epoch };
     finish(client, request).await.map_err(|failure| {
         failure
-            .about(&format!("the backup is on {hostname}, but the restore did not finish"))
+            .about(&format!("the backup was copied to {hostname}, but the restore did not finish"))
             .next(format!("check swarmctl volume ls; if the volume's node is still lost, {retry}"))
     })?;
     for (volume, backup) in &backups {

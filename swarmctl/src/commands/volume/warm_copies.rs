@@ -60,9 +60,14 @@ pub fn problems(volume: &v1::Volume) -> Vec<String> {
     let late = |copy: &&v1::WarmCopy| age(copy).is_none_or(|age| age > FOLLOWS);
     let text = |copy: &v1::WarmCopy| {
         let reason = if copy.problem.is_empty() { "replication is lagging" } else { &copy.problem };
-        format!("the warm copy (standby replica) of volume {} on {} is out of sync: {reason}", volume.name, host(copy))
+        format!(
+            "the warm copy (standby replica) of volume {} on {} is out of sync: {reason}",
+            volume.name,
+            host(copy)
+        )
     };
-    let missing = (!volume.warm_problem.is_empty())
-        .then(|| format!("volume {} has too few warm copies (standby replicas): {}", volume.name, volume.warm_problem));
+    let missing = (!volume.warm_problem.is_empty()).then(|| {
+        format!("volume {} has too few warm copies (standby replicas): {}", volume.name, volume.warm_problem)
+    });
     volume.warm.iter().filter(late).map(text).chain(missing).collect()
 }

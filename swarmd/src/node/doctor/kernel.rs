@@ -22,7 +22,10 @@ fn networking(release: &str, probed: Result<KernelSupport, OpenError>) -> Findin
         Ok(KernelSupport { egress_hook: false }) => {
             return Finding::fine(
                 SUBJECT,
-                format!("{release}; routing rules replace the nftables egress hook"),
+                format!(
+                    "{release}: supported; swarmd uses routing rules instead of the missing nftables \
+                 egress hook"
+                ),
             );
         }
         Err(error) => error,

@@ -31,7 +31,7 @@ pub(in crate::orchestrator) fn reconcile(
     } else if let Some(update) = service.update.as_ref().filter(|it| it.state == UpdateState::Updating)
         && !slots.iter().any(|slot| slot.live().next().is_some())
     {
-        let message = "job run ended; the next run uses the updated spec".to_owned();
+        let message = "the job's run ended; the next run uses the updated service definition".to_owned();
         conclude(update, UpdateState::Completed, message, builder);
     }
     for slot in slots {

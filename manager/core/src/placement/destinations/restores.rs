@@ -34,8 +34,8 @@ impl<'a> Destinations<'a> {
         let name = &volume.name;
         let from = volume.owner.node.ok_or_else(|| {
             format!(
-                "volume {name} has no data on a lost node (one that is down or removed), so it is not \
-             restored to another node"
+                "cannot restore volume {name} to another node: that is possible only if its data \
+                 is on a down or removed node"
             )
         })?;
         let from_hostname = self.lost_hostname(from)?;
@@ -69,7 +69,8 @@ impl<'a> Destinations<'a> {
         let name = &service.spec.name;
         if let Some(single) = self.store.single_volumes(&service.spec).next() {
             return Err(format!(
-                "service {name} runs on the node of volume {0}: scale the service to 0, and restore {0} first",
+                "service {name} must run on the same node as volume {0}: scale the service to 0, \
+                 and restore {0} first",
                 single.name
             ));
         }
@@ -80,8 +81,8 @@ impl<'a> Destinations<'a> {
         }
         let from = service.data_node(slot).ok_or_else(|| {
             format!(
-                "{name}.{slot} has no data on a lost node (one that is down or removed), so it is \
-                 not restored to another node"
+                "cannot restore {name}.{slot} to another node: that is possible only if its data \
+                 is on a down or removed node"
             )
         })?;
         let from_hostname = self.lost_hostname(from)?;
@@ -129,9 +130,10 @@ impl<'a> Destinations<'a> {
     /// `None`: the node was removed. Fails unless the node is lost.
     fn lost_hostname(&self, node: NodeId) -> Result<Option<String>, String> {
         match self.store.node(node).map(|node| node.engine.hostname.clone()) {
-            Some(hostname) if (self.node_state)(node) != NodeState::Down => {
-                Err(format!("the volume stays on {hostname}, because that node is not down"))
-            }
+            Some(hostname) if (self.node_state)(node) != NodeState::Down => Err(format!(
+                "cannot restore to another node: the volume stays on {hostname}, because that \
+                 node is not down"
+            )),
             hostname => Ok(hostname),
         }
     }

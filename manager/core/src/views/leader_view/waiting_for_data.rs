@@ -251,12 +251,14 @@ impl LeaderView<'_> {
                     (Duration::ZERO, format!("sync is {} % complete", done_bytes.min(total) * 100 / total))
                 }
                 Some(_) => (Duration::ZERO, "replication is about to start".to_owned()),
-                None => (Duration::ZERO, "the volume's node is not reporting".to_owned()),
+                None => {
+                    (Duration::ZERO, "the node that holds the volume is not reporting its status".to_owned())
+                }
             };
             let copied_at = self.observed.volumes.copied_at(node, id, &volume.name);
             let is_there = self.observed.fleet.session(node).is_some();
             let problem = match state(node) {
-                _ if !is_there => "the warm copy's node is unreachable".to_owned(),
+                _ if !is_there => "the node with the volume's replica is unreachable".to_owned(),
                 // It was to take the volume's place.
                 Some(MoveState::Failed(reason)) => reason.clone(),
                 Some(_) | None => problem,

@@ -190,7 +190,10 @@ async fn export(client: &Client, name: &str) -> Result<File> {
     let mut writer = archive.try_clone()?;
     copy::read_volume(client, name.to_owned(), move |content| {
         if io::copy(&mut content.take(MAX_VOLUME_BYTES + 1), &mut writer)? > MAX_VOLUME_BYTES {
-            return Err(io::Error::other(format!("the volume exceeds {} GiB, the limit for comparing files", MAX_VOLUME_BYTES >> 30)));
+            return Err(io::Error::other(format!(
+                "the volume exceeds {} GiB, the limit for comparing files",
+                MAX_VOLUME_BYTES >> 30
+            )));
         }
         Ok(())
     })
