@@ -27,6 +27,6 @@ pub enum LogError {
          version, remove this manager from the cluster, then join again with this version"
     )]
     OldFormat { path: PathBuf },
-    #[error("a Raft log entry of {bytes} bytes exceeds the limit of {limit} bytes")]
+    #[error("cannot save a cluster state change: {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge { bytes: u64, limit: u64 },
 }

@@ -449,7 +449,7 @@ fn revisions_in_use_are_kept_beyond_the_limit() {
 #[test]
 fn a_payload_of_another_format_is_recognised() {
     let error = Payload::decode(&[9, 1, 2]).unwrap_err().to_string();
-    assert!(error.contains("format 9"), "{error}");
+    assert!(error.contains("encoding version 9"), "{error}");
     assert!(Payload::decode(&[]).is_err());
     assert!(Payload::decode(&[1, 0xc1]).is_err());
 }
