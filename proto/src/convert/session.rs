@@ -73,11 +73,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::Heartbeat(beat) => Self::Message(match beat.listening {
                 Some(listening) => model::AgentMessage::Listening(programs(listening)?),
                 None if beat.disk_shortage.len() > MAX_SHORTAGE_BYTES => {
-                    return Err(too_large(
-                        "disk space warning length",
-                        beat.disk_shortage.len(),
-                        MAX_SHORTAGE_BYTES,
-                    ));
+                    return Err(too_large("message length", beat.disk_shortage.len(), MAX_SHORTAGE_BYTES));
                 }
                 None => model::AgentMessage::Heartbeat {
                     disk_shortage: nonempty(beat.disk_shortage),
@@ -98,11 +94,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
             Message::Certified(certified) => {
                 if certified.root_digest.len() > MAX_DIGEST_BYTES {
-                    return Err(too_large(
-                        "root CA digest length",
-                        certified.root_digest.len(),
-                        MAX_DIGEST_BYTES,
-                    ));
+                    return Err(too_large("CA digest length", certified.root_digest.len(), MAX_DIGEST_BYTES));
                 }
                 Self::Message(model::AgentMessage::Certified(model::Certificate {
                     root: certified.root_digest,
