@@ -186,7 +186,8 @@ impl Exec {
                     self.open()?;
                 }
                 Ok(None | Some(_)) | Err(_) => {
-                    let reason = "the process was killed before it started: the container is exiting or out of memory";
+                    let reason =
+                        "the process was killed before it started: the container is exiting or out of memory";
                     self.refuse(super::NOT_TRIED, reason.to_owned());
                     return None;
                 }
