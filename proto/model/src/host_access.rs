@@ -112,6 +112,8 @@ impl ContainerSpec {
             chosen_addresses,
             // Admission checks the host access of the service that owns the shared network namespace.
             network_of: _,
+            docker_api: _,
+            log_driver: _,
         } = self;
         health.iter().for_each(harmless_health_check);
         post_start.iter().chain(pre_stop).for_each(|Hook { command, timeout: _ }| harmless_command(command));

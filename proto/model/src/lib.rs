@@ -10,6 +10,7 @@ mod cluster;
 mod data;
 mod dependency;
 mod device;
+mod docker_api;
 mod encryption;
 mod event;
 mod file;
@@ -20,6 +21,7 @@ mod host_access;
 mod id;
 mod image;
 pub mod legacy_text;
+mod log_driver;
 mod mode;
 mod name;
 mod network;
@@ -49,6 +51,7 @@ pub use cluster::{
 pub use data::{DataOwner, LEASE, OnNodeLoss, TAKE_OVER};
 pub use dependency::{Condition, Dependency};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, device_name, is_device_kind};
+pub use docker_api::DockerApiAccess;
 pub use encryption::{ClusterEncryption, Encryption, EncryptionReport, TunnelKey};
 pub use event::{ChangeRecord, Event, EventId, Happening, NodeRecord, ObjectKind, TaskRecord, TaskStep};
 pub use file::{Content, FileKey, FileKind, FileObject, FileTarget, FileUse, FileVersion};
@@ -57,6 +60,7 @@ pub use health::{Command, HealthCheck, HealthState, HealthTest, Hook, only_tcp_p
 pub use host_access::{HostAccess, is_plain, is_plain_source, nfs_source};
 pub use id::{ClusterId, FileId, Id, NetworkId, NodeId, OperatorId, ParseIdError, ServiceId, TaskId};
 pub use image::Image;
+pub use log_driver::LogDriver;
 pub use mode::{Overlap, Schedule, ServiceMode};
 pub use name::{
     NameError, file_name, is_swarm_file_name, is_swarm_service_name, service_name, service_prefixes,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ChosenAddress, ConstraintError, Demand, FileUse, HealthCheck, Hook, Limits, NameError, Placement,
-    Resources, RestartPolicy,
+    ChosenAddress, ConstraintError, Demand, DockerApiAccess, FileUse, HealthCheck, Hook, Limits, LogDriver,
+    NameError, Placement, Resources, RestartPolicy,
 };
 
 /// Everything that decides how one task runs.
@@ -145,6 +145,12 @@ pub struct ContainerSpec {
     /// Setuid programs gain no privileges, whatever the cluster's [`crate::PrivilegeProfile`] is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_new_privileges: bool,
+    /// What a mount of the Docker socket leads to. `None`: the node's own socket, as before state format 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_api: Option<DockerApiAccess>,
+    /// `None`: output is only kept on the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_driver: Option<LogDriver>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_model as model;
 
-use super::{ConvertError, nonempty, nonzero};
+use super::{ConvertError, invalid, nonempty, nonzero};
 use crate::v1 as wire;
 
 /// A field of the model with its form on the wire.
@@ -71,7 +71,7 @@ macro_rules! messages {
         }
     )*};
 }
-messages!(Device, FileUse, HealthCheck, Hook, Mount, Ulimit);
+messages!(Device, FileUse, HealthCheck, Hook, LogDriver, Mount, Ulimit);
 
 impl<W, T: Field<W>> Field<Vec<W>> for Vec<T> {
     fn read(wire: Vec<W>) -> Result<Self, ConvertError> {
@@ -90,6 +90,32 @@ impl Field<BTreeMap<String, u64>> for BTreeMap<String, model::Demand> {
 
     fn write(&self) -> BTreeMap<String, u64> {
         self.iter().map(|(kind, demand)| (kind.clone(), demand.0)).collect()
+    }
+}
+
+impl Field<i32> for Option<model::DockerApiAccess> {
+    fn read(number: i32) -> Result<Self, ConvertError> {
+        use {model::DockerApiAccess as Model, wire::DockerApiAccess as Wire};
+        Ok(match Wire::try_from(number).map_err(|_| invalid("--docker-api value", number))? {
+            Wire::Unspecified => None,
+            Wire::Restricted => Some(Model::Restricted),
+            Wire::ReadOnly => Some(Model::ReadOnly),
+            Wire::Deployer => Some(Model::Deployer),
+            Wire::Admin => Some(Model::Admin),
+            Wire::Host => Some(Model::Host),
+        })
+    }
+
+    fn write(&self) -> i32 {
+        use {model::DockerApiAccess as Model, wire::DockerApiAccess as Wire};
+        i32::from(match self {
+            None => Wire::Unspecified,
+            Some(Model::Restricted) => Wire::Restricted,
+            Some(Model::ReadOnly) => Wire::ReadOnly,
+            Some(Model::Deployer) => Wire::Deployer,
+            Some(Model::Admin) => Wire::Admin,
+            Some(Model::Host) => Wire::Host,
+        })
     }
 }
 

@@ -34,6 +34,7 @@ impl From<&model::Service> for wire::Service {
             data: Vec::new(),
             addresses: Vec::new(),
             completed_tasks: None,
+            previous_spec: None,
         }
     }
 }

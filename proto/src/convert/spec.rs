@@ -163,8 +163,9 @@ same_fields! {
         devices, host_network, host_pid, private_users, new_privileges, seccomp_unconfined, shm_bytes, dns, dns_search, dns_options,
         oom_score_adj, cpu_shares, cpuset_cpus, cpuset_mems, memory_swap_bytes, blkio_weight, open_stdin, files,
         generic_resources, named_devices, networks, network_of, chosen_addresses, no_network, keep_unhealthy,
-        primary_network, no_new_privileges
+        primary_network, no_new_privileges, docker_api, log_driver
     }
+    LogDriver { name, options }
     Ulimit { name, soft, hard }
     Device { path_on_host, path_in_container, permissions }
     Limits { cpu_nanos, memory_bytes, pids, disk_bytes }

@@ -35,7 +35,7 @@
 //!   new manager addresses;
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
-//!   volumes; volume owners that are unverified after a cluster restore.
+//!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -47,16 +47,17 @@ use swarm_model::{
     Absence, AbsenceCause, Actor, Autolock, Availability, BackupCommand, BackupFailure, BackupPlace,
     BackupSchedule, ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition, Constraint,
     ConstraintKey, ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency, DesiredState,
-    Device, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId, FileKey, FileKind, FileObject,
-    FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook, Image, ImageRef,
-    Invitation, JoinSecrets, Limits, Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node,
-    NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole,
-    Outcome, Overlap, Placement, Platform, PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource,
-    RemovedNode, RemovedOperator, Resources, RestartCondition, RestartPolicy, RootRotation, Schedule, Secret,
-    Service, ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision,
-    StackState, StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey,
-    Ulimit, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope,
-    VolumeSpec, WarmCopy, is_swarm_file_name, is_swarm_service_name,
+    Device, DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId, FileKey,
+    FileKind, FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook,
+    Image, ImageRef, Invitation, JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network,
+    NetworkId, NetworkSpec, Node, NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator,
+    OperatorAccount, OperatorId, OperatorRole, Outcome, Overlap, Placement, Platform, PortMode, PortSpec,
+    PrivilegeProfile, Protocol, PullSource, RemovedNode, RemovedOperator, Resources, RestartCondition,
+    RestartPolicy, RootRotation, Schedule, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
+    SessionAffinity, SpreadBy, Stack, StackRevision, StackState, StackStatus, TakeOver, Task, TaskId,
+    TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit, UpdateOrder, UpdatePolicy, UpdateState,
+    UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec, WarmCopy, is_swarm_file_name,
+    is_swarm_service_name,
 };
 
 use crate::store::{
@@ -320,8 +321,11 @@ structs! {
         #[since(13, "host-gateway", has_host_gateway)] hosts,
         #[since(13, "--keep-unhealthy")] keep_unhealthy,
         #[since(13, "--primary-network")] primary_network,
-        #[since(13, "--security-opt no-new-privileges")] no_new_privileges
+        #[since(13, "--security-opt no-new-privileges")] no_new_privileges,
+        #[since(13, "--docker-api")] docker_api,
+        #[since(13, "--log-driver")] log_driver
     }
+    LogDriver { name, options }
     ChosenAddress { ipv4, ipv6 }
     Device { path_on_host, path_in_container, permissions }
     HealthCheck { test, interval, timeout, retries, start_period, start_interval }
@@ -478,6 +482,7 @@ structs! {
     VolumeMove { id, to, stage, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes }
 }
 enums! {
+    DockerApiAccess { Restricted, ReadOnly, Deployer, Admin, Host }
     PrivilegeProfile { Strict, Docker }
     ClusterEncryption { Off, Starting, On }
     GenericSupply { Count(count), Names(names) }
