@@ -5,8 +5,8 @@
 
 mod backup;
 mod by_id;
+mod config;
 mod credential_helper;
-mod declared_volumes;
 mod error;
 mod export;
 mod garbage;
@@ -90,8 +90,8 @@ struct Shared {
     spread: std::sync::Mutex<Spread>,
     /// What the last blobs consist of that nodes have asked about, the newest last.
     frames: Mutex<Vec<(Digest, Bytes)>>,
-    /// Cache of `VOLUME` paths by image digest.
-    declared_volumes: std::sync::Mutex<BTreeMap<String, Vec<String>>>,
+    /// Cache of image configurations by digest.
+    configs: std::sync::Mutex<BTreeMap<String, Arc<swarm_image::ImageConfig>>>,
 }
 
 impl Images {
@@ -119,7 +119,7 @@ impl Images {
             named: Notify::new(),
             spread: std::sync::Mutex::default(),
             frames: Mutex::default(),
-            declared_volumes: std::sync::Mutex::default(),
+            configs: std::sync::Mutex::default(),
         })))
     }
 

@@ -29,6 +29,7 @@ mod error_text;
 
 pub use engine::{ENOUGH_BYTES, is_lost};
 pub use manager::{Bootstrap, Manager, ManagerConfig, ManagerError, put_leftovers_aside};
+pub use operations::TaskConnection;
 pub use peer_probe::Survey;
 pub use swarm_manager_core::api::OwnState;
 

@@ -41,7 +41,7 @@ use crate::backup::Backup;
 use crate::engine::Engine;
 use crate::images::{Images, clean_up_once};
 use crate::keys::Keyring;
-use crate::operations::Operations;
+use crate::operations::{Operations, TaskConnection};
 use crate::peer_probe::Survey;
 use crate::raft_transport::Peers;
 use crate::server::Listener;
@@ -217,6 +217,7 @@ impl Manager {
         let operations = Operations {
             engine: engine.clone(),
             hostname: config.engine.hostname.as_str().into(),
+            docker_server: Arc::default(),
             images,
             logs: Logs::new(engine.clone()),
             task_streams: TaskStreams::default(),
@@ -283,6 +284,11 @@ impl Manager {
     /// The services for the node's local socket, whose callers are operators: only root may be able to open it.
     pub fn local_routes(&self) -> Routes {
         self.operations.routes(Listener::Local)
+    }
+
+    /// Passes the connections of tasks' Docker sockets to `serve`. Only the first call has an effect.
+    pub fn serve_docker_sockets(&self, serve: impl Fn(TaskConnection) + Send + Sync + 'static) {
+        self.operations.docker_server.get_or_init(|| Box::new(serve));
     }
 
     /// What this manager knows by itself, with a leader or without.

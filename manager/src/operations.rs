@@ -3,6 +3,7 @@
 
 mod choose_builder;
 mod cluster;
+mod docker_socket;
 mod events;
 mod follow_tags;
 mod images;
@@ -28,6 +29,7 @@ use crate::raft_transport::Peers;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
 pub use choose_builder::BuildCall;
+pub use docker_socket::TaskConnection;
 pub use images::Step;
 pub use task_visits::{Visit, choose, choose_any};
 pub use volumes::VolumeCall;
@@ -39,6 +41,7 @@ pub struct Operations {
     pub engine: Engine,
     /// Of this manager's node.
     pub hostname: Arc<str>,
+    pub docker_server: docker_socket::DockerServer,
     pub images: Images,
     pub logs: Logs,
     pub task_streams: TaskStreams,

@@ -7,6 +7,7 @@ mod backups;
 mod builds;
 mod callers;
 mod clusters;
+mod docker_socket;
 mod events;
 mod files;
 mod forward_to_leader;
@@ -112,6 +113,7 @@ impl Operations {
             tasks_server::TasksServer(self.clone());
             nodes_server::NodesServer(self.clone());
             clusters_server::ClustersServer(self.clone());
+            docker_socket_server::DockerSocketServer(docker_socket::DockerSocketCalls::new(self.clone()));
             files_server::FilesServer(self.clone());
             images_server::ImagesServer(images::ImageCalls::new(self.clone()));
             registries_server::RegistriesServer(self.clone());

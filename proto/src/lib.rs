@@ -13,6 +13,9 @@ pub mod v1 {
 /// Every file, message and service of the protocol: an encoded `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Marks the error of a node that cannot serve the cluster's API: it is a worker, locked, or in no cluster.
+pub const NO_MANAGER_TRAILER: &str = "swarm-no-manager";
+
 pub mod convert;
 mod labels;
 pub mod legacy;

@@ -5,6 +5,7 @@ mod build;
 mod cluster;
 mod compose;
 mod container;
+mod docker;
 mod events;
 mod exec;
 mod file;
@@ -36,6 +37,7 @@ pub use compose::{ComposeArgs, ComposeBuildArgs, ComposeCommand, ComposeRunArgs}
 pub use container::{
     ContainerCommand, InspectArgs, KillArgs, ObjectKind, PsArgs, RestartArgs, ServicesArgs, SystemCommand,
 };
+pub use docker::DockerArgs;
 pub use events::EventsArgs;
 pub use exec::{AttachArgs, CopyArgs, ExecArgs, PortForwardArgs, StatsArgs, TopArgs};
 pub use file::{FileCommand, FileUpdateArgs};
@@ -136,6 +138,8 @@ pub enum Command {
     Volume(VolumeCommand),
     /// Open the cluster's dashboard in a browser
     Ui(UiArgs),
+    /// Serve the Docker API locally, so that `docker` and other Docker clients manage the cluster
+    Docker(DockerArgs),
     /// Show the audit log of changes and task events
     Events(EventsArgs),
     /// Run a command in a running task

@@ -5,6 +5,7 @@ mod ca;
 mod cluster;
 mod context;
 mod disk_usage;
+mod docker;
 mod doctor;
 mod encryption;
 mod events;
@@ -140,6 +141,7 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
         }
         Command::Top(TopArgs { task: None, once, .. }) => return top::run(client, place, once).await,
         Command::Ui(args) => ui::run(client, place, &args).await?,
+        Command::Docker(args) => return docker::run(client, place, args).await,
         Command::Run(args) => return run::run(client, *args).await,
         Command::Compose(args) => return stack::compose::run(client, *args).await,
         Command::Container(ContainerCommand::Ls(args)) => {

@@ -12,6 +12,7 @@ use tracing::{error, info, warn};
 use crate::cli::NodeArgs;
 use crate::clock;
 use crate::config::Config;
+use crate::docker_api::DockerSocket;
 use crate::local_socket::{self, LocalDoor, ManagerDoor};
 use crate::node::{LocalService, Node};
 use crate::systemd;
@@ -43,6 +44,8 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
         manager: managers,
         local_prefix: LocalService::PREFIX,
     };
+    let _docker_socket = DockerSocket::open(&socket, local.clone())
+        .inspect_err(|error| warn!(error = format!("{error:#}"), "cannot serve the Docker API on this node"));
     let connections = swarm_pki::accept_local(listener);
     let server = tokio::spawn(Server::builder().serve_with_incoming(local, connections));
     info!(socket = %socket.display(), "swarmd is ready");

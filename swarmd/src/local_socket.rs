@@ -98,7 +98,12 @@ impl Service<Request<Body>> for LocalDoor {
         Box::pin(async move {
             match routes {
                 Ok(mut routes) => Ok(routes.call(request).await.unwrap_or_else(|never| match never {})),
-                Err(status) => Ok(status.into_http()),
+                Err(mut status) => {
+                    status
+                        .metadata_mut()
+                        .insert(swarm_proto::NO_MANAGER_TRAILER, MetadataValue::from_static(""));
+                    Ok(status.into_http())
+                }
             }
         })
     }

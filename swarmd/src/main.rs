@@ -11,6 +11,7 @@ mod clock;
 mod config;
 mod daemon;
 mod dev;
+mod docker_api;
 mod local_socket;
 mod node;
 mod oci_runtime_cli;

@@ -289,6 +289,20 @@ impl Images for Service {
         Err(Status::unimplemented("not for agents"))
     }
 
+    async fn resolve(
+        &self,
+        _: Request<wire::ResolveImageRequest>,
+    ) -> Result<Response<wire::ResolveImageResponse>, Status> {
+        Err(Status::unimplemented("not for agents"))
+    }
+
+    async fn get_defaults(
+        &self,
+        _: Request<wire::GetImageDefaultsRequest>,
+    ) -> Result<Response<wire::ImageDefaults>, Status> {
+        Err(Status::unimplemented("not for agents"))
+    }
+
     async fn save(&self, _: Request<wire::SaveImagesRequest>) -> Result<Response<Self::SaveStream>, Status> {
         Err(Status::unimplemented("not for agents"))
     }

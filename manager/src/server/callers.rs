@@ -47,6 +47,8 @@ pub enum Listener {
     Network,
     /// The node's local socket, which only root can open: every caller is root.
     Local,
+    /// In-process calls for a task's Docker socket. Each carries the task's [`Caller`] and [`Actor`].
+    Task,
 }
 
 impl<S> Guarded<S> {
@@ -68,7 +70,9 @@ impl Gate {
         forward_to_leader::unwrap(request);
         let caller = caller(request);
         self.check_member(caller)?;
-        if let Some(Caller::Operator(identity)) = caller {
+        if let Some(Caller::Operator(identity)) = caller
+            && self.listener != Listener::Task
+        {
             request.extensions_mut().insert(self.actor(identity));
         }
         let allowed = check(operation(request.uri().path()), caller, request.extensions().get());
@@ -245,6 +249,7 @@ mod tests {
         assert_eq!(allowed(Caller::Anyone), everyone);
         let of_nodes = [
             "CertificateAuthority/RenewNodeCertificate",
+            "DockerSocket/Relay",
             "Images/GetBlob",
             "Images/ListFrames",
             "Images/Share",
@@ -258,7 +263,7 @@ mod tests {
             "TaskStreams/LoadFinishedLayers",
         ];
         assert_eq!(allowed(node(NodeRole::Worker)), [&everyone[..], &of_nodes].concat());
-        let of_managers = [&everyone[..], &of_nodes[..5], &["Raft/Send"], &of_nodes[5..]].concat();
+        let of_managers = [&everyone[..], &of_nodes[..6], &["Raft/Send"], &of_nodes[6..]].concat();
         assert_eq!(allowed(node(NodeRole::Manager)), of_managers);
         assert!(!allowed(Caller::Root).contains(&"Sessions/Open"));
         assert!(allowed(Caller::Root).contains(&"Services/Create"));

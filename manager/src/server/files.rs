@@ -33,7 +33,10 @@ impl Files for Operations {
     async fn update(&self, request: Request<v1::UpdateFileRequest>) -> Reply<v1::FileObject> {
         let (by, request) = asked(request)?;
         let kind = kind(request.kind())?;
-        let v1::UpdateFileRequest { file, version, labels, content, signal, .. } = request;
+        let v1::UpdateFileRequest { file, version, labels, content, signal, unchanged_content, .. } = request;
+        if let Some(expected) = unchanged_content {
+            self.check_content(GetFile { kind, file: file.clone() }, &Content(expected)).await?;
+        }
         let (content, signal) = (content.map(Content), Some(signal).filter(|signal| !signal.is_empty()));
         let update = UpdateFile { kind, file, version, labels, content, signal };
         Ok(Response::new(view(&self.command(by, update).await?)))
@@ -44,6 +47,21 @@ impl Files for Operations {
         let kind = kind(request.kind())?;
         self.command(by, RemoveFile { kind, file: request.file }).await?;
         Ok(Response::new(v1::RemoveFileResponse {}))
+    }
+}
+
+impl Operations {
+    /// The update's version check covers a change after this one.
+    async fn check_content(&self, query: GetFile, expected: &Content) -> Result<(), Status> {
+        let file = self.query(query).await?.file;
+        if file.at(0).is_some_and(|(_, newest)| newest.content == *expected) {
+            return Ok(());
+        }
+        let (kind, name) = (file.kind, &file.name);
+        Err(Status::failed_precondition(format!(
+            "the content of {kind} {name} differs, and only its labels can be updated this way; use a new \
+             name, or run `swarmctl {kind} update {name} FILE`"
+        )))
     }
 }
 

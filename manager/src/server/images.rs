@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use swarm_image::{Digest, StoreError};
-use swarm_manager_core::api::{ApiError, GetNodeImages, ListImages};
+use swarm_image::{Digest, ImageConfig, StoreError};
+use swarm_manager_core::api::{ApiError, GetNodeImages, GetService, ListImages};
 use swarm_model::{NodeId, NodeRole};
 use swarm_proto::v1;
 use swarm_proto::v1::images_server::Images;
@@ -24,8 +24,8 @@ use super::grpc_status::from_api;
 use super::sessions::calling_member;
 use super::{Answers, Reply, answers, views};
 use crate::error_text::chain;
-use crate::images::Inspected;
 use crate::images::spread::{Ask, Stage};
+use crate::images::{AskRegistry, Inspected};
 use crate::operations::{OperationError, Operations, Step};
 
 /// Of a blob, per message.
@@ -94,6 +94,28 @@ impl Images for ImageCalls {
         let Inspected { images, manifest, config } = inspected?;
         let (manifest, config) = (manifest.into(), config.into());
         Ok(Response::new(v1::InspectImageResponse { images: views::images(&images), manifest, config }))
+    }
+
+    async fn resolve(&self, request: Request<v1::ResolveImageRequest>) -> Reply<v1::ResolveImageResponse> {
+        let resolved = self.operations.images.resolve(&request.into_inner().name, AskRegistry::Yes).await?;
+        let platforms = resolved.platforms.iter().map(Into::into).collect();
+        Ok(Response::new(v1::ResolveImageResponse {
+            digest: resolved.image.digest.unwrap_or_default(),
+            platforms,
+        }))
+    }
+
+    async fn get_defaults(&self, request: Request<v1::GetImageDefaultsRequest>) -> Reply<v1::ImageDefaults> {
+        let v1::GetImageDefaultsRequest { service_id, digest } = request.into_inner();
+        let service = self.operations.query(GetService(service_id)).await?.service;
+        let mut images = service.revisions.values().map(|spec| &spec.task.container.image);
+        let not_found = || Status::not_found("the service does not use an image with this digest");
+        let image = images.find(|image| image.digest.as_ref() == Some(&digest)).ok_or_else(not_found)?;
+        let config = Arc::unwrap_or_clone(self.operations.images.config(image).await?.ok_or_else(not_found)?);
+        let ImageConfig {
+            entrypoint, cmd: args, env, user, working_dir: workdir, exposed_ports, labels, ..
+        } = config;
+        Ok(Response::new(v1::ImageDefaults { entrypoint, args, env, user, workdir, exposed_ports, labels }))
     }
 
     async fn tag(&self, request: Request<v1::TagImageRequest>) -> Reply<v1::Image> {

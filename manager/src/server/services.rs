@@ -38,7 +38,8 @@ impl Services for Operations {
 
     async fn get(&self, request: Request<v1::GetServiceRequest>) -> Reply<v1::Service> {
         let service = self.query(GetService(request.into_inner().service)).await?;
-        Ok(Response::new(views::service(&service)))
+        let previous_spec = RollbackService::previous_spec(&service.service).map(|spec| spec.as_ref().into());
+        Ok(Response::new(v1::Service { previous_spec, ..views::service(&service) }))
     }
 
     async fn remove(&self, request: Request<v1::RemoveServiceRequest>) -> Reply<v1::RemoveServiceResponse> {

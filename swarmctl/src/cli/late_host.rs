@@ -10,7 +10,7 @@ const ID: &str = "late-host";
 /// Adds the hidden flag to `command` and its subcommands.
 pub(super) fn accept(command: Command) -> Command {
     // There, `-H` may be the start of the command to run.
-    if command.get_name() == "exec" {
+    if ["exec", "docker"].contains(&command.get_name()) {
         return command;
     }
     let long_is_taken = command.get_arguments().any(|argument| argument.get_long() == Some("host"));

@@ -88,6 +88,7 @@ async fn update(client: &Client, kind: v1::FileKind, args: FileUpdateArgs, wait:
     labels.extend(args.label_add);
     let (rolls, signal) = (content.is_some() && args.signal.is_none(), args.signal.unwrap_or_default());
     let request = v1::UpdateFileRequest {
+        unchanged_content: None,
         kind: kind as i32,
         file: current.id,
         version: current.meta.map_or(0, |meta| meta.version),

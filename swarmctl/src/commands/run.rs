@@ -125,14 +125,14 @@ async fn joined(
 }
 
 /// The signals by which people, terminals and service managers end a program.
-struct Ending {
+pub(super) struct Ending {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
 }
 
 impl Ending {
-    fn catch() -> Result<Self> {
+    pub(super) fn catch() -> Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -141,7 +141,7 @@ impl Ending {
     }
 
     /// The exit code for the one that came.
-    async fn wait(&mut self) -> u8 {
+    pub(super) async fn wait(&mut self) -> u8 {
         let kind = tokio::select! {
             _ = self.interrupt.recv() => SignalKind::interrupt(),
             _ = self.terminate.recv() => SignalKind::terminate(),

@@ -64,7 +64,7 @@ fn check(words: &[String]) -> std::result::Result<(), String> {
 
 fn needs_terminal(command: &Command) -> bool {
     match command {
-        Command::Attach(_) | Command::PortForward(_) | Command::Ui(_) => true,
+        Command::Attach(_) | Command::PortForward(_) | Command::Ui(_) | Command::Docker(_) => true,
         Command::Top(args) => args.task.is_none() && !args.once,
         Command::Exec(args) => args.interactive || args.tty || args.no_tty,
         Command::Run(args) => args.interactive,

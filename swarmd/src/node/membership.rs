@@ -21,6 +21,7 @@ use swarm_proto::v1;
 use tracing::warn;
 
 use crate::config::Config;
+use crate::docker_api;
 use crate::local_socket::ManagerDoor;
 use crate::node::data_dir::{DataDir, Record, Seat};
 use crate::node::discovery::Discovery;
@@ -108,6 +109,7 @@ impl Membership {
             .and_then(|()| begin(config, &record, engine, &credentials));
         match begun {
             Ok((agent, managers, ways)) => {
+                docker_api::serve_tasks(&manager);
                 door.open(manager.local_routes());
                 let (manager, credentials) = (Some(Arc::new(manager)), Arc::new(credentials));
                 let discovery =
@@ -229,7 +231,10 @@ impl Membership {
         };
         let (agent, managers, ways) = begin(config, &record, engine, &credentials)?;
         match &manager {
-            Some(manager) => door.open(manager.local_routes()),
+            Some(manager) => {
+                docker_api::serve_tasks(manager);
+                door.open(manager.local_routes());
+            }
             None => door.refer(),
         }
         let discovery = Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);

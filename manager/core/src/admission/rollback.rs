@@ -67,6 +67,14 @@ impl Command for RollbackService {
     }
 }
 
+impl RollbackService {
+    /// The spec that a rollback without a revision would restore.
+    pub fn previous_spec(service: &Service) -> Option<Arc<ServiceSpec>> {
+        let spec = service.revisions.get(&rollback_target(service, None).ok()?)?;
+        Some(restored_spec(service, spec))
+    }
+}
+
 /// The revision that was asked for, or the one that the last update started from: it is known to have worked. After a
 /// rollback there is none: what it left is not returned to unless it is named.
 fn rollback_target(service: &Service, asked: Option<u64>) -> Result<u64, ApiError> {

@@ -332,6 +332,7 @@ async fn save_upload(
         client
             .files()
             .update(v1::UpdateFileRequest {
+                unchanged_content: None,
                 kind,
                 file: name,
                 version,

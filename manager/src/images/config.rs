@@ -1,0 +1,87 @@
+//! Reads the configuration of a resolved image, from the cluster's store or from its registry.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use swarm_image::{ContentStore, Descriptor, ImageConfig, ImageManifest};
+use swarm_model::{ImageRef, PullSource};
+
+use super::{ImageError, Images, parse};
+
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Cached images. With the limits below, the cache holds at most 32 MiB.
+const MAX_CACHED: usize = 256;
+/// Agents also ignore the paths beyond this number.
+const MAX_PATHS: usize = 64;
+const MAX_PATH_BYTES: usize = 1024;
+const MAX_OTHER_BYTES: usize = 64 << 10;
+
+impl Images {
+    /// Returns `None` for an image without a digest, whose content is unknown until a node pulls it.
+    ///
+    /// # Errors
+    /// The image's configuration cannot be read.
+    pub async fn declared_volumes(&self, image: &ImageRef) -> Result<Option<Vec<String>>, ImageError> {
+        Ok(self.config(image).await?.map(|config| config.volumes.clone()))
+    }
+
+    /// As [`Self::declared_volumes`], for the whole configuration. Oversized lists are truncated.
+    pub async fn config(&self, image: &ImageRef) -> Result<Option<Arc<ImageConfig>>, ImageError> {
+        let Some(digest) = &image.digest else { return Ok(None) };
+        let cache = || self.0.configs.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(config) = cache().get(digest) {
+            return Ok(Some(Arc::clone(config)));
+        }
+        let config = Arc::new(truncated(match image.source {
+            PullSource::Cluster => self.stored_config(digest).await?,
+            PullSource::Registry => self.registry_config(&image.name, digest).await?,
+        }));
+        let mut cache = cache();
+        if cache.len() >= MAX_CACHED {
+            cache.pop_first();
+        }
+        cache.insert(digest.clone(), Arc::clone(&config));
+        Ok(Some(config))
+    }
+
+    async fn stored_config(&self, digest: &str) -> Result<ImageConfig, ImageError> {
+        let _collecting = self.0.collecting.read().await;
+        let read = |content: &ContentStore, target: &Descriptor| {
+            Ok(ImageManifest::load_any(content, target).map_err(ImageError::NotWhole)?.config)
+        };
+        self.with_all(digest, read).await
+    }
+
+    async fn registry_config(&self, name: &str, digest: &str) -> Result<ImageConfig, ImageError> {
+        let name = name.split_once('@').map_or(name, |(name, _)| name);
+        let reference = parse(&format!("{name}@{digest}"))?;
+        let client = self.registry().await?;
+        match tokio::time::timeout(REGISTRY_TIMEOUT, client.config(&reference)).await {
+            Ok(Ok(config)) => Ok(config),
+            Ok(Err(error)) => Err(ImageError::from_registry(&reference, error)),
+            Err(_) => Err(ImageError::Unreachable {
+                name: reference.familiar(),
+                registry: reference.domain().to_owned(),
+                candidates: Vec::new(),
+                source: None,
+            }),
+        }
+    }
+}
+
+fn truncated(mut config: ImageConfig) -> ImageConfig {
+    config.volumes.retain(|path| path.len() <= MAX_PATH_BYTES);
+    config.volumes.truncate(MAX_PATHS);
+    let mut left = MAX_OTHER_BYTES;
+    let mut fits =
+        |bytes: usize| left.checked_sub(bytes + size_of::<String>()).inspect(|rest| left = *rest).is_some();
+    for text in [&mut config.user, &mut config.working_dir].into_iter().filter(|text| !fits(text.len())) {
+        *text = String::new();
+    }
+    for list in [&mut config.exposed_ports, &mut config.entrypoint, &mut config.cmd, &mut config.env] {
+        list.retain(|text| fits(text.len()));
+        list.shrink_to_fit();
+    }
+    config.labels.retain(|name, value| fits(name.len() + value.len()));
+    ImageConfig { healthcheck: None, stop_signal: None, shell: Vec::new(), diff_ids: Vec::new(), ..config }
+}

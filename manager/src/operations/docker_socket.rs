@@ -1,0 +1,45 @@
+//! Decides what a task may do through its Docker socket. The daemon supplies the server for the connection.
+
+use std::sync::{Arc, OnceLock};
+
+use swarm_manager_core::api::{ApiError, GetTask};
+use swarm_model::{Actor, DockerApiAccess, NodeId, OperatorRole, TaskId};
+use tokio::io::DuplexStream;
+use tonic::service::Routes;
+
+use super::{OperationError, Operations};
+
+pub type DockerServer = Arc<OnceLock<Box<dyn Fn(TaskConnection) + Send + Sync>>>;
+
+/// A task's HTTP connection to its Docker socket.
+pub struct TaskConnection {
+    pub stream: DuplexStream,
+    pub node: NodeId,
+    pub access: DockerApiAccess,
+    pub role: OperatorRole,
+    /// The gRPC API. It rejects calls that do not carry `identity`.
+    pub routes: Routes,
+    pub identity: http::Extensions,
+}
+
+impl Operations {
+    /// # Errors
+    /// The task does not run on `node`, or its spec grants no access.
+    pub async fn docker_access(
+        &self,
+        node: NodeId,
+        task: TaskId,
+    ) -> Result<(DockerApiAccess, Actor), OperationError> {
+        let view = self.query(GetTask(task.to_string())).await?;
+        let runs_there = view.task.node == Some(node) && view.task.outcome.is_none();
+        let access =
+            view.spec.as_ref().and_then(|spec| spec.task.container.docker_api).filter(|_| runs_there);
+        let Some((access, role)) = access.and_then(|access| Some((access, access.role()?))) else {
+            return Err(ApiError::Denied(format!(
+                "task {task} has no access to the Docker API on this node"
+            ))
+            .into());
+        };
+        Ok((access, Actor { name: format!("task:{}.{}", view.service_name, view.task.slot), role }))
+    }
+}

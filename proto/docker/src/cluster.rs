@@ -1,0 +1,229 @@
+//! The gRPC API as one caller sees it. Specs are read only through the methods here, which hide environment values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::http::{Request, Response};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
+use swarm_model::{OperatorRole, STATE_FORMAT};
+use swarm_proto::v1;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{BoxError, Service, ServiceExt};
+
+use crate::error::{Result, optional};
+use crate::to_docker::Catalog;
+
+/// A list of a large cluster is one message.
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
+
+type Reply = BoxFuture<'static, std::result::Result<Response<Body>, Status>>;
+
+/// A connection to the managers with a caller's identity.
+#[derive(Clone)]
+pub struct Cluster {
+    send: Arc<dyn Fn(Request<Body>) -> Reply + Send + Sync>,
+    pub(crate) role: OperatorRole,
+    pub(crate) is_restricted: bool,
+    /// The node that `/info` describes, if `grpc` is not a node's own socket.
+    pub(crate) node_id: Option<String>,
+}
+
+/// A task with its service and the spec of its revision.
+#[derive(Clone)]
+pub(crate) struct FullTask {
+    pub task: v1::Task,
+    pub service: Arc<v1::Service>,
+    pub spec: Arc<v1::TaskSpec>,
+}
+
+macro_rules! clients {
+    ($($name:ident: $module:ident::$client:ident,)*) => {$(
+        pub(crate) fn $name(&self) -> v1::$module::$client<Self> {
+            v1::$module::$client::new(self.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+        }
+    )*};
+}
+
+impl Cluster {
+    /// `role` is the role that the managers give to calls over `grpc`.
+    pub fn new<S>(grpc: S, role: OperatorRole) -> Self
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>, Future: Send>,
+        S: Clone + Send + Sync + 'static,
+    {
+        let send = move |request| {
+            grpc.clone().oneshot(request).map_err(|error| Status::from_error(error.into())).boxed()
+        };
+        Self { send: Arc::new(send), role, is_restricted: false, node_id: None }
+    }
+
+    /// Hides environment values, logging options and config contents.
+    pub fn restricted(self) -> Self {
+        Self { is_restricted: true, ..self }
+    }
+
+    pub fn on_node(self, node_id: String) -> Self {
+        Self { node_id: Some(node_id), ..self }
+    }
+
+    clients! {
+        clusters: clusters_client::ClustersClient,
+        events: events_client::EventsClient,
+        files: files_client::FilesClient,
+        images: images_client::ImagesClient,
+        local: local_client::LocalClient,
+        logs: logs_client::LogsClient,
+        networks: networks_client::NetworksClient,
+        nodes: nodes_client::NodesClient,
+        registries: registries_client::RegistriesClient,
+        services: services_client::ServicesClient,
+        task_streams: task_streams_client::TaskStreamsClient,
+        tasks: tasks_client::TasksClient,
+        volumes: volumes_client::VolumesClient,
+        watch: watch_client::WatchClient,
+    }
+
+    pub(crate) async fn settings(&self) -> Result<v1::Cluster> {
+        Ok(self.clusters().get(v1::GetClusterRequest {}).await?.into_inner())
+    }
+
+    pub(crate) async fn node(&self, name: &str) -> Result<v1::Node> {
+        Ok(self.nodes().get(v1::GetNodeRequest { node: name.to_owned() }).await?.into_inner())
+    }
+
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<v1::Node>> {
+        Ok(self.nodes().list(v1::ListNodesRequest {}).await?.into_inner().nodes)
+    }
+
+    pub(crate) async fn list_networks(&self) -> Result<Vec<v1::Network>> {
+        Ok(self.networks().list(v1::ListNetworksRequest {}).await?.into_inner().networks)
+    }
+
+    pub(crate) async fn list_files(&self, kind: v1::FileKind) -> Result<Vec<v1::FileObject>> {
+        Ok(self.files().list(v1::ListFilesRequest { kind: kind.into() }).await?.into_inner().files)
+    }
+
+    pub(crate) async fn list_images(&self) -> Result<Vec<v1::Image>> {
+        Ok(self.images().list(v1::ListImagesRequest {}).await?.into_inner().images)
+    }
+
+    pub(crate) async fn catalog(&self) -> Result<Catalog> {
+        let (networks, secrets, configs) = tokio::try_join!(
+            self.list_networks(),
+            self.list_files(v1::FileKind::Secret),
+            self.list_files(v1::FileKind::Config)
+        )?;
+        Ok(Catalog::new(networks, secrets.into_iter().chain(configs)))
+    }
+
+    pub(crate) async fn service(&self, name: &str) -> Result<v1::Service> {
+        let service = self.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?;
+        Ok(self.redacted(service.into_inner()))
+    }
+
+    pub(crate) async fn list_services(&self) -> Result<Vec<v1::Service>> {
+        let services = self.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+        Ok(services.into_iter().map(|service| self.redacted(service)).collect())
+    }
+
+    pub(crate) async fn update_service(
+        &self,
+        id: &str,
+        version: u64,
+        spec: v1::ServiceSpec,
+    ) -> std::result::Result<v1::UpdateServiceResponse, Status> {
+        let (service_id, spec) = (id.to_owned(), Some(spec));
+        let request = v1::UpdateServiceRequest {
+            service_id,
+            version,
+            spec,
+            knows_format: STATE_FORMAT,
+            at_once: false,
+        };
+        Ok(self.services().update(request).await?.into_inner())
+    }
+
+    pub(crate) async fn remove_service(&self, id: &str) -> Result<()> {
+        self.services().remove(v1::RemoveServiceRequest { service_id: id.to_owned() }).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn task(&self, name: &str) -> Result<FullTask> {
+        let (task, spec) = self.task_and_spec(name).await?;
+        let service = optional(self.service(&task.service_id).await)?.unwrap_or_default();
+        Ok(FullTask { task, service: Arc::new(service), spec: Arc::new(spec) })
+    }
+
+    /// An empty `service_id` selects all tasks.
+    pub(crate) async fn list_tasks(&self, service_id: &str) -> Result<Vec<v1::Task>> {
+        let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
+        Ok(self.tasks().list(request).await?.into_inner().tasks)
+    }
+
+    /// Costs one call per outdated revision. A task of a removed service gets an empty service.
+    pub(crate) async fn with_specs(
+        &self,
+        tasks: Vec<v1::Task>,
+        services: Vec<v1::Service>,
+    ) -> Result<Vec<FullTask>> {
+        let mut specs: BTreeMap<(String, u64), Arc<v1::TaskSpec>> = services
+            .iter()
+            .filter_map(|it| Some(((it.id.clone(), it.revision), Arc::new(it.spec.as_ref()?.task.clone()?))))
+            .collect();
+        let services: BTreeMap<_, _> = services.into_iter().map(|it| (it.id.clone(), Arc::new(it))).collect();
+        let mut full = Vec::with_capacity(tasks.len());
+        for task in tasks {
+            let key = (task.service_id.clone(), task.revision);
+            if !specs.contains_key(&key) {
+                let Some((_, spec)) = optional(self.task_and_spec(&task.id).await)? else { continue };
+                specs.insert(key.clone(), Arc::new(spec));
+            }
+            let service = services.get(&task.service_id).cloned().unwrap_or_default();
+            full.push(FullTask { task, service, spec: Arc::clone(&specs[&key]) });
+        }
+        Ok(full)
+    }
+
+    async fn task_and_spec(&self, name: &str) -> Result<(v1::Task, v1::TaskSpec)> {
+        let mut task = self.tasks().get(v1::GetTaskRequest { task: name.to_owned() }).await?.into_inner();
+        let mut spec = task.spec.take().unwrap_or_default();
+        self.redact(&mut spec);
+        Ok((task, spec))
+    }
+
+    pub(crate) fn redacted(&self, mut service: v1::Service) -> v1::Service {
+        let specs = service.spec.iter_mut().chain(&mut service.previous_spec);
+        specs.filter_map(|spec| spec.task.as_mut()).for_each(|task| self.redact(task));
+        service
+    }
+
+    fn redact(&self, spec: &mut v1::TaskSpec) {
+        if let Some(container) = spec.container.as_mut().filter(|_| self.is_restricted) {
+            self.redact_env(&mut container.env);
+            container.log_driver.iter_mut().for_each(|driver| driver.options.clear());
+        }
+    }
+
+    pub(crate) fn redact_env(&self, env: &mut [String]) {
+        for variable in env.iter_mut().filter(|_| self.is_restricted) {
+            variable.truncate(variable.find('=').map_or(variable.len(), |at| at + 1));
+        }
+    }
+}
+
+impl Service<Request<Body>> for Cluster {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = Reply;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Reply {
+        (self.send)(request)
+    }
+}

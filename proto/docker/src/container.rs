@@ -1,0 +1,253 @@
+//! What Docker clients see as a container: a task, or a *standalone* service that `docker run` created.
+//!
+//! A standalone container has its service's ID and name, which outlive its tasks.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use swarm_model::Stack;
+use swarm_proto::v1;
+
+use crate::cluster::{Cluster, FullTask};
+use crate::error::{Error, Result, optional};
+
+/// Marks a standalone service. Its value is [`KEEP`] or [`AUTO_REMOVE`].
+pub const STANDALONE_LABEL: &str = "swarm.docker-container";
+pub const KEEP: &str = "keep";
+pub const AUTO_REMOVE: &str = "auto-remove";
+pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Docker's exit code for a container that could not be started.
+const NOT_STARTED: i32 = 128;
+
+#[derive(Clone)]
+pub struct Container {
+    pub service: Arc<v1::Service>,
+    pub spec: Arc<v1::TaskSpec>,
+    /// `None`: a standalone container that was never started.
+    pub task: Option<v1::Task>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    Created,
+    Running,
+    Restarting,
+    Exited,
+}
+
+impl State {
+    pub fn of(status: &v1::TaskStatus) -> Self {
+        match status.state() {
+            state if state >= v1::TaskState::Complete => Self::Exited,
+            _ if status.restarts.is_some_and(|restarts| restarts.is_waiting) => Self::Restarting,
+            v1::TaskState::Running => Self::Running,
+            v1::TaskState::Starting if status.pid != 0 => Self::Running,
+            _ => Self::Created,
+        }
+    }
+
+    pub fn is_up(self) -> bool {
+        matches!(self, Self::Running | Self::Restarting)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Running => "running",
+            Self::Restarting => "restarting",
+            Self::Exited => "exited",
+        }
+    }
+}
+
+pub fn service_label<'a>(service: &'a v1::Service, name: &str) -> Option<&'a str> {
+    service.spec.as_ref()?.labels.get(name).map(String::as_str)
+}
+
+pub fn is_standalone(service: &v1::Service) -> bool {
+    service_label(service, STANDALONE_LABEL).is_some()
+}
+
+pub fn is_auto_removed(service: &v1::Service) -> bool {
+    service_label(service, STANDALONE_LABEL) == Some(AUTO_REMOVE)
+}
+
+pub fn newest<'a>(tasks: impl IntoIterator<Item = &'a v1::Task>) -> Option<&'a v1::Task> {
+    tasks.into_iter().max_by_key(|task| task.meta.map(|meta| meta.created_at))
+}
+
+impl From<FullTask> for Container {
+    fn from(FullTask { task, service, spec }: FullTask) -> Self {
+        Self { service, spec, task: Some(task) }
+    }
+}
+
+impl Container {
+    /// With the service's current spec.
+    pub fn of_service(service: Arc<v1::Service>, task: Option<&v1::Task>) -> Self {
+        let spec = service.spec.as_ref().and_then(|spec| spec.task.clone()).unwrap_or_default();
+        Self { service, spec: Arc::new(spec), task: task.cloned() }
+    }
+
+    /// By name, ID or unique ID prefix. Exact names win over prefixes.
+    pub async fn find(cluster: &Cluster, name: &str) -> Result<Self> {
+        let name = name.trim_start_matches('/');
+        let (service, task) = tokio::join!(cluster.service(name), cluster.task(name));
+        let service = match (optional(service)?.filter(is_standalone), optional(task)?) {
+            (Some(service), Some(_)) if service.spec.as_ref().is_some_and(|spec| spec.name != name) => {
+                return Err(Error::invalid(format!("several containers have the ID prefix {name}")));
+            }
+            (Some(service), _) => Arc::new(service),
+            (None, Some(task)) if is_standalone(&task.service) => task.service,
+            (None, Some(task)) => return Ok(task.into()),
+            (None, None) => return Err(Error::not_found(format!("No such container: {name}"))),
+        };
+        let tasks = cluster.list_tasks(&service.id).await?;
+        Ok(Self::of_service(service, newest(&tasks)))
+    }
+
+    /// The containers whose state is `wanted`, newest first.
+    pub async fn list(cluster: &Cluster, wanted: fn(State) -> bool) -> Result<Vec<Self>> {
+        let (services, tasks) = tokio::try_join!(cluster.list_services(), cluster.list_tasks(""))?;
+        let (standalone, services): (Vec<_>, Vec<_>) = services.into_iter().partition(is_standalone);
+        let mut by_service: BTreeMap<String, Vec<v1::Task>> = BTreeMap::new();
+        tasks.into_iter().for_each(|task| by_service.entry(task.service_id.clone()).or_default().push(task));
+        let mut containers = Vec::new();
+        for service in standalone {
+            let tasks = by_service.remove(&service.id).unwrap_or_default();
+            containers.push(Self::of_service(Arc::new(service), newest(&tasks)));
+        }
+        containers.retain(|container| wanted(container.state()));
+        let tasks = services.iter().filter_map(|service| by_service.remove(&service.id)).flatten();
+        let is_wanted =
+            |task: &v1::Task| !task.node_id.is_empty() && task.status.iter().map(State::of).any(wanted);
+        let tasks = tasks.filter(is_wanted).collect();
+        containers.extend(cluster.with_specs(tasks, services).await?.into_iter().map(Self::from));
+        containers.sort_by_key(|container| std::cmp::Reverse(container.created_at()));
+        Ok(containers)
+    }
+
+    pub fn is_standalone(&self) -> bool {
+        is_standalone(&self.service)
+    }
+
+    pub fn is_auto_removed(&self) -> bool {
+        is_auto_removed(&self.service)
+    }
+
+    fn service_task(&self) -> Option<&v1::Task> {
+        self.task.as_ref().filter(|_| !self.is_standalone())
+    }
+
+    pub fn id(&self) -> &str {
+        self.service_task().map_or(&self.service.id, |task| &task.id)
+    }
+
+    pub fn name(&self) -> String {
+        match self.service_task() {
+            Some(task) => format!("{}.{}.{}", task.service_name, task.slot, task.id),
+            None => self.service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
+        }
+    }
+
+    pub fn created_at(&self) -> u64 {
+        self.service_task().map_or(self.service.meta, |task| task.meta).unwrap_or_default().created_at
+    }
+
+    pub fn options(&self) -> &v1::ContainerSpec {
+        static NONE: LazyLock<v1::ContainerSpec> = LazyLock::new(Default::default);
+        self.spec.container.as_ref().unwrap_or(&NONE)
+    }
+
+    pub fn status(&self) -> &v1::TaskStatus {
+        static NONE: LazyLock<v1::TaskStatus> = LazyLock::new(Default::default);
+        self.task.as_ref().and_then(|task| task.status.as_ref()).unwrap_or(&NONE)
+    }
+
+    pub fn state(&self) -> State {
+        State::of(self.status())
+    }
+
+    pub fn task_id(&self) -> &str {
+        self.task.as_ref().map_or("", |task| &task.id)
+    }
+
+    pub fn running_task_id(&self) -> Result<&str> {
+        if self.state() == State::Running {
+            return Ok(self.task_id());
+        }
+        Err(Error::conflict(format!("container {} is not running", self.id())))
+    }
+
+    pub fn restart_count(&self) -> u32 {
+        self.status().restarts.map_or(0, |restarts| restarts.count)
+    }
+
+    /// Counts the runs of the current task that have begun, and those that have ended.
+    fn runs(&self) -> (u32, u32) {
+        let restarts = self.restart_count();
+        match self.state() {
+            State::Created | State::Restarting => (restarts, restarts),
+            State::Running => (restarts + 1, restarts),
+            State::Exited => (restarts + u32::from(self.status().exit_code.is_some()), restarts + 1),
+        }
+    }
+
+    fn runs_of(&self, task_id: &str) -> (u32, u32) {
+        if self.task_id() == task_id { self.runs() } else { (0, 0) }
+    }
+
+    pub fn has_started_since(&self, earlier: &Self) -> bool {
+        self.runs().0 > earlier.runs_of(self.task_id()).0
+    }
+
+    pub fn has_exited_since(&self, earlier: &Self) -> bool {
+        let is_end_of_task = self.state() == State::Exited && earlier.state() != State::Exited;
+        is_end_of_task || self.runs().1 > earlier.runs_of(self.task_id()).1
+    }
+
+    /// Of the last run that ended.
+    pub fn exit_code(&self) -> i32 {
+        let status = self.status();
+        let without_code = if status.state() > v1::TaskState::Complete { NOT_STARTED } else { 0 };
+        status
+            .exit_code
+            .or(status.restarts.and_then(|restarts| restarts.last_exit_code))
+            .unwrap_or(without_code)
+    }
+
+    pub fn started_at(&self) -> Option<u64> {
+        let status = self.status();
+        let has_run = self.state().is_up() || status.exit_code.is_some();
+        has_run.then(|| status.at.saturating_sub(status.ran_micros.unwrap_or(0)))
+    }
+
+    pub fn health(&self) -> &'static str {
+        match self.status().health() {
+            v1::HealthState::Unspecified => "none",
+            v1::HealthState::Starting => "starting",
+            v1::HealthState::Healthy => "healthy",
+            v1::HealthState::Unhealthy => "unhealthy",
+        }
+    }
+
+    /// With the labels that Swarm and Compose add. Traefik groups replicas by the latter.
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.options().labels.clone();
+        let Some(task) = self.service_task() else { return labels };
+        let mut add = |name: &str, value: &str| labels.insert(name.to_owned(), value.to_owned());
+        add("com.docker.swarm.node.id", &task.node_id);
+        add("com.docker.swarm.service.id", &task.service_id);
+        add("com.docker.swarm.service.name", &task.service_name);
+        add("com.docker.swarm.task", "");
+        add("com.docker.swarm.task.id", &task.id);
+        add("com.docker.swarm.task.name", &self.name());
+        if let Some(stack) = service_label(&self.service, Stack::LABEL) {
+            let service = task.service_name.strip_prefix(&format!("{stack}_")).unwrap_or(&task.service_name);
+            add(Stack::LABEL, stack);
+            add(COMPOSE_PROJECT_LABEL, stack);
+            add("com.docker.compose.service", service);
+        }
+        labels
+    }
+}

@@ -1,0 +1,116 @@
+//! The `filters` parameter. Values of one key are alternatives, except for labels; all keys must match.
+
+use std::collections::BTreeMap;
+
+use regex_lite::{Regex, RegexBuilder};
+use serde::Deserialize;
+
+use crate::error::{Error, Result};
+
+const MAX_PATTERN_BYTES: usize = 64 << 10;
+const MAX_VALUES: usize = 1_000;
+
+pub struct Filters(BTreeMap<String, Vec<String>>);
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Values {
+    List(Vec<String>),
+    Set(BTreeMap<String, bool>),
+}
+
+impl Filters {
+    pub fn parse(json: &str, known: &[&str]) -> Result<Self> {
+        let parsed: Option<BTreeMap<String, Values>> = serde_json::from_str(json)
+            .map_err(|_| Error::invalid(r#"invalid filter: expected JSON such as {"name":["web"]}"#))?;
+        let read = |(key, values): (String, Values)| {
+            if !known.contains(&key.as_str()) {
+                return Err(Error::invalid(format!(
+                    "invalid filter '{key}': must be one of {}",
+                    known.join(", ")
+                )));
+            }
+            let values = match values {
+                Values::List(list) => list,
+                Values::Set(set) => set.into_keys().collect(),
+            };
+            if values.len() > MAX_VALUES {
+                return Err(Error::invalid(format!(
+                    "filter '{key}' exceeds the limit of {MAX_VALUES} values"
+                )));
+            }
+            Ok((key, values))
+        };
+        parsed.into_iter().flatten().map(read).collect::<Result<_>>().map(Self)
+    }
+
+    pub fn values(&self, key: &str) -> &[String] {
+        self.0.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn has(&self, key: &str) -> bool {
+        !self.values(key).is_empty()
+    }
+
+    pub fn check_values(&self, key: &str, valid: &[&str]) -> Result<()> {
+        match self.values(key).iter().find(|value| !valid.contains(&value.as_str())) {
+            Some(value) => Err(Error::invalid(format!(
+                "invalid filter '{key}={value}': must be one of {}",
+                valid.join(", ")
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// True if the key is absent, too.
+    pub fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
+        !self.has(key) || self.values(key).iter().any(|value| matches(value))
+    }
+
+    pub fn exact(&self, key: &str, actual: &str) -> bool {
+        self.any(key, |value| value == actual)
+    }
+
+    pub fn prefix(&self, key: &str, actual: &str) -> bool {
+        self.any(key, |value| actual.starts_with(value))
+    }
+
+    pub fn flag(&self, key: &str) -> Result<Option<bool>> {
+        self.check_values(key, &["true", "1", "false", "0"])?;
+        Ok(self.values(key).first().map(|value| value == "true" || value == "1"))
+    }
+
+    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.values(key).iter().all(|filter| has_label(labels, filter))
+    }
+
+    /// The `label` and `label!` filters of a prune request.
+    pub fn prunes(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels("label", labels) && !self.values("label!").iter().any(|filter| has_label(labels, filter))
+    }
+
+    /// The values as one regular expression, which matches everything if the key is absent.
+    pub fn pattern(&self, key: &str) -> Result<Regex> {
+        regex(key, &self.values(key).join("|"))
+    }
+
+    /// The values as shell patterns with `*` and `?`.
+    pub fn glob(&self, key: &str) -> Result<Regex> {
+        let translate = |glob: &String| {
+            format!("^{}$", regex_lite::escape(glob).replace(r"\*", "[^/]*").replace(r"\?", "[^/]"))
+        };
+        regex(key, &self.values(key).iter().map(translate).collect::<Vec<_>>().join("|"))
+    }
+}
+
+fn has_label(labels: &BTreeMap<String, String>, filter: &str) -> bool {
+    match filter.split_once('=') {
+        Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
+        None => labels.contains_key(filter),
+    }
+}
+
+fn regex(key: &str, pattern: &str) -> Result<Regex> {
+    let built = RegexBuilder::new(pattern).size_limit(MAX_PATTERN_BYTES).build();
+    built.map_err(|error| Error::invalid(format!("invalid pattern in filter '{key}': {error}")))
+}

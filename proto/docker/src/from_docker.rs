@@ -1,0 +1,57 @@
+//! Docker's specs as ours. The managers validate the result.
+
+mod container_spec;
+mod mount;
+mod older_clients;
+mod run;
+mod service;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::error::{Error, Result};
+pub use older_clients::keep_unknown_fields;
+pub use run::standalone_service;
+pub use service::service_spec;
+
+/// An absent number is 0.
+fn unsigned<T: TryFrom<i64>>(field: &str, number: Option<i64>) -> Result<T> {
+    let number = number.unwrap_or(0);
+    T::try_from(number).map_err(|_| Error::invalid(format!("invalid {field} {number}: out of range")))
+}
+
+/// Docker writes "unlimited" and "all" as -1.
+fn or_unlimited(field: &str, number: Option<i64>) -> Result<u64> {
+    if number == Some(-1) { Ok(u64::MAX) } else { unsigned(field, number) }
+}
+
+pub fn micros(field: &str, nanos: Option<i64>) -> Result<Option<u64>> {
+    nanos.map(|_| Ok(unsigned::<u64>(field, nanos)?.div_ceil(1_000))).transpose()
+}
+
+pub fn map(entries: Option<HashMap<String, String>>) -> BTreeMap<String, String> {
+    entries.into_iter().flatten().collect()
+}
+
+/// Go clients send zero values for options that are not set.
+pub fn is_set<T: Default + PartialEq>(value: &Option<T>) -> bool {
+    value.as_ref().is_some_and(|value| *value != T::default())
+}
+
+/// Fails for the first option that is in use.
+pub fn reject(options: &[(&str, bool)]) -> Result<()> {
+    match options.iter().find(|(_, is_used)| *is_used) {
+        Some((option, _)) => Err(Error::invalid(format!("{option} is not supported by this cluster"))),
+        None => Ok(()),
+    }
+}
+
+/// The value of one of Docker's enums, or an empty text.
+pub fn word(value: &Option<impl AsRef<str>>) -> &str {
+    value.as_ref().map_or("", AsRef::as_ref)
+}
+
+pub fn generated_name(kind: &str) -> String {
+    format!("{kind}-{:08x}", rand::random::<u32>())
+}

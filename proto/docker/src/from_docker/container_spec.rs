@@ -1,0 +1,191 @@
+//! The container part of a service's spec.
+
+use std::collections::HashMap;
+
+use bollard_stubs::models as docker;
+use swarm_proto::v1;
+
+use super::mount::mount;
+use super::{is_set, map, micros, or_unlimited, reject, unsigned, word};
+use crate::error::{Error, Result};
+use crate::to_docker::{Catalog, file_target, image_reference};
+
+pub(super) fn container_spec(
+    spec: docker::TaskSpecContainerSpec,
+    current: v1::ContainerSpec,
+    catalog: &Catalog,
+) -> Result<v1::ContainerSpec> {
+    let privileges = spec.privileges.unwrap_or_default();
+    let seccomp = privileges.seccomp.unwrap_or_default().mode;
+    let selinux = privileges.se_linux_context.unwrap_or_default();
+    reject(&[
+        ("a custom seccomp profile", word(&seccomp) == "custom"),
+        ("a Windows credential spec", privileges.credential_spec.is_some()),
+        ("an SELinux context", [selinux.user, selinux.role, selinux.typ, selinux.level].iter().any(is_set)),
+    ])?;
+    let secrets =
+        spec.secrets.into_iter().flatten().map(|secret| file(v1::FileKind::Secret, secret, catalog));
+    let configs =
+        spec.configs.into_iter().flatten().map(|it| file(v1::FileKind::Config, as_secret(it), catalog));
+    let mounts = spec.mounts.into_iter().flatten().map(mount).collect::<Result<_>>()?;
+    let ulimits = spec.ulimits.into_iter().flatten().map(ulimit).collect::<Result<_>>()?;
+    let (dns, no_new_privileges) =
+        (spec.dns_config.unwrap_or_default(), is_set(&privileges.no_new_privileges));
+    Ok(v1::ContainerSpec {
+        image: Some(image(spec.image.unwrap_or_default(), current.image)),
+        entrypoint: spec.command.unwrap_or_default(),
+        args: spec.args.unwrap_or_default(),
+        env: env(spec.env),
+        workdir: spec.dir.unwrap_or_default(),
+        user: spec.user.unwrap_or_default(),
+        groups: spec.groups.unwrap_or_default(),
+        hostname: spec.hostname.unwrap_or_default(),
+        hosts: spec.hosts.iter().flatten().map(|line| hosts(line)).collect::<Result<Vec<_>>>()?.concat(),
+        labels: map(spec.labels),
+        mounts: in_current_order(mounts, &current.mounts),
+        read_only: is_set(&spec.read_only),
+        init: is_set(&spec.init),
+        tty: is_set(&spec.tty),
+        open_stdin: is_set(&spec.open_stdin),
+        cap_add: spec.capability_add.unwrap_or_default(),
+        cap_drop: spec.capability_drop.unwrap_or_default(),
+        sysctls: map(spec.sysctls),
+        ulimits: in_current_order(ulimits, &current.ulimits),
+        stop_signal: spec.stop_signal.unwrap_or_default(),
+        stop_grace_period: micros("StopGracePeriod", spec.stop_grace_period)?,
+        health: spec.healthcheck.map(health_check).transpose()?,
+        seccomp_unconfined: word(&seccomp) == "unconfined",
+        no_new_privileges,
+        new_privileges: current.new_privileges && !no_new_privileges,
+        dns: dns.nameservers.unwrap_or_default(),
+        dns_search: dns.search.unwrap_or_default(),
+        dns_options: dns.options.unwrap_or_default(),
+        oom_score_adj: unsigned("OomScoreAdj", spec.oom_score_adj)?,
+        files: files(secrets.chain(configs).collect::<Result<_>>()?, &current.files),
+        ..current
+    })
+}
+
+/// The Docker CLI sorts these lists in every update. That alone must not replace tasks.
+fn in_current_order<T: PartialEq>(mut items: Vec<T>, current: &[T]) -> Vec<T> {
+    items.sort_by_cached_key(|item| current.iter().position(|old| old == item).unwrap_or(usize::MAX));
+    items
+}
+
+/// A name without a value is not set.
+fn env(env: Option<Vec<String>>) -> Vec<String> {
+    env.into_iter().flatten().filter(|variable| variable.contains('=')).collect()
+}
+
+fn image(name: String, current: Option<v1::ImageRef>) -> v1::ImageRef {
+    current
+        .filter(|current| image_reference(current) == name)
+        .unwrap_or(v1::ImageRef { name, ..Default::default() })
+}
+
+fn hosts(line: &str) -> Result<Vec<v1::HostEntry>> {
+    let invalid = || Error::invalid(format!("invalid host entry {line:?}: must be \"ADDRESS NAME\""));
+    let (address, names) = line.trim().split_once(char::is_whitespace).ok_or_else(invalid)?;
+    Ok(names
+        .split_whitespace()
+        .map(|name| v1::HostEntry { name: name.to_owned(), address: address.to_owned() })
+        .collect())
+}
+
+fn ulimit(limit: docker::ResourcesUlimits) -> Result<v1::Ulimit> {
+    let (soft, hard) = (or_unlimited("ulimit", limit.soft)?, or_unlimited("ulimit", limit.hard)?);
+    Ok(v1::Ulimit { name: limit.name.unwrap_or_default(), soft, hard })
+}
+
+pub(super) fn log_driver(
+    name: Option<String>,
+    options: Option<HashMap<String, String>>,
+) -> Option<v1::LogDriver> {
+    name.filter(|name| !name.is_empty()).map(|name| v1::LogDriver { name, options: map(options) })
+}
+
+fn as_secret(config: docker::TaskSpecContainerSpecConfigs) -> docker::TaskSpecContainerSpecSecrets {
+    let docker::TaskSpecContainerSpecFile1 { name, uid, gid, mode } = config.file.unwrap_or_default();
+    let file = Some(docker::TaskSpecContainerSpecFile { name, uid, gid, mode });
+    docker::TaskSpecContainerSpecSecrets {
+        file,
+        secret_id: config.config_id,
+        secret_name: config.config_name,
+    }
+}
+
+fn file(
+    kind: v1::FileKind,
+    reference: docker::TaskSpecContainerSpecSecrets,
+    catalog: &Catalog,
+) -> Result<v1::FileUse> {
+    let file = reference.file.unwrap_or_default();
+    let owner = |id: &Option<String>| match word(id) {
+        "" => Ok(0),
+        id => id.parse().map_err(|_| Error::invalid(format!("invalid UID or GID {id:?}: must be a number"))),
+    };
+    Ok(v1::FileUse {
+        kind: kind.into(),
+        source: catalog
+            .file_name(word(&reference.secret_id))
+            .unwrap_or(word(&reference.secret_name))
+            .to_owned(),
+        uid: owner(&file.uid)?,
+        gid: owner(&file.gid)?,
+        mode: file.mode,
+        target: file.name.unwrap_or_default(),
+        ..Default::default()
+    })
+}
+
+/// Keeps secrets in environment variables, and the version and write permission of each file.
+fn files(mut files: Vec<v1::FileUse>, current: &[v1::FileUse]) -> Vec<v1::FileUse> {
+    for new in &mut files {
+        let is_same = |old: &&v1::FileUse| {
+            old.env.is_empty()
+                && (old.kind, &old.source, file_target(old)) == (new.kind, &new.source, file_target(new))
+        };
+        if let Some(old) = current.iter().find(is_same) {
+            *new = v1::FileUse { uid: new.uid, gid: new.gid, mode: new.mode, ..old.clone() };
+        }
+    }
+    files.extend(current.iter().filter(|file| !file.env.is_empty()).cloned());
+    in_current_order(files, current)
+}
+
+fn health_check(check: docker::HealthConfig) -> Result<v1::HealthCheck> {
+    let words = check.test.unwrap_or_default();
+    let invalid =
+        || Error::invalid(format!("invalid health check {words:?}: must start with NONE, CMD or CMD-SHELL"));
+    Ok(v1::HealthCheck {
+        test: words
+            .split_first()
+            .map(|(kind, rest)| health_test(kind, rest).ok_or_else(invalid))
+            .transpose()?,
+        interval_micros: micros("Interval", check.interval)?.unwrap_or(0),
+        timeout_micros: micros("Timeout", check.timeout)?.unwrap_or(0),
+        retries: unsigned("Retries", check.retries)?,
+        start_period_micros: micros("StartPeriod", check.start_period)?.unwrap_or(0),
+        start_interval_micros: micros("StartInterval", check.start_interval)?.unwrap_or(0),
+    })
+}
+
+fn health_test(kind: &str, arguments: &[String]) -> Option<v1::health_check::Test> {
+    use v1::command::{Arguments, Form};
+    use v1::health_check::{Http, Off, Test};
+    let command = |form| Test::Command(v1::Command { form: Some(form) });
+    Some(match (kind, arguments) {
+        ("NONE", _) => Test::Off(Off {}),
+        ("CMD", _) => command(Form::Exec(Arguments { arguments: arguments.to_vec() })),
+        ("CMD-SHELL", [line, ..]) => command(Form::Shell(line.clone())),
+        ("TCP", [port]) => Test::TcpPort(port.parse().ok()?),
+        ("HTTP", [target]) => {
+            let (port, path) = target.split_at(target.find('/')?);
+            Test::Http(Http {
+                port: if port.is_empty() { 0 } else { port.parse().ok()? },
+                path: path.to_owned(),
+            })
+        }
+        _ => return None,
+    })
+}

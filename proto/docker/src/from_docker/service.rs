@@ -1,0 +1,241 @@
+//! Service specs. Each function takes the `current` value, and keeps from it what Docker's type cannot express.
+
+use bollard_stubs::models as docker;
+use swarm_proto::v1;
+
+use super::container_spec::{container_spec, log_driver};
+use super::{is_set, map, micros, or_unlimited, reject, unsigned, word};
+use crate::error::{Error, Result};
+use crate::to_docker::{self, BRIDGE, Catalog, HOST, NONE, set};
+
+/// Docker has two types with the same fields.
+macro_rules! policy {
+    ($policy:expr) => {
+        match $policy {
+            None => None,
+            Some(policy) => Some(v1::UpdatePolicy {
+                parallelism: Some(unsigned("Parallelism", policy.parallelism)?),
+                delay_micros: micros("Delay", policy.delay)?.unwrap_or(0),
+                failure_action: failure_action(word(&policy.failure_action)).into(),
+                monitor_micros: micros("Monitor", policy.monitor)?,
+                max_failure_ratio: policy.max_failure_ratio.unwrap_or(0.0),
+                order: order(word(&policy.order)).into(),
+            }),
+        }
+    };
+}
+
+pub fn service_spec(
+    spec: docker::ServiceSpec,
+    current: v1::ServiceSpec,
+    catalog: &Catalog,
+) -> Result<v1::ServiceSpec> {
+    let mut template = spec.task_template.unwrap_or_default();
+    // Clients before API 1.25 set the networks on the service.
+    template.networks = template.networks.filter(|networks| !networks.is_empty()).or(spec.networks);
+    let endpoint = spec.endpoint_spec.unwrap_or_default();
+    let is_dnsrr = endpoint.mode == Some(docker::EndpointSpecModeEnum::DNSRR);
+    Ok(v1::ServiceSpec {
+        name: spec.name.filter(|name| !name.is_empty()).unwrap_or(current.name),
+        labels: map(spec.labels),
+        mode: Some(mode(spec.mode.unwrap_or_default(), current.mode)?),
+        task: Some(task_spec(template, current.task.unwrap_or_default(), catalog)?),
+        ports: ports(endpoint.ports.unwrap_or_default(), current.ports)?,
+        update: policy!(spec.update_config).map(|policy| keep_zero_monitor(policy, current.update)),
+        rollback: policy!(spec.rollback_config).map(|policy| keep_zero_monitor(policy, current.rollback)),
+        endpoint_mode: if is_dnsrr { v1::EndpointMode::Dnsrr } else { v1::EndpointMode::Vip }.into(),
+        ..current
+    })
+}
+
+/// Go clients omit a period of 0.
+fn keep_zero_monitor(policy: v1::UpdatePolicy, current: Option<v1::UpdatePolicy>) -> v1::UpdatePolicy {
+    let zero = current.and_then(|it| it.monitor_micros).filter(|micros| *micros == 0);
+    v1::UpdatePolicy { monitor_micros: policy.monitor_micros.or(zero), ..policy }
+}
+
+fn failure_action(action: &str) -> v1::update_policy::FailureAction {
+    use v1::update_policy::FailureAction;
+    match action {
+        "pause" => FailureAction::Pause,
+        "continue" => FailureAction::Continue,
+        "rollback" => FailureAction::Rollback,
+        _ => FailureAction::Unspecified,
+    }
+}
+
+fn order(order: &str) -> v1::update_policy::Order {
+    use v1::update_policy::Order;
+    match order {
+        "stop-first" => Order::StopFirst,
+        "start-first" => Order::StartFirst,
+        _ => Order::Unspecified,
+    }
+}
+
+fn mode(mode: docker::ServiceSpecMode, current: Option<v1::ServiceMode>) -> Result<v1::ServiceMode> {
+    use v1::service_mode::{Global, GlobalJob, Mode, Replicated, ReplicatedJob};
+    let mode = match (mode.replicated, mode.global, mode.replicated_job, mode.global_job) {
+        (replicated, None, None, None) => {
+            let replicas = unsigned("Replicas", replicated.and_then(|it| it.replicas).or(Some(1)))?;
+            Mode::Replicated(Replicated { replicas })
+        }
+        (None, Some(_), None, None) => Mode::Global(Global {}),
+        (None, None, None, Some(_)) => Mode::GlobalJob(GlobalJob {}),
+        (None, None, Some(job), None) => {
+            let concurrent = job.max_concurrent.or(Some(1));
+            let total_completions = unsigned("TotalCompletions", job.total_completions.or(concurrent))?;
+            let max_concurrent = unsigned("MaxConcurrent", concurrent)?;
+            let all_at_once = Mode::ReplicatedJob(ReplicatedJob { total_completions, max_concurrent: 0 });
+            if max_concurrent == total_completions && current.and_then(|it| it.mode) == Some(all_at_once) {
+                all_at_once
+            } else {
+                Mode::ReplicatedJob(ReplicatedJob { total_completions, max_concurrent })
+            }
+        }
+        _ => return Err(Error::invalid("invalid Mode: specify only one service mode")),
+    };
+    Ok(v1::ServiceMode { mode: Some(mode) })
+}
+
+pub(super) fn protocol(name: &str) -> Result<i32> {
+    match name {
+        "" | "tcp" => Ok(v1::port_spec::Protocol::Tcp.into()),
+        "udp" => Ok(v1::port_spec::Protocol::Udp.into()),
+        _ => Err(Error::invalid(format!("protocol {name:?} is not supported: must be tcp or udp"))),
+    }
+}
+
+fn ports(
+    ports: Vec<docker::EndpointPortConfig>,
+    mut current: Vec<v1::PortSpec>,
+) -> Result<Vec<v1::PortSpec>> {
+    use v1::port_spec::Mode;
+    let read = |port: docker::EndpointPortConfig| {
+        Ok(v1::PortSpec {
+            protocol: protocol(word(&port.protocol))?,
+            mode: if word(&port.publish_mode) == "host" { Mode::Host } else { Mode::Ingress }.into(),
+            target: unsigned("TargetPort", port.target_port)?,
+            published: unsigned("PublishedPort", port.published_port)?,
+            ..Default::default()
+        })
+    };
+    let mut added: Vec<v1::PortSpec> = ports.into_iter().map(read).collect::<Result<_>>()?;
+    let is_removed = |old: &mut v1::PortSpec| {
+        let same = added.iter().position(|new| to_docker::port(new) == to_docker::port(old));
+        same.map(|at| added.remove(at)).is_none()
+    };
+    let removed: Vec<_> = current.extract_if(.., is_removed).collect();
+    // A port that only gets another published number must not open on more addresses.
+    for new in &mut added {
+        let key = |port: &v1::PortSpec| (port.protocol, port.mode, port.target);
+        if let Some(old) = removed.iter().find(|old| key(old) == key(new)) {
+            *new = v1::PortSpec { published: new.published, published_range: None, ..old.clone() };
+        }
+    }
+    Ok([current, added].concat())
+}
+
+fn task_spec(task: docker::TaskSpec, current: v1::TaskSpec, catalog: &Catalog) -> Result<v1::TaskSpec> {
+    let resources = task.resources.unwrap_or_default();
+    reject(&[
+        ("a task runtime other than \"container\"", !matches!(word(&task.runtime), "" | "container")),
+        ("Resources.SwapBytes", is_set(&resources.swap_bytes)),
+    ])?;
+    let container =
+        task.container_spec.ok_or_else(|| Error::invalid("TaskTemplate.ContainerSpec is required"))?;
+    let mut container = container_spec(container, current.container.unwrap_or_default(), catalog)?;
+    let (limits, reservations) =
+        (resources.limits.unwrap_or_default(), resources.reservations.unwrap_or_default());
+    let generic = reservations.generic_resources.into_iter().flatten().map(generic_resource);
+    container.generic_resources = generic.collect::<Result<_>>()?;
+    container.log_driver = task.log_driver.and_then(|driver| log_driver(driver.name, driver.options));
+    set_networks(&mut container, task.networks.unwrap_or_default(), catalog)?;
+    Ok(v1::TaskSpec {
+        container: Some(container),
+        limits: Some(v1::Limits {
+            cpu_nanos: unsigned("NanoCPUs", limits.nano_cpus)?,
+            memory_bytes: unsigned("MemoryBytes", limits.memory_bytes)?,
+            pids: unsigned("Pids", limits.pids.max(Some(0)))?,
+            ..current.limits.unwrap_or_default()
+        }),
+        reservations: Some(v1::Resources {
+            cpu_nanos: unsigned("NanoCPUs", reservations.nano_cpus)?,
+            memory_bytes: unsigned("MemoryBytes", reservations.memory_bytes)?,
+        }),
+        restart: Some(restart_policy(
+            &task.restart_policy.unwrap_or_default(),
+            current.restart.unwrap_or_default(),
+        )?),
+        placement: Some(placement(
+            task.placement.unwrap_or_default(),
+            current.placement.unwrap_or_default(),
+        )?),
+        force_update: task.force_update.unwrap_or(current.force_update),
+    })
+}
+
+fn generic_resource(resource: docker::GenericResourcesInner) -> Result<(String, u64)> {
+    reject(&[("reserving a generic resource by name", resource.named_resource_spec.is_some())])?;
+    let counted = resource.discrete_resource_spec.unwrap_or_default();
+    Ok((counted.kind.unwrap_or_default(), or_unlimited("generic resource count", counted.value)?))
+}
+
+pub(super) fn set_networks(
+    container: &mut v1::ContainerSpec,
+    attachments: Vec<docker::NetworkAttachmentConfig>,
+    catalog: &Catalog,
+) -> Result<()> {
+    (container.host_network, container.no_network, container.networks) = (false, false, Vec::new());
+    for docker::NetworkAttachmentConfig { target, aliases, driver_opts } in attachments {
+        reject(&[("a network attachment with driver options", is_set(&driver_opts))])?;
+        match (catalog.find_network(word(&target)), word(&target)) {
+            (Some(network), _) => {
+                container.networks.push(v1::NetworkUse {
+                    name: network.name.clone(),
+                    aliases: aliases.unwrap_or_default(),
+                });
+            }
+            (None, HOST) => container.host_network = true,
+            (None, NONE) => container.no_network = true,
+            (None, BRIDGE | "default" | "") => {}
+            (None, name) => return Err(Error::not_found(format!("network {name} not found"))),
+        }
+    }
+    let is_attached = |name: &String| container.networks.iter().any(|network| network.name == *name);
+    container.chosen_addresses.retain(|address| is_attached(&address.network));
+    container.primary_network = set(&container.primary_network).filter(is_attached).unwrap_or_default();
+    Ok(())
+}
+
+fn restart_policy(
+    policy: &docker::TaskSpecRestartPolicy,
+    current: v1::RestartPolicy,
+) -> Result<v1::RestartPolicy> {
+    use docker::TaskSpecRestartPolicyConditionEnum as Docker;
+    use v1::restart_policy::Condition;
+    let condition = match policy.condition {
+        None | Some(Docker::EMPTY) => Condition::Unspecified,
+        Some(Docker::ANY) => Condition::Any,
+        Some(Docker::ON_FAILURE) => Condition::OnFailure,
+        Some(Docker::NONE) => Condition::None,
+    };
+    Ok(v1::RestartPolicy {
+        condition: condition.into(),
+        delay_micros: micros("Delay", policy.delay)?,
+        max_attempts: unsigned("MaxAttempts", policy.max_attempts)?,
+        window_micros: micros("Window", policy.window)?.unwrap_or(0),
+        ..current
+    })
+}
+
+/// The managers derive the platforms from the image.
+fn placement(placement: docker::TaskSpecPlacement, current: v1::Placement) -> Result<v1::Placement> {
+    let spreads = placement.preferences.into_iter().flatten().filter_map(|it| it.spread?.spread_descriptor);
+    Ok(v1::Placement {
+        constraints: placement.constraints.unwrap_or_default(),
+        preferences: spreads.map(|label| format!("spread={label}")).collect(),
+        max_replicas_per_node: unsigned("MaxReplicas", placement.max_replicas)?,
+        ..current
+    })
+}

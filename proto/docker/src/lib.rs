@@ -1,0 +1,24 @@
+//! The Docker Engine API, as a client of the cluster's gRPC API.
+//!
+//! Every request becomes gRPC calls with the caller's identity, so the managers enforce roles and forward to the leader.
+//! The only state in this crate is that of exec and attach sessions, and a cache of image configurations.
+#![forbid(unsafe_code)]
+
+mod call;
+mod cluster;
+mod container;
+mod error;
+mod filters;
+mod from_docker;
+mod go_json;
+mod image_defaults;
+mod response;
+mod routes;
+mod server;
+mod sessions;
+mod task_stream;
+pub mod to_docker;
+mod watch;
+
+pub use cluster::Cluster;
+pub use server::Server;

@@ -1,0 +1,158 @@
+//! The endpoints, without their version prefix.
+
+mod archive;
+mod attach;
+mod containers;
+mod events;
+mod exec;
+mod files;
+mod images;
+mod lifecycle;
+mod logs;
+mod networks;
+mod nodes;
+mod registry_auth;
+mod services;
+mod stats;
+mod swarm;
+mod system;
+mod tasks;
+mod volumes;
+
+use std::collections::HashMap;
+
+use axum::Router;
+use axum::http::{Method, StatusCode, Uri};
+use axum::routing::{any, get, post};
+use swarm_proto::v1::FileKind;
+
+use crate::call::Call;
+use crate::container::COMPOSE_PROJECT_LABEL;
+use crate::error::{Error, Result};
+use crate::response::json;
+
+/// Path, feature, and the `swarmctl` command that replaces it.
+const NOT_IMPLEMENTED: &[(&str, &str, &str)] = &[
+    ("/build", "building images", "build"),
+    ("/build/{*rest}", "building images", "build"),
+    ("/session", "building images", "build"),
+    ("/grpc", "building images", "build"),
+    ("/commit", "committing a container", "build"),
+    ("/images/prune", "pruning images", "image prune"),
+    ("/images/search", "searching a registry", "images"),
+    ("/system/df", "reporting disk usage", "system df"),
+    ("/containers/{id}/changes", "listing changed files", "exec"),
+    ("/containers/{id}/export", "exporting a container", "cp"),
+    ("/containers/{id}/attach/ws", "attaching over WebSocket", "attach"),
+    ("/containers/{id}/pause", "pausing a container", "kill --signal STOP"),
+    ("/containers/{id}/unpause", "pausing a container", "kill --signal CONT"),
+    ("/containers/{id}/rename", "renaming a container", "service create"),
+    ("/containers/{id}/update", "updating a container", "service update"),
+    ("/networks/{id}/connect", "connecting an existing container", "service update --network-add"),
+    ("/networks/{id}/disconnect", "disconnecting a container", "service update --network-rm"),
+];
+
+pub fn router() -> Router {
+    let mut router = Router::new()
+        .route("/_ping", get(system::ping))
+        .route("/version", get(system::version))
+        .route("/info", get(system::info))
+        .route("/events", get(events::subscribe))
+        .route("/auth", post(registry_auth::login))
+        .route("/plugins", get(async || json([(); 0])))
+        .route("/distribution/{*name}", get(images::distribution))
+        .route("/images/json", get(images::list))
+        .route("/images/create", post(images::pull))
+        .route("/images/load", post(images::load))
+        .route("/images/get", get(images::save))
+        .route("/images/{*name}", get(images::read).post(images::write).delete(images::remove))
+        .merge(swarm_objects())
+        .merge(files("/secrets", FileKind::Secret))
+        .merge(files("/configs", FileKind::Config))
+        .merge(containers());
+    for (path, what, command) in NOT_IMPLEMENTED {
+        let refuse = async move |call: Call| {
+            call.discard_body().await;
+            Error::not_implemented(what, command)
+        };
+        router = router.route(path, any(refuse));
+    }
+    router.fallback(async || Error::not_found("page not found")).method_not_allowed_fallback(wrong_method)
+}
+
+fn swarm_objects() -> Router {
+    Router::new()
+        .route("/swarm", get(swarm::inspect))
+        .route("/swarm/init", post(swarm::init))
+        .route("/swarm/join", post(swarm::join))
+        .route("/swarm/leave", post(swarm::leave))
+        .route("/swarm/update", post(swarm::update))
+        .route("/swarm/unlock", post(swarm::unlock))
+        .route("/swarm/unlockkey", get(swarm::unlock_key))
+        .route("/nodes", get(nodes::list))
+        .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
+        .route("/nodes/{id}/update", post(nodes::update))
+        .route("/services", get(services::list))
+        .route("/services/create", post(services::create))
+        .route("/services/{id}", get(services::inspect).delete(services::remove))
+        .route("/services/{id}/update", post(services::update))
+        .route("/services/{id}/logs", get(logs::of_service))
+        .route("/tasks", get(tasks::list))
+        .route("/tasks/{id}", get(tasks::inspect))
+        .route("/tasks/{id}/logs", get(logs::of_task))
+        .route("/networks", get(networks::list))
+        .route("/networks/", get(networks::list))
+        .route("/networks/create", post(networks::create))
+        .route("/networks/prune", post(networks::prune))
+        .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
+        .route("/volumes", get(volumes::list))
+        .route("/volumes/create", post(volumes::create))
+        .route("/volumes/prune", post(volumes::prune))
+        .route("/volumes/{id}", get(volumes::inspect).delete(volumes::remove))
+}
+
+fn files(path: &str, kind: FileKind) -> Router {
+    let one = get(move |call| files::inspect(call, kind)).delete(move |call| files::remove(call, kind));
+    Router::new()
+        .route(path, get(move |call| files::list(call, kind)))
+        .route(&format!("{path}/create"), post(move |call| files::create(call, kind)))
+        .route(&format!("{path}/{{id}}"), one)
+        .route(&format!("{path}/{{id}}/update"), post(move |call| files::update(call, kind)))
+}
+
+fn containers() -> Router {
+    Router::new()
+        .route("/containers/json", get(containers::list))
+        .route("/containers/create", post(lifecycle::create))
+        .route("/containers/prune", post(lifecycle::prune))
+        .route("/containers/{id}", axum::routing::delete(lifecycle::remove))
+        .route("/containers/{id}/json", get(containers::inspect))
+        .route("/containers/{id}/start", post(lifecycle::start))
+        .route("/containers/{id}/stop", post(lifecycle::stop))
+        .route("/containers/{id}/restart", post(lifecycle::restart))
+        .route("/containers/{id}/kill", post(lifecycle::kill))
+        .route("/containers/{id}/wait", post(containers::wait))
+        .route("/containers/{id}/logs", get(logs::of_container))
+        .route("/containers/{id}/stats", get(stats::stats))
+        .route("/containers/{id}/top", get(stats::top))
+        .route("/containers/{id}/archive", get(archive::download).put(archive::upload))
+        .route("/containers/{id}/attach", post(attach::attach))
+        .route("/containers/{id}/resize", post(attach::resize))
+        .route("/containers/{id}/exec", post(exec::create))
+        .route("/exec/{id}/start", post(exec::start))
+        .route("/exec/{id}/resize", post(exec::resize))
+        .route("/exec/{id}/json", get(exec::inspect))
+}
+
+async fn wrong_method(method: Method, uri: Uri) -> Error {
+    Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} is not allowed for {}", uri.path()))
+}
+
+/// Docker Compose labels everything that it creates.
+fn refuse_compose(labels: Option<&HashMap<String, String>>) -> Result<()> {
+    let has = |label| labels.is_some_and(|labels| labels.contains_key(label));
+    if has(COMPOSE_PROJECT_LABEL) && has("com.docker.compose.version") {
+        return Err(Error::not_implemented("`docker compose up`", "up"));
+    }
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! `docker cp`: tar archives to and from a running container.
+
+use std::path::{Component, Path, PathBuf};
+
+use axum::http::StatusCode;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde::Serialize;
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::from_task::Message as Received;
+
+use crate::call::Call;
+use crate::container::Container;
+use crate::error::{Error, Result};
+use crate::response::{TAR, empty, stream};
+use crate::task_stream::TaskStream;
+use crate::to_docker::time;
+
+/// Holds the first entry's header with the longest name and link target.
+const HEADER_BYTES: usize = 16 << 10;
+/// Bits of Go's `os.FileMode`.
+const DIRECTORY: u32 = 1 << 31;
+const SYMLINK: u32 = 1 << 27;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PathStat {
+    name: String,
+    size: u64,
+    mode: u32,
+    mtime: Option<String>,
+    link_target: String,
+}
+
+async fn open(call: &Call, what: What) -> Result<TaskStream> {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    TaskStream::open(call.cluster(), container.running_task_id()?, what).await
+}
+
+/// Docker's paths are relative to the container's root.
+fn path(call: &Call) -> Result<String> {
+    Ok(format!("/{}", call.required("path")?.trim_start_matches('/')))
+}
+
+/// The next piece of output. A failure of the copy gets the status `failure`.
+async fn read(stream: &mut TaskStream, failure: StatusCode) -> Result<Option<Bytes>> {
+    let mut errors = Vec::new();
+    loop {
+        match stream.next().await? {
+            Received::Stdout(data) => return Ok(Some(data)),
+            Received::Stderr(text) if errors.len() < HEADER_BYTES => errors.extend_from_slice(&text),
+            Received::Ended(ended) if ended.exit_code == 0 => return Ok(None),
+            Received::Ended(_) => {
+                return Err(Error::new(failure, String::from_utf8_lossy(&errors).trim_end()));
+            }
+            Received::Refused(refused) => return Err(Error::conflict(refused.reason)),
+            _ => {}
+        }
+    }
+}
+
+/// Also serves HEAD, which drops the body and so cancels the copy.
+pub async fn download(call: Call) -> Result {
+    let path = path(&call)?;
+    let name = swarm_archive::name_of(Path::new(&path));
+    let mut archive =
+        open(&call, What::CopyOut(v1::CopyFromTask { path: path.clone(), name, follow: false })).await?;
+    let (mut start, mut next) = (Vec::new(), read(&mut archive, StatusCode::NOT_FOUND).await?);
+    while let Some(data) = next.take_if(|_| start.len() < HEADER_BYTES) {
+        start.extend_from_slice(&data);
+        // For a missing path, an empty archive precedes the error.
+        let is_empty = start.iter().all(|byte| *byte == 0);
+        next = read(
+            &mut archive,
+            if is_empty { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR },
+        )
+        .await?;
+    }
+    let stat = stat(Path::new(&path), &start)
+        .ok_or_else(|| Error::invalid(format!("{path} is not a file, directory or symbolic link")))?;
+    let stat = BASE64_STANDARD.encode(serde_json::to_vec(&stat).expect("a struct of plain values"));
+    let mut response = stream(TAR, |output| async move {
+        output.bytes(start).await;
+        while let Some(data) = next {
+            output.bytes(data).await;
+            next = read(&mut archive, StatusCode::INTERNAL_SERVER_ERROR).await?;
+        }
+        Ok(())
+    })?;
+    response.headers_mut().insert("x-docker-container-path-stat", stat.try_into().expect("base64 is ASCII"));
+    Ok(response)
+}
+
+fn stat(path: &Path, archive: &[u8]) -> Option<PathStat> {
+    let mut archive = tar::Archive::new(archive);
+    let entry = archive.entries().ok()?.next()?.ok()?;
+    let kind = match entry.header().entry_type() {
+        tar::EntryType::Directory => DIRECTORY,
+        tar::EntryType::Symlink => SYMLINK,
+        _ => 0,
+    };
+    let link = entry.link_name().ok()?.map(|target| normalize(&path.with_file_name(&*target)));
+    Some(PathStat {
+        name: swarm_archive::name_of(path),
+        size: entry.size(),
+        mode: kind | entry.header().mode().ok()? & 0o777,
+        mtime: time(entry.header().mtime().ok()?.saturating_mul(1_000_000)),
+        link_target: link.unwrap_or_default().to_string_lossy().into_owned(),
+    })
+}
+
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            normal.pop();
+        } else {
+            normal.push(component);
+        }
+    }
+    normal
+}
+
+pub async fn upload(call: Call) -> Result {
+    // The slash makes the task refuse anything but an existing directory. Docker keeps the archive's owners.
+    let path = format!("{}/", path(&call)?.trim_end_matches('/'));
+    let mut archive = open(&call, What::CopyIn(v1::CopyToTask { path, owners: true })).await?;
+    read(&mut archive, StatusCode::NOT_FOUND).await?;
+    let sender = archive.sender.clone();
+    let send = async {
+        while let Some(data) = call.chunk().await? {
+            sender.input(data).await;
+        }
+        sender.end_input().await;
+        std::future::pending().await
+    };
+    let unpacked = tokio::select! {
+        result = send => result,
+        result = read(&mut archive, StatusCode::INTERNAL_SERVER_ERROR) => result,
+    };
+    call.discard_body().await;
+    unpacked.and_then(|_| empty(StatusCode::OK))
+}

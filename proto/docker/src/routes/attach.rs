@@ -1,0 +1,138 @@
+//! Connects a client to the input and output of a container's process.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use bytes::BytesMut;
+use swarm_proto::task_stream::PIECE_BYTES;
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::from_task::Message as Received;
+use swarm_proto::v1::to_task::Message as Sent;
+use tokio::io::AsyncReadExt;
+use tokio::sync::watch;
+
+use super::logs::replay;
+use crate::call::Call;
+use crate::container::{Container, State};
+use crate::error::{Error, Result};
+use crate::response::{Framing, Input, Output, Stream, empty, hijack};
+use crate::task_stream::{TaskSender, TaskStream};
+use crate::watch::Watch;
+
+/// The client's side of an exec or attach session.
+pub struct Client<'a> {
+    pub input: Option<Input>,
+    pub output: &'a Output,
+    pub framing: Framing,
+    pub size: watch::Receiver<Option<v1::WindowSize>>,
+}
+
+pub enum Outcome {
+    Exited(i32),
+    Refused(v1::TaskStreamRefused),
+}
+
+impl Client<'_> {
+    pub async fn relay(self, mut stream: TaskStream) -> Result<Outcome> {
+        let Self { input, output, framing, mut size } = self;
+        let sender = stream.sender.clone();
+        let resize = async {
+            while size.changed().await.is_ok() {
+                let size = size.borrow().unwrap_or_default();
+                sender.send(Sent::Resize(size)).await;
+            }
+            pending::<()>().await;
+        };
+        let receive = async {
+            loop {
+                match stream.next().await? {
+                    Received::Stdout(data) => output.frame(framing, Stream::Stdout, &data).await,
+                    Received::Stderr(data) => output.frame(framing, Stream::Stderr, &data).await,
+                    Received::Notice(text) => output.notice(framing, &text).await,
+                    Received::Ended(ended) => return Ok(Outcome::Exited(ended.exit_code)),
+                    Received::Refused(refused) => return Ok(Outcome::Refused(refused)),
+                    _ => {}
+                }
+            }
+        };
+        tokio::select! {
+            outcome = receive => outcome,
+            _ = futures_util::future::join(resize, send_input(input, &sender, framing)) => unreachable!("resizing never ends"),
+        }
+    }
+}
+
+async fn send_input(input: Option<Input>, sender: &TaskSender, framing: Framing) {
+    let Some(mut input) = input else { return };
+    let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
+    while input.read_buf(&mut buffer).await.is_ok_and(|length| length > 0) {
+        sender.input(buffer.split().freeze()).await;
+        buffer.reserve(PIECE_BYTES);
+    }
+    // A terminal stays open when its client detaches.
+    if !framing.tty {
+        sender.end_input().await;
+    }
+}
+
+pub async fn attach(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    let framing =
+        Framing { tty: container.options().tty, stdout: call.flag("stdout"), stderr: call.flag("stderr") };
+    let console = call.sessions().console(container.id());
+    let reading = Arc::clone(&console.readers).read_owned().await;
+    hijack(call, framing, move |call, input, output| async move {
+        let input = (call.flag("stdin") && container.options().open_stdin).then_some(input);
+        let client = Client { input, output: &output, framing, size: console.size.subscribe() };
+        if let Err(error) = run(&call, container, client).await {
+            output.frame(framing, Stream::Error, format!("{}\n", error.message).as_bytes()).await;
+        }
+        drop((reading, console));
+    })
+}
+
+/// Output comes from the log where that is possible, because the log has it from the start and does not skip any.
+async fn run(call: &Call, mut container: Container, client: Client<'_>) -> Result<()> {
+    let (cluster, framing, output) = (call.cluster(), client.framing, client.output);
+    let (follow, mut from_start) = (call.flag("stream"), call.flag("logs"));
+    if follow && !container.state().is_up() && !(from_start && container.state() == State::Exited) {
+        let mut watch = Watch::open(cluster, &container.service.id).await?;
+        let has_run = |it: &Container| it.has_started_since(&container) || it.has_exited_since(&container);
+        let Some(started) = watch.until(container.id(), has_run).await? else { return Ok(()) };
+        (container, from_start) = (started, true);
+    }
+    if follow && (client.input.is_some() || !from_start) {
+        let what = What::Attach(v1::AttachCommand {
+            stdin: client.input.is_some(),
+            terminal: *client.size.borrow(),
+        });
+        match async { client.relay(TaskStream::open(cluster, container.task_id(), what).await?).await }.await
+        {
+            Ok(Outcome::Exited(_)) => return Ok(()),
+            // The container has already exited.
+            Ok(Outcome::Refused(_)) | Err(Error { status: StatusCode::CONFLICT, .. }) if from_start => {}
+            Ok(Outcome::Refused(refused)) => return Err(Error::conflict(refused.reason)),
+            Err(error) => return Err(error),
+        }
+    }
+    if !from_start || container.started_at().is_none() {
+        return Ok(());
+    }
+    let request =
+        v1::SubscribeLogsRequest { task_id: container.task_id().to_owned(), follow, ..Default::default() };
+    replay(cluster, request, framing, output).await
+}
+
+pub fn window_size(call: &Call) -> Result<Option<v1::WindowSize>> {
+    let size = call.number::<u16>("w")?.zip(call.number::<u16>("h")?);
+    let (columns, rows) = size.ok_or_else(|| Error::invalid("the query parameters w and h are required"))?;
+    Ok(Some(v1::WindowSize { columns: columns.into(), rows: rows.into() }))
+}
+
+pub async fn resize(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    call.sessions().console(container.id()).size.send_replace(window_size(&call)?);
+    empty(StatusCode::OK)
+}

@@ -1,0 +1,165 @@
+//! Reading containers: list, inspect and wait.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard_stubs::models as docker;
+use futures_util::future::join_all;
+use swarm_proto::v1;
+
+use crate::call::Call;
+use crate::cluster::Cluster;
+use crate::container::{Container, State};
+use crate::error::{Error, Result};
+use crate::filters::Filters;
+use crate::from_docker::{map, word};
+use crate::image_defaults;
+use crate::response::{JSON, json, stream};
+use crate::to_docker::{self, familiar_name};
+use crate::watch::{Change, Watch};
+
+/// For a node to send the last health checks. Traefik inspects every container, so a hung node must not delay it.
+const HEALTH_LOG_TIMEOUT: Duration = Duration::from_millis(500);
+const FILTERS: &[&str] = &[
+    "id", "name", "label", "status", "health", "exited", "ancestor", "network", "volume", "publish",
+    "expose", "is-task", "before", "since",
+];
+
+pub async fn list(call: Call) -> Result {
+    let (cluster, filters) = (call.cluster(), call.filters(FILTERS)?);
+    filters.check_values(
+        "status",
+        &["created", "running", "paused", "restarting", "removing", "exited", "dead"],
+    )?;
+    filters.check_values("health", &["none", "starting", "healthy", "unhealthy"])?;
+    let (name, is_task) = (filters.pattern("name")?, filters.flag("is-task")?);
+    let limit =
+        call.number::<i64>("limit")?.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
+    let wanted =
+        if call.flag("all") || limit.is_some() || filters.has("status") { |_| true } else { State::is_up };
+    let (mut containers, networks) =
+        tokio::try_join!(Container::list(cluster, wanted), cluster.list_networks())?;
+    for (key, order) in [("before", std::cmp::Ordering::Less), ("since", std::cmp::Ordering::Greater)] {
+        for other in filters.values(key) {
+            let created_at = Container::find(cluster, other).await?.created_at();
+            containers.retain(|container| container.created_at().cmp(&created_at) == order);
+        }
+    }
+    containers.retain(|it| {
+        filters.prefix("id", it.id())
+            && (!filters.has("name")
+                || name.is_match(&it.name())
+                || name.is_match(&format!("/{}", it.name())))
+            && filters.exact("status", it.state().name())
+            && filters.exact("health", it.health())
+            && filters.any("exited", |code| it.state() == State::Exited && code.parse() == Ok(it.exit_code()))
+            && is_task != Some(it.is_standalone())
+    });
+    let images = join_all(containers.iter().map(|container| image_defaults::of(cluster, container))).await;
+    let catalog = to_docker::Catalog::new(networks, []);
+    let summaries =
+        containers.iter().zip(images).map(|(it, image)| to_docker::container::summary(it, &image, &catalog));
+    json(
+        summaries
+            .filter(|summary| matches(&filters, summary))
+            .take(limit.unwrap_or(usize::MAX))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn matches(filters: &Filters, summary: &docker::ContainerSummary) -> bool {
+    let networks =
+        || summary.network_settings.iter().filter_map(|settings| settings.networks.as_ref()).flatten();
+    let has_port = |wanted: &str, number: fn(&docker::PortSummary) -> Option<u16>| {
+        let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let mut ports =
+            summary.ports.iter().flatten().filter(|port| word(&port.typ) == protocol).filter_map(number);
+        ports.any(|port| {
+            first.parse().is_ok_and(|it: u16| it <= port) && last.parse().is_ok_and(|it: u16| it >= port)
+        })
+    };
+    let image = word(&summary.image);
+    (!filters.has("label") || filters.labels("label", &map(summary.labels.clone())))
+        && filters.any("ancestor", |name| {
+            [image, image.trim_end_matches(":latest")].contains(&familiar_name(name))
+                || word(&summary.image_id)
+                    .starts_with(&format!("sha256:{}", name.trim_start_matches("sha256:")))
+        })
+        && filters.any("network", |it| {
+            networks().any(|(name, network)| name == it || word(&network.network_id).starts_with(it))
+        })
+        && filters.any("volume", |it| {
+            summary
+                .mounts
+                .iter()
+                .flatten()
+                .any(|mount| [&mount.name, &mount.source, &mount.destination].map(word).contains(&it))
+        })
+        && filters.any("publish", |wanted| has_port(wanted, |port| port.public_port))
+        && filters.any("expose", |wanted| has_port(wanted, |port| Some(port.private_port)))
+}
+
+pub async fn inspect(call: Call) -> Result {
+    let cluster = call.cluster();
+    let (container, networks) =
+        tokio::try_join!(Container::find(cluster, &call.id), cluster.list_networks())?;
+    let (image, health) = tokio::join!(image_defaults::of(cluster, &container), health(cluster, &container));
+    let mut image = Arc::unwrap_or_clone(image);
+    image.env.iter_mut().for_each(|env| cluster.redact_env(env));
+    json(to_docker::container::inspect(&container, &image, &to_docker::Catalog::new(networks, []), health))
+}
+
+async fn health(cluster: &Cluster, container: &Container) -> Option<docker::Health> {
+    let state = to_docker::set(&container.status().health())?;
+    let request = v1::SubscribeLogsRequest {
+        task_id: container.task_id().to_owned(),
+        tail: Some(0),
+        checks: true,
+        ..Default::default()
+    };
+    let mut log = Vec::new();
+    let read = async {
+        let mut entries = cluster.logs().subscribe(request).await?.into_inner();
+        while let Some(entry) = entries.message().await? {
+            log.extend(entry.check.map(|_| entry));
+        }
+        Ok::<_, Error>(())
+    };
+    let _ = tokio::time::timeout(HEALTH_LOG_TIMEOUT, read).await;
+    Some(to_docker::health(state, &log))
+}
+
+/// The headers are sent once the watch is open. `docker run` starts the container only then.
+pub async fn wait(call: Call) -> Result {
+    let condition = call.text("condition").unwrap_or("not-running").to_owned();
+    if !["not-running", "next-exit", "removed"].contains(&condition.as_str()) {
+        return Err(Error::invalid(format!(
+            "invalid condition {condition:?}: must be not-running, next-exit or removed"
+        )));
+    }
+    let mut container = Container::find(call.cluster(), &call.id).await?;
+    let mut watch = Watch::open(call.cluster(), &container.service.id).await?;
+    stream(JSON, |output| async move {
+        let current = watch.containers.get(container.id()).cloned();
+        let is_stopped = |it: &Container| it.task.is_none() || it.state() == State::Exited;
+        let mut is_done = current.as_ref().is_none_or(|it| condition == "not-running" && is_stopped(it));
+        container = current.unwrap_or(container);
+        while !is_done {
+            match watch.next().await? {
+                Change { before, .. } if before.as_ref().is_none_or(|it| it.id() != container.id()) => {}
+                Change { after: None, .. } => is_done = true,
+                Change { after: Some(after), .. } => {
+                    is_done = condition != "removed" && after.has_exited_since(&container);
+                    container = after;
+                }
+            }
+        }
+        let has_code = is_stopped(&container) || container.restart_count() > 0;
+        let message = Some("the container was removed before its exit code was known".to_owned());
+        let error = (!has_code).then_some(docker::ContainerWaitExitError { message });
+        let status_code = if has_code { container.exit_code().into() } else { -1 };
+        output.json(docker::ContainerWaitResponse { status_code, error }).await;
+        Ok(())
+    })
+}

@@ -1,0 +1,236 @@
+//! `/images`, which is the cluster's image store, and `/distribution`.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use bollard_stubs::models as docker;
+use serde::Serialize;
+use swarm_proto::v1;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::call::Call;
+use crate::cluster::Cluster;
+use crate::error::{Error, Result, optional};
+use crate::from_docker::{map, word};
+use crate::response::{JSON, TAR, empty, json, stream};
+use crate::to_docker::{self, ImageDocument, familiar_name, seconds, signed, split_tag};
+
+/// The managers' limit for one message of an upload.
+const MAX_CHUNK_BYTES: usize = 1 << 20;
+
+/// A line of a progress stream. Older clients read only `error`, which Docker's API description lacks, as it does `stream`.
+#[derive(Default, Serialize)]
+struct Progress {
+    #[serde(flatten)]
+    info: docker::CreateImageInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+pub async fn list(call: Call) -> Result {
+    let filters = call.filters(&["reference", "label", "dangling"])?;
+    let (reference, dangling) = (filters.glob("reference")?, filters.flag("dangling")?);
+    let mut by_digest: BTreeMap<String, Vec<v1::Image>> = BTreeMap::new();
+    // Every stored image has a name.
+    for image in call.cluster().list_images().await?.into_iter().filter(|_| dangling != Some(true)) {
+        let name = familiar_name(&image.name);
+        let matches =
+            |name| reference.is_match(name) && call.text("filter").is_none_or(|wanted| wanted == name);
+        if matches(name) || matches(split_tag(name).0) {
+            by_digest.entry(image.digest.clone()).or_default().push(image);
+        }
+    }
+    let mut summaries = Vec::new();
+    for (id, names) in by_digest {
+        // An image whose content is damaged is still listed.
+        let details = inspect(call.cluster(), &id).await.unwrap_or_default();
+        let labels = details.config.and_then(|config| config.labels);
+        let created = word(&details.created).parse().map(jiff::Timestamp::as_second);
+        let (repo_tags, repo_digests) = to_docker::image_names(&names);
+        if filters.labels("label", &map(labels.clone())) {
+            summaries.push(docker::ImageSummary {
+                id,
+                repo_tags,
+                repo_digests,
+                created: created.unwrap_or_else(|_| seconds(names[0].meta.unwrap_or_default().created_at)),
+                size: signed(names[0].total_bytes),
+                labels: labels.unwrap_or_default(),
+                // Docker's value for "not calculated".
+                shared_size: -1,
+                containers: -1,
+                ..Default::default()
+            });
+        }
+    }
+    summaries.sort_by_key(|image| std::cmp::Reverse(image.created));
+    json(summaries)
+}
+
+async fn inspect(cluster: &Cluster, name: &str) -> Result<docker::ImageInspect> {
+    let found = match cluster.images().inspect(v1::InspectImageRequest { name: name.to_owned() }).await {
+        // `docker inspect` tries every name as an image.
+        Err(status) if status.code() == tonic::Code::InvalidArgument => None,
+        found => optional(found)?,
+    };
+    let found = found.ok_or_else(|| no_such_image(name))?.into_inner();
+    let mut document = ImageDocument::parse(&found.config)
+        .map_err(|error| Error::failed(format!("the configuration of image {name} is invalid: {error}")))?;
+    document
+        .config
+        .iter_mut()
+        .filter_map(|config| config.env.as_mut())
+        .for_each(|env| cluster.redact_env(env));
+    Ok(to_docker::image(&found.images, document))
+}
+
+/// Clients match on this text.
+fn no_such_image(name: &str) -> Error {
+    Error::not_found(format!("No such image: {name}"))
+}
+
+/// An image name may contain slashes, so the operation is the last part of the path.
+pub async fn read(call: Call) -> Result {
+    match call.id.rsplit_once('/') {
+        Some((name, "json")) => json(inspect(call.cluster(), name).await?),
+        Some((name, "get")) => archive(call.cluster(), vec![name.to_owned()]).await,
+        Some((_, "history")) => Err(Error::not_implemented("image history", "image history")),
+        _ => Err(Error::not_found("page not found")),
+    }
+}
+
+pub async fn write(call: Call) -> Result {
+    match call.id.rsplit_once('/') {
+        Some((name, "tag")) => {
+            let request = v1::TagImageRequest {
+                source: name.to_owned(),
+                target: tagged(&call, call.required("repo")?),
+            };
+            optional(call.cluster().images().tag(request).await)?.ok_or_else(|| no_such_image(name))?;
+            empty(StatusCode::CREATED)
+        }
+        Some((_, "push")) => Err(Error::not_implemented("pushing images", "image push")),
+        _ => Err(Error::not_found("page not found")),
+    }
+}
+
+/// The `tag` parameter holds a tag or a digest.
+fn tagged(call: &Call, name: &str) -> String {
+    let repository = split_tag(name.split('@').next().unwrap_or(name)).0;
+    match call.text("tag") {
+        Some(digest) if digest.contains(':') => format!("{repository}@{digest}"),
+        Some(tag) => format!("{repository}:{tag}"),
+        None => name.to_owned(),
+    }
+}
+
+pub async fn remove(call: Call) -> Result {
+    let request = v1::RemoveImageRequest { name: call.id.clone(), force: call.flag("force") };
+    optional(call.cluster().images().remove(request).await)?.ok_or_else(|| no_such_image(&call.id))?;
+    json([docker::ImageDeleteResponseItem { untagged: Some(call.id), deleted: None }])
+}
+
+pub async fn save(call: Call) -> Result {
+    archive(call.cluster(), call.all("names").map(str::to_owned).collect()).await
+}
+
+async fn archive(cluster: &Cluster, names: Vec<String>) -> Result {
+    let mut chunks = cluster.images().save(v1::SaveImagesRequest { names }).await?.into_inner();
+    let mut next = chunks.message().await?;
+    stream(TAR, |output| async move {
+        while let Some(chunk) = next {
+            output.bytes(chunk.data).await;
+            next = chunks.message().await?;
+        }
+        Ok(())
+    })
+}
+
+pub async fn pull(call: Call) -> Result {
+    if call.text("fromSrc").is_some() {
+        return Err(Error::not_implemented("importing a root file system", "build"));
+    }
+    let name = tagged(&call, call.required("fromImage")?);
+    let mut steps =
+        call.cluster().images().pull(v1::PullImageRequest { name: name.clone() }).await?.into_inner();
+    // Clients expect a missing image or a denied login as an HTTP error.
+    let mut next = steps.message().await?;
+    while next.as_ref().is_some_and(|step| step.total_bytes == 0 && step.image.is_none()) {
+        next = steps.message().await?;
+    }
+    stream(JSON, |output| async move {
+        let status = |text: String| docker::CreateImageInfo { status: Some(text), ..Default::default() };
+        let (name, mut next) = (familiar_name(&name), Ok(next));
+        let message = loop {
+            match next {
+                Ok(Some(v1::PullImageProgress { image: Some(image), .. })) => {
+                    output.json(status(format!("Digest: {}", image.digest))).await;
+                    output.json(status(format!("Status: Downloaded newer image for {name}"))).await;
+                    return Ok(());
+                }
+                Ok(Some(step)) => {
+                    let detail = docker::ProgressDetail {
+                        current: Some(signed(step.done_bytes)),
+                        total: Some(signed(step.total_bytes)),
+                    };
+                    let (id, progress_detail) = (Some(name.to_owned()), Some(detail));
+                    output
+                        .json(docker::CreateImageInfo {
+                            id,
+                            progress_detail,
+                            ..status("Downloading".to_owned())
+                        })
+                        .await;
+                }
+                Ok(None) => break "the manager closed the connection during the pull".to_owned(),
+                Err(Error { message, .. }) => break message,
+            }
+            next = steps.message().await.map_err(Error::from);
+        };
+        let error_detail = Some(docker::ErrorDetail { code: None, message: Some(message.clone()) });
+        let info = docker::CreateImageInfo { error_detail, ..Default::default() };
+        output.json(Progress { info, error: Some(message), stream: None }).await;
+        Ok(())
+    })
+}
+
+pub async fn load(call: Call) -> Result {
+    let (sender, chunks) = mpsc::channel(1);
+    let mut images = call.cluster().images();
+    let upload = async move {
+        while let Some(mut data) = call.chunk().await? {
+            while !data.is_empty() {
+                // The manager may have read all that it needs.
+                let _ = sender
+                    .send(v1::LoadImageRequest { chunk: data.split_to(data.len().min(MAX_CHUNK_BYTES)) })
+                    .await;
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let ((), loaded) =
+        tokio::try_join!(upload, async { Ok(images.load(ReceiverStream::new(chunks)).await?) })?;
+    stream(JSON, |output| async move {
+        for image in loaded.into_inner().images {
+            let stream = Some(format!("Loaded image: {}\n", familiar_name(&image.name)));
+            output.json(Progress { stream, ..Default::default() }).await;
+        }
+        Ok(())
+    })
+}
+
+pub async fn distribution(call: Call) -> Result {
+    let name = call.id.strip_suffix("/json").ok_or_else(|| Error::not_found("page not found"))?.to_owned();
+    let resolved = call.cluster().images().resolve(v1::ResolveImageRequest { name }).await?.into_inner();
+    let platform = |it: v1::Platform| docker::OciPlatform {
+        architecture: Some(it.arch),
+        os: Some(it.os),
+        ..Default::default()
+    };
+    json(docker::DistributionInspect {
+        descriptor: docker::OciDescriptor { digest: Some(resolved.digest), ..Default::default() },
+        platforms: resolved.platforms.into_iter().map(platform).collect(),
+    })
+}

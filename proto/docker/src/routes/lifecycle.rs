@@ -1,0 +1,284 @@
+//! Creating, starting, stopping and removing containers.
+//!
+//! A standalone container is stopped and started through its service. A service's task can only be signalled, and its
+//! restart policy then applies, as in Docker Swarm.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use bollard_stubs::models as docker;
+use swarm_model::Id;
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+use tokio::time::timeout;
+
+use super::refuse_compose;
+use crate::call::Call;
+use crate::cluster::Cluster;
+use crate::container::{Container, State};
+use crate::error::{Error, Result, optional};
+use crate::from_docker::{self, is_set, word};
+use crate::response::{created, empty, json};
+use crate::sessions::Sessions;
+use crate::task_stream::TaskStream;
+use crate::to_docker::{now, set};
+use crate::watch::Watch;
+
+/// For the scheduler to find a node.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Includes the image pull.
+const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// For attached clients to read the output before `--rm` deletes it.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
+
+pub async fn create(call: Call) -> Result {
+    let (cluster, mut body): (_, docker::ContainerCreateBody) = (call.cluster(), call.json().await?);
+    refuse_compose(body.labels.as_ref())?;
+    let name = call
+        .text("name")
+        .map_or_else(|| from_docker::generated_name("container"), |it| it.trim_start_matches('/').to_owned());
+    if name.starts_with("buildx_buildkit_") {
+        return Err(Error::not_implemented("building images", "build"));
+    }
+    // The request ID becomes the service's ID.
+    let id = Id::from_u128(rand::random()).to_string();
+    let network_mode = &mut body.host_config.get_or_insert_default().network_mode;
+    if let Some(other) = word(network_mode).strip_prefix("container:") {
+        let other = Container::find(cluster, other).await?;
+        *network_mode = other.service.spec.as_ref().map(|spec| format!("container:{}", spec.name));
+    } else if word(network_mode) != "host" && !is_set(&body.hostname) {
+        body.hostname = Some(id[..12].to_owned());
+    }
+    let image = word(&body.image).to_owned();
+    let spec = from_docker::standalone_service(name, body, &cluster.catalog().await?)?;
+    remove_abandoned(cluster).await?;
+    match cluster
+        .services()
+        .create(v1::CreateServiceRequest { spec: Some(spec), request_id: id.clone() })
+        .await
+    {
+        // The managers' warnings recommend flags that `docker run` does not have.
+        Ok(_) => created(docker::ContainerCreateResponse { id, warnings: Vec::new() }),
+        Err(status) if status.code() == tonic::Code::NotFound => {
+            Err(Error::not_found(format!("No such image: {image}: {}", status.message())))
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Removes `--rm` containers that exited after the process that started them.
+async fn remove_abandoned(cluster: &Cluster) -> Result<()> {
+    for service in cluster.list_services().await?.into_iter().filter(crate::container::is_auto_removed) {
+        if let Some(container) = optional(Container::find(cluster, &service.id).await)?
+            && container.state() == State::Exited
+            && Duration::from_micros(now().saturating_sub(container.status().at)) > OUTPUT_TIMEOUT
+        {
+            // It may need a higher role than this caller's.
+            let _ = cluster.remove_service(&service.id).await;
+        }
+    }
+    Ok(())
+}
+
+async fn edit(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::ServiceSpec)) -> Result<()> {
+    let mut attempts = 1;
+    loop {
+        let service = cluster.service(id).await?;
+        let mut spec = service.spec.unwrap_or_default();
+        change(&mut spec);
+        match cluster.update_service(id, service.meta.unwrap_or_default().version, spec).await {
+            Err(status) if status.code() == tonic::Code::Aborted && attempts < MAX_UPDATE_ATTEMPTS => {
+                attempts += 1
+            }
+            result => return Ok(result.map(drop)?),
+        }
+    }
+}
+
+pub async fn start(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    if container.task.is_some() && container.state() != State::Exited {
+        return empty(StatusCode::NOT_MODIFIED);
+    }
+    if !container.is_standalone() {
+        return Err(Error::conflict(
+            "a service's task cannot be started again; use `docker service update --force`",
+        ));
+    }
+    let (cluster, id) = (call.cluster(), container.id());
+    let mut watch = Watch::open(cluster, id).await?;
+    // Holds back `--rm` until the outcome is known.
+    let console = call.sessions().console(id);
+    let _reading = console.readers.read().await;
+    let run_again = |spec: &mut v1::ServiceSpec| {
+        spec.stopped = false;
+        spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
+    };
+    edit(cluster, id, run_again).await?;
+    tokio::spawn(clean_up_after_exit(cluster.clone(), Arc::clone(call.sessions()), container.clone()));
+    let is_new = |it: &Container| it.task_id() != container.task_id();
+    let is_placed = |it: &Container| is_new(it) && it.status().state() >= v1::TaskState::Assigned;
+    let started = match timeout(PLACEMENT_TIMEOUT, watch.until(id, is_placed)).await {
+        Ok(Ok(_)) => timeout(START_TIMEOUT, watch.until(id, |it| it.state() != State::Created)).await,
+        failed => failed,
+    };
+    let Ok(started) = started else {
+        edit(cluster, id, |spec| spec.stopped = true).await?;
+        let status = watch.containers.get(id).unwrap_or(&container).status();
+        return Err(Error::failed(format!(
+            "timed out waiting for the container to start: {}{}",
+            status.error, status.message
+        )));
+    };
+    match started? {
+        Some(it) if it.has_started_since(&container) => empty(StatusCode::NO_CONTENT),
+        Some(it) => Err(Error::invalid(format!("cannot start the container: {}", it.status().error))),
+        None => Err(Error::not_found(format!("container {id} was removed while it was starting"))),
+    }
+}
+
+/// Applies `--rm`, or marks the service as stopped so that `swarmctl status` does not report a missing replica.
+async fn clean_up_after_exit(cluster: Cluster, sessions: Arc<Sessions>, before: Container) {
+    if restarts(&before) {
+        return;
+    }
+    let id = before.id();
+    let result = async {
+        let has_exited = |it: &Container| it.task_id() != before.task_id() && it.state() == State::Exited;
+        let Some(exited) = Watch::open(&cluster, id).await?.until(id, has_exited).await? else {
+            return Ok(());
+        };
+        if exited.is_auto_removed() {
+            let _ = timeout(OUTPUT_TIMEOUT, sessions.console(id).readers.write()).await;
+            return cluster.remove_service(id).await;
+        }
+        let run = before.spec.force_update + u64::from(before.task.is_some());
+        edit(&cluster, id, |spec| spec.stopped |= spec.task.iter().any(|task| task.force_update == run)).await
+    };
+    if let Err(error) = optional(result.await) {
+        tracing::warn!(
+            container = id,
+            error = error.message,
+            "cannot clean up after a `docker run` container"
+        );
+    }
+}
+
+fn restarts(container: &Container) -> bool {
+    container.spec.restart.unwrap_or_default().condition() != v1::restart_policy::Condition::None
+}
+
+async fn signal(cluster: &Cluster, container: &Container, signal: &str) -> Result<()> {
+    let what = What::Signal(v1::SignalTask { signal: signal.to_owned() });
+    TaskStream::request(cluster, container.running_task_id()?, what).await.map(drop)
+}
+
+/// Stops the container, kills it after `grace`, and waits for its exit.
+async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) -> Result<()> {
+    let mut watch = Watch::open(cluster, &container.service.id).await?;
+    let has_exited = |it: &Container| it.has_exited_since(container);
+    let stop_signal = set(&container.options().stop_signal).unwrap_or_else(|| "TERM".to_owned());
+    // Stopping the service sends the stop signal, which a plain kill must not do.
+    let is_plain_kill = grace.is_zero() && !restarts(container) && container.state() == State::Running;
+    if container.is_standalone() && !is_plain_kill {
+        edit(cluster, container.id(), |spec| spec.stopped = true).await?;
+    } else if !grace.is_zero() {
+        signal(cluster, container, &stop_signal).await?;
+    }
+    if let Ok(exited) = timeout(grace, watch.until(container.id(), has_exited)).await {
+        return exited.map(drop);
+    }
+    match signal(cluster, container, "KILL").await {
+        // A conflict means that it is no longer running.
+        Err(error) if error.status != StatusCode::CONFLICT && !error.is_not_found() => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let exited = timeout(KILL_TIMEOUT, watch.until(container.id(), has_exited)).await;
+    exited
+        .map_err(|_| Error::failed(format!("timed out waiting for container {} to exit", container.id())))?
+        .map(drop)
+}
+
+fn grace(call: &Call, container: &Container) -> Result<Duration> {
+    let seconds = call.number::<i64>("t")?.and_then(|seconds| u64::try_from(seconds).ok());
+    Ok(seconds.map_or(Duration::from_micros(container.options().stop_grace_period()), Duration::from_secs))
+}
+
+pub async fn stop(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    if container.task.is_none() || container.state() == State::Exited {
+        return empty(StatusCode::NOT_MODIFIED);
+    }
+    terminate(call.cluster(), &container, grace(&call, &container)?).await?;
+    empty(StatusCode::NO_CONTENT)
+}
+
+pub async fn restart(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    if !container.state().is_up() {
+        return start(call).await;
+    }
+    if !container.spec.restart.is_some_and(|policy| policy.in_place) {
+        return stop(call).await;
+    }
+    let mut watch = Watch::open(call.cluster(), &container.service.id).await?;
+    TaskStream::request(call.cluster(), container.task_id(), What::Restart(v1::RestartTask {})).await?;
+    let limit =
+        container.options().stop_grace_period.map_or(Duration::ZERO, Duration::from_micros) + KILL_TIMEOUT;
+    let restarted = timeout(limit, watch.until(container.id(), |it| it.has_started_since(&container))).await;
+    restarted.map_err(|_| {
+        Error::failed(format!("timed out waiting for container {} to restart", container.id()))
+    })??;
+    empty(StatusCode::NO_CONTENT)
+}
+
+pub async fn kill(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    match call.text("signal").unwrap_or("KILL").to_uppercase().as_str() {
+        "KILL" | "SIGKILL" | "9" if container.state().is_up() => {
+            terminate(call.cluster(), &container, Duration::ZERO).await?
+        }
+        other => signal(call.cluster(), &container, other).await?,
+    }
+    empty(StatusCode::NO_CONTENT)
+}
+
+pub async fn remove(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    let name = container.name();
+    if container.state().is_up() {
+        if !call.flag("force") {
+            return Err(Error::conflict(format!(
+                "cannot remove container {name}: container is running; stop it or use --force"
+            )));
+        }
+        terminate(call.cluster(), &container, Duration::ZERO).await?;
+    } else if !container.is_standalone() {
+        return Err(Error::conflict(format!(
+            "cannot remove container {name}: the cluster removes old tasks automatically"
+        )));
+    }
+    if container.is_standalone() {
+        optional(call.cluster().remove_service(container.id()).await)?;
+    }
+    empty(StatusCode::NO_CONTENT)
+}
+
+pub async fn prune(call: Call) -> Result {
+    let filters = call.filters(&["label", "label!"])?;
+    let mut deleted = Vec::new();
+    for container in Container::list(call.cluster(), |state| !state.is_up()).await? {
+        let is_stopped = container.service.spec.as_ref().is_some_and(|spec| spec.stopped);
+        let is_finished = is_stopped || container.state() == State::Exited && !restarts(&container);
+        if container.is_standalone() && is_finished && filters.prunes(&container.labels()) {
+            deleted.extend(
+                optional(call.cluster().remove_service(container.id()).await)?
+                    .map(|()| container.id().to_owned()),
+            );
+        }
+    }
+    json(docker::ContainerPruneResponse { containers_deleted: Some(deleted), space_reclaimed: Some(0) })
+}

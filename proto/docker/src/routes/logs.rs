@@ -1,0 +1,129 @@
+//! Logs of services, tasks and containers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use swarm_proto::v1;
+use tonic::Streaming;
+
+use crate::call::Call;
+use crate::cluster::Cluster;
+use crate::container::Container;
+use crate::error::{Error, Result, optional};
+use crate::response::{Framing, Output, Stream, empty, stream};
+use crate::to_docker::now;
+
+/// Tasks whose node is remembered while a service's logs are followed.
+const MAX_KNOWN_TASKS: usize = 20_000;
+
+pub async fn of_service(call: Call) -> Result {
+    let service = Container::of_service(call.cluster().service(&call.id).await?.into(), None);
+    respond(&call, &service, call.flag("details")).await
+}
+
+pub async fn of_task(call: Call) -> Result {
+    respond(&call, &call.cluster().task(&call.id).await?.into(), call.flag("details")).await
+}
+
+pub async fn of_container(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    if container.task.is_none() { empty(StatusCode::OK) } else { respond(&call, &container, false).await }
+}
+
+/// A `source` without a task stands for all tasks of its service.
+async fn respond(call: &Call, source: &Container, details: bool) -> Result {
+    let framing =
+        Framing { tty: source.options().tty, stdout: call.flag("stdout"), stderr: call.flag("stderr") };
+    if !framing.stdout && !framing.stderr {
+        return Err(Error::invalid("select at least one of the streams stdout and stderr"));
+    }
+    let until = call.time("until")?.filter(|until| *until != 0).unwrap_or(u64::MAX);
+    let request = v1::SubscribeLogsRequest {
+        service_id: if source.task.is_none() { source.service.id.clone() } else { String::new() },
+        task_id: source.task_id().to_owned(),
+        follow: call.flag("follow") && until > now(),
+        // Docker takes any other value for "all".
+        tail: call.text("tail").and_then(|tail| tail.parse().ok()),
+        since: call.time("since")?.unwrap_or(0),
+        checks: false,
+    };
+    let duration =
+        if request.follow { Duration::from_micros(until.saturating_sub(now())) } else { Duration::MAX };
+    let entries = call.cluster().logs().subscribe(request).await?.into_inner();
+    let details = details.then(|| Details { cluster: call.cluster().clone(), of_task: BTreeMap::new() });
+    let format = Format { framing, timestamps: call.flag("timestamps"), until, details };
+    stream(framing.content_type(call.version), |output| async move {
+        tokio::time::timeout(duration, format.write(entries, &output)).await.unwrap_or(Ok(()))
+    })
+}
+
+/// Writes a task's output as the container wrote it.
+pub async fn replay(
+    cluster: &Cluster,
+    request: v1::SubscribeLogsRequest,
+    framing: Framing,
+    output: &Output,
+) -> Result<()> {
+    let entries = cluster.logs().subscribe(request).await?.into_inner();
+    Format { framing, timestamps: false, until: u64::MAX, details: None }.write(entries, output).await
+}
+
+struct Format {
+    framing: Framing,
+    timestamps: bool,
+    until: u64,
+    details: Option<Details>,
+}
+
+/// The IDs that `docker service logs` requires at the start of each frame.
+struct Details {
+    cluster: Cluster,
+    of_task: BTreeMap<String, Option<String>>,
+}
+
+impl Format {
+    async fn write(mut self, mut entries: Streaming<v1::LogEntry>, output: &Output) -> Result<()> {
+        let mut missing = None;
+        while let Some(entry) = entries.message().await? {
+            if !entry.notice.is_empty() {
+                missing = Some(entry.notice);
+            } else if entry.at <= self.until
+                && let Some(prefix) = self.prefix(&entry).await?
+            {
+                let line = [prefix.as_bytes(), &entry.line, if entry.partial { b"" } else { b"\n" }].concat();
+                output
+                    .frame(self.framing, if entry.stderr { Stream::Stderr } else { Stream::Stdout }, &line)
+                    .await;
+            }
+        }
+        if let Some(reason) = missing {
+            output
+                .frame(
+                    self.framing,
+                    Stream::Error,
+                    format!("the logs may be incomplete: {reason}\n").as_bytes(),
+                )
+                .await;
+        }
+        Ok(())
+    }
+
+    /// `None`: the task was deleted, and the client would fail to look it up.
+    async fn prefix(&mut self, entry: &v1::LogEntry) -> Result<Option<String>> {
+        let at = jiff::Timestamp::from_microsecond(entry.at.try_into().unwrap_or(0)).unwrap_or_default();
+        let time = if self.timestamps { format!("{at:.9} ") } else { String::new() };
+        let Some(Details { cluster, of_task }) = &mut self.details else { return Ok(Some(time)) };
+        if !of_task.contains_key(&entry.task_id) {
+            if of_task.len() >= MAX_KNOWN_TASKS {
+                of_task.clear();
+            }
+            let ids = optional(cluster.task(&entry.task_id).await)?.map(|found| {
+                let v1::Task { id, node_id, service_id, .. } = found.task;
+                format!("com.docker.swarm.node.id={node_id},com.docker.swarm.service.id={service_id},com.docker.swarm.task.id={id}")
+            });
+            of_task.insert(entry.task_id.clone(), ids);
+        }
+        Ok(of_task[&entry.task_id].as_ref().map(|ids| format!("{time}{ids} ")))
+    }
+}

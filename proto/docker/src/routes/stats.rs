@@ -1,0 +1,136 @@
+//! `docker stats` and `docker top`.
+
+use std::collections::HashMap;
+
+use bollard_stubs::models as docker;
+use swarm_proto::v1;
+use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::from_task::Message as Received;
+
+use crate::call::Call;
+use crate::container::{Container, State};
+use crate::error::{Error, Result};
+use crate::response::{JSON, json, stream};
+use crate::task_stream::TaskStream;
+use crate::to_docker::container::NEVER;
+use crate::to_docker::time;
+
+pub async fn stats(call: Call) -> Result {
+    let container = Container::find(call.cluster(), &call.id).await?;
+    let mut previous = v1::TaskUsage::default();
+    let Some(task) = container.task.as_ref().filter(|_| container.state() == State::Running) else {
+        return json(sample(&container, 0, &previous, &previous));
+    };
+    let resources = call.cluster().node(&task.node_id).await?.engine.and_then(|engine| engine.resources);
+    let cpus = resources.unwrap_or_default().cpu_nanos.div_ceil(1_000_000_000);
+    let mut samples =
+        TaskStream::open(call.cluster(), &task.id, What::Stats(v1::StatsRequest::default())).await?;
+    if call.text("stream").is_some() && !call.flag("stream") {
+        // A CPU percentage needs two samples.
+        if !call.flag("one-shot") {
+            previous = next(&mut samples).await?.unwrap_or_default();
+        }
+        return json(sample(&container, cpus, &previous, &next(&mut samples).await?.unwrap_or_default()));
+    }
+    stream(JSON, |output| async move {
+        while let Some(usage) = next(&mut samples).await? {
+            output.json(sample(&container, cpus, &previous, &usage)).await;
+            previous = usage;
+        }
+        Ok(())
+    })
+}
+
+async fn next(samples: &mut TaskStream) -> Result<Option<v1::TaskUsage>> {
+    Ok(if let Some(Received::Figures(mut figures)) = samples.try_next().await? {
+        figures.tasks.pop()
+    } else {
+        None
+    })
+}
+
+fn sample(
+    container: &Container,
+    cpus: u64,
+    previous: &v1::TaskUsage,
+    usage: &v1::TaskUsage,
+) -> docker::ContainerStatsResponse {
+    let cpu = |usage: &v1::TaskUsage| docker::ContainerCpuStats {
+        cpu_usage: Some(docker::ContainerCpuUsage {
+            total_usage: Some(usage.cpu_nanos),
+            ..Default::default()
+        }),
+        // The node's CPU time including idle time. Clients use only differences.
+        system_cpu_usage: Some(
+            usage.at.saturating_sub(container.started_at().unwrap_or(0)).saturating_mul(1_000 * cpus),
+        ),
+        online_cpus: cpus.try_into().ok(),
+        throttling_data: None,
+    };
+    let io = |op: &str, bytes| docker::ContainerBlkioStatEntry {
+        op: Some(op.to_owned()),
+        value: Some(bytes),
+        ..Default::default()
+    };
+    let network = docker::ContainerNetworkStats {
+        rx_bytes: Some(usage.received_bytes),
+        tx_bytes: Some(usage.sent_bytes),
+        ..Default::default()
+    };
+    docker::ContainerStatsResponse {
+        id: Some(container.id().to_owned()),
+        name: Some(format!("/{}", container.name())),
+        os_type: Some("linux".to_owned()),
+        read: time(usage.at).or_else(|| Some(NEVER.to_owned())),
+        preread: time(previous.at).or_else(|| Some(NEVER.to_owned())),
+        cpu_stats: Some(cpu(usage)),
+        precpu_stats: Some(cpu(previous)),
+        memory_stats: Some(docker::ContainerMemoryStats {
+            usage: Some(usage.memory_bytes),
+            limit: Some(usage.memory_limit_bytes),
+            stats: Some(HashMap::new()),
+            ..Default::default()
+        }),
+        networks: Some([("eth0".to_owned(), network)].into()),
+        pids_stats: Some(docker::ContainerPidsStats { current: Some(usage.pids), limit: None }),
+        blkio_stats: Some(docker::ContainerBlkioStats {
+            io_service_bytes_recursive: Some(vec![
+                io("read", usage.read_bytes),
+                io("write", usage.written_bytes),
+            ]),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+pub async fn top(call: Call) -> Result {
+    // A shell expands environment values into command lines.
+    if call.cluster().is_restricted {
+        return Err(Error::denied(
+            "permission denied: listing processes requires --docker-api read-only or higher",
+        ));
+    }
+    let container = Container::find(call.cluster(), &call.id).await?;
+    let reply =
+        TaskStream::request(call.cluster(), container.running_task_id()?, What::Top(v1::TopRequest {}))
+            .await?;
+    let Received::Processes(list) = reply else {
+        return Err(Error::failed("protocol error: the node sent no process list"));
+    };
+    let row = |process: v1::TaskProcess| {
+        let seconds = process.cpu_millis / 1_000;
+        let time = format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60);
+        vec![
+            process.uid.to_string(),
+            process.pid.to_string(),
+            (process.memory_bytes >> 10).to_string(),
+            time,
+            process.command,
+        ]
+    };
+    json(docker::ContainerTopResponse {
+        titles: Some(["UID", "PID", "RSS", "TIME", "CMD"].map(str::to_owned).into()),
+        processes: Some(list.processes.into_iter().map(row).collect()),
+    })
+}

@@ -1,0 +1,89 @@
+//! `/volumes`.
+
+use axum::http::StatusCode;
+use bollard_stubs::models as docker;
+use swarm_proto::v1;
+
+use super::refuse_compose;
+use crate::call::Call;
+use crate::error::{Error, Result, optional};
+use crate::from_docker::{is_set, map, reject, word};
+use crate::response::{created, empty, json};
+use crate::sessions::random_hex_id;
+use crate::to_docker;
+
+async fn all(call: &Call) -> Result<Vec<v1::Volume>> {
+    let volumes = call.cluster().volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
+    Ok(volumes.into_iter().filter(|volume| !volume.removed).collect())
+}
+
+async fn get(call: &Call, name: &str) -> Result<v1::Volume> {
+    let volume = call.cluster().volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await;
+    let volume = optional(volume)?.map(tonic::Response::into_inner).filter(|volume| !volume.removed);
+    volume.ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
+}
+
+pub async fn list(call: Call) -> Result {
+    let filters = call.filters(&["name", "label", "driver", "dangling"])?;
+    let (name, dangling) = (filters.pattern("name")?, filters.flag("dangling")?);
+    let matches = |volume: &&v1::Volume| {
+        name.is_match(&volume.name)
+            && filters.labels("label", &volume.labels)
+            && filters.exact("driver", "local")
+            && dangling.is_none_or(|dangling| dangling == volume.services.is_empty())
+    };
+    let volumes = all(&call).await?.iter().filter(matches).map(to_docker::volume).collect();
+    json(docker::VolumeListResponse { volumes: Some(volumes), warnings: Some(Vec::new()) })
+}
+
+pub async fn inspect(call: Call) -> Result {
+    json(to_docker::volume(&get(&call, &call.id).await?))
+}
+
+pub async fn create(call: Call) -> Result {
+    let body: docker::VolumeCreateRequest = call.json().await?;
+    refuse_compose(body.labels.as_ref())?;
+    reject(&[
+        ("a volume driver other than \"local\"", !matches!(word(&body.driver), "" | "local")),
+        ("setting driver options on a volume instead of on its mount", is_set(&body.driver_opts)),
+    ])?;
+    let name = body.name.filter(|name| !name.is_empty()).unwrap_or_else(random_hex_id);
+    if let Some(existing) = optional(get(&call, &name).await)? {
+        return created(to_docker::volume(&existing));
+    }
+    let request = v1::CreateVolumeRequest {
+        name,
+        labels: map(body.labels),
+        scope: v1::VolumeScope::Single.into(),
+        warm_copies: 0,
+    };
+    created(to_docker::volume(&call.cluster().volumes().create(request).await?.into_inner()))
+}
+
+pub async fn remove(call: Call) -> Result {
+    match get(&call, &call.id).await {
+        Err(error) if error.is_not_found() && call.flag("force") => {}
+        volume => {
+            drop(call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume?.name }).await?)
+        }
+    }
+    empty(StatusCode::NO_CONTENT)
+}
+
+/// Without `all`, Docker prunes only anonymous volumes, and ours are deleted with their tasks.
+pub async fn prune(call: Call) -> Result {
+    let filters = call.filters(&["all", "label", "label!"])?;
+    let candidates = if filters.flag("all")? == Some(true) { all(&call).await? } else { Vec::new() };
+    let (mut deleted, mut bytes) = (Vec::new(), 0);
+    for volume in candidates {
+        if volume.services.is_empty() && filters.prunes(&volume.labels) {
+            call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
+            bytes += volume.copies.iter().filter_map(|copy| copy.bytes).sum::<u64>();
+            deleted.push(volume.name);
+        }
+    }
+    json(docker::VolumePruneResponse {
+        volumes_deleted: Some(deleted),
+        space_reclaimed: Some(to_docker::signed(bytes)),
+    })
+}

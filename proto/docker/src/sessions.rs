@@ -1,0 +1,87 @@
+//! State that connects several requests of a client: exec instances, terminal sizes, and readers of a container's output.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bollard_stubs::models::ExecConfig;
+use parking_lot::Mutex;
+use swarm_proto::v1;
+use tokio::sync::{RwLock, watch};
+use tokio::time::Instant;
+
+use crate::error::{Error, Result};
+
+const MAX_EXECS: usize = 1_024;
+/// How long an exec instance that is not running can be started or inspected.
+const EXEC_LIFE: Duration = Duration::from_secs(600);
+
+#[derive(Default)]
+pub struct Sessions {
+    execs: Mutex<BTreeMap<String, Arc<Exec>>>,
+    consoles: Mutex<BTreeMap<String, Weak<Console>>>,
+}
+
+pub struct Exec {
+    pub container_id: String,
+    pub task_id: String,
+    pub config: ExecConfig,
+    pub size: watch::Sender<Option<v1::WindowSize>>,
+    pub state: Mutex<ExecState>,
+}
+
+#[derive(Clone, Copy)]
+pub enum ExecState {
+    Created { at: Instant },
+    Running,
+    Exited { at: Instant, code: i32 },
+}
+
+/// What the clients of one container share.
+#[derive(Default)]
+pub struct Console {
+    pub size: watch::Sender<Option<v1::WindowSize>>,
+    /// Read-locked by clients that still need the output or exit code. Automatic removal takes the write lock.
+    pub readers: Arc<RwLock<()>>,
+}
+
+impl Sessions {
+    /// Returns an ID that other callers cannot guess.
+    pub fn add_exec(&self, exec: Exec) -> Result<String> {
+        let idle_since = |exec: &Exec| match *exec.state.lock() {
+            ExecState::Created { at } | ExecState::Exited { at, .. } => Some(at),
+            ExecState::Running => None,
+        };
+        let mut execs = self.execs.lock();
+        execs.retain(|_, exec| idle_since(exec).is_none_or(|at| at.elapsed() < EXEC_LIFE));
+        if execs.len() >= MAX_EXECS {
+            let oldest = execs.iter().filter_map(|(id, exec)| Some((idle_since(exec)?, id.clone()))).min();
+            let full =
+                || Error::unavailable(format!("the limit of {MAX_EXECS} running exec commands is reached"));
+            execs.remove(&oldest.ok_or_else(full)?.1);
+        }
+        let id = random_hex_id();
+        execs.insert(id.clone(), Arc::new(exec));
+        Ok(id)
+    }
+
+    pub fn exec(&self, id: &str) -> Result<Arc<Exec>> {
+        self.execs
+            .lock()
+            .get(id)
+            .cloned()
+            .ok_or_else(|| Error::not_found(format!("No such exec instance: {id}")))
+    }
+
+    pub fn console(&self, container_id: &str) -> Arc<Console> {
+        let mut consoles = self.consoles.lock();
+        consoles.retain(|_, console| console.strong_count() > 0);
+        let console = consoles.get(container_id).and_then(Weak::upgrade).unwrap_or_default();
+        consoles.insert(container_id.to_owned(), Arc::downgrade(&console));
+        console
+    }
+}
+
+pub fn random_hex_id() -> String {
+    format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>())
+}

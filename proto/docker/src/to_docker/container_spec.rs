@@ -1,0 +1,170 @@
+//! The container part of a service's spec.
+
+use bollard_stubs::models as docker;
+use swarm_proto::v1;
+
+use super::{Catalog, image_reference, list, map, nanos, set, signed};
+
+pub fn container_spec(container: &v1::ContainerSpec, catalog: &Catalog) -> docker::TaskSpecContainerSpec {
+    // Docker cannot express a secret in an environment variable.
+    let files = |kind| container.files.iter().filter(move |file| file.kind() == kind && file.env.is_empty());
+    docker::TaskSpecContainerSpec {
+        image: Some(container.image.as_ref().map(image_reference).unwrap_or_default()),
+        labels: set(&map(&container.labels)),
+        command: set(&container.entrypoint),
+        args: set(&container.args),
+        hostname: set(&container.hostname),
+        env: set(&container.env),
+        dir: set(&container.workdir),
+        user: set(&container.user),
+        groups: set(&container.groups),
+        privileges: set(&privileges(container)),
+        tty: set(&container.tty),
+        open_stdin: set(&container.open_stdin),
+        read_only: set(&container.read_only),
+        mounts: list(container.mounts.iter().map(mount)),
+        stop_signal: set(&container.stop_signal),
+        stop_grace_period: container.stop_grace_period.map(nanos),
+        healthcheck: container.health.as_ref().map(health_check),
+        hosts: list(container.hosts.iter().map(|host| format!("{} {}", host.address, host.name))),
+        dns_config: Some(docker::TaskSpecContainerSpecDnsConfig {
+            nameservers: set(&container.dns),
+            search: set(&container.dns_search),
+            options: set(&container.dns_options),
+        }),
+        secrets: list(files(v1::FileKind::Secret).map(|file| secret(file, catalog))),
+        configs: list(files(v1::FileKind::Config).map(|file| config(secret(file, catalog)))),
+        oom_score_adj: set(&container.oom_score_adj.into()),
+        isolation: None,
+        init: Some(container.init),
+        sysctls: set(&map(&container.sysctls)),
+        capability_add: set(&container.cap_add),
+        capability_drop: set(&container.cap_drop),
+        ulimits: list(container.ulimits.iter().map(ulimit)),
+    }
+}
+
+fn privileges(container: &v1::ContainerSpec) -> docker::TaskSpecContainerSpecPrivileges {
+    docker::TaskSpecContainerSpecPrivileges {
+        no_new_privileges: set(&container.no_new_privileges),
+        seccomp: container.seccomp_unconfined.then_some(docker::TaskSpecContainerSpecPrivilegesSeccomp {
+            mode: Some(docker::TaskSpecContainerSpecPrivilegesSeccompModeEnum::UNCONFINED),
+            profile: None,
+        }),
+        ..Default::default()
+    }
+}
+
+fn secret(file: &v1::FileUse, catalog: &Catalog) -> docker::TaskSpecContainerSpecSecrets {
+    docker::TaskSpecContainerSpecSecrets {
+        file: Some(docker::TaskSpecContainerSpecFile {
+            name: Some(file_target(file).to_owned()),
+            uid: Some(file.uid.to_string()),
+            gid: Some(file.gid.to_string()),
+            mode: file.mode,
+        }),
+        secret_id: catalog.file_ids.get(&(file.kind, file.source.clone())).cloned(),
+        secret_name: Some(file.source.clone()),
+    }
+}
+
+/// Docker shows the path as it was given, which is relative for files in their default place.
+pub fn file_target(file: &v1::FileUse) -> &str {
+    let relative = match file.kind() {
+        v1::FileKind::Secret => file.target.strip_prefix("/run/secrets/"),
+        _ => file.target.strip_prefix('/').filter(|name| *name == file.source),
+    };
+    relative.unwrap_or(&file.target)
+}
+
+fn config(reference: docker::TaskSpecContainerSpecSecrets) -> docker::TaskSpecContainerSpecConfigs {
+    let docker::TaskSpecContainerSpecFile { name, uid, gid, mode } = reference.file.unwrap_or_default();
+    docker::TaskSpecContainerSpecConfigs {
+        file: Some(docker::TaskSpecContainerSpecFile1 { name, uid, gid, mode }),
+        runtime: None,
+        config_id: reference.secret_id,
+        config_name: reference.secret_name,
+    }
+}
+
+pub(super) fn ulimit(limit: &v1::Ulimit) -> docker::ResourcesUlimits {
+    docker::ResourcesUlimits {
+        name: Some(limit.name.clone()),
+        soft: Some(signed(limit.soft)),
+        hard: Some(signed(limit.hard)),
+    }
+}
+
+pub fn health_check(check: &v1::HealthCheck) -> docker::HealthConfig {
+    docker::HealthConfig {
+        test: set(&health_test(check)),
+        interval: set(&nanos(check.interval_micros)),
+        timeout: set(&nanos(check.timeout_micros)),
+        retries: set(&check.retries.into()),
+        start_period: set(&nanos(check.start_period_micros)),
+        start_interval: set(&nanos(check.start_interval_micros)),
+    }
+}
+
+/// `HTTP` and `TCP` are our own kinds of test. An empty list means the image's test.
+pub fn health_test(check: &v1::HealthCheck) -> Vec<String> {
+    use v1::health_check::Test;
+    match &check.test {
+        None => Vec::new(),
+        Some(Test::Off(_)) => vec!["NONE".to_owned()],
+        Some(Test::Command(command)) => command_words(command),
+        Some(Test::Http(v1::health_check::Http { port: 0, path })) => vec!["HTTP".to_owned(), path.clone()],
+        Some(Test::Http(http)) => vec!["HTTP".to_owned(), format!("{}{}", http.port, http.path)],
+        Some(Test::TcpPort(port)) => vec!["TCP".to_owned(), port.to_string()],
+    }
+}
+
+pub fn command_words(command: &v1::Command) -> Vec<String> {
+    use v1::command::Form;
+    match &command.form {
+        None => Vec::new(),
+        Some(Form::Shell(line)) => vec!["CMD-SHELL".to_owned(), line.clone()],
+        Some(Form::Exec(exec)) => std::iter::once("CMD".to_owned()).chain(exec.arguments.clone()).collect(),
+    }
+}
+
+pub fn mount(mount: &v1::Mount) -> docker::Mount {
+    use docker::MountType;
+    use v1::mount::Kind;
+    let mut converted = docker::Mount {
+        target: Some(mount.target.clone()),
+        read_only: set(&mount.read_only),
+        ..Default::default()
+    };
+    match &mount.kind {
+        Some(Kind::BindSource(source)) => {
+            (converted.typ, converted.source) = (Some(MountType::BIND), set(source));
+            converted.bind_options = set(&docker::MountBindOptions {
+                create_mountpoint: set(&mount.bind_create),
+                ..Default::default()
+            });
+        }
+        Some(Kind::VolumeName(name)) => {
+            (converted.typ, converted.source) = (Some(MountType::VOLUME), set(name));
+            let (no_copy, subpath) = (set(&mount.volume_no_copy), set(&mount.volume_subpath));
+            converted.volume_options =
+                set(&docker::MountVolumeOptions { no_copy, subpath, ..Default::default() });
+        }
+        Some(Kind::Nfs(nfs)) => {
+            let options = [("type", "nfs"), ("device", &nfs.source), ("o", &nfs.options)];
+            let options = Some(options.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+            let driver_config =
+                Some(docker::MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options });
+            converted.typ = Some(MountType::VOLUME);
+            converted.volume_options =
+                Some(docker::MountVolumeOptions { driver_config, ..Default::default() });
+        }
+        Some(Kind::Tmpfs(tmpfs)) => {
+            let (size_bytes, mode) = (set(&signed(tmpfs.size_bytes)), tmpfs.mode.map(Into::into));
+            converted.typ = Some(MountType::TMPFS);
+            converted.tmpfs_options = set(&docker::MountTmpfsOptions { size_bytes, mode, options: None });
+        }
+        None => {}
+    }
+    converted
+}

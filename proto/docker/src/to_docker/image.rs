@@ -1,0 +1,90 @@
+//! Images and their names.
+
+use bollard_stubs::models as docker;
+use serde::Deserialize;
+use swarm_proto::v1;
+
+use super::{signed, time};
+
+/// An OCI image configuration.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct ImageDocument {
+    pub created: Option<String>,
+    author: Option<String>,
+    architecture: Option<String>,
+    variant: Option<String>,
+    os: Option<String>,
+    pub config: Option<docker::ImageConfig>,
+    rootfs: RootFs,
+}
+
+#[derive(Default, Deserialize)]
+struct RootFs {
+    diff_ids: Option<Vec<String>>,
+}
+
+impl ImageDocument {
+    /// # Errors
+    /// `json` is not an image configuration.
+    pub fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        crate::go_json::from_slice(json)
+    }
+}
+
+/// `nginx:latest` for `docker.io/library/nginx:latest`, without a digest.
+pub fn familiar_name(image: &str) -> &str {
+    let image = image.split('@').next().unwrap_or(image);
+    let image = image.strip_prefix("docker.io/").unwrap_or(image);
+    image.strip_prefix("library/").unwrap_or(image)
+}
+
+/// The repository and tag of a name without a digest.
+pub fn split_tag(image: &str) -> (&str, Option<&str>) {
+    match image.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
+        _ => (image, None),
+    }
+}
+
+pub fn image_reference(image: &v1::ImageRef) -> String {
+    match (familiar_name(&image.name), image.digest.as_str()) {
+        (name, "") => name.to_owned(),
+        (name, digest) => format!("{name}@{digest}"),
+    }
+}
+
+/// `RepoTags` and `RepoDigests`, from all names of one image.
+pub fn image_names(names: &[v1::Image]) -> (Vec<String>, Vec<String>) {
+    let tags =
+        names.iter().map(|image| familiar_name(&image.name)).filter(|name| split_tag(name).1.is_some());
+    let digest = |image: &v1::Image| format!("{}@{}", split_tag(familiar_name(&image.name)).0, image.digest);
+    let mut digests: Vec<String> = names.iter().map(digest).collect();
+    digests.dedup();
+    (tags.map(str::to_owned).collect(), digests)
+}
+
+pub fn image(names: &[v1::Image], document: ImageDocument) -> docker::ImageInspect {
+    let first = names.first().cloned().unwrap_or_default();
+    let (tags, digests) = image_names(names);
+    docker::ImageInspect {
+        id: Some(first.digest),
+        repo_tags: Some(tags),
+        repo_digests: Some(digests),
+        created: document.created,
+        author: document.author,
+        config: Some(document.config.unwrap_or_default()),
+        architecture: document.architecture,
+        variant: document.variant,
+        os: document.os,
+        size: Some(signed(first.total_bytes)),
+        root_fs: Some(docker::ImageInspectRootFs {
+            typ: "layers".to_owned(),
+            layers: document.rootfs.diff_ids,
+        }),
+        metadata: Some(docker::ImageInspectMetadata {
+            last_tag_time: time(first.meta.unwrap_or_default().created_at),
+        }),
+        ..Default::default()
+    }
+}

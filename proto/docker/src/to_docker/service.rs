@@ -1,0 +1,227 @@
+//! Services and their specs.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bollard_stubs::models as docker;
+use serde::Serialize;
+use swarm_proto::v1;
+
+use super::node::{discrete_resource, platform};
+use super::{Catalog, HOST, NONE, container_spec, list, map, nanos, set, signed, time, version};
+
+/// Docker's API description lacks `PreviousSpec`.
+#[derive(Serialize)]
+pub struct Service {
+    #[serde(flatten)]
+    pub service: docker::Service,
+    #[serde(rename = "PreviousSpec", skip_serializing_if = "Option::is_none")]
+    pub previous_spec: Option<docker::ServiceSpec>,
+}
+
+pub fn service(service: &v1::Service, catalog: &Catalog) -> Service {
+    let meta = service.meta.unwrap_or_default();
+    let virtual_ip = |address: &v1::NetworkAddress| docker::ServiceEndpointVirtualIps {
+        network_id: Some(address.network_id.clone()),
+        addr: Some(catalog.cidr(address)),
+    };
+    // Docker clears the status at every change, and `docker service scale` would take an old one for its own result.
+    let update =
+        service.update.as_ref().filter(|it| it.completed_at == 0 || it.completed_at >= meta.updated_at);
+    let converted = docker::Service {
+        id: Some(service.id.clone()),
+        version: version(meta.version),
+        created_at: time(meta.created_at),
+        updated_at: time(meta.updated_at),
+        spec: service.spec.as_ref().map(|spec| service_spec(spec, catalog)),
+        endpoint: Some(docker::ServiceEndpoint {
+            spec: service.spec.as_ref().map(endpoint_spec),
+            ports: list(service.ports.iter().map(port)),
+            virtual_ips: list(service.addresses.iter().map(virtual_ip)),
+        }),
+        update_status: update.map(update_status),
+        service_status: Some(docker::ServiceServiceStatus {
+            running_tasks: Some(service.running_tasks.into()),
+            desired_tasks: Some(service.desired_tasks.into()),
+            completed_tasks: service.completed_tasks.map(Into::into),
+        }),
+        job_status: service.completed_tasks.map(|_| docker::ServiceJobStatus {
+            job_iteration: version(service.revision),
+            last_execution: time(service.update.as_ref().map_or(meta.created_at, |update| update.started_at)),
+        }),
+    };
+    Service {
+        service: converted,
+        previous_spec: service.previous_spec.as_ref().map(|it| service_spec(it, catalog)),
+    }
+}
+
+pub fn update_status(update: &v1::UpdateStatus) -> docker::ServiceUpdateStatus {
+    docker::ServiceUpdateStatus {
+        state: update.state().as_str_name().trim_start_matches("STATE_").to_lowercase().parse().ok(),
+        started_at: time(update.started_at),
+        completed_at: time(update.completed_at),
+        message: Some(update.message.clone()),
+    }
+}
+
+/// Docker has two types with the same fields.
+macro_rules! policy {
+    ($type:ident) => {
+        |policy: v1::UpdatePolicy| {
+            use v1::update_policy::{FailureAction, Order};
+            docker::$type {
+                parallelism: Some(signed(policy.parallelism.unwrap_or(1))),
+                delay: set(&nanos(policy.delay_micros)),
+                failure_action: match policy.failure_action() {
+                    FailureAction::Unspecified => None,
+                    FailureAction::Pause => "pause".parse().ok(),
+                    FailureAction::Continue => "continue".parse().ok(),
+                    FailureAction::Rollback => "rollback".parse().ok(),
+                },
+                monitor: policy.monitor_micros.map(nanos),
+                max_failure_ratio: Some(policy.max_failure_ratio),
+                order: match policy.order() {
+                    Order::Unspecified => None,
+                    Order::StopFirst => "stop-first".parse().ok(),
+                    Order::StartFirst => "start-first".parse().ok(),
+                },
+            }
+        }
+    };
+}
+
+pub fn service_spec(spec: &v1::ServiceSpec, catalog: &Catalog) -> docker::ServiceSpec {
+    docker::ServiceSpec {
+        name: Some(spec.name.clone()),
+        labels: Some(map(&spec.labels)),
+        task_template: spec.task.as_ref().map(|task| task_spec(task, catalog)),
+        mode: Some(mode(spec)),
+        update_config: spec.update.map(policy!(ServiceSpecUpdateConfig)),
+        rollback_config: spec.rollback.map(policy!(ServiceSpecRollbackConfig)),
+        networks: None,
+        endpoint_spec: Some(endpoint_spec(spec)),
+    }
+}
+
+fn mode(spec: &v1::ServiceSpec) -> docker::ServiceSpecMode {
+    use v1::service_mode::Mode;
+    let replicated =
+        |replicas: u32| Some(docker::ServiceSpecModeReplicated { replicas: Some(replicas.into()) });
+    let mut mode = docker::ServiceSpecMode::default();
+    match spec.mode.and_then(|mode| mode.mode) {
+        None => mode.replicated = replicated(1),
+        Some(Mode::Replicated(it)) => mode.replicated = replicated(it.replicas),
+        Some(Mode::Global(_)) => mode.global = Some(HashMap::new()),
+        Some(Mode::GlobalJob(_)) => mode.global_job = Some(HashMap::new()),
+        Some(Mode::ReplicatedJob(job)) => {
+            mode.replicated_job = Some(docker::ServiceSpecModeReplicatedJob {
+                max_concurrent: Some(set(&job.max_concurrent).unwrap_or(job.total_completions).into()),
+                total_completions: Some(job.total_completions.into()),
+            });
+        }
+    }
+    mode
+}
+
+fn endpoint_spec(spec: &v1::ServiceSpec) -> docker::EndpointSpec {
+    let mode = match spec.endpoint_mode() {
+        v1::EndpointMode::Vip => docker::EndpointSpecModeEnum::VIP,
+        v1::EndpointMode::Dnsrr => docker::EndpointSpecModeEnum::DNSRR,
+    };
+    docker::EndpointSpec { mode: Some(mode), ports: list(spec.ports.iter().map(port)) }
+}
+
+pub(super) fn protocol(port: &v1::PortSpec) -> &'static str {
+    if port.protocol() == v1::port_spec::Protocol::Udp { "udp" } else { "tcp" }
+}
+
+pub fn port(port: &v1::PortSpec) -> docker::EndpointPortConfig {
+    use docker::EndpointPortConfigPublishModeEnum as Mode;
+    docker::EndpointPortConfig {
+        name: None,
+        protocol: protocol(port).parse().ok(),
+        target_port: Some(port.target.into()),
+        published_port: set(&port.published.into()),
+        publish_mode: Some(if port.mode() == v1::port_spec::Mode::Host { Mode::HOST } else { Mode::INGRESS }),
+    }
+}
+
+pub fn task_spec(task: &v1::TaskSpec, catalog: &Catalog) -> docker::TaskSpec {
+    let no_container = v1::ContainerSpec::default();
+    let container = task.container.as_ref().unwrap_or(&no_container);
+    let (limits, reservations) = (task.limits.unwrap_or_default(), task.reservations.unwrap_or_default());
+    docker::TaskSpec {
+        container_spec: Some(container_spec(container, catalog)),
+        resources: Some(docker::TaskSpecResources {
+            limits: Some(docker::Limit {
+                nano_cpus: set(&signed(limits.cpu_nanos)),
+                memory_bytes: set(&signed(limits.memory_bytes)),
+                pids: set(&signed(limits.pids)),
+            }),
+            reservations: Some(docker::ResourceObject {
+                nano_cpus: set(&signed(reservations.cpu_nanos)),
+                memory_bytes: set(&signed(reservations.memory_bytes)),
+                generic_resources: set(&counted_resources(&container.generic_resources)),
+            }),
+            ..Default::default()
+        }),
+        restart_policy: task.restart.map(restart_policy),
+        placement: task.placement.as_ref().map(placement),
+        force_update: Some(task.force_update),
+        runtime: Some("container".to_owned()),
+        networks: networks(container, catalog),
+        log_driver: container.log_driver.as_ref().map(|driver| docker::TaskSpecLogDriver {
+            name: Some(driver.name.clone()),
+            options: set(&map(&driver.options)),
+        }),
+        ..Default::default()
+    }
+}
+
+pub fn counted_resources(amounts: &BTreeMap<String, u64>) -> docker::GenericResources {
+    amounts.iter().map(|(kind, amount)| discrete_resource(kind, *amount)).collect()
+}
+
+fn restart_policy(policy: v1::RestartPolicy) -> docker::TaskSpecRestartPolicy {
+    use docker::TaskSpecRestartPolicyConditionEnum as Docker;
+    use v1::restart_policy::Condition;
+    docker::TaskSpecRestartPolicy {
+        condition: Some(match policy.condition() {
+            Condition::Unspecified | Condition::Any => Docker::ANY,
+            Condition::OnFailure => Docker::ON_FAILURE,
+            Condition::None => Docker::NONE,
+        }),
+        delay: policy.delay_micros.map(nanos),
+        max_attempts: Some(signed(policy.max_attempts)),
+        window: Some(nanos(policy.window_micros)),
+    }
+}
+
+fn placement(placement: &v1::Placement) -> docker::TaskSpecPlacement {
+    let preference = |text: &String| docker::TaskSpecPlacementPreferences {
+        spread: Some(docker::TaskSpecPlacementSpread {
+            spread_descriptor: Some(text.strip_prefix("spread=").unwrap_or(text).to_owned()),
+        }),
+    };
+    docker::TaskSpecPlacement {
+        constraints: set(&placement.constraints),
+        preferences: list(placement.preferences.iter().map(preference)),
+        max_replicas: set(&placement.max_replicas_per_node.into()),
+        platforms: list(placement.platforms.iter().map(platform)),
+    }
+}
+
+fn networks(
+    container: &v1::ContainerSpec,
+    catalog: &Catalog,
+) -> Option<Vec<docker::NetworkAttachmentConfig>> {
+    let attachment = |target, aliases| docker::NetworkAttachmentConfig {
+        target: Some(target),
+        aliases,
+        driver_opts: None,
+    };
+    let overlays =
+        container.networks.iter().map(|it| attachment(catalog.network_id(&it.name), set(&it.aliases)));
+    let built_in = container.host_network.then_some(HOST).or(container.no_network.then_some(NONE));
+    list(overlays.chain(built_in.map(|name| attachment(name.to_owned(), None))))
+}

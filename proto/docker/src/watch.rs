@@ -1,0 +1,153 @@
+//! Changes of containers, without gaps when the leader changes.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use swarm_proto::v1;
+use swarm_proto::v1::watch_event::Event;
+use tokio::time::Instant;
+use tonic::Streaming;
+
+use crate::cluster::Cluster;
+use crate::container::{Container, is_standalone, newest};
+use crate::error::{Error, Result};
+
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+
+pub struct Watch {
+    cluster: Cluster,
+    service_id: String,
+    events: Streaming<v1::WatchEvent>,
+    /// Each service as a container without a task.
+    services: BTreeMap<String, Container>,
+    pub containers: BTreeMap<String, Container>,
+    changes: VecDeque<Change>,
+}
+
+/// `None`: the container does not exist.
+pub struct Change {
+    pub before: Option<Container>,
+    pub after: Option<Container>,
+}
+
+/// Repeats a call while no manager takes it.
+pub async fn reconnect<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    loop {
+        tokio::time::sleep(RECONNECT_PAUSE).await;
+        match call().await {
+            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline => {}
+            result => return result,
+        }
+    }
+}
+
+impl Watch {
+    /// An empty `service_id` selects all containers.
+    pub async fn open(cluster: &Cluster, service_id: &str) -> Result<Self> {
+        let service_id = service_id.to_owned();
+        let request =
+            v1::WatchRequest { services: true, tasks: true, nodes: false, service_id: service_id.clone() };
+        let events = cluster.watch().watch(request).await?.into_inner();
+        let (services, containers, changes) = Default::default();
+        let mut watch = Self { cluster: cluster.clone(), service_id, events, services, containers, changes };
+        let mut tasks = Vec::new();
+        loop {
+            let message = watch.events.message().await?;
+            match message.ok_or_else(|| Error::unavailable("the manager closed the connection"))?.event {
+                Some(Event::Synced(_)) => break,
+                Some(Event::Task(task)) => tasks.push(task),
+                event => event.into_iter().for_each(|event| watch.apply(event)),
+            }
+        }
+        tasks.into_iter().for_each(|task| watch.set_task(task));
+        watch.changes = VecDeque::new();
+        Ok(watch)
+    }
+
+    pub async fn next(&mut self) -> Result<Change> {
+        loop {
+            if let Some(change) = self.changes.pop_front() {
+                return Ok(change);
+            }
+            match self.events.message().await {
+                Ok(Some(message)) => message.event.into_iter().for_each(|event| self.apply(event)),
+                Ok(None) | Err(_) => self.reopen().await?,
+            }
+        }
+    }
+
+    /// Waits until the container meets the condition. `None`: it was removed before.
+    pub async fn until(
+        &mut self,
+        id: &str,
+        condition: impl Fn(&Container) -> bool,
+    ) -> Result<Option<Container>> {
+        while self.containers.get(id).is_some_and(|container| !condition(container)) {
+            self.next().await?;
+        }
+        Ok(self.containers.get(id).cloned())
+    }
+
+    async fn reopen(&mut self) -> Result<()> {
+        let (cluster, service_id) = (&self.cluster, &self.service_id);
+        let new = reconnect(|| Self::open(cluster, service_id)).await?;
+        let mut old = std::mem::replace(self, new).containers;
+        for id in old.keys().chain(self.containers.keys()).cloned().collect::<BTreeSet<_>>() {
+            let before = old.remove(&id);
+            if let Some((before, after)) = before.as_ref().zip(self.containers.get_mut(&id)) {
+                keep_known_status(before, after);
+            }
+            self.changes.push_back(Change { before, after: self.containers.get(&id).cloned() });
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, event: Event) {
+        match event {
+            Event::Service(service) => {
+                let service = Container::of_service(Arc::new(self.cluster.redacted(service)), None);
+                if is_standalone(&service.service) {
+                    let task = self.containers.get(service.id()).and_then(|known| known.task.clone());
+                    self.set(Container { task, ..service.clone() });
+                }
+                self.services.insert(service.service.id.clone(), service);
+            }
+            Event::Task(task) => self.set_task(task),
+            Event::RemovedServiceId(id) | Event::RemovedTaskId(id) => {
+                self.services.remove(&id);
+                self.changes
+                    .extend(self.containers.remove(&id).map(|it| Change { before: Some(it), after: None }));
+            }
+            Event::Node(_) | Event::RemovedNodeId(_) | Event::Synced(_) => {}
+        }
+    }
+
+    fn set_task(&mut self, task: v1::Task) {
+        let known = self.containers.get(&task.id).or_else(|| self.containers.get(&task.service_id));
+        let Some(known) = known.or_else(|| self.services.get(&task.service_id)) else { return };
+        let task = newest(known.task.iter().chain([&task])).cloned();
+        let mut after =
+            Container { service: Arc::clone(&known.service), spec: Arc::clone(&known.spec), task };
+        keep_known_status(known, &mut after);
+        self.set(after);
+    }
+
+    fn set(&mut self, after: Container) {
+        let before = self.containers.insert(after.id().to_owned(), after.clone());
+        self.changes.push_back(Change { before, after: Some(after) });
+    }
+}
+
+/// A new leader shows a running task as assigned until its node has reported.
+fn keep_known_status(before: &Container, after: &mut Container) {
+    if before.task_id() == after.task_id()
+        && before.state().is_up()
+        && after.status().state() < v1::TaskState::Starting
+    {
+        after.task.clone_from(&before.task);
+    }
+}

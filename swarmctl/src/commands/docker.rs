@@ -1,0 +1,126 @@
+//! `docker`: serves the Docker Engine API on a local socket, with the operator's identity.
+
+use std::ffi::OsString;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use swarm_docker::{Cluster, Server};
+use tokio::net::UnixListener;
+use tokio::process::Command;
+
+use super::run::Ending;
+use crate::cli::DockerArgs;
+use crate::client::Client;
+use crate::context::Place;
+use crate::failure::{Failure, Result};
+
+const CONTEXT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Marks the Docker contexts that this command may replace.
+const DESCRIPTION: &str = "Served by swarmctl docker";
+
+pub async fn run(client: &Client, place: &Place, args: DockerArgs) -> Result<ExitCode> {
+    let directory = tempfile::Builder::new().prefix("swarmctl-").tempdir()?;
+    let socket = std::path::absolute(args.socket.unwrap_or_else(|| directory.path().join("docker.sock")))?;
+    let (listener, ending) = (bind(&socket)?, Ending::catch()?);
+    let (server, cluster) = (Server::default(), Cluster::new(client.channel(), place.role));
+    tokio::spawn(server.listen(listener, rustix::process::geteuid().as_raw(), cluster));
+    let host = format!("unix://{}", socket.display());
+    let outcome = match args.arguments.as_slice() {
+        [] => serve_context(&host, &place.name, !args.no_use, ending).await.map(|()| ExitCode::SUCCESS),
+        arguments => run_docker(&host, arguments, ending).await,
+    };
+    let _ = std::fs::remove_file(socket);
+    outcome
+}
+
+/// Replaces a stale socket, but no other file.
+fn bind(path: &Path) -> Result<UnixListener> {
+    let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
+    let is_refused = |error: std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_refused) {
+        std::fs::remove_file(path)?;
+    }
+    UnixListener::bind(path).map_err(|error| {
+        Failure::failed(format!("cannot listen on {}", path.display())).why(error.to_string())
+    })
+}
+
+async fn run_docker(host: &str, arguments: &[OsString], mut ending: Ending) -> Result<ExitCode> {
+    use rustix::process::{Pid, Signal, kill_process};
+    let mut docker =
+        docker().env("DOCKER_HOST", host).args(arguments).spawn().map_err(|error| cannot_run(&error))?;
+    let pid = docker.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+    loop {
+        tokio::select! {
+            status = docker.wait() => {
+                let status = status?;
+                return Ok(super::exec::exit_code(status.code().unwrap_or(128 + status.signal().unwrap_or(0))));
+            }
+            // The terminal sends Ctrl-C to docker too, and docker still needs the API to pass it on.
+            code = ending.wait() => if let Some(pid) = pid.filter(|_| i32::from(code) != crate::interrupt::INTERRUPTED) {
+                let _ = kill_process(pid, Signal::TERM);
+            },
+        }
+    }
+}
+
+/// The Docker context exists only while the API is served.
+async fn serve_context(host: &str, cluster: &str, make_current: bool, mut ending: Ending) -> Result<()> {
+    let name = format!("swarmctl-{}", cluster.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
+    let previous = create_context(&name, host, make_current).await;
+    match &previous {
+        Ok(_) if make_current => println!("The current Docker context is now {name}."),
+        Ok(_) => println!("Created the Docker context {name}. Select it with: docker --context {name}"),
+        Err(failure) => eprintln!("warning: cannot set the Docker context: {}", failure.in_a_line()),
+    }
+    println!("Serving the Docker API at DOCKER_HOST={host}\nPress Ctrl-C to stop.");
+    ending.wait().await;
+    let Ok(previous) = previous else { return Ok(()) };
+    if current_context().await? == name {
+        context(&["use", &previous]).await?;
+    }
+    context(&["rm", "--force", &name]).await.map(drop)
+}
+
+/// Returns the context that was current before.
+async fn create_context(name: &str, host: &str, make_current: bool) -> Result<String> {
+    let previous = current_context().await?;
+    let existing = context(&["inspect", "--format", "{{.Metadata.Description}}", name]).await;
+    let verb = if existing.is_ok_and(|description| description == DESCRIPTION) { "update" } else { "create" };
+    context(&[verb, "--description", DESCRIPTION, "--docker", &format!("host={host}"), name]).await?;
+    if make_current {
+        context(&["use", name]).await?;
+    }
+    Ok(previous)
+}
+
+async fn current_context() -> Result<String> {
+    context(&["inspect", "--format", "{{.Name}}"]).await
+}
+
+async fn context(arguments: &[&str]) -> Result<String> {
+    let failed = || Failure::failed(format!("`docker context {}` failed", arguments[0]));
+    let running = docker().arg("context").args(arguments).stdin(Stdio::null()).kill_on_drop(true).output();
+    let output =
+        tokio::time::timeout(CONTEXT_TIMEOUT, running).await.map_err(|_| failed().why("it timed out"))?;
+    let output = output.map_err(|error| cannot_run(&error))?;
+    if !output.status.success() {
+        return Err(failed().why(String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+fn docker() -> Command {
+    let mut command = Command::new("docker");
+    for variable in ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY"] {
+        command.env_remove(variable);
+    }
+    command
+}
+
+fn cannot_run(error: &std::io::Error) -> Failure {
+    Failure::failed("cannot run docker").why(error.to_string()).next("install the Docker CLI")
+}

@@ -1,0 +1,54 @@
+//! Serves the Docker Engine API: to root on a socket next to the daemon's own, and on managers to tasks.
+
+use std::path::{Path, PathBuf};
+
+use swarm_docker::{Cluster, Server};
+use swarm_manager::{Manager, TaskConnection};
+use swarm_model::{DockerApiAccess, OperatorRole};
+use tokio::task::JoinHandle;
+use tonic::body::Body;
+use tower::util::MapRequest;
+
+use crate::local_socket::{self, LocalDoor};
+
+/// The socket for root. Dropping it removes the socket file.
+pub struct DockerSocket {
+    path: PathBuf,
+    accepting: JoinHandle<()>,
+}
+
+impl DockerSocket {
+    /// # Errors
+    /// The socket cannot be bound.
+    pub fn open(daemon_socket: &Path, grpc: LocalDoor) -> anyhow::Result<Self> {
+        // Several daemons may share a directory, e.g. in `swarmd dev`.
+        let path = daemon_socket.with_extension("docker.sock");
+        let listener = local_socket::bind(&path)?;
+        let accepting =
+            tokio::spawn(Server::default().listen(listener, 0, Cluster::new(grpc, OperatorRole::Admin)));
+        Ok(Self { path, accepting })
+    }
+}
+
+impl Drop for DockerSocket {
+    fn drop(&mut self) {
+        self.accepting.abort();
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Tasks get their own server, so that they cannot use up root's connections.
+pub fn serve_tasks(manager: &Manager) {
+    let server = Server::default();
+    manager.serve_docker_sockets(move |TaskConnection { stream, node, access, role, routes, identity }| {
+        let grpc = MapRequest::new(routes, move |mut request: http::Request<Body>| {
+            request.extensions_mut().extend(identity.clone());
+            request
+        });
+        let cluster = Cluster::new(grpc, role).on_node(node.to_string());
+        server.spawn(
+            stream,
+            if access == DockerApiAccess::Restricted { cluster.restricted() } else { cluster },
+        );
+    });
+}
