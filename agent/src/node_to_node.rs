@@ -175,7 +175,8 @@ impl Shared {
         }
         let mut expected = self.expected.lock();
         if expected.get(&key).is_none_or(|expected| expected.from != caller.node) {
-            return tracing::info!(node.id = %caller.node, volume = key.volume, "rejected a volume transfer that the managers did not announce");
+            return tracing::info!(node.id = %caller.node, volume = key.volume, "rejected an incoming volume transfer: the managers have not told this node to \
+                 expect it");
         }
         if let Some(expected) = expected.remove(&key) {
             // Who waited may have given up just now.

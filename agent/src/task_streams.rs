@@ -97,7 +97,7 @@ impl TaskStreams {
         let node = self.node.clone();
         open.spawn(async move {
             if let Err(status) = node.answer(call).await {
-                tracing::debug!(%status, "client stream to a task failed");
+                tracing::debug!(%status, "a client request (e.g. exec, attach, cp) failed on this node");
             }
         });
     }
@@ -114,7 +114,7 @@ impl Node {
         let mut client = TaskStreamsClient::new(channel);
         let mut inbound = client.answer(ReceiverStream::new(messages)).await?.into_inner();
         let Some(wire::ToTask { message: Some(Heard::Begin(begin)) }) = inbound.message().await? else {
-            return Err(Status::invalid_argument("protocol error: the stream did not start with a request"));
+            return Err(Status::invalid_argument("protocol error: the client connected without a request"));
         };
         let ends = (inbound, outbound);
         if let Some(What::BackUpVolume(wanted)) = begin.what {

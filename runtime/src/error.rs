@@ -33,7 +33,7 @@ pub enum OpenError {
     Layout(#[source] io::Error),
     #[error("cannot set up cgroups for containers")]
     Cgroup(#[from] CgroupError),
-    #[error("cannot mount the shim binary {program} (requires Linux 5.12 or newer)", program = program.display())]
+    #[error("cannot mount the container supervisor binary {program} (requires Linux 5.12 or newer)", program = program.display())]
     Shim {
         program: PathBuf,
         #[source]
@@ -64,14 +64,14 @@ pub enum StartError {
         #[source]
         source: CgroupError,
     },
-    #[error("container {id}: cannot run its shim {program}", program = program.display())]
+    #[error("container {id}: cannot start its supervisor process {program}", program = program.display())]
     Shim {
         id: String,
         program: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("container {id}: the shim exited unexpectedly{last_words}")]
+    #[error("container {id}: its supervisor process (shim) exited unexpectedly{last_words}")]
     ShimDied { id: String, last_words: String },
     /// The specification is fine, this image or host refuses it.
     #[error("container {id}: {failure}")]

@@ -196,7 +196,8 @@ impl Opening {
                 id,
                 io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("protocol error: unexpected response {answer:?} from the shim"),
+                    format!("protocol error: unexpected response {answer:?} from the container's \
+                         supervisor process"),
                 ),
             )),
         }
@@ -312,7 +313,8 @@ impl Session {
             Ok(Answer::Ended { code, signal }) => Ok(SessionEvent::Ended { code, signal }),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("protocol error: unexpected message from the shim: {other:?}"),
+                format!("protocol error: unexpected message from the container's supervisor process: \
+                     {other:?}"),
             )),
         }
     }

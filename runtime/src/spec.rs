@@ -430,7 +430,7 @@ impl ContainerSpec {
     fn validate_resources(&self) -> Result<(), InvalidSpec> {
         let Resources { memory_bytes, memory_swap_bytes, cpu_nanos, cpu_shares, pids, .. } = self.resources;
         if memory_swap_bytes.is_some_and(|both| memory_bytes.is_none_or(|memory| both < memory)) {
-            let reason = "the memory+swap limit requires a memory limit of at most the same size".to_owned();
+            let reason = "the memory+swap limit requires a memory limit and must not be below it".to_owned();
             return invalid("resources", reason);
         }
         if memory_bytes.is_some_and(|bytes| bytes < MEMORY_LEAST_BYTES) {

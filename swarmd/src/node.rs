@@ -126,7 +126,7 @@ impl Node {
         let engine = self.engine(record.data_address);
         let resumed = Membership::resume(&self.config, record, engine, credentials, keyring, &self.door);
         let membership = resumed.await?;
-        info!(node.id = %membership.credentials().identity().node, "resumed cluster membership");
+        info!(node.id = %membership.credentials().identity().node, "loaded this node's saved cluster membership");
         self.keep(membership).await;
         Ok(())
     }

@@ -13,7 +13,8 @@ use crate::netlink::NetlinkError;
 pub enum OpenError {
     #[error("cannot allocate this node's subnet from the cluster's address range (--gateway-pool)")]
     Plan(#[from] PlanError),
-    #[error("data path address {address} is inside the gateway pool {pool}: choose another pool")]
+    #[error("data path address {address} is inside the gateway pool {pool} (the address range for \
+         tasks): choose another pool")]
     DataAddressInPool { address: Ipv4Addr, pool: ipnet::Ipv4Net },
     #[error(
         "no interface on this host has the data path address {address}: set --data-path-addr to a \
@@ -52,7 +53,7 @@ pub enum PrepareError {
     Setting { path: &'static str, source: io::Error },
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    #[error("veth pair of the new network namespace not found")]
+    #[error("the veth pair of a new network namespace disappeared right after it was created")]
     Vanished,
 }
 

@@ -75,7 +75,7 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
     })?;
     for (name, epoch) in &assignment.volume_epochs {
         if let Err(error) = volumes.note_mounted(name, *epoch) {
-            tracing::warn!(volume = name, %error, "cannot record that this node has the volume's current data");
+            tracing::warn!(volume = name, %error, "cannot record on disk which version of the volume this node has");
         }
     }
     Ok(())

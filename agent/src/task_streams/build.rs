@@ -301,7 +301,7 @@ impl Manager {
                     say(outbound, Said::Build(wire::BuildNews { news })).await;
                 }
                 Err(status) => {
-                    return tracing::debug!(%status, "cannot upload finished layers while the build is running");
+                    return tracing::debug!(%status, "cannot upload image layers to the managers early; the build continues");
                 }
             }
         }

@@ -64,7 +64,7 @@ pub async fn run(
                     drop(signal.map(|signal| session.signal(signal)));
                 }
                 Some(Heard::Detach(_)) => return session.detach().map_err(failed),
-                Some(Heard::Begin(_)) => return Err(Status::invalid_argument("protocol error: the client sent a second start request in one session")),
+                Some(Heard::Begin(_)) => return Err(Status::invalid_argument("protocol error: the client sent a second start request in one exec or attach session")),
                 Some(Heard::SshAnswer(_)) => {}
                 // The operator is gone. Whatever runs for them is hung up with the session.
                 None => return Ok(()),

@@ -143,7 +143,8 @@ impl KnownVolumes {
         let names = names(&self.directory).unwrap_or_default();
         for name in names.iter().filter(|name| self.noted(name).is_none()) {
             if let Err(error) = self.note_one(name) {
-                tracing::debug!(volume = name, %error, "cannot record the creation time of the volume's directory");
+                tracing::debug!(volume = name, %error, "cannot record the creation time of the volume's directory (used to detect an \
+                     unmounted disk)");
             }
         }
     }

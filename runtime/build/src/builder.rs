@@ -47,7 +47,7 @@ impl<'a> Builder<'a> {
         let document = document.ok_or("internal error: the base image's configuration is not available");
         let mut state = match base {
             Origin::Stage(earlier) => {
-                let earlier = self.done.get(earlier).ok_or("internal error: the base stage was not built")?;
+                let earlier = self.done.get(earlier).ok_or("internal error: the stage named in FROM was not built")?;
                 self.build.budget.spend(earlier.size())?;
                 earlier.child()
             }
@@ -98,7 +98,7 @@ impl<'a> Builder<'a> {
             Origin::Stage(earlier) => CopyFrom::Source(
                 self.done
                     .get(&earlier)
-                    .ok_or("internal error: the source stage was not built")?
+                    .ok_or("internal error: the stage named in --from was not built")?
                     .files
                     .clone(),
             ),

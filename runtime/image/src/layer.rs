@@ -97,7 +97,7 @@ pub enum LayerError {
         source: StoreError,
     },
     /// A new version of a layer did not become its blob.
-    #[error("cannot rebuild a layer from its previous version")]
+    #[error("cannot rebuild an image layer from its previous version and the downloaded changes")]
     Renewal {
         /// Why.
         #[source]

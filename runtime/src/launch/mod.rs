@@ -97,7 +97,7 @@ fn die_with(shim: BorrowedFd<'_>) -> Result<(), Failure> {
     // It may have died before the tie was made.
     match ended(shim) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(failed(&io::Error::other("the shim has exited"))),
+        Ok(true) => Err(failed(&io::Error::other("the container's supervisor process has exited"))),
         Err(error) => Err(failed(&error)),
     }
 }
@@ -174,7 +174,7 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     mounts.set(&blueprint.sysctls)?;
     mounts
         .protect(&root, &blueprint.read_only, &blueprint.masked, &null)
-        .map_err(|error| Failure::setup("mask paths", &error))?;
+        .map_err(|error| Failure::setup("hide or write-protect sensitive paths", &error))?;
     let standard = StandardFiles::open(standard, null, &root, report)?;
     standard.mount_console(&root)?;
     given_files::mount(&root, &blueprint.given_files, &directory, users)?;

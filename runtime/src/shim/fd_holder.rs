@@ -83,8 +83,8 @@ impl Holder {
         // A file that the next daemon could not take back would be worse than none.
         let lost = || match complaint.trim() {
             "" => io::Error::other(
-                "the helper process that keeps the file descriptor open was not found in the shim \
-                 cgroup",
+                "the helper process that keeps the firewall or encrypted tunnels active was \
+                 started, but not found in its cgroup",
             ),
             complaint => io::Error::other(complaint),
         };

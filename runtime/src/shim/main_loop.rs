@@ -28,8 +28,9 @@ const DRAIN_CHUNKS: usize = 64;
 /// Time until readers see an unfinished line, and the shortest time between two updates of its preview.
 const PREVIEW_DELAY: Duration = Duration::from_secs(1);
 /// In its log, where whoever wonders about the gap looks.
-const STANDS_STILL: &str = "swarm: this task is frozen: its lease was not renewed by a quorum of managers, and a \
-     replacement task may write to its storage";
+const STANDS_STILL: &str = "swarm: this task is frozen: its lease was not renewed by a quorum of managers. Without the \
+     lease (time-limited permission) it must not write to its storage, which a replacement task may \
+     be using";
 const GOES_ON: &str = "swarm: this task has resumed: its lease was renewed by the managers, so it may write to its storage again";
 
 /// Serves until the container has ended and its record is written.

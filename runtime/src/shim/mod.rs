@@ -56,7 +56,7 @@ const NOT_STARTED: i32 = 1;
 /// called before anything starts a thread.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let arguments = spawner::serve(args.into_iter()).unwrap_or_else(|error| {
-        note!("the shim is internal to the container runtime and cannot be run directly ({error})");
+        note!("swarm-shim is internal to the container runtime and cannot be run directly ({error})");
         exit_now(2)
     });
     if fd_holder::is_wanted(&arguments) {
@@ -65,7 +65,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
         exit_now(NOT_STARTED);
     }
     let Some((directory, limits)) = start_protocol::parse_arguments(arguments) else {
-        note!("the shim version does not match the daemon version");
+        note!("cannot start the container: swarm-shim and swarmd have different versions");
         exit_now(2);
     };
     let Some(started) = startup::start(&directory) else {

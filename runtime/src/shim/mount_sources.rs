@@ -252,7 +252,7 @@ fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) ->
         let recorded = history.record(source, &answer[..length] == MOUNT_POINT);
         recorded.map_err(|error| Failure::setup("record the source of a bind mount", &error))?;
     }
-    let missing = || failed(io::Error::other("internal error: the mount helper returned no file descriptor"));
+    let missing = || failed(io::Error::other("internal error: opening a mount source returned no file"));
     Ok(Source { mount: files.into_iter().next().ok_or_else(missing)?, kind })
 }
 
@@ -260,8 +260,9 @@ fn explain(refusal: &[u8], source: &Path) -> String {
     let quoted = source.display().to_string().replace('\'', r"'\''");
     match refusal {
         VANISHED => format!(
-            "is missing, but it or a missing parent existed on this node before. Mount its disk or restore it. To start with an \
-             empty directory, run on this node: mkdir -p '{quoted}'"
+            "is missing, but it (or a parent directory that is also missing) existed on this node \
+             before. Mount its disk or restore it. To start with an empty directory, run on this \
+             node: mkdir -p '{quoted}'"
         ),
         UNMOUNTED => format!(
             "is empty, but a file system was mounted there before. Mount it again. To start without it, run on this node: \

@@ -210,7 +210,7 @@ impl Subject {
                 self.answer(
                     client,
                     renewed,
-                    "cannot renew the container's lease to write to storage",
+                    "cannot renew the container's time-limited permission to write to storage",
                     sessions,
                 )
             }
@@ -223,7 +223,7 @@ impl Subject {
                 self.answer(
                     client,
                     resumed,
-                    "the container was resumed while it should have been paused",
+                    "the container did not stay paused while its volume was being copied",
                     sessions,
                 )
             }
@@ -248,7 +248,7 @@ impl Subject {
                 }
             },
             Request::Signal(_) | Request::Resize(_) | Request::Detach => {
-                client.refuse("protocol error: no exec or attach session is active".to_owned());
+                client.refuse("protocol error: signal, resize or detach without exec or attach".to_owned());
                 Session::Over
             }
         }
@@ -300,8 +300,8 @@ impl Client {
             Ok(Some(Document { content: Ok(request), .. })) => Wish::Request(request),
             Ok(Some(Document { content: Err(reason), .. })) => {
                 self.refuse(format!(
-                    "the container's shim does not support this request; it may have been started \
-                     by an older version ({reason})"
+                    "the container's supervisor process does not support this request; it may have \
+                     been started by an older version ({reason})"
                 ));
                 Wish::Nothing
             }

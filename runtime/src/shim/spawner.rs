@@ -128,7 +128,7 @@ impl Process {
         fd_passing::send(&self.socket, request, files)?;
         let mut pid = [0; size_of::<i32>()];
         let Packet { files, .. } = fd_passing::receive(&self.socket, &mut pid)?;
-        let gone = || io::Error::other("the process that starts container shims exited or could not fork");
+        let gone = || io::Error::other("swarmd's container launcher process exited or could not fork");
         let pidfd = files.into_iter().next().ok_or_else(gone)?;
         Ok((pidfd, ProcessId::of(i32::from_ne_bytes(pid))?))
     }
@@ -152,7 +152,7 @@ pub fn serve(arguments: impl Iterator<Item = OsString>) -> io::Result<Arguments>
     for directory in &cgroups {
         // A shim elsewhere is better than none.
         if let Err(error) = cgroup::join(directory) {
-            note!("cannot move container shims out of the daemon's cgroup: {error}");
+            note!("cannot move the container supervisor processes out of swarmd's cgroup: {error}");
         }
     }
     allow_huge_pages();

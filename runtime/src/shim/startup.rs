@@ -71,13 +71,13 @@ pub fn start(directory: &Directory) -> Option<Started> {
     let socket = match take_socket() {
         Ok(socket) => socket,
         Err(error) => {
-            note!("internal error: the shim was started without a socket: {error}");
+            note!("internal error: the container's supervisor process has no socket to swarmd: {error}");
             return None;
         }
     };
     let result = become_shim()
         .and_then(|()| start_protocol::receive_start(&socket))
-        .map_err(|error| Failure::setup("prepare the shim", &error))
+        .map_err(|error| Failure::setup("set up the container's supervisor process", &error))
         .and_then(|files| match files {
             Some(files) => launch(directory, files),
             None => exit_now(super::NOT_STARTED),

@@ -204,7 +204,7 @@ impl Incoming {
     pub fn commit(&mut self) -> Result<(), String> {
         if !self.synced {
             return Err(
-                "protocol error: cannot commit the volume copy before it is synced to disk".to_owned()
+                "protocol error: the source node ended the volume transfer before it was synced to disk".to_owned()
             );
         }
         let name = &*self.name;
@@ -308,7 +308,7 @@ impl Incoming {
     fn opened(&self) -> io::Result<&File> {
         self.file
             .as_ref()
-            .ok_or_else(|| io::Error::other("protocol error: file data arrived, but no file is open"))
+            .ok_or_else(|| io::Error::other("protocol error: the source node sent volume data without naming a file"))
     }
 
     /// The directory that a name is in, which is never outside of the copy, and the name.

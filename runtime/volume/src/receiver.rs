@@ -63,7 +63,7 @@ fn receive_into(
         let answer = failure.clone().map_or(Answer::Done, Answer::Failed);
         if commit && failure.is_none() {
             // The copy has its name, whether the other side hears of it or not. What is left of its way is removed first.
-            *incoming = Err("protocol error: the volume transfer is already complete".to_owned());
+            *incoming = Err("protocol error: data arrived after the volume transfer ended".to_owned());
             let _ = wire.send(&answer, &[]).and_then(|()| wire.flush());
             return Ok(());
         }
@@ -127,7 +127,8 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
         Say::Commit => return copy.commit(),
         Say::EndInterval { .. } => {
             return Err(
-                "protocol error: received a warm copy update during a one-time volume transfer".to_owned()
+                "protocol error: received an update for a standby copy during a one-time volume \
+                 transfer".to_owned()
             );
         }
         Say::Remove { path } => copy.remove(path),

@@ -603,10 +603,10 @@ impl<S: Read + Write> Sender<S> {
 
 fn start_trace(root: &OwnedFd, find: Find) -> io::Result<Trace> {
     if find == Find::Hashing {
-        return Err(io::Error::other("write tracing is off: checksum comparison was requested"));
+        return Err(io::Error::other("configured to detect volume changes by checksums instead"));
     }
     if !TRACED.contains(&(fstatfs(root)?.f_type as i64)) {
-        return Err(io::Error::other("write tracing is only supported on ext4 and XFS"));
+        return Err(io::Error::other("tracking volume writes is only supported on ext4 and XFS"));
     }
     let trace = Trace::start(root.as_fd())?;
     trace.probe(root.as_fd())?;

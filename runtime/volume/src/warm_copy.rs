@@ -52,7 +52,7 @@ pub fn hold(
     mut reached: impl FnMut(Moment),
 ) -> Result<(), ReceiveError> {
     let mut wire = Wire::new(stream);
-    let mut held = Held::open(to).map_err(|error| format!("cannot open the volume's replica: {error}"));
+    let mut held = Held::open(to).map_err(|error| format!("cannot open the volume's standby copy: {error}"));
     let (mut buffer, mut told) = (vec![0; DATA_LIMIT_BYTES], None);
     loop {
         if let Ok(held) = &held
@@ -83,7 +83,7 @@ pub fn hold(
             && std::mem::take(&mut copy.is_due)
             && let Err(error) = copy.apply(false)
         {
-            held = Err(format!("cannot write to the volume's replica: {error}"));
+            held = Err(format!("cannot write to the volume's standby copy: {error}"));
         }
     }
 }
@@ -100,7 +100,7 @@ pub fn take_over(to: Destination<'_>) -> io::Result<()> {
         return Ok(());
     }
     if !path.exists() || Held::open(to)?.moment.is_none() {
-        return Err(io::Error::other("this node has no complete warm copy (replica) of the volume"));
+        return Err(io::Error::other("this node has no complete warm copy (standby copy) of the volume"));
     }
     if volume.exists() {
         remove_named(to.directory, &format!("{}{ASIDE}", to.name))?;
@@ -198,7 +198,7 @@ impl<'a> Held<'a> {
     }
 
     fn take(&mut self, say: Say, data: &[u8]) -> Result<Answer, String> {
-        let unwritable = |error: io::Error| format!("cannot write to the volume's replica: {error}");
+        let unwritable = |error: io::Error| format!("cannot write to the volume's standby copy: {error}");
         if let Say::Begin { bytes, .. } = &say {
             self.volume_bytes = *bytes;
         }
@@ -226,7 +226,7 @@ impl<'a> Held<'a> {
                 ));
             }
             (Stage::Follows { .. }, Say::Commit) => {
-                return Err("protocol error: unexpected commit request for a warm copy".to_owned());
+                return Err("protocol error: request to finish a volume move during replication".to_owned());
             }
             (Stage::Follows { .. }, Say::Reuse { path, part, hashing }) => {
                 return self.reuse(path, part, hashing).map_err(unwritable);
@@ -258,8 +258,8 @@ impl<'a> Held<'a> {
             Ok(())
         } else {
             Err(format!(
-                "the warm copy cannot keep up: {} MiB were written to the volume since the last \
-                 sync; restarting the copy",
+                "the volume's standby copy cannot keep up: {} MiB were written to the volume since \
+                 the last sync; restarting the copy",
                 bytes >> 20
             ))
         })
@@ -357,7 +357,7 @@ impl<'a> Held<'a> {
             match say {
                 Say::Reuse { path, .. } if copy.take_back(&path)? => {}
                 Say::Reuse { .. } => {
-                    return Err(io::Error::other("a file is missing from the volume's replica (warm copy)"));
+                    return Err(io::Error::other("a file is missing from the volume's standby copy"));
                 }
                 Say::EndRound => return copy.sync(),
                 say => take(copy, say, data).map_err(io::Error::other)?,

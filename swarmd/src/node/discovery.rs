@@ -104,7 +104,7 @@ impl Worker {
             let listen = async {
                 sleep(INTERVAL).await;
                 if let Err(error) = self.listen(&name).await {
-                    debug!(%error, "cannot listen for a manager's new address");
+                    debug!(%error, "cannot listen for address change announcements from managers");
                 }
             };
             tokio::select! {

@@ -48,7 +48,7 @@ impl State {
         }
         let set = ruleset::PEER_MARK;
         let marked = read::elements(&mut self.netfilter, family_of(set), TABLE, set)?.len();
-        line(text, format_args!("  nodes with a return route: {marked}"));
+        line(text, format_args!("  nodes that replies can be routed back to: {marked}"));
         Ok(())
     }
 
@@ -80,7 +80,7 @@ fn write_ports(text: &mut String, tables: &Tables) {
     for ((protocol, port), addresses) in tables.restrictions.effective() {
         line(text, format_args!("{protocol}/{port} is published only at {addresses:?}"));
     }
-    line(text, format_args!("\nreachable from other nodes"));
+    line(text, format_args!("\ntask ports reachable from other nodes"));
     for (address, protocol, port) in &tables.targets {
         line(text, format_args!("  {address}:{port}/{protocol}"));
     }

@@ -54,8 +54,9 @@ fn overlapping_routes(socket: &mut Socket, pool: Ipv4Net) -> Result<Vec<String>,
     Ok(foreign
         .map(|route| {
             format!(
-                "the route to {} overlaps the cluster's gateway pool {pool}: hosts there may be unreachable; \
-                 initialize the cluster with another pool",
+                "the route to {} overlaps the cluster's gateway pool {pool} (the address range for \
+                 tasks): hosts on that route may be unreachable; initialize the cluster with another \
+                 pool",
                 route.destination
             )
         })

@@ -25,7 +25,7 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
             Ok(None) => {}
             Err(error) => tracing::warn!(
                 error,
-                "cannot recover the netlink socket that owns the nftables tables; recreating the tables"
+                "cannot take over the nftables tables from the previous swarmd run; recreating them"
             ),
         }
     }

@@ -8,7 +8,7 @@ use crate::error_text::chain;
 /// The agent has ended, its containers go on.
 pub(super) fn hand_over(node: &Local) {
     if let Err(error) = leave(node) {
-        tracing::error!(error, "cannot prepare the nftables tables for swarmd's shutdown");
+        tracing::error!(error, "cannot prepare the nftables tables to stay active after swarmd exits");
     }
 }
 

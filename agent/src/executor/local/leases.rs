@@ -49,8 +49,8 @@ impl Leases {
             }
         };
         let late = |_| {
-            "timed out waiting for the managers to grant the task a lease to write to shared \
-                 storage"
+            "timed out waiting for the managers to grant the task a lease (time-limited permission) \
+             to write to shared storage"
                 .to_owned()
         };
         tokio::time::timeout(FIRST_LIMIT, granted).await.map_err(late)
@@ -118,7 +118,8 @@ pub(super) async fn keep(node: Arc<Local>) {
             continue;
         };
         if end.replace(until).is_none() {
-            tracing::info!("the managers again permit tasks to write to their storage (leases renewed)");
+            tracing::info!("tasks may write to their storage again: the managers renewed their time-limited \
+                 permission");
         }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
         for (task, container) in renewed {

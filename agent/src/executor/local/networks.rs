@@ -284,7 +284,7 @@ pub(super) fn adopt(
         })?
         .into_iter();
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
-        return Err("the container's shim process has no saved network state".to_owned());
+        return Err("the container's supervisor process has no saved network state".to_owned());
     };
     for namespace in kept {
         network.adopt_overlay(namespace).map_err(|error| chain(&error))?;

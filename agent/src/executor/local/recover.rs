@@ -89,7 +89,7 @@ fn end_lost(node: &Local, task: TaskId, stored: &Stored) {
     if !stored.before_reboot.contains(&task)
         && let Err(error) = node.runtime.remove(&task.to_string())
     {
-        tracing::error!(task.id = %task, error = chain(&error), "cannot remove a container whose shim has exited");
+        tracing::error!(task.id = %task, error = chain(&error), "cannot remove a container whose supervisor process (shim) has exited");
     }
 }
 

@@ -29,7 +29,8 @@ const PAUSE_LIMIT: Duration = Duration::from_secs(2);
 /// Rounds are repeated before that until they are short, but no more often than this.
 const MOST_ROUNDS: usize = 4;
 /// Why a copy did not get newer this time.
-const STARTS: &str = "a task that uses the volume started or stopped while the volume was being replicated";
+const STARTS: &str = "the standby copy was not updated: a task that uses the volume started or stopped while the \
+     volume was being replicated";
 
 pub(super) fn hold(node: Arc<Local>, key: MoveKey, from: NodeId) {
     run(node, key, move |node, moves, way, key| async move {

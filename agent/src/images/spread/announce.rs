@@ -59,7 +59,8 @@ impl Spread {
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::debug!(image = %image.digest, error, "cannot report this node's downloaded image chunks to the managers");
+                    tracing::debug!(image = %image.digest, error, "cannot tell the managers which parts of the image this node can share with \
+                         other nodes");
                     (failures, published) = (failures + 1, Pieces::default());
                     tokio::time::sleep(AFTER_FAILURE).await;
                 }

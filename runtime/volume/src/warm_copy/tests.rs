@@ -230,7 +230,7 @@ fn a_copy_that_could_not_follow_filled_its_disk() {
     round.set_len(2 * volume_bytes + LOG_LEAST_BYTES + 1).unwrap();
     let refused = held.take(Say::Check, &[]).unwrap_err();
     assert!(
-        refused.starts_with("the warm copy cannot keep up") && refused.contains("11264 MiB"),
+        refused.starts_with("the volume's standby copy cannot keep up") && refused.contains("11264 MiB"),
         "{refused}"
     );
     assert_eq!(held_moment(to(&copies)).unwrap(), Some(moment(1)));
