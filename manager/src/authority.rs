@@ -80,7 +80,7 @@ pub enum AdmissionError {
     Refused,
     #[error("node {0} is no longer a member of this cluster")]
     Stranger(NodeId),
-    #[error("cannot verify cluster membership with the expired certificate")]
+    #[error("cannot verify from the node's expired certificate that the node belongs to this cluster")]
     Former(#[source] FormerError),
     #[error(
         "this node is a manager and cannot use a worker token; run `swarmctl cluster join-token \
@@ -185,8 +185,9 @@ impl ClusterAuthority {
     async fn check_pool(&self, pool: Ipv4Net, candidate: &Candidate) -> Result<(), ApiError> {
         let conflict = |used: Ipv4Net| {
             ApiError::FailedPrecondition(format!(
-                "this host uses {used}, which is inside the cluster's gateway pool {pool}; remove that \
-                 address or route, or create the cluster with another --gateway-pool"
+                "this host uses {used}, which is inside the cluster's gateway pool {pool} (an \
+                 address range reserved for tasks); remove that address or route, or create the \
+                 cluster with another --gateway-pool"
             ))
         };
         if let Ok(address) = candidate.data_address.parse::<Ipv4Addr>()

@@ -75,7 +75,7 @@ pub enum EngineError {
         #[source]
         source: StartError,
     },
-    #[error("cannot start a thread")]
+    #[error("cannot start a thread for the manager")]
     Thread(#[source] std::io::Error),
 }
 

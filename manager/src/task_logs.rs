@@ -78,9 +78,9 @@ enum FromNode {
 /// Why an agent's call was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    #[error("log subscription {0} not found for this node: the client may have stopped reading the logs")]
+    #[error("log request {0} not found for this node: the client may have stopped reading the logs")]
     Unknown(u64),
-    #[error("protocol error: the log entry belongs to a task that was not requested")]
+    #[error("protocol error: a node sent logs of a task whose logs were not requested")]
     ForeignTask,
     #[error("the client reading the logs has disconnected")]
     Gone,

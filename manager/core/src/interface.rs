@@ -269,7 +269,7 @@ pub enum CloseReason {
     UnknownNode(NodeId),
     #[error("node {node} was removed from the cluster")]
     Removed { node: NodeId, at: Timestamp },
-    #[error("node {0} opened a newer session with the leader, which replaces this one")]
+    #[error("node {0} reconnected to the leader, so its previous connection is closed")]
     Superseded(NodeId),
     #[error("the role of node {0} changed, so its certificate must be renewed")]
     RoleChanged(NodeId),

@@ -73,7 +73,7 @@ pub const FULL_GROUP: usize = 128;
 pub enum StartError {
     #[error("cannot load the Raft log")]
     Log(#[from] RecoverError),
-    #[error("cannot load the cluster state checkpoint")]
+    #[error("cannot load the cluster state saved on this manager's disk")]
     Checkpoint(#[from] DecodeError),
 }
 
@@ -210,7 +210,7 @@ impl ManagerCore {
 
     fn step(&mut self, message: &[u8], state: Bytes) {
         if let Err(error) = self.consensus.step(message, state, self.now) {
-            tracing::warn!(%error, "dropped a Raft message");
+            tracing::warn!(%error, "dropped a Raft message from another manager because it could not be processed");
         }
     }
 

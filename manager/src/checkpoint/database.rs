@@ -239,7 +239,7 @@ impl Database {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             if *key == *META_KEY {
                 let sealed = checked(&value)
-                    .ok_or_else(|| self.damaged("checksum mismatch in the checkpoint metadata"))?;
+                    .ok_or_else(|| self.damaged("checksum mismatch in the metadata of the saved cluster state"))?;
                 if sealed == UNFINISHED {
                     return Err(CheckpointError::Unfinished { path: self.path.clone() });
                 }
@@ -251,9 +251,9 @@ impl Database {
         }
         match meta {
             Some((_, digest)) if digest != self.digest => {
-                Err(self.damaged("the stored objects do not match the digest in the checkpoint metadata"))
+                Err(self.damaged("the saved cluster state does not match its recorded checksum"))
             }
-            None if self.digest != 0 => Err(self.damaged("the checkpoint metadata is missing")),
+            None if self.digest != 0 => Err(self.damaged("the metadata of the saved cluster state is missing")),
             Some((head, _)) => {
                 self.head = Some(head);
                 Ok(())

@@ -5,34 +5,34 @@ use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    #[error("cannot {action} the checkpoint store {path}")]
+    #[error("cannot {action} the cluster state database {path}")]
     Sled {
         action: &'static str,
         path: PathBuf,
         #[source]
         source: sled::Error,
     },
-    #[error("cannot {action} the checkpoint store {path}")]
+    #[error("cannot {action} the cluster state database {path}")]
     Io {
         action: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("the checkpoint store {path} is incomplete: the manager stopped while writing it")]
+    #[error("the cluster state database {path} is incomplete: the manager stopped while writing it")]
     Unfinished { path: PathBuf },
-    #[error("the checkpoint store {path} is corrupt: {what}")]
+    #[error("the cluster state database {path} is corrupt: {what}")]
     Damaged { path: PathBuf, what: String },
     #[error(
-        "the checkpoint store {path} is encrypted with a different data key; restore the matching \
-         data.key file, or start the swarmd version that wrote the store"
+        "the cluster state database {path} is encrypted with a different data key; restore the \
+         matching data.key file, or start the swarmd version that wrote the store"
     )]
     OtherKey { path: PathBuf },
     #[error(
-        "both copies of the checkpoint store {path} are corrupt, so this manager cannot start. If \
-         the cluster has other managers, run `swarmctl node rm --force` for this node on one of \
-         them, move this node's data directory aside, and join again; otherwise, restore the cluster \
-         from a backup. Error in the second copy: {second}; error in the first copy"
+        "both copies of the cluster state database {path} are corrupt, so this manager cannot \
+         start. If the cluster has other managers, run `swarmctl node rm --force` for this node on \
+         one of them, move this node's data directory aside, and join again; otherwise, restore the \
+         cluster from a backup. Error in the second copy: {second}; error in the first copy"
     )]
     BothDamaged {
         path: PathBuf,

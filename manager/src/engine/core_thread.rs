@@ -58,7 +58,7 @@ pub fn go_first() {
     const NICE: i32 = -10;
     // On Linux that is the thread, not the process.
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        debug!(%error, "cannot raise the priority of the manager thread");
+        debug!(%error, "cannot raise the CPU priority of the manager thread; it runs at normal priority");
     }
 }
 
@@ -139,7 +139,8 @@ impl Outlet {
                     took.ms = took.as_millis(),
                     events,
                     effects = effects.len(),
-                    "the manager was slow to process a batch of events"
+                    "the manager was slow to process a batch of events; requests and Raft \
+                     heartbeats may be delayed"
                 );
             }
         }

@@ -46,7 +46,7 @@ pub(super) enum WriteError {
     Log(#[from] LogError),
     #[error("cannot write a received snapshot of the cluster state to disk")]
     Snapshot(#[from] CheckpointError),
-    #[error("internal error: the checkpoint thread has exited")]
+    #[error("internal error: the thread that saves the cluster state to disk has exited")]
     Gone,
 }
 

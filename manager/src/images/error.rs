@@ -85,7 +85,7 @@ pub enum ImageError {
         #[source]
         source: HelperError,
     },
-    #[error("the registry check failed, so nothing was changed")]
+    #[error("cannot verify the login or settings with the registry, so nothing was changed")]
     NotLoggedIn {
         #[source]
         source: Box<RegistryError>,
@@ -105,9 +105,9 @@ pub enum ImageError {
     NoMajority { stored: usize, managers: usize, failures: Vec<String> },
     #[error("too many image transfers are in progress; retry later")]
     Busy,
-    #[error("reading the image was interrupted")]
+    #[error("internal error: the manager stopped reading the image unexpectedly; retry")]
     Interrupted,
-    #[error("image store error")]
+    #[error("cannot read or write the manager's image store")]
     Store(#[from] StoreError),
     #[error(transparent)]
     Api(#[from] ApiError),

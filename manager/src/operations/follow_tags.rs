@@ -90,7 +90,8 @@ impl Operations {
             warn!(
                 image = image.name,
                 error = chain(&error),
-                "cannot resolve an image tag for services with --follow-tag"
+                "cannot check whether a tag points to a new image; services with --follow-tag keep \
+                 their current image"
             );
             None
         });
@@ -114,7 +115,7 @@ impl Operations {
                     service.name = name,
                     image,
                     error = chain(&error),
-                    "cannot update a service to its tag's new image"
+                    "cannot update a service with --follow-tag to the new image that its tag points to"
                 )
             }
         }

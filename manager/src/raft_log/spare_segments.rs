@@ -46,7 +46,7 @@ impl Spares {
         let Some(name) = NAMES.into_iter().find(|name| !self.names.contains(name)) else { return false };
         let made = disk.create(temporary, self.size).and_then(|_| disk.rename(temporary, name));
         if let Err(error) = made.and_then(|()| disk.sync_directory()) {
-            debug!(%error, "cannot preallocate a Raft log segment");
+            debug!(%error, "cannot reserve disk space for the next Raft log file");
             // Half of one would take the last of the disk.
             let _ = disk.remove(temporary);
             return false;

@@ -87,14 +87,15 @@ impl Sessions for SessionCalls {
 async fn registration(inbound: &mut Streaming<v1::AgentMessage>) -> Result<Registration, Status> {
     let first = tokio::time::timeout(REGISTRATION_TIMEOUT, inbound.message()).await;
     let first =
-        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to register"))??;
+        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the node to register after it connected to this manager"))??;
     let first = first.ok_or_else(|| {
-        Status::invalid_argument("the node's session closed before the agent registered with this manager")
+        Status::invalid_argument("the node closed its connection before it registered with this manager")
     })?;
     match FromAgent::try_from(first).map_err(from_convert)? {
         FromAgent::Registration(registration) => Ok(registration),
         FromAgent::Message(_) => Err(Status::invalid_argument(
-            "protocol error: the first message of an agent session must be a registration",
+            "protocol error: the first message from a connecting node must be a registration (a bug \
+             or a version mismatch)",
         )),
     }
 }
@@ -105,7 +106,7 @@ async fn receive(node: NodeId, session: &AgentSession, mut inbound: Streaming<v1
         let message = match inbound.message().await {
             Ok(Some(message)) => message,
             Ok(None) => return,
-            Err(status) => return debug!(node.id = %node, %status, "lost the connection to an agent"),
+            Err(status) => return debug!(node.id = %node, %status, "lost the connection to a node's swarmd"),
         };
         let message = match FromAgent::try_from(message) {
             Ok(FromAgent::Message(message)) => message,

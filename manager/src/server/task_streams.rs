@@ -125,7 +125,8 @@ impl TaskStreams for TaskStreamCalls {
         let (node, _) = calling_member(&request)?;
         let mut agent = request.into_inner();
         let Some(Said::StreamId(id)) = first(&mut agent).await?.message else {
-            return Err(Status::invalid_argument("protocol error: the request has no stream ID"));
+            return Err(Status::invalid_argument("protocol error: a node answered an exec, cp, build or similar request without the \
+                 request's ID (a bug or a version mismatch)"));
         };
         let operator = id.parse().ok().and_then(|id| self.operations.task_streams.meet(id, node));
         let operator = operator.ok_or_else(|| {
@@ -146,7 +147,8 @@ impl TaskStreams for TaskStreamCalls {
         let (by, v1::CallTaskRequest { begin, stream_id, manager }) = asked(request)?;
         let Some(v1::BeginTaskStream { task, what: Some(what) }) = begin else {
             return Err(Status::invalid_argument(
-                "protocol error: the request does not specify an operation",
+                "protocol error: the request does not specify an operation such as exec or cp (a \
+                 bug or a version mismatch)",
             ));
         };
         let node_hostname = match (backups::volume_call(&what, &stream_id, &manager)?, what) {
@@ -196,7 +198,8 @@ impl TaskStreamCalls {
             Some(Heard::Begin(v1::BeginTaskStream { task, what: Some(what) })) if fits(&what) => (task, what),
             _ => {
                 return Err(Status::invalid_argument(
-                    "protocol error: the first message of the stream must specify a valid operation",
+                    "protocol error: the first message of the stream must specify a valid operation \
+                     such as exec or cp (a bug or a version mismatch)",
                 ));
             }
         };
@@ -306,8 +309,10 @@ fn noted(what: What) -> Option<(&'static str, String)> {
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(BEGIN_TIMEOUT, stream.message()).await;
     let message = message.map_err(|_| {
-        Status::deadline_exceeded("protocol error: timed out waiting for the first message of the stream")
+        Status::deadline_exceeded("protocol error: timed out waiting for the first message of an exec, cp, build or \
+             similar request")
     })??;
     message
-        .ok_or_else(|| Status::invalid_argument("protocol error: the stream closed before its first message"))
+        .ok_or_else(|| Status::invalid_argument("protocol error: the connection for an exec, cp, build or similar request closed before \
+             its first message"))
 }

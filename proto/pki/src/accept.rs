@@ -94,7 +94,7 @@ pub fn accept_tls(
                 .await
                 {
                     Ok(Ok(connection)) => drop(sender.send(connection).await),
-                    Ok(Err(error)) => debug!(%from, %error, "rejected an incoming connection"),
+                    Ok(Err(error)) => debug!(%from, %error, "rejected an incoming connection during TLS authentication"),
                     Err(_) => debug!(%from, "rejected an incoming connection: TLS handshake timed out"),
                 }
                 drop(permit);
@@ -173,6 +173,6 @@ fn own_uid(listener: &UnixListener) -> Option<u32> {
 }
 
 async fn pause(error: &io::Error) {
-    warn!(%error, "cannot accept a connection");
+    warn!(%error, "cannot accept a connection; retrying after a short pause");
     tokio::time::sleep(PAUSE_AFTER_ERROR).await;
 }

@@ -114,7 +114,7 @@ impl TryFrom<wire::NetworkChange> for model::NetworkChange {
         let Some(facts) = change.whole else { return Ok(Self::Rows { endpoints, services }) };
         let mut table = model::NetworkTable {
             name: facts.name,
-            number: port("network number", facts.number)?,
+            number: port("internal network number", facts.number)?,
             subnet: parse("subnet", &facts.subnet)?,
             gateway: parse("gateway", &facts.gateway)?,
             mtu: Some(port("MTU", facts.mtu)?).filter(|mtu| *mtu != 0),
@@ -163,7 +163,7 @@ fn endpoint(row: wire::NetworkEndpoint) -> Row<std::net::Ipv4Addr, model::Endpoi
     if row.removed {
         return Ok((address, None));
     }
-    let node = port("node index", row.node)?;
+    let node = port("internal node number", row.node)?;
     let service = parse("service id", &row.service_id)?;
     Ok((address, Some(model::Endpoint { node, service, name: row.name, hostname: row.hostname })))
 }

@@ -312,14 +312,14 @@ impl TryFrom<wire::ManagerMessage> for model::ManagerMessage {
 
     fn try_from(message: wire::ManagerMessage) -> Result<Self, ConvertError> {
         use wire::manager_message::Message;
-        Ok(match required("manager message", message.message)? {
+        Ok(match required("content of the manager's message", message.message)? {
             Message::Welcome(welcome) => Self::Welcome(model::Welcome {
                 cluster: parse("cluster id", &welcome.cluster_id)?,
                 node: parse("node id", &welcome.node_id)?,
-                index: port("node index", welcome.index)?,
-                gateway_pool: parse("gateway pool", &welcome.gateway_pool)?,
+                index: port("internal node number", welcome.index)?,
+                gateway_pool: parse("--gateway-pool subnet", &welcome.gateway_pool)?,
                 ipv6: welcome.ipv6,
-                data_port: match port("data port", welcome.data_port)? {
+                data_port: match port("overlay network UDP port", welcome.data_port)? {
                     0 => model::DataPort::default(),
                     number => model::DataPort(number),
                 },
@@ -485,7 +485,7 @@ fn assignment(
         slot: assignment.slot,
         desired: desired(assignment.desired)?,
         address: parse("address", &assignment.address)?,
-        spec: Arc::clone(spec.ok_or_else(|| invalid("spec index", assignment.spec))?),
+        spec: Arc::clone(spec.ok_or_else(|| invalid("service spec reference in a task", assignment.spec))?),
         ports: assignment.ports.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         keeps_data: assignment.keeps_data,
         is_fenced: assignment.is_fenced,
@@ -551,7 +551,7 @@ impl TryFrom<wire::MeshDelta> for model::MeshDelta {
         let mut keys = BTreeMap::new();
         let mut node = |node: wire::MeshNode| {
             let address = nonempty(node.data_address).map(|text| parse("data address", &text)).transpose()?;
-            let index = port("node index", node.index)?;
+            let index = port("internal node number", node.index)?;
             if !node.tunnel_keys.is_empty() {
                 keys.insert(index, tunnel_keys(node.tunnel_keys)?);
             }

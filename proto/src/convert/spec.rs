@@ -232,7 +232,7 @@ impl TryFrom<wire::Mount> for model::Mount {
             bind_create,
             kind,
         } = mount;
-        let kind = match required("mount kind", kind)? {
+        let kind = match required("mount type", kind)? {
             wire::mount::Kind::BindSource(source) => model::MountKind::Bind { source, create: bind_create },
             wire::mount::Kind::VolumeName(name) if name.is_empty() => model::MountKind::Anonymous { no_copy },
             wire::mount::Kind::VolumeName(name) => model::MountKind::Volume { name, no_copy, subpath },

@@ -39,7 +39,8 @@ impl Command for RemoveCopy {
         } else if !volume.owner.node.is_some_and(is_intact) || admission.volumes.newer_copy(volume).is_some()
         {
             format!(
-                "the copy on {hostname} may be the only or the newest data of volume {name}; see swarmctl status"
+                "the copy on {hostname} may be the only or the newest data of volume {name}, so it \
+                 cannot be removed; see swarmctl status"
             )
         } else if volume.moving.is_some() {
             format!("volume {name} is being moved; retry when the move has finished")

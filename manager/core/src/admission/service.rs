@@ -214,7 +214,7 @@ impl Admission<'_> {
             if is_balanced { self.tasks_at_once(spec) } else { 0 }
         };
         if backends(spec) > current.map_or(0, backends) {
-            check_backends("the number of tasks behind a published port", backends(spec))?;
+            check_backends("the number of tasks of a service with a published port", backends(spec))?;
         }
         let (replicas, replicas_before) =
             (self.slots_of(spec), current.map_or(0, |spec| self.slots_of(spec)));

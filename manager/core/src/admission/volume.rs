@@ -56,7 +56,7 @@ impl Command for CreateVolume {
             return if (known.scope, &known.labels, known.warm_copies) == (scope, &labels, warm_copies) {
                 Ok(Decision::AlreadyDone(Subject::Volume(name)))
             } else {
-                Err(name_taken(&name, "a volume with different labels, scope or number of warm copies"))
+                Err(name_taken(&name, "a volume with different labels, scope or number of warm (standby) copies"))
             };
         }
         admission.check_volume_count(1)?;
@@ -120,7 +120,7 @@ fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
                 .to_owned(),
         )),
         _ if copies > MAX_WARM_COPIES => Err(ApiError::TooLarge {
-            what: "the number of warm copies",
+            what: "the number of warm copies (standby copies of a volume)",
             size: copies.into(),
             limit: MAX_WARM_COPIES.into(),
         }),
@@ -131,9 +131,9 @@ fn check_warm_copies(scope: VolumeScope, copies: u32) -> Result<(), ApiError> {
 /// Copies of two volumes are of two moments, and what a program wrote to both would not fit together.
 fn mounted_alone(warm: &str, other: &str) -> ApiError {
     ApiError::FailedPrecondition(format!(
-        "volume {warm} has warm copies (replicas on other nodes), so it must be the task's only volume and \
-         cannot be mounted together with volume {other}; \
-         keep all data in one volume and mount its directories with volume-subpath"
+        "volume {warm} has warm copies (standby copies on other nodes), so it must be the task's \
+         only volume and cannot be mounted together with volume {other}; keep all data in one volume \
+         and mount its directories with volume-subpath"
     ))
 }
 

@@ -28,8 +28,8 @@ pub enum RecoverError {
     #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },
     #[error(
-        "Raft log entries are missing: the checkpoint is at index {checkpoint}, but the log starts \
-         at index {first}"
+        "Raft log entries are missing: the saved cluster state is at index {checkpoint}, but the \
+         log starts at index {first}"
     )]
     LogBehind { checkpoint: u64, first: u64 },
     #[error("cannot decode the Raft hard state (term, vote and commit index) or membership")]

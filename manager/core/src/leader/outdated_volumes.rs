@@ -30,8 +30,8 @@ impl Leader {
             }
             let holder = node_name(store.node(reports.awaited_copy(volume)?)?);
             let why = format!(
-                "waiting for node {holder}: volume {name} may have failed over to its warm copy \
-                 there after the cluster backup was made"
+                "waiting for node {holder}: volume {name} may have failed over to its warm \
+                 (standby) copy there after the cluster backup was made"
             );
             let remove = format!("swarmctl node rm --force {holder}");
             let reason = Reason::of(why).or("to check whether the node is up", "swarmctl node ls");

@@ -52,8 +52,8 @@ impl Leader {
                 (Some(MoveState::Sent), _) => Some(Action::FinishMove { id: *id }),
                 (_, NodeState::Down) => {
                     let reason =
-                        "the node with the warm copy also went down, so the volume cannot fail over \
-                         to it"
+                        "the node with the warm (standby) copy also went down, so the volume cannot \
+                         fail over to it"
                             .to_owned();
                     Some(Action::GiveUpMove { id: *id, reason })
                 }

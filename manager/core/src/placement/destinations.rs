@@ -417,8 +417,8 @@ impl<'a> Destinations<'a> {
                 services: vec![format!("{}.{slot}", service.spec.name)],
                 bytes: 0,
                 prospect: Prospect::Stays(format!(
-                    "the data at {target} cannot move: only volumes with scope single (one volume \
-                     for the whole cluster) can be moved"
+                    "the data at {target} cannot move: only named volumes that exist once in the \
+                     cluster (scope single) can be moved"
                 )),
             })
         })

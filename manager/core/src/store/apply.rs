@@ -68,7 +68,7 @@ pub(crate) enum ApplyError {
     NoCluster,
     #[error("{0} with this ID already exists")]
     IdTaken(&'static str),
-    #[error("internal node index {0} is already in use")]
+    #[error("the internal number {0} chosen for the new node already belongs to another node")]
     NodeIndexTaken(u16),
     #[error("{0} no longer exists")]
     Gone(&'static str),
@@ -82,7 +82,7 @@ pub(crate) enum ApplyError {
     HasTasks,
     #[error("{0} is in use")]
     InUse(&'static str),
-    #[error("service revision has changed")]
+    #[error("the service was updated after this change was prepared")]
     OtherRevision,
     #[error("the task's address is already in use or outside the node's subnet")]
     BadAddress,
@@ -90,7 +90,7 @@ pub(crate) enum ApplyError {
     NotPlaceable,
     #[error("the volume's data is now on another node")]
     OtherOwner,
-    #[error("the object has already reached a later state")]
+    #[error("the change is outdated: the object has already reached a later state")]
     WouldFall,
     #[error("node is the last manager")]
     LastManager,

@@ -250,7 +250,7 @@ enums! {
         #[since(6, "existing volumes on joining nodes")] NoteCopy { volume, node },
         #[since(6, "existing volumes on joining nodes")] TakeUpVolumes { volumes, node },
         #[since(13, "volume rm --node")] DiscardCopy { volume, node },
-        #[since(13, "volume restore of a lost per-slot volume")] RestoreSlot { service, slot, from, to },
+        #[since(13, "volume restore of a lost per-replica volume")] RestoreSlot { service, slot, from, to },
         #[since(3, "volumes")] BeginMove {
             volumes, to, max_pause, #[since(4, "volume move --max-rate")] max_rate_bytes
         },
@@ -353,7 +353,7 @@ structs! {
     UpdatePolicy { parallelism, delay, failure_action, monitor, max_failure_ratio_millionths, order }
     Service {
         id, version, created_at, updated_at, spec, revision, revisions, ports, update,
-        #[since(2, "tracking of the nodes that hold task data")] data,
+        #[since(2, "recording which node holds each replica's data")] data,
         #[since(8, "overlay network addresses")] addresses
     }
     ServiceRecord { service, removed }
@@ -430,7 +430,7 @@ structs! {
         id, version, created_at, updated_at, root_certificate, root_key, join, gateway_pool, heartbeat_ms,
         certificate_life, rotation, autolock,
         #[since(1, "node heartbeat timeouts")] node_loss,
-        #[since(1, "state format versioning")] format,
+        #[since(1, "version numbers for the on-disk cluster state")] format,
         #[since(3, "paths that deployers may mount")] bind_paths,
         #[since(9, "cluster update --health-port")] health_port,
         #[since(10, "cluster init --data-path-port")] data_port,
@@ -445,7 +445,7 @@ structs! {
     RemovedNode { at, until }
     Node {
         id, version, created_at, updated_at, spec, engine, index, next_address, manager_address, raft_id,
-        #[since(3, "recorded causes of node downtime")] absence,
+        #[since(3, "recording why a node is down")] absence,
         #[since(10, "network encryption keys")] tunnel_keys
     }
     Absence { since, cause, running }
@@ -468,7 +468,7 @@ structs! {
         #[since(7, "--warm-copy")] warm_copies,
         #[since(7, "--warm-copy")] copies,
         #[since(7, "--warm-copy")] take_over,
-        #[since(13, "cluster restore with warm copies")] owner_unverified
+        #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified
     }
     WarmCopy { id, dropped }
     TakeOver { from, at, lost_at, copied_at }

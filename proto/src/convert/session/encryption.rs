@@ -41,7 +41,7 @@ pub(super) fn encryption_report(
         return Err(too_large("number of nodes", in_clear.len(), model::EncryptionReport::MAX_NODES));
     }
     let in_clear: BTreeSet<u16> =
-        in_clear.into_iter().map(|index| port("node index", index)).collect::<Result<_, _>>()?;
+        in_clear.into_iter().map(|index| port("internal node number", index)).collect::<Result<_, _>>()?;
     Ok(model::EncryptionReport { failure: nonempty(failure), in_clear: is_starting.then_some(in_clear) })
 }
 

@@ -24,7 +24,7 @@ pub(super) fn orders(orders: Vec<wire::MoveOrder>) -> Result<BTreeMap<MoveKey, M
             Order::Send(send) => MoveOrder::Send {
                 to: parse("node id", &send.to_id)?,
                 max_rate_bytes: Some(send.max_rate_bytes).filter(|rate| *rate > 0),
-                index: u16::try_from(send.to_index).map_err(|_| invalid("node index", send.to_index))?,
+                index: u16::try_from(send.to_index).map_err(|_| invalid("internal node number", send.to_index))?,
                 stage: match send.stage() {
                     Stage::Copy => SendStage::Copy,
                     Stage::GoOn => SendStage::GoOn,
@@ -35,7 +35,7 @@ pub(super) fn orders(orders: Vec<wire::MoveOrder>) -> Result<BTreeMap<MoveKey, M
             Order::Hold(Hold { from_id }) => MoveOrder::Hold { from: parse("node id", &from_id)? },
             Order::Refresh(move_order::Refresh { to_id, to_index, epoch }) => MoveOrder::Refresh {
                 to: parse("node id", &to_id)?,
-                index: u16::try_from(to_index).map_err(|_| invalid("node index", to_index))?,
+                index: u16::try_from(to_index).map_err(|_| invalid("internal node number", to_index))?,
                 epoch,
             },
             Order::TakeOver(Nothing {}) => MoveOrder::TakeOver,

@@ -37,7 +37,7 @@ fn fault(fault: &Fault) -> Result<NodeFault, ConvertError> {
         Some(Scope::NewTasks(true)) => FaultScope::NewTasks,
         Some(Scope::NewTasks(false)) | None => FaultScope::Node,
         Some(Scope::PeerIndex(index)) => {
-            FaultScope::Peer(u16::try_from(*index).map_err(|_| invalid("peer index", index))?)
+            FaultScope::Peer(u16::try_from(*index).map_err(|_| invalid("internal node number", index))?)
         }
         Some(Scope::TaskId(task)) => FaultScope::Task(parse("task id", task)?),
     };

@@ -80,7 +80,7 @@ fn changed(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
     };
     let mut changes: Vec<FieldChange> = names.into_iter().filter_map(change).collect();
     if old == new {
-        changes.push(FieldChange::new("update", "paused", "goes on"));
+        changes.push(FieldChange::new("update", "paused", "resumed"));
     } else if changes.is_empty() {
         changes.push(FieldChange::new("other settings", "", "changed"));
     }

@@ -282,8 +282,8 @@ impl<'a, 'b> Trial<'a, 'b> {
                 }
                 if known.scope != scope {
                     return Err(ApiError::FailedPrecondition(format!(
-                        "volume {name} already exists with a different scope (single or per-node), \
-                         which cannot be changed; choose another name"
+                        "volume {name} already exists with a different scope (one volume for the \
+                         cluster, or one per node), which cannot be changed; choose another name"
                     )));
                 }
             } else {

@@ -51,7 +51,7 @@ impl Leader {
                 None => {
                     self.plan.scheduler.remove_task(task);
                     self.plan.scheduler.out_of_addresses(node);
-                    refusal = Some(Full::Node(format!("node {node} has no free address for a task")));
+                    refusal = Some(Full::Node(format!("node {node} has no free IP address for a task")));
                 }
             }
         }

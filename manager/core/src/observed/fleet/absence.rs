@@ -164,8 +164,8 @@ impl Fleet {
             ),
             (Silence::Host, ..) => "the host is unreachable; no new connections are routed to it".to_owned(),
             (Silence::Held, ..) => format!(
-                "task replacement is delayed: {} of {} nodes are unreachable, so a switch may have \
-                 failed or this manager may be disconnected",
+                "task replacement is delayed: {} of {} nodes are unreachable, so a network switch \
+                 may have failed or this manager may be disconnected",
                 self.unanswered, self.expected
             ),
             (Silence::Nothing, NodeState::Ready, Some(_)) => {

@@ -148,8 +148,9 @@ impl<'a> Destinations<'a> {
         }
         if let Some((holder, _)) = volume.kept_copies().next() {
             return Err(format!(
-                "volume {name} has a warm copy on {0}, which a restore would overwrite. To use the copy: swarmctl service \
-                 relocate SERVICE. If that node is lost too: swarmctl node rm --force {0}",
+                "volume {name} has a warm (standby) copy on {0}, which a restore would overwrite. \
+                 To use the copy: swarmctl service relocate SERVICE. If that node is lost too: \
+                 swarmctl node rm --force {0}",
                 self.hostname(holder)
             ));
         }
@@ -160,8 +161,9 @@ impl<'a> Destinations<'a> {
         }
         if starts_empty && volume.backups.is_some() {
             return Err(format!(
-                "volume {name} cannot start empty, because new scheduled backups would replace those with its data; first: \
-                 swarmctl volume backup {name} --stop-schedule"
+                "volume {name} cannot start empty, because scheduled backups of the empty volume \
+                 would replace the backups that contain its data; first run: swarmctl volume backup \
+                 {name} --stop-schedule"
             ));
         }
         if self.store.format() < 13 && self.store.may_be_mounted_on(from, name) {
@@ -224,7 +226,8 @@ fn check_empty(lost: &BTreeSet<String>, empty: &BTreeSet<String>) -> Check {
     match empty.difference(lost).next() {
         Some(other) => {
             let lost = Vec::from_iter(lost.iter().cloned()).join(", ");
-            Err(format!("invalid --empty {other}: the lost volumes to restore are {lost}"))
+            Err(format!("invalid --empty {other}: not one of the lost volumes; the lost volumes to restore \
+                 are {lost}"))
         }
         None => Ok(()),
     }

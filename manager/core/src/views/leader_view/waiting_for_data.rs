@@ -87,7 +87,8 @@ impl LeaderView<'_> {
     pub fn outdated_by(&self, name: &str, newer: NodeId) -> Option<Reason> {
         let newer = node_name(self.store.node(newer)?);
         let why =
-            format!("volume {name} is outdated: {newer} became its owner after the cluster backup was made");
+            format!("volume {name} is outdated: node {newer} took over the volume after the cluster \
+                 backup was made");
         Some(
             Reason::of(why)
                 .or("to use the newer data", format!("swarmctl volume move --adopt {name} {newer}")),
@@ -209,7 +210,8 @@ impl LeaderView<'_> {
             (OnNodeLoss::Warm, Some(true)) => None,
             (OnNodeLoss::Warm, _) => {
                 let why = format!(
-                    "{}; the task fails over as soon as a node with a warm copy is available",
+                    "{}; the task fails over as soon as a node with a warm (standby) copy of the \
+                     volume is available",
                     reason.why
                 );
                 let reason = Reason { why, ..reason };
@@ -258,7 +260,7 @@ impl LeaderView<'_> {
             let copied_at = self.observed.volumes.copied_at(node, id, &volume.name);
             let is_there = self.observed.fleet.session(node).is_some();
             let problem = match state(node) {
-                _ if !is_there => "the node with the volume's replica is unreachable".to_owned(),
+                _ if !is_there => "the node with the volume's standby copy is unreachable".to_owned(),
                 // It was to take the volume's place.
                 Some(MoveState::Failed(reason)) => reason.clone(),
                 Some(_) | None => problem,
