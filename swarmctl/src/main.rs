@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report(&failure::Failure::failed(format!("cannot start: {error}"))),
+        Err(error) => return report(&failure::Failure::failed(format!("cannot start swarmctl: {error}"))),
     };
     let done = runtime.block_on(commands::run(cli));
     // Nobody waits for a thread that reads what may never come.

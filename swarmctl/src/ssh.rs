@@ -48,7 +48,7 @@ async fn arguments(host: &Destination, new_key: NewHostKey, command: &[&str]) ->
         options.push("BatchMode=yes");
     }
     let remote = shlex::try_join(["sh", "-c", AS_ROOT, "sh"].iter().chain(command).copied())
-        .map_err(|error| Failure::failed(format!("invalid remote command: {error}")))?;
+        .map_err(|error| Failure::failed(format!("cannot quote the command to run over SSH: {error}")))?;
     let options = options.iter().map(|option| format!("-o{option}"));
     Ok(options.chain(["-Tax".to_owned()]).chain(host.arguments()).chain([remote]).collect())
 }

@@ -87,7 +87,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     });
     // Nothing is wrong with them.
     findings.extend(nodes.iter().filter(away).map(|node| {
-        let found = format!("{} is away: {}", hostname(node), message(node));
+        let found = format!("{} is away temporarily: {}", hostname(node), message(node));
         finding("nodes", Fine, &found, "")
     }));
     let silent = nodes.iter().filter(|it| it.state() == v1::NodeState::Ready && !it.state_message.is_empty());
@@ -101,7 +101,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     versions.sort_unstable();
     versions.dedup();
     findings.push(match &versions[..] {
-        [_] | [] => finding("versions", Fine, &format!("all nodes run {}", versions.concat()), ""),
+        [_] | [] => finding("versions", Fine, &format!("all nodes run swarmd {}", versions.concat()), ""),
         _ => finding("versions", Warning, &versions.join(", "), "finish the upgrade of all nodes"),
     });
     let volumes = client.volumes().list(v1::ListVolumesRequest {}).await;

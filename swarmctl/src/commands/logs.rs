@@ -199,7 +199,7 @@ async fn print_sorted(sorter: Sorter) -> Result<()> {
 }
 
 fn sort_failure(error: std::io::Error) -> Failure {
-    Failure::failed(format!("cannot sort the logs in {}", std::env::temp_dir().display()))
+    Failure::failed(format!("cannot sort the logs in the temporary directory {}", std::env::temp_dir().display()))
         .why(error.to_string())
         .next("set TMPDIR to a writable directory with free space, or use --tail or --since")
 }

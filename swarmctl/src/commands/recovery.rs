@@ -50,7 +50,7 @@ pub async fn backup(client: &Client, path: &Path, key_file: Option<PathBuf>, ima
             .why("the manager's swarmd version is too old"));
     }
     if images && header.images.is_none() {
-        return Err(Failure::failed("the manager did not include the images")
+        return Err(Failure::failed("the manager did not include the images in the backup")
             .why("the manager's swarmd version is too old"));
     }
     match file {

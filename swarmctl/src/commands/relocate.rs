@@ -113,7 +113,7 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
     };
     if wanted.is_empty() {
         let what = match args.slot {
-            Some(slot) => format!("{name}.{slot} has no data on any node"),
+            Some(slot) => format!("cannot relocate: replica {name}.{slot} has no data on any node"),
             None => format!("nothing to relocate: no task of {name} has its data on an unavailable node"),
         };
         return Err(Failure::failed(what).next(format!("swarmctl service ps {name}")));
@@ -125,8 +125,8 @@ pub async fn relocate(client: &Client, args: &RelocateArgs, wait: &WaitArgs) -> 
         let task = format!("{name}.{}", owner.slot);
         match volumes.iter().find(|volume| volume.services.contains(name) && !volume.warm.is_empty()) {
             Some(volume) => println!(
-                "{task} will fail over to the newest warm copy of volume {}, on {}. Data written \
-                 after that copy remains only on {hostname}.",
+                "{task} will fail over to the newest warm copy (standby replica) of volume {}, on \
+                 {}. Data written after that copy remains only on {hostname}.",
                 volume.name,
                 warm_copies::summary(volume)
             ),

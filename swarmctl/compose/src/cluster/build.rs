@@ -48,7 +48,7 @@ pub static LINES: &[Line<Build>] = &[
     honoured("secrets", |it, node| { it.wanted_secrets = node.list().iter().map(secret).collect(); Ok(()) }),
     honoured("ssh", |it, node| { it.ssh = texts(node).iter().map(|text| ssh_agent(text)).collect(); Ok(()) }),
     honoured("no_cache", |it, node| { it.no_cache = node.value == Value::Bool(true); Ok(()) }),
-    but("only one platform", honoured("platforms", |it, node| match &texts(node)[..] {
+    but("only one platform can be listed", honoured("platforms", |it, node| match &texts(node)[..] {
         [] => Ok(()),
         [only] => { it.platform.clone_from(only); Ok(()) }
         _ => Err(node.error("lists several platforms, but multi-platform builds are not supported").advice("list only the platform of the nodes")),

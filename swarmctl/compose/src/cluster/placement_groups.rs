@@ -55,7 +55,8 @@ pub fn find(
         if constraints.collect::<BTreeSet<_>>().len() > 1 {
             let names: BTreeSet<&str> = members.iter().map(|member| member.name).collect();
             let text = format!(
-                "{} have different placement constraints, so they may run on different nodes, each with its own host paths",
+                "the services {} have different placement constraints, so they may run on different \
+                 nodes, each with its own host paths",
                 names.into_iter().collect::<Vec<_>>().join(", ")
             );
             notes.push(Note {

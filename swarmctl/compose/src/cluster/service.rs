@@ -126,8 +126,8 @@ pub static LINES: &[Line<Draft>] = &[
     refused("volumes.*.bind.propagation", "a container's mounts do not propagate to the node", LEAVE_OUT),
     near("volumes.*.#local", "text files and small directories that are read-only or tracked by git are uploaded with \
          each deployment; other paths are copied to a volume", |_, _| Ok(false)),
-    but("an absolute path refers to the node; a missing directory is created unless it existed on \
-         that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
+    but("an absolute path refers to the node's file system; a missing directory is created, unless \
+         it existed on that node before and has since disappeared", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
     near("volumes.*", "docker.sock exists only on nodes that also run Docker, and the Docker API does not show \
          this cluster's containers", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
@@ -146,14 +146,14 @@ pub static LINES: &[Line<Draft>] = &[
     near("container_name", "used as a network alias, not as the container's name", |it, node| { it.names.insert(text(node)); Ok(it.member.spec.carrier().is_none()) }),
     but("requires a service with one replica; the old task stops before the new task starts", honoured("networks.*.ipv4_address", |_, _| Ok(()))),
     but("must end with the task's IPv4 address on the network, e.g. `fd00::a09:5` for `10.9.0.5`", honoured("networks.*.ipv6_address", |_, _| Ok(()))),
-    refused("networks.*.link_local_ips", "the cluster assigns these addresses automatically", LEAVE_OUT),
-    refused("networks.*.mac_address", "the cluster assigns these addresses automatically", LEAVE_OUT),
+    refused("networks.*.link_local_ips", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
+    refused("networks.*.mac_address", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
     refused("networks.*.interface_name", "interfaces are always named eth0, eth1 and so on", LEAVE_OUT),
     near("networks.*.driver_opts", "ignored; the network driver has no per-service options", |_, _| Ok(true)),
-    but("chooses the primary network if `gw_priority` does not", honoured("networks.*.priority", |_, _| Ok(()))),
+    but("chooses the primary network (`eth0`) when `gw_priority` is unset or tied", honoured("networks.*.priority", |_, _| Ok(()))),
     but("chooses the primary network, which is `eth0`", honoured("networks.*.gw_priority", |_, _| Ok(()))),
     honoured("networks", network::join),
-    refused("mac_address", "the cluster assigns these addresses automatically", LEAVE_OUT),
+    refused("mac_address", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
     near("links", "link names become network aliases of the linked service, visible to all services on its \
          networks", |_, _| Ok(true)),
     refused("external_links", "containers outside the cluster cannot join its networks", "run the container as a service, or add its address to `extra_hosts`"),

@@ -31,7 +31,7 @@ const ENCRYPTED: &str = "encrypted";
 pub static NETWORK: &[Line<NetworkSpec>] = &[
     honoured("name", |it, node| { it.name = text(node); Ok(()) }),
     nothing_to_do("external"),
-    but("both create an overlay network that spans all nodes", values("driver", &["overlay", "bridge"], |_, _| Ok(()))),
+    but("both drivers create an overlay network that spans all nodes", values("driver", &["overlay", "bridge"], |_, _| Ok(()))),
     near("driver_opts", "only the MTU and encryption options are applied; other options are ignored", |it, node| {
         it.mtu = node.text_of(MTU).parse().ok();
         // Docker's own is on as soon as it is named.
@@ -56,7 +56,7 @@ pub static VOLUME: &[Line<Kept>] = &[
     nothing_to_do("external"),
     honoured("labels", |it, node| { it.volume.labels = pairs(node); Ok(()) }),
     values("driver", &["local"], |_, _| Ok(())),
-    but("NFS mounts and bind mounts of node directories", honoured("driver_opts", |it, node| { it.kind = options(node)?; Ok(()) })),
+    but("NFS mounts and bind mounts of node directories are supported", honoured("driver_opts", |it, node| { it.kind = options(node)?; Ok(()) })),
 ];
 
 #[rustfmt::skip]

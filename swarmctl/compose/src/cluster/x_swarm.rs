@@ -86,7 +86,7 @@ fn ports(node: &Node, published: &mut [PortSpec]) -> Result<(), Error> {
         let set = match meant.peek() {
             Some(_) => meant.try_for_each(|port| port_options(options, port)),
             None => Err(options
-                .error("is not published")
+                .error("is not published by this service")
                 .advice("use the container port and protocol of an entry in `ports`, e.g. 80/tcp")),
         };
         set.map_err(|error| error.within(target))?;

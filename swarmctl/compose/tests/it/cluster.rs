@@ -333,7 +333,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "networks: {front: {mac_address: '02:42:ac:11:65:43'}}",
-        "compose.yaml:2:40: services.web.networks.front.mac_address is not supported: the cluster assigns these addresses automatically: remove this key",
+        "compose.yaml:2:40: services.web.networks.front.mac_address is not supported: the cluster assigns MAC and link-local addresses automatically: remove this key",
     );
     check_refused(
         "ports: ['10.0.0.1:80:80', '10.0.0.2:80:81']",
@@ -345,7 +345,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "x-swarm: {ports: {80/tcp: {}}}",
-        "compose.yaml:2:39: services.web.x-swarm.ports.80/tcp is not published: use the container port and protocol of an entry in `ports`, e.g. 80/tcp",
+        "compose.yaml:2:39: services.web.x-swarm.ports.80/tcp is not published by this service: use the container port and protocol of an entry in `ports`, e.g. 80/tcp",
     );
     check_refused(
         "ports: [80], x-swarm: {ports: {80/tcp: {proxy_protocol: v1}}}",

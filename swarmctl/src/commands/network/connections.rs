@@ -22,7 +22,7 @@ pub async fn connections(client: &Client, services: &[String], format: &Format) 
     let mut sums: BTreeMap<(String, String), v1::ConnectionCount> = BTreeMap::new();
     for (node, answer) in ask(client, nodes, &wanted).await {
         let report = answer.unwrap_or_else(|reason| {
-            eprintln!("connections on node {} are not counted: {reason}", hostname(&node));
+            eprintln!("connections on node {} are not counted in this table: {reason}", hostname(&node));
             v1::NodeNetworks::default()
         });
         for count in report.counts {

@@ -185,7 +185,7 @@ fn policy(name: &str, policy: Option<&v1::UpdatePolicy>) {
         order => order,
     };
     println!(
-        "{:<16}parallelism {}, {order}, monitor {}, on failure {} (ratio {})",
+        "{:<16}parallelism {}, {order}, monitor {}, on failure {} (max failure ratio {})",
         format!("{name}:"),
         policy.parallelism.unwrap_or(1),
         seconds(policy.monitor_micros.unwrap_or(0)),

@@ -127,7 +127,7 @@ async fn exec_in(
         tasks.into_iter().filter(|it| task::has_container(it) && index.is_none_or(|slot| slot == it.slot));
     let Some(task) = running.min_by_key(|task| (task.desired() != v1::DesiredState::Running, task.slot))
     else {
-        let slot = index.map(|slot| format!(" in slot {slot}")).unwrap_or_default();
+        let slot = index.map(|slot| format!(" for replica {slot}")).unwrap_or_default();
         return Err(Failure::failed(format!("service {} has no running task{slot}", args.task))
             .next("swarmctl compose ps --all"));
     };

@@ -131,7 +131,7 @@ fn look(path: &str, is_written: bool) -> Local {
     let mut content = Content::default();
     match content.add_all(Path::new(path), "") {
         Ok(()) => Local::Files(content.files),
-        Err(why) => Local::Data { why: format!("; it is not uploaded with each deployment: {why}") },
+        Err(why) => Local::Data { why: format!("; the directory is not uploaded with each deployment: {why}") },
     }
 }
 
@@ -321,7 +321,7 @@ mod tests {
         rustix::fs::mkfifoat(rustix::fs::CWD, path("conf/pipe"), rustix::fs::Mode::RUSR).expect("made");
         assert_eq!(
             look(&path("conf"), false),
-            data("; it is not uploaded with each deployment: pipe is not a regular file")
+            data("; the directory is not uploaded with each deployment: pipe is not a regular file")
         );
     }
 }

@@ -296,7 +296,7 @@ fn address(node: &str, range: &PortRange<'_>) -> String {
     let place = match port.mode {
         PortMode::Host => "on the nodes that run its tasks",
         PortMode::Ingress if port.host_ips.is_empty() => "on any node",
-        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => "locally on any node",
+        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => "only from localhost, on any node",
         PortMode::Ingress => "on the nodes with that address",
     };
     let scheme = match port.target {
@@ -341,7 +341,7 @@ mod tests {
             let ports = crate::published_ports::from_wire(&crate::parse::ports(text).expect("a port"));
             address("10.0.0.1", &PortRange::group(&ports)[0])
         };
-        assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (locally on any node)");
+        assert_eq!(shown("[::1]:8080:80"), "http://[::1]:8080   (only from localhost, on any node)");
         assert_eq!(shown("70-79:70-79/udp"), "udp://10.0.0.1:70-79   (on any node)");
         assert_eq!(shown("8080:80"), "http://10.0.0.1:8080   (on any node)");
         assert_eq!(shown("443:443"), "https://10.0.0.1:443   (on any node)");

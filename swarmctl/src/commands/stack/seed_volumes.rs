@@ -80,7 +80,7 @@ pub async fn check_written(client: &Client, stack: &cluster::Stack, there: &Volu
         let (name, Some(path)) = (&volume.name, volume.labels.get(Stack::PATH_LABEL)) else { continue };
         if is_filled(volume) || has_content(client, volume).await? {
             return Err(Failure::failed(format!("the local file {path} would hide the data in volume {name}"))
-                .why("a service has written to its copy of the file")
+                .why("a service has written to its copy of the file, which is stored in that volume")
                 .next(format!(
                     "to keep that data, empty the local file; to discard it: swarmctl down && swarmctl volume rm {name} && swarmctl up"
                 )));
@@ -140,7 +140,8 @@ pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there:
         {
             let path = shown(&path);
             return Err(Failure::failed(format!(
-                "{path} can no longer be uploaded with each deployment, and would become a volume"
+                "{path} can no longer be uploaded with each deployment, and would become a volume \
+                 instead of a read-only mount"
             ))
             .why(why)
             .next(format!(

@@ -57,7 +57,7 @@ pub async fn run(client: &Client, wanted: Move) -> Result<()> {
 pub async fn follow(client: &Client, begun: &v1::Volume) -> Result<()> {
     let name = &begun.name;
     let Some(v1::VolumeMove { to_id, .. }) = &begun.r#move else {
-        println!("volume {name} is on {}", node(begun));
+        println!("volume {name} is on {}; no move is in progress", node(begun));
         return Ok(());
     };
     let (arrived, stopped) = watch(client, name).await?;

@@ -24,7 +24,7 @@ fn host(copy: &v1::WarmCopy) -> &str {
 pub fn summary(volume: &v1::Volume) -> String {
     let copy = |copy: &v1::WarmCopy| match age(copy) {
         Some(age) => format!("{} ({} s old)", host(copy), age.as_secs()),
-        None => format!("{} (not yet)", host(copy)),
+        None => format!("{} (not yet synced)", host(copy)),
     };
     let missing = (volume.warm_copies as usize).saturating_sub(volume.warm.len());
     let missing = (missing > 0).then(|| format!("{missing} missing"));

@@ -177,7 +177,7 @@ fn cell(look: &Look<'_>, node: &NodeSummary, is_stop: bool) -> Markup {
         title = format!("{}: {}", node.hostname, state(node));
     }
     if node.of_service > 0 {
-        title = format!("{title}, {} of service {}", node.of_service, look.view.spread);
+        title = format!("{title}, including {} of service {}", node.of_service, look.view.spread);
     }
     html! {
         a href=[link(ObjectKind::Node, &node.hostname)] class=[class] tabindex=[(!is_stop).then_some("-1")] data-here=[here]

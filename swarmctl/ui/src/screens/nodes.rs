@@ -43,7 +43,7 @@ fn answer(look: &Look<'_>, mark: Mark, unwell: usize) -> Markup {
         let (tasks, here, most) = spread(look.overview);
         let answer = format!("{service} runs on {} of {}", count(here), counted(nodes, "node"));
         let detail = html! {
-            (counted(tasks, "task")) "; the highest count on one node is " (most) ". " a href="/nodes" { "Show all tasks" }
+            (counted(tasks, "task")) "; the highest task count on one node is " (most) ". " a href="/nodes" { "Show all tasks" }
         };
         return verdict(None, &answer, &detail);
     }

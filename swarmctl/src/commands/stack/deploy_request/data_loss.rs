@@ -56,7 +56,8 @@ pub async fn check_task_volumes(
     let mut services: Vec<_> = found.iter().map(|it| it.service.as_str()).collect();
     services.dedup();
     Err(Failure::failed(format!("the deployment would delete the data in {}", paths.join(", ")))
-        .why("the data is in a volume of the running task, and the new task would get an empty named volume")
+        .why("the data is in an anonymous volume of the running task, and the new task would get an \
+             empty named volume")
         .next(format!(
             "to keep the data, pause all writes without stopping the task, copy the data, then deploy again:\n    \
              {}\n  To discard the data, deploy again after: swarmctl service rm {}",

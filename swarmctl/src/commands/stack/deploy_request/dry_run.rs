@@ -54,7 +54,7 @@ pub async fn dry_run(
                 continue;
             }
             Some(listed) => listed.error,
-            None => "the managers run an older version".to_owned(),
+            None => "the managers run an older version of swarmd".to_owned(),
         };
         warnings.push(format!(
             "cannot read the VOLUME paths of the image of service {service}: {error}. The service keeps its current \

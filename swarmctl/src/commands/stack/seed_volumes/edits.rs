@@ -83,7 +83,8 @@ pub async fn find(
         // Without a record, a local edit looks the same as a file that was never meant for this volume.
         let Some(uploaded) = uploaded else {
             if local.is_edited(&Uploaded::default()) && !has_same_digest() {
-                let reason = "the volume has no record of the uploaded files. Copy edits with `swarmctl cp`";
+                let reason = "the volume has no record of the uploaded files, so local edits cannot be \
+                     identified. Copy edits with `swarmctl cp`";
                 warn_not_copied(directory, name, reason);
             }
             continue;
@@ -132,10 +133,10 @@ async fn compare(
         ))
     };
     if volume.scope() == v1::VolumeScope::PerNode {
-        return Err(refusal("each node has its own volume".to_owned(), "add :ro to the mount. "));
+        return Err(refusal("each node has its own volume with this name, and `up` cannot update them all".to_owned(), "add :ro to the mount. "));
     }
     if is_being_removed(client, volume).await? {
-        let cause = "the stack is being removed, and its tasks may still write".to_owned();
+        let cause = "the stack is being removed, and its tasks may still write to the volume".to_owned();
         return Err(refusal(cause, "wait for `swarmctl down`, then run `swarmctl up` again. "));
     }
     let archive = export(client, &volume.name).await.map_err(|failure| refusal(failure.to_string(), ""))?;
@@ -168,7 +169,7 @@ async fn compare(
         Route::Import(archive)
     } else {
         through_tasks(&edited, &mounts).map_err(|path| {
-            let cause = format!("no running task can write {}", path.display());
+            let cause = format!("no running task can write {} to the volume", path.display());
             refusal(cause, "run: swarmctl down && swarmctl up. ")
         })?
     };
