@@ -35,6 +35,8 @@ pub(crate) struct NodeFacts {
     pub volumes: KnownVolumes,
     /// Where vendors describe devices.
     pub device_directories: Vec<PathBuf>,
+    /// The path of the task's socket for the cluster's Docker API.
+    pub docker_socket: PathBuf,
 }
 
 /// Why a spec and an image do not make a container; the cause, for the operator.
@@ -75,7 +77,8 @@ pub(crate) fn container_spec(
     };
     let env = spec.env.iter().map(|variable| fill("env", variable)).collect::<Result<Vec<_>, _>>()?;
     mounts::check_epochs(assignment, &node.volumes)?;
-    let mounts = mounts::mounts(&spec.mounts, image, &node.volumes, &facts, assignment.is_fenced)?;
+    let mounts =
+        mounts::mounts(spec, image, &node.volumes, &node.docker_socket, &facts, assignment.is_fenced)?;
     let partly_mounted = mounts::shared_volumes(&mounts, node.volumes.directory());
     let mut container = swarm_runtime::ContainerSpec {
         id: assignment.task.to_string(),
@@ -91,7 +94,7 @@ pub(crate) fn container_spec(
         confidential: Confidential::default(),
         shared: assignment.bind_paths.iter().map(PathBuf::from).chain(partly_mounted).collect(),
         mounts,
-        host_paths: mounts::host_paths(&spec.mounts, &facts)?,
+        host_paths: mounts::host_paths(spec, &facts)?,
         read_only_root: spec.read_only,
         resources: resources(spec, limits, reservations),
         docker_capabilities: assignment.privileges == PrivilegeProfile::Docker,

@@ -23,6 +23,7 @@ mod clock;
 mod container;
 mod departure;
 mod devices;
+mod docker_socket;
 mod error_text;
 mod executor;
 mod images;

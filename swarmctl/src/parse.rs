@@ -288,6 +288,17 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
     }
 }
 
+pub fn docker_api(text: &str) -> Result<v1::DockerApiAccess, String> {
+    match text {
+        "restricted" => Ok(v1::DockerApiAccess::Restricted),
+        "read-only" => Ok(v1::DockerApiAccess::ReadOnly),
+        "deployer" => Ok(v1::DockerApiAccess::Deployer),
+        "admin" => Ok(v1::DockerApiAccess::Admin),
+        "host" => Ok(v1::DockerApiAccess::Host),
+        _ => Err(format!("invalid access {text:?}: must be restricted, read-only, deployer, admin or host")),
+    }
+}
+
 pub fn endpoint_mode(text: &str) -> Result<v1::EndpointMode, String> {
     match text {
         "vip" => Ok(v1::EndpointMode::Vip),

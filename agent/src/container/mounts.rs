@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use swarm_image::ImageConfig;
-use swarm_model::{Assignment, Mount, MountKind, NameError, TaskFacts, TemplateError, volume_name};
+use swarm_model::{
+    Assignment, ContainerSpec, Mount, MountKind, NameError, TaskFacts, TemplateError, volume_name,
+};
 use swarm_runtime::IfMissing;
 
 use crate::volumes::KnownVolumes;
@@ -27,14 +29,18 @@ pub(crate) enum MountError {
 
 /// The mounts of a spec, and those that its image asks for; named volumes are made where they do not exist.
 pub(super) fn mounts(
-    mounts: &[Mount],
+    spec: &ContainerSpec,
     image: &ImageConfig,
     volumes: &KnownVolumes,
+    docker_socket: &Path,
     facts: &TaskFacts<'_>,
     is_fenced: bool,
 ) -> Result<Vec<swarm_runtime::Mount>, MountError> {
-    let mut mounts: Vec<_> =
-        mounts.iter().map(|mount| one(mount, volumes, facts, is_fenced)).collect::<Result<_, _>>()?;
+    let convert = |mount| match spec.is_task_socket(mount) {
+        true => task_socket(mount, docker_socket, facts),
+        false => one(mount, volumes, facts, is_fenced),
+    };
+    let mut mounts: Vec<_> = spec.mounts.iter().map(convert).collect::<Result<_, _>>()?;
     // What is mounted above such a directory is meant for it, too: its data is not to go with the task.
     let is_covered =
         |target: &&String| mounts.iter().any(|mount| Path::new(target).starts_with(mount.target()));
@@ -48,11 +54,11 @@ pub(super) fn mounts(
 
 /// The sources of the spec's bind mounts. A source is created only if every mount of it allows that.
 pub(super) fn host_paths(
-    mounts: &[Mount],
+    spec: &ContainerSpec,
     facts: &TaskFacts<'_>,
 ) -> Result<BTreeMap<PathBuf, IfMissing>, MountError> {
     let mut paths = BTreeMap::new();
-    for Mount { kind, target, .. } in mounts {
+    for Mount { kind, target, .. } in spec.mounts.iter().filter(|mount| !spec.is_task_socket(mount)) {
         let MountKind::Bind { source, create } = kind else { continue };
         let source = facts
             .fill_path(source)
@@ -79,6 +85,17 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
         }
     }
     Ok(())
+}
+
+/// The mount is read-only, because the runtime permanently records every writable source. Clients can still connect.
+fn task_socket(
+    mount: &Mount,
+    socket: &Path,
+    facts: &TaskFacts<'_>,
+) -> Result<swarm_runtime::Mount, MountError> {
+    let failed = |source| MountError::Template { target: mount.target.clone(), source };
+    let target = facts.fill(&mount.target).map_err(failed)?;
+    Ok(swarm_runtime::Mount::Bind { source: socket.to_owned(), target, readonly: true, from_image: false })
 }
 
 fn one(

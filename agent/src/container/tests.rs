@@ -30,7 +30,13 @@ fn node(volumes: &std::path::Path) -> NodeFacts {
     let engine =
         crate::describe(Some("host-1".to_owned()), BTreeMap::new(), Ipv4Addr::LOCALHOST, String::new());
     let volumes = KnownVolumes::new(volumes.to_owned(), volumes.to_owned());
-    NodeFacts { node: NodeId::from_u128(5), engine, volumes, device_directories: Vec::new() }
+    NodeFacts {
+        node: NodeId::from_u128(5),
+        engine,
+        volumes,
+        device_directories: Vec::new(),
+        docker_socket: "/sockets/7".into(),
+    }
 }
 
 fn assigned(change: impl FnOnce(&mut ContainerSpec)) -> Assignment {
@@ -151,4 +157,18 @@ fn what_an_image_wants_a_volume_for_has_one_that_goes_with_the_task_unless_somet
         sources,
         [("/data".to_owned(), "data".into()), ("/srv/db".to_owned(), volumes.path().join("db"))]
     );
+}
+
+#[test]
+fn the_docker_socket_is_replaced_only_for_a_task_with_an_api_role() {
+    use swarm_model::DockerApiAccess::{Host, Restricted};
+    let host = "/run/docker.sock";
+    for (access, expected) in [(Some(Restricted), "/sockets/7"), (Some(Host), host), (None, host)] {
+        let kind = MountKind::Bind { source: host.to_owned(), create: true };
+        let mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: false }];
+        let built = build(|spec| (spec.mounts, spec.docker_api) = (mounts, access)).unwrap();
+        let [swarm_runtime::Mount::Bind { source, .. }] = &built.mounts[..] else { panic!("{built:?}") };
+        assert_eq!(source.to_str(), Some(expected));
+        assert_eq!(built.host_paths.is_empty(), expected != host);
+    }
 }

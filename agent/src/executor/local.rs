@@ -4,6 +4,7 @@
 //! DIR/state/        what the agent keeps about its tasks
 //! DIR/images/       image content and unpacked layers
 //! DIR/containers/   a directory per container: the runtime's
+//! DIR/sockets/      the tasks' Docker sockets
 //! DIR/builds/       what builds of images have left for later ones
 //! ```
 //!
@@ -50,12 +51,13 @@ use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::logs::{ReadOptions, Reader, Stream};
 use swarm_runtime::{Container, ContainerSpec, LogLimits, Runtime, RuntimeConfig};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::{Executor, LogLine, LogOptions, LogReader};
 use crate::answers::Answers;
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, Builds, BuiltImage};
+use crate::docker_socket::DockerSockets;
 use crate::error_text::chain;
 use crate::images::{Images, Needed, OpenImagesError, ReadyImage};
 use crate::manager_connections::Managers;
@@ -139,6 +141,7 @@ struct Local {
     network: NetworkSlot,
     networks: SharedNetworks,
     balancers: Balancers,
+    docker_sockets: DockerSockets,
     down_backends: down_backends::Publisher,
     /// Held while the networks are examined: once at a time, however many ask.
     examining: tokio::sync::Mutex<()>,
@@ -173,6 +176,8 @@ struct LocalTask {
     container: Option<Arc<Container>>,
     /// On its networks, while it runs.
     membership: Option<Membership>,
+    /// The Docker socket is served until this is dropped.
+    docker_socket: Option<DropGuard>,
     /// It runs only while its lease is renewed.
     is_fenced: bool,
     /// Volumes of the cluster that it mounts, from just before its start to its end.
@@ -207,6 +212,7 @@ impl LocalTask {
     /// Its container has ended, or never began.
     fn end(&mut self) {
         (self.container, self.image, self.membership) = (None, None, None);
+        self.docker_socket = None;
         self.volumes.clear();
     }
 }
@@ -253,6 +259,7 @@ impl LocalExecutor {
             network: NetworkSlot::default(),
             networks: SharedNetworks::default(),
             balancers: Balancers::default(),
+            docker_sockets: DockerSockets::new(directory.join("sockets"), managers.clone(), stopping.clone()),
             down_backends: down_backends::Publisher::default(),
             examining: tokio::sync::Mutex::default(),
             holder_watch: HolderWatch::default(),

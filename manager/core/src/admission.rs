@@ -8,6 +8,7 @@ pub(crate) mod backup;
 mod claims;
 pub(crate) mod cluster;
 mod dependencies;
+mod docker_api;
 pub(crate) mod file;
 mod guests;
 mod host_access;

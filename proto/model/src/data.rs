@@ -85,7 +85,7 @@ impl Mount {
         !self.read_only
             && match &self.kind {
                 MountKind::Volume { .. } => true,
-                MountKind::Bind { source, .. } => !is_no_data(source),
+                MountKind::Bind { source, .. } => !is_no_data(source) && !self.is_docker_socket(),
                 MountKind::Anonymous { .. } | MountKind::Nfs { .. } | MountKind::Tmpfs { .. } => false,
             }
     }

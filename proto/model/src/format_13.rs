@@ -43,6 +43,9 @@ impl ServiceSpec {
         known.drop_container_defaults();
         // Such a manager's nodes set it on every container.
         known.task.container.no_new_privileges = self.task.container.no_new_privileges;
-        known != *self || self.stopped || self.ports.iter().any(|port| !port.host_ips.is_empty())
+        known != *self
+            || self.stopped
+            || self.task.container.docker_api.is_some()
+            || self.ports.iter().any(|port| !port.host_ips.is_empty())
     }
 }

@@ -6,8 +6,8 @@
 use std::path::{Component, Path};
 
 use crate::{
-    ChosenAddress, Command, ContainerSpec, Device, FileKey, FileTarget, FileUse, HealthCheck, HealthTest,
-    Hook, ImageRef, Mount, MountKind, PullSource, Ulimit,
+    ChosenAddress, Command, ContainerSpec, Device, DockerApiAccess, FileKey, FileTarget, FileUse,
+    HealthCheck, HealthTest, Hook, ImageRef, Mount, MountKind, PullSource, Ulimit,
 };
 
 /// Capabilities that give nothing of the host away beside the other walls: Docker's default ones, and to lock memory, which is
@@ -43,12 +43,14 @@ impl ContainerSpec {
     /// The first thing of it that is for admins. `bind_paths`: what everybody who may deploy may mount, with all below it.
     pub fn host_access(&self, bind_paths: &[String]) -> Option<HostAccess> {
         self.admin_option().map(HostAccess::Option).or_else(|| {
-            let mut sources = self.mounts.iter().filter_map(host_source);
+            let mut sources =
+                self.mounts.iter().filter(|mount| !self.is_task_socket(mount)).filter_map(host_source);
             sources.find(|source| !is_allowed(source, bind_paths)).cloned().map(HostAccess::Bind)
         })
     }
 
     /// The first option that requires the admin role, other than a bind mount.
+    #[expect(clippy::too_many_lines, reason = "the pattern has one line for each field")]
     fn admin_option(&self) -> Option<String> {
         let Self {
             // These can give access to the host, and are checked below.
@@ -63,6 +65,7 @@ impl ContainerSpec {
             oom_score_adj,
             mounts,
             hosts,
+            docker_api,
             // These choose the processes in the container, which the other options confine.
             image: ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster },
             entrypoint: _,
@@ -112,7 +115,6 @@ impl ContainerSpec {
             chosen_addresses,
             // Admission checks the host access of the service that owns the shared network namespace.
             network_of: _,
-            docker_api: _,
             log_driver: _,
         } = self;
         health.iter().for_each(harmless_health_check);
@@ -132,6 +134,7 @@ impl ContainerSpec {
             .or_else(|| ulimits.iter().find_map(ulimit_option))
             .or_else(|| mounts.iter().find_map(nfs_server_option))
             .or_else(|| hosts.iter().find_map(host_gateway_option))
+            .or_else(|| docker_api.and_then(docker_api_option))
             // Below 0, the OOM killer prefers the node's own processes to the container.
             .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")))
     }
@@ -145,6 +148,16 @@ fn device_option(Device { path_on_host, path_in_container: _, permissions: _ }: 
 /// The name leads to the programs that listen on the node.
 fn host_gateway_option((name, address): &(String, String)) -> Option<String> {
     (address == ContainerSpec::HOST_GATEWAY).then(|| format!("--add-host {name}:{address}"))
+}
+
+fn docker_api_option(access: DockerApiAccess) -> Option<String> {
+    match access {
+        // The node's own socket is checked as a bind mount.
+        DockerApiAccess::Restricted | DockerApiAccess::Host => None,
+        DockerApiAccess::ReadOnly | DockerApiAccess::Deployer | DockerApiAccess::Admin => {
+            Some(format!("--docker-api {}", access.name()))
+        }
+    }
 }
 
 fn capability_option(name: &str) -> Option<String> {
@@ -280,6 +293,24 @@ mod tests {
         check(|spec| spec.cap_add = vec!["ALL".to_owned()], "--cap-add ALL");
         check(|spec| spec.oom_score_adj = 500, "");
         check(|spec| spec.oom_score_adj = -1, "--oom-score-adj -1");
+    }
+
+    #[test]
+    fn deployers_get_only_the_restricted_docker_api() {
+        use DockerApiAccess::{Admin, Host, ReadOnly, Restricted};
+        for (source, access, expect) in [
+            ("/run/docker.sock", Some(Restricted), ""),
+            ("//var/run/docker.sock", Some(Restricted), ""),
+            ("/run/docker.sock/..", Some(Restricted), "bind /run/docker.sock/.."),
+            ("/run/docker.sock", Some(ReadOnly), "--docker-api read-only"),
+            ("/run/docker.sock", Some(Admin), "--docker-api admin"),
+            ("/run/docker.sock", Some(Host), "bind /run/docker.sock"),
+            ("/run/docker.sock", None, "bind /run/docker.sock"),
+        ] {
+            let kind = MountKind::Bind { source: source.to_owned(), create: false };
+            let mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: false }];
+            check(|spec| (spec.mounts, spec.docker_api) = (mounts, access), expect);
+        }
     }
 
     #[test]

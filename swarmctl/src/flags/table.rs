@@ -190,6 +190,8 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { container(spec).privileged = parse::switch(text)?; Ok(()) }),
     value("security-opt", "OPTION", "no-new-privileges[=false] stops or allows setuid programs [default: the cluster's profile]; seccomp=unconfined disables the system call filter and requires the admin role",
         |spec, text| parse::security_opt(container(spec), text)),
+    value("docker-api", "restricted|read-only|deployer|admin|host", "Access to the cluster's Docker API through a mount of /var/run/docker.sock; restricted is read-only without environment values and config contents; host mounts the node's own socket; all but restricted require the admin role [default: restricted]",
+        |spec, text| { container(spec).docker_api = parse::docker_api(text)? as i32; Ok(()) }),
     value("pid", "host|private", "PID namespace; host shares the node's and requires the admin role",
         |spec, text| { container(spec).host_pid = parse::host_or("pid", "private", text)?; Ok(()) }),
     value("userns", "host|private", "User namespace; private maps container root to an unprivileged host UID [default: host]",

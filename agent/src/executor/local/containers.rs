@@ -1,6 +1,7 @@
 //! Containers: start, watch, stop, remove.
 
 use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -141,6 +142,7 @@ fn attach_and_start(
         publish(network, assignment).map_err(StartFailure::Failed)?;
         spec.network = Network::Netns(netns);
     }
+    spec.kept.extend(docker_socket(node, assignment)?);
     spec.etc_files.hosts =
         Some(hosts(node, network, assignment, &spec.hostname).map_err(StartFailure::Failed)?);
     let start = if may_restart(assignment) { Runtime::restart } else { Runtime::start };
@@ -162,6 +164,18 @@ fn attach_and_start(
         return Err(StartFailure::Failed(error));
     }
     Ok(container)
+}
+
+/// Creates and serves the task's Docker socket, if the task mounts it. Returns the listener for the shim.
+fn docker_socket(node: &Local, assignment: &Assignment) -> Result<Option<OwnedFd>, StartFailure> {
+    let spec = &assignment.spec.container;
+    if !spec.mounts.iter().any(|mount| spec.is_task_socket(mount)) {
+        return Ok(None);
+    }
+    let failed = |error| StartFailure::Failed(format!("cannot create the task's Docker socket: {error}"));
+    let (listener, serving) = node.docker_sockets.create(assignment.task).map_err(failed)?;
+    node.with_task(assignment.task, |local| local.docker_socket = Some(serving));
+    Ok(Some(listener))
 }
 
 /// Waits for a container's end, lets its network go and tells how it ended. An agent that ends stops waiting.
@@ -319,6 +333,9 @@ pub(super) fn remove(node: Arc<Local>, task: TaskId) {
         if let Some(network) = node.network.open_now() {
             network.detach(&task.to_string()).map_err(|error| chain(&error))?;
         }
+        node.docker_sockets
+            .remove(task)
+            .map_err(|error| format!("cannot remove the task's Docker socket: {error}"))?;
         node.tasks.lock().remove(&task);
         Ok(())
     };

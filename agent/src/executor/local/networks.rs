@@ -17,6 +17,7 @@ use swarm_runtime::Container;
 
 use super::{Local, answer_blocking, encryption, name};
 use crate::container::{self, has_ndots, resolv_conf};
+use crate::docker_socket;
 use crate::error_text::chain;
 
 /// As they are in the kernel, with their names.
@@ -282,7 +283,8 @@ pub(super) fn adopt(
         .map_err(|error| {
             format!("cannot recover the task's network state from its shim (supervisor process): {error}")
         })?
-        .into_iter();
+        .into_iter()
+        .filter(|file| !docker_socket::is_listener(file));
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
         return Err("the container's shim process has no saved network state".to_owned());
     };

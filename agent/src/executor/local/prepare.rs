@@ -51,6 +51,7 @@ async fn make_ready(node: &Local, assignment: &Assignment) -> Result<Option<Chec
         engine: node.config.engine.clone(),
         volumes: node.volumes.clone(),
         device_directories: node.config.device_directories.clone(),
+        docker_socket: node.docker_sockets.path(task),
     };
     let spec = container_spec(assignment, &image.manifest.config, image.layers.clone(), &facts);
     let check = health_check(assignment, &image.manifest.config).map_err(|error| refuse(&error))?;

@@ -8,7 +8,8 @@ use std::time::Duration;
 use swarm_agent_core::{Found, Recovered, may_restart};
 use swarm_model::{TaskId, Timestamp};
 use swarm_remove::remove_tree;
-use swarm_runtime::{FoundState, Outcome};
+use swarm_runtime::{Container, FoundState, Outcome};
+use tokio_util::sync::DropGuard;
 
 use super::containers::{discard_files, exit, watch};
 use super::{Local, OpenLocalError, data_path};
@@ -59,9 +60,11 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
             FoundState::Running(container) => {
                 let pid = container.init_pid();
                 let container = Arc::new(container);
+                let docker_socket = adopt_docker_socket(node, task, &container);
                 node.with_task(task, |local| {
                     local.container = Some(Arc::clone(&container));
                     local.is_adopted = true;
+                    local.docker_socket = docker_socket;
                     if let Some(record) = record {
                         local.observe(&record.assignment);
                     }
@@ -81,6 +84,13 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     }
     let Stored { node, tasks, before_reboot, networks } = stored;
     Ok(Recovered { node, tasks, containers, before_reboot, networks })
+}
+
+fn adopt_docker_socket(node: &Local, task: TaskId, container: &Container) -> Option<DropGuard> {
+    node.docker_sockets.adopt(task, container).unwrap_or_else(|error| {
+        tracing::error!(task.id = %task, %error, "cannot recover the task's Docker socket; replace the task");
+        None
+    })
 }
 
 /// A container without a shim, whose processes may still run: its replacement must not meet them. After a reboot none
@@ -124,7 +134,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     node.tasks.lock().clear();
     failures.extend(data_path::clear(node).err());
     node.runtime.remove_cgroup_parent();
-    for name in ["state", "images", "containers", "builds"] {
+    for name in ["state", "images", "containers", "builds", "sockets"] {
         let path = node.config.directory.join(name);
         if let Err(error) = remove_tree(&path) {
             failures.push(format!("cannot remove {}: {error}", path.display()));

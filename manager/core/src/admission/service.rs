@@ -62,6 +62,7 @@ impl Command for CreateService {
         check_schedule(&spec, admission.now)?;
         admission.choose_files(&mut spec)?;
         admission.drop_implied_privilege_option(&mut spec);
+        admission.choose_docker_api(&mut spec);
         admission.check_host_access(&spec, None)?;
         check_follow_tag(&spec, None)?;
         admission.check_size(&spec, None)?;
@@ -136,6 +137,7 @@ impl Command for UpdateService {
                 ),
             }));
         }
+        admission.choose_docker_api(&mut spec);
         admission.check_host_access(&spec, Some(&service.spec))?;
         check_follow_tag(&spec, Some(&service.spec))?;
         admission.check_size(&spec, Some(&service.spec))?;

@@ -364,3 +364,25 @@ fn a_host_port_and_a_mesh_port_of_the_same_number_clash() {
         assert!(refused.to_string().contains("\"first\""), "{refused}");
     }
 }
+
+#[test]
+fn a_docker_socket_mount_is_restricted_unless_an_earlier_release_stored_it() {
+    use swarm_model::DockerApiAccess::{Admin, Restricted};
+    use swarm_model::{Mount, MountKind};
+    let web = |source: &str, access| {
+        let kind = MountKind::Bind { source: source.to_owned(), create: false };
+        let mut web = spec("web");
+        web.task.container.mounts = vec![Mount { kind, target: "/s".to_owned(), read_only: true }];
+        web.task.container.docker_api = access;
+        web
+    };
+    let access = |service: Arc<Service>| service.spec.task.container.docker_api;
+    let (mut bench, socket) = (Bench { store: Store::default(), ..Bench::new() }, "/var/run/docker.sock");
+    bench.apply(vec![Action::CreateCluster(Box::new(swarm_model::Cluster { format: 12, ..cluster() }))]);
+    assert_eq!(access(bench.create(web(socket, None))), None);
+    bench.apply(vec![Action::RaiseFormat { to: 13 }]);
+    assert_eq!(access(bench.update(web(socket, None))), None);
+    assert_eq!(access(bench.update(web(socket, Some(Admin)))), Some(Admin));
+    assert_eq!(access(bench.update(web("/srv", Some(Admin)))), None);
+    assert_eq!(access(bench.update(web(socket, None))), Some(Restricted));
+}

@@ -41,6 +41,8 @@ x-swarm:
   restart_in_place: true
   # What to do if the task's node goes down: replace, wait, fence or warm. See volumes.md.
   on_node_loss: wait
+  # Access through a mount of /var/run/docker.sock: restricted, read-only, deployer, admin or host. See docker-api.md.
+  docker_api: read-only
 ```
 
 This page is generated from `swarmctl/compose/src/cluster` by `RENEW=1 cargo test -p swarm-compose reference`.

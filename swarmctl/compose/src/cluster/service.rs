@@ -40,7 +40,7 @@ pub static LINES: &[Line<Draft>] = &[
     near("annotations", "applied as container labels", |it, node| { it.container().labels.extend(pairs(node)); Ok(true) }),
     refused("provider", "provider plugins cannot run on a cluster", "run the dependency as a regular service"),
     refused("models", "nodes have no built-in model runner", "run a model server as a service"),
-    refused("use_api_socket", "nodes do not provide the Docker API", LEAVE_OUT),
+    refused("use_api_socket", "registry credentials are not passed to containers", "mount /var/run/docker.sock instead"),
     refused("credential_spec", WINDOWS, LEAVE_OUT),
     // From its start to its end.
     honoured("depends_on", |it, node| {
@@ -128,8 +128,10 @@ pub static LINES: &[Line<Draft>] = &[
          each deployment; other paths are copied to a volume", |_, _| Ok(false)),
     but("an absolute path refers to the node; a missing directory is created unless it existed on \
          that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
-    near("volumes.*", "docker.sock exists only on nodes that also run Docker, and the Docker API does not show \
-         this cluster's containers", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
+    near("volumes.*", "in a new service, /var/run/docker.sock is the cluster's Docker API, which is read-only unless \
+         `x-swarm.docker_api` grants more", |it, node| {
+        Ok(it.container().mounts.iter().any(|mount| mount.is_docker_socket() && mount.target == node.text_of("target")))
+    }),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
     but("services that share a volume run on one node", honoured("volumes_from", |_, _| Ok(()))),
     honoured("configs", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Config, file)); Ok(()) }),

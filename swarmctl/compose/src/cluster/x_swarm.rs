@@ -1,6 +1,6 @@
 //! `x-swarm` of a service: what Compose has no key for.
 
-use swarm_model::{OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
+use swarm_model::{DockerApiAccess, OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
 
 use super::draft::Draft;
 use crate::error::Error;
@@ -29,11 +29,15 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
                 ];
                 one_of(node, &actions).map(|action| draft.member.spec.on_node_loss = Some(action))
             }
+            "docker_api" => {
+                let choices = DockerApiAccess::ALL.map(|access| (access.name(), access));
+                one_of(node, &choices).map(|access| draft.container().docker_api = Some(access))
+            }
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node.error("is an unknown key").advice(
                 "valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, \
-                     restart_in_place",
+                     restart_in_place, docker_api",
             )),
         };
         set.map_err(|error| error.within(key))?;

@@ -136,8 +136,20 @@ fn container(container: &v1::ContainerSpec) {
         println!("{title:<16}{}, version {}, target {place}", usage.source, usage.version);
     }
     line("Privileges", &rights(container).join(", "));
+    line("Docker API", docker_api(container.docker_api()));
     for mount in &container.mounts {
         println!("Mount:          {}{}", mount.target, if mount.read_only { " (read-only)" } else { "" });
+    }
+}
+
+fn docker_api(access: v1::DockerApiAccess) -> &'static str {
+    match access {
+        v1::DockerApiAccess::Unspecified => "",
+        v1::DockerApiAccess::Restricted => "restricted",
+        v1::DockerApiAccess::ReadOnly => "read-only",
+        v1::DockerApiAccess::Deployer => "deployer",
+        v1::DockerApiAccess::Admin => "admin",
+        v1::DockerApiAccess::Host => "host",
     }
 }
 

@@ -246,6 +246,7 @@ impl Fields {
         self.debug("seccomp-unconfined", &it.seccomp_unconfined);
         self.debug("host-network", &it.host_network);
         self.debug("network-of", &it.network_of);
+        self.debug("docker-api", &it.docker_api);
         self.debug("host-pid", &it.host_pid);
         self.debug("private-users", &it.private_users);
         let devices = it

@@ -340,6 +340,7 @@ impl<'a, 'b> Trial<'a, 'b> {
         }
         let mut spec = Arc::new(spec);
         self.look(|admission| admission.choose_files(&mut spec))?;
+        self.look(|admission| admission.choose_docker_api(&mut spec));
         Ok(spec)
     }
 
