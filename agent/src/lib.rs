@@ -27,6 +27,7 @@ mod docker_socket;
 mod error_text;
 mod executor;
 mod images;
+mod log_forwarding;
 mod logs;
 mod manager_connections;
 mod node_call;

@@ -410,6 +410,12 @@ impl Runtime {
         Reader::new(self.directory(id).logs(), options)
     }
 
+    /// The directory of a container's log files, for [`crate::logs::Cursor`]. It exists after the first output.
+    #[must_use]
+    pub fn log_directory(&self, id: &str) -> PathBuf {
+        self.directory(id).logs()
+    }
+
     /// Has a process of its own hold a copy of this file from now on, in the place of what it held: the file stays open when
     /// this process ends, however that happens. `part`: the first argument with which the program does more than that, with the file
     /// as its standard input; it has begun once it lets go of its error output.

@@ -19,10 +19,6 @@ pub fn argument_of_docker(argument: &str) -> Option<(&'static str, &'static str)
             "is not needed: nodes pull images with the cluster's registry credentials",
             "run swarmctl registry login REGISTRY once, then retry without this flag",
         ),
-        "--log-driver" | "--log-opt" => (
-            "is not supported: nodes keep the last 30 MiB of each task's logs",
-            "retry without this flag; to read the logs from all nodes: swarmctl service logs -f SERVICE",
-        ),
         "--watch" => (
             "is not supported by this command: use image build to rebuild and deploy one service \
              when files change",

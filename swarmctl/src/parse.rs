@@ -2,6 +2,7 @@
 
 mod dependency;
 mod file;
+mod logging;
 mod mount;
 mod port;
 
@@ -14,6 +15,7 @@ use swarm_proto::v1;
 
 pub use dependency::{dependency, overlap, shown as dependency_shown};
 pub use file::{config, secret};
+pub use logging::{log_driver, log_option};
 pub use mount::mount;
 #[cfg(test)]
 pub use port::ports;

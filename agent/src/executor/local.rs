@@ -5,6 +5,7 @@
 //! DIR/images/       image content and unpacked layers
 //! DIR/containers/   a directory per container: the runtime's
 //! DIR/sockets/      the tasks' Docker sockets
+//! DIR/forwarding/   the state of log forwarders
 //! DIR/builds/       what builds of images have left for later ones
 //! ```
 //!
@@ -60,6 +61,7 @@ use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, Builds, Bu
 use crate::docker_socket::DockerSockets;
 use crate::error_text::chain;
 use crate::images::{Images, Needed, OpenImagesError, ReadyImage};
+use crate::log_forwarding::LogForwarding;
 use crate::manager_connections::Managers;
 use crate::node_to_node::Moves;
 use crate::state_store::{StateError, StateStore};
@@ -142,6 +144,7 @@ struct Local {
     networks: SharedNetworks,
     balancers: Balancers,
     docker_sockets: DockerSockets,
+    log_forwarding: LogForwarding,
     down_backends: down_backends::Publisher,
     /// Held while the networks are examined: once at a time, however many ask.
     examining: tokio::sync::Mutex<()>,
@@ -248,6 +251,13 @@ impl LocalExecutor {
             Builds::open(&directory.join("builds"), images.clone(), Arc::clone(&runtime), stopping.clone());
         let state = StateStore::open(&directory.join("state"))?;
         let (volumes, notes) = (config.volumes.clone(), state.volume_notes().to_owned());
+        let work = TaskTracker::new();
+        let log_forwarding = LogForwarding::new(
+            directory.join("forwarding"),
+            Arc::clone(&runtime),
+            work.clone(),
+            stopping.clone(),
+        );
         let node = Arc::new(Local {
             volumes: KnownVolumes::new(volumes, notes),
             state,
@@ -274,7 +284,8 @@ impl LocalExecutor {
             tasks: Mutex::default(),
             stopping,
             program: InstalledProgram::new(config.program.clone()),
-            work: TaskTracker::new(),
+            work,
+            log_forwarding,
             config,
         });
         let recovered = recover::recover(&node)?;

@@ -6,9 +6,10 @@ use crate::{FileTarget, MountKind, RestartPolicy, ServiceSpec};
 
 impl ServiceSpec {
     /// Removes the options that `swarmctl up` sets by itself, so that a cluster with older nodes deploys a Compose file as the
-    /// older version did. Returns a warning if that leaves a port unpublished.
+    /// older version did. Returns a warning if that leaves a port unpublished or logs not forwarded.
     pub fn drop_container_defaults(&mut self) -> Option<String> {
         let container = &mut self.task.container;
+        let forwards_logs = container.log_driver.take().is_some_and(|driver| driver.forwards());
         container.keep_unhealthy = false;
         container.primary_network = None;
         // Older nodes always have the strict privilege profile.
@@ -32,9 +33,13 @@ impl ServiceSpec {
         // Older nodes would open these ports at all addresses.
         let ports = self.ports.len();
         self.ports.retain(|port| port.host_ips.is_empty() || !port.host_ips.iter().all(IpAddr::is_loopback));
-        (self.ports.len() != ports).then(|| {
-            format!("service {}: loopback ports are not published until all nodes are upgraded", self.name)
-        })
+        let loss = match (self.ports.len() != ports, forwards_logs) {
+            (false, false) => return None,
+            (true, false) => "loopback ports are not published",
+            (false, true) => "logs are not forwarded",
+            (true, true) => "loopback ports are not published and logs are not forwarded",
+        };
+        Some(format!("service {}: {loss} until all nodes are upgraded", self.name))
     }
 
     /// Whether a manager before format 13 would accept this spec and ignore a part of it.

@@ -66,6 +66,7 @@ impl ContainerSpec {
             mounts,
             hosts,
             docker_api,
+            log_driver,
             // These choose the processes in the container, which the other options confine.
             image: ImageRef { name: _, digest: _, source: PullSource::Registry | PullSource::Cluster },
             entrypoint: _,
@@ -115,7 +116,6 @@ impl ContainerSpec {
             chosen_addresses,
             // Admission checks the host access of the service that owns the shared network namespace.
             network_of: _,
-            log_driver: _,
         } = self;
         health.iter().for_each(harmless_health_check);
         post_start.iter().chain(pre_stop).for_each(|Hook { command, timeout: _ }| harmless_command(command));
@@ -135,6 +135,7 @@ impl ContainerSpec {
             .or_else(|| mounts.iter().find_map(nfs_server_option))
             .or_else(|| hosts.iter().find_map(host_gateway_option))
             .or_else(|| docker_api.and_then(docker_api_option))
+            .or_else(|| log_driver.as_ref()?.admin_option())
             // Below 0, the OOM killer prefers the node's own processes to the container.
             .or_else(|| (*oom_score_adj < 0).then(|| format!("--oom-score-adj {oom_score_adj}")))
     }

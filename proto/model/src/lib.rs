@@ -22,6 +22,7 @@ mod id;
 mod image;
 pub mod legacy_text;
 mod log_driver;
+mod log_origin;
 mod mode;
 mod name;
 mod network;
@@ -60,7 +61,8 @@ pub use health::{Command, HealthCheck, HealthState, HealthTest, Hook, only_tcp_p
 pub use host_access::{HostAccess, is_plain, is_plain_source, nfs_source};
 pub use id::{ClusterId, FileId, Id, NetworkId, NodeId, OperatorId, ParseIdError, ServiceId, TaskId};
 pub use image::Image;
-pub use log_driver::LogDriver;
+pub use log_driver::{LogDriver, LogReceiver, Syslog, SyslogAddress, SyslogFormat, SyslogTls};
+pub use log_origin::LogOrigin;
 pub use mode::{Overlap, Schedule, ServiceMode};
 pub use name::{
     NameError, file_name, is_swarm_file_name, is_swarm_service_name, service_name, service_prefixes,

@@ -1,6 +1,7 @@
 //! What a task is to run: the part of a service's spec that replaces tasks when it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -174,6 +175,15 @@ impl ContainerSpec {
         !self.host_network && !self.no_network
     }
 
+    pub fn mounts_docker_socket(&self) -> bool {
+        self.mounts.iter().any(Mount::is_docker_socket)
+    }
+
+    /// Whether the mount gets the task's socket for the cluster's Docker API, and no path of the node.
+    pub fn is_task_socket(&self, mount: &Mount) -> bool {
+        self.docker_api.and_then(DockerApiAccess::role).is_some() && mount.is_docker_socket()
+    }
+
     /// The longest that stopping may take before it is killed.
     pub fn stop_limit(&self) -> Duration {
         self.pre_stop.as_ref().map_or(Duration::ZERO, |hook| hook.timeout) + self.stop_grace_period
@@ -206,6 +216,15 @@ pub struct Mount {
     /// Absolute path in the container.
     pub target: String,
     pub read_only: bool,
+}
+
+impl Mount {
+    /// Whether the source is the Docker socket. Templates are not expanded, so managers and agents always agree.
+    pub fn is_docker_socket(&self) -> bool {
+        const SOCKET_PATHS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+        let MountKind::Bind { source, .. } = &self.kind else { return false };
+        SOCKET_PATHS.map(Path::new).contains(&Path::new(source))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

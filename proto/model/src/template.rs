@@ -100,7 +100,7 @@ impl Template {
         self.fill_with(&values)
     }
 
-    fn fill_with(&self, values: &Value) -> Result<String, TemplateError> {
+    pub(crate) fn fill_with(&self, values: &Value) -> Result<String, TemplateError> {
         self.budget.renew();
         let mut filled = Filled(String::new());
         match self.engine.execute_fmt(&mut filled, values) {

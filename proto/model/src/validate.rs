@@ -41,9 +41,22 @@ impl ServiceSpec {
         check_update("rollback", &self.rollback)?;
         self.task.validate()?;
         self.check_templates()?;
+        self.check_log_driver()?;
         guest::check(self)?;
         container::check_network(self)?;
         health::check_port(self)
+    }
+
+    fn check_log_driver(&self) -> Result<(), SpecError> {
+        let container = &self.task.container;
+        let Some(driver) = &container.log_driver else { return Ok(()) };
+        strings("log-driver", [&driver.name])?;
+        strings("log-opt", driver.options.iter().flat_map(|(key, value)| [key, value]))?;
+        if driver.receiver().map_err(|reason| invalid("log-driver", reason))?.is_some() {
+            let origin = driver.origin(&TaskFacts::example(self), container, &[]);
+            origin.map_err(|error| invalid("log-opt tag", error.to_string()))?;
+        }
+        Ok(())
     }
 
     /// A mistake shows now, not on every node.

@@ -5,6 +5,7 @@
 //! part of a longer one. `current` is written; when it is full it becomes `current.1`, and so on;
 //! the oldest is dropped.
 
+mod cursor;
 mod format;
 mod reader;
 mod unfinished;
@@ -15,6 +16,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub use cursor::{Batch, Cursor};
 pub use reader::{ReadError, ReadOptions, Reader};
 pub(crate) use writer::Writer;
 

@@ -12,11 +12,11 @@ use super::unfinished::{self, Shown};
 use super::{Entry, file_path, format};
 
 /// Bytes of log files that one call of [`Reader::read_batch`] looks at, at most.
-const BATCH_BYTES: usize = 256 << 10;
+pub(super) const BATCH_BYTES: usize = 256 << 10;
 /// Bytes read at once when looking for the start of the tail.
 const BLOCK_BYTES: u64 = 64 << 10;
 /// Rotated files that are looked for, at most.
-const FILES_LIMIT: u32 = 1_000;
+pub(super) const FILES_LIMIT: u32 = 1_000;
 
 /// Where to begin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -129,6 +129,10 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { text.clone_into(&mut container(spec).stop_signal); Ok(()) }),
     value("stop-grace-period", "DURATION", "Time between the stop signal and SIGKILL [default: 10s]",
         |spec, text| { container(spec).stop_grace_period = Some(micros(parse::duration(text)?)); Ok(()) }),
+    value("log-driver", "DRIVER", "Also send the output to syslog or journald; with json-file, local, none or '' it is only kept on the node",
+        |spec, text| { parse::log_driver(container(spec), text); Ok(()) }),
+    value("log-opt", "KEY=VALUE", "Logging driver option, e.g. tag={{.Name}}; KEY= removes it; syslog-address and TLS files require the admin role",
+        |spec, text| parse::log_option(container(spec), text)),
     // Files.
     switch("read-only", "Make the root file system read-only",
         |spec, text| { container(spec).read_only = parse::switch(text)?; Ok(()) }),
@@ -436,6 +440,7 @@ mod tests {
             ("--network service:vpn", "--network-rm service:vpn"),
             ("--endpoint-mode dnsrr", "--endpoint-mode vip"),
             ("--privileged --pid host --network host", "--privileged=false --pid private --network-rm host"),
+            ("--log-opt tag=a --log-driver syslog", "--log-driver="),
             ("--userns private", "--userns host"),
             ("--security-opt seccomp=unconfined", "--security-opt seccomp=default"),
             (

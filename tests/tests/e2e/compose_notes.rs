@@ -16,7 +16,7 @@ services:
     image: busybox:1
     init: true
     environment: [VERSION={version}]
-    logging: {{driver: syslog}}
+    logging: {{driver: fluentd}}
     volumes: ['./web.conf:/web.conf:ro', './state.txt:/state.txt']
   worker:
     image: busybox:1

@@ -1,6 +1,7 @@
 //! Containers: start, watch, stop, remove.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +92,8 @@ fn start_container(
     });
     let files = filled(node, assignment, files).map_err(StartFailure::Refused)?;
     spec.confidential = confidential(&files).map_err(StartFailure::Failed)?;
+    forward_logs(node, assignment, &spec.env)
+        .map_err(|error| StartFailure::Failed(format!("cannot set up log forwarding: {error}")))?;
     let name = name(assignment);
     // Before it writes to a volume that is being copied.
     node.with_task(task, |local| local.observe(assignment));
@@ -101,6 +104,7 @@ fn start_container(
     drop(starts);
     match started {
         Ok(container) => {
+            node.log_forwarding.note_running(task);
             let container = Arc::new(container);
             node.with_task(task, |local| local.container = Some(Arc::clone(&container)));
             Ok(container)
@@ -111,6 +115,13 @@ fn start_container(
             Err(error)
         }
     }
+}
+
+fn forward_logs(node: &Local, assignment: &Assignment, env: &[String]) -> io::Result<()> {
+    let spec = &assignment.spec.container;
+    let Some(driver) = spec.log_driver.as_ref().filter(|driver| driver.forwards()) else { return Ok(()) };
+    let facts = TaskFacts::new(assignment, node.config.node, &node.config.engine);
+    node.log_forwarding.start(driver.clone(), driver.origin(&facts, spec, env).map_err(io::Error::other)?)
 }
 
 fn filled(node: &Local, assignment: &Assignment, files: Vec<TaskFile>) -> Result<Vec<TaskFile>, String> {
@@ -203,6 +214,7 @@ pub(super) async fn watch(node: Arc<Local>, task: TaskId, container: Arc<Contain
         killed_for.unwrap_or(exit)
     });
     let exit = exit.await.unwrap_or_else(|error| Exit::Lost { reason: error.to_string() });
+    node.log_forwarding.note_exited(task);
     let keeps_files = node.tasks.lock().get(&task).is_some_and(|local| local.may_restart);
     node.answers.send(Event::Exited { task, exit }).await;
     if !keeps_files {
@@ -329,6 +341,7 @@ fn send(node: &Local, task: TaskId, signal: impl Fn(&Container) -> Result<(), Co
 
 pub(super) fn remove(node: Arc<Local>, task: TaskId) {
     let work = move |node: &Local| {
+        node.log_forwarding.take_logs(task);
         node.runtime.remove(&task.to_string()).map_err(|error| chain(&error))?;
         if let Some(network) = node.network.open_now() {
             network.detach(&task.to_string()).map_err(|error| chain(&error))?;

@@ -1,4 +1,4 @@
-//! Health checks of the container runtime, the data path and the disks.
+//! Health checks of the container runtime, the data path, the disks and log forwarding.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,6 +12,8 @@ use crate::error_text::chain;
 
 /// The ID of the container that tests the runtime.
 pub(super) const TEST_CONTAINER: &str = "runtime-check";
+/// Failing log receivers in one report. The rest of the report is for other faults.
+const MAX_LOG_FAULTS: usize = 8;
 
 /// What operations have shown about the host.
 #[derive(Debug, Default)]
@@ -73,6 +75,8 @@ pub(super) fn check(node: &Local) -> Vec<NodeFault> {
         "",
     )));
     faults.extend(disks(node).map(fault(NodeCheck::Disk, FaultScope::Node, "")));
+    let undelivered = node.log_forwarding.failures().into_iter().take(MAX_LOG_FAULTS);
+    faults.extend(undelivered.map(fault(NodeCheck::Runtime, FaultScope::Node, "")));
     faults
 }
 

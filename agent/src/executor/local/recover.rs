@@ -19,6 +19,7 @@ use crate::state_store::Stored;
 /// Reads the records and finds the containers; those that run are watched from now on.
 pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     let stored = node.state.load()?;
+    node.log_forwarding.recover();
     let mut containers = BTreeMap::new();
     for found in node.runtime.adopt()? {
         if found.id == super::host_checks::TEST_CONTAINER {
@@ -69,6 +70,7 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
                         local.observe(&record.assignment);
                     }
                 });
+                node.log_forwarding.note_running(task);
                 node.work.spawn(watch(Arc::clone(node), task, container));
                 Found::Running {
                     pid: u32::try_from(pid).expect("a process's number"),
@@ -96,9 +98,11 @@ fn adopt_docker_socket(node: &Local, task: TaskId, container: &Container) -> Opt
 /// A container without a shim, whose processes may still run: its replacement must not meet them. After a reboot none
 /// does, and its output is kept.
 fn end_lost(node: &Local, task: TaskId, stored: &Stored) {
-    if !stored.before_reboot.contains(&task)
-        && let Err(error) = node.runtime.remove(&task.to_string())
-    {
+    if stored.before_reboot.contains(&task) {
+        return;
+    }
+    node.log_forwarding.take_logs(task);
+    if let Err(error) = node.runtime.remove(&task.to_string()) {
         tracing::error!(task.id = %task, error = chain(&error), "cannot remove a container whose shim has exited");
     }
 }
@@ -134,7 +138,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     node.tasks.lock().clear();
     failures.extend(data_path::clear(node).err());
     node.runtime.remove_cgroup_parent();
-    for name in ["state", "images", "containers", "builds", "sockets"] {
+    for name in ["state", "images", "containers", "builds", "sockets", "forwarding"] {
         let path = node.config.directory.join(name);
         if let Err(error) = remove_tree(&path) {
             failures.push(format!("cannot remove {}: {error}", path.display()));

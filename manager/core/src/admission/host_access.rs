@@ -47,7 +47,7 @@ impl Admission<'_> {
         let what = match container.host_access(allowed) {
             None => return Ok(()),
             Some(HostAccess::Option(option)) => {
-                format!("{option} requires the admin role: {who} has root access to the node")
+                format!("{option} requires the admin role: {who} gains privileges beyond the container")
             }
             Some(HostAccess::Bind(source)) if !source.starts_with('/') => format!(
                 "mounting NFS export {source} requires the admin role, because the NFS server may \

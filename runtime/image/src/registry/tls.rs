@@ -8,16 +8,25 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-/// `certificates`: PEM, beside the system's.
-pub(super) fn config(certificates: &str) -> Result<ClientConfig, Error> {
+/// Trusts the system's CAs and these PEM certificates.
+///
+/// # Errors
+/// A certificate is invalid, or there is none to trust.
+pub fn certificate_verifier(certificates: &str) -> Result<Arc<dyn ServerCertVerifier>, Error> {
     let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates.as_bytes()).collect();
     let own = own.map_err(|error| Error::General(error.to_string()))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let usual = rustls_platform_verifier::Verifier::new_with_extra_roots(own.clone(), Arc::clone(&provider))?;
+    let usual = rustls_platform_verifier::Verifier::new_with_extra_roots(own.clone(), provider)?;
+    Ok(Arc::new(Verifier { usual, own }))
+}
+
+/// `certificates`: PEM, beside the system's.
+pub(super) fn config(certificates: &str) -> Result<ClientConfig, Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(builder
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { usual, own }))
+        .with_custom_certificate_verifier(certificate_verifier(certificates)?)
         .with_no_client_auth())
 }
 

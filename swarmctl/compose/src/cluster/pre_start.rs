@@ -85,6 +85,7 @@ fn container(node: &Node, service: &ContainerSpec) -> ContainerSpec {
         dns: service.dns.clone(),
         dns_search: service.dns_search.clone(),
         dns_options: service.dns_options.clone(),
+        log_driver: service.log_driver.clone(),
         labels: service.labels.clone(),
         host_network: service.host_network,
         no_network: service.no_network,

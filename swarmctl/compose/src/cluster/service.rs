@@ -2,7 +2,8 @@
 
 use swarm_model::{
     Command, Constraint, Demand, Device, EndpointMode, FailureAction, FileKind, HealthCheck, HealthTest,
-    Hook, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder, UpdatePolicy, device_name,
+    Hook, LogDriver, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder, UpdatePolicy,
+    device_name,
 };
 
 use super::draft::{Draft, command, cpus, dependency, duration, number, pairs, text, texts};
@@ -59,7 +60,13 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("stop_grace_period", |it, node| { it.container().stop_grace_period = duration(node); Ok(()) }),
     near("attach", "ignored; view the output with `swarmctl service logs`", |_, _| Ok(true)),
     near("develop", "ignored; to redeploy when files change, run `swarmctl image build --deploy SERVICE --watch`", |_, _| Ok(true)),
-    near("logging", "ignored; logs are stored on the task's node and shown by `swarmctl service logs`", |_, _| Ok(true)),
+    near("logging", "ignored unless the driver is syslog or journald; logs are stored on the task's node and shown by \
+         `swarmctl service logs`", |it, node| {
+        let options = node.get("options").map(pairs).unwrap_or_default();
+        // Storing a driver that has no effect would replace the tasks of deployed stacks.
+        it.container().log_driver = Some(LogDriver { name: node.text_of("driver").to_owned(), options }).filter(LogDriver::forwards);
+        Ok(it.container().log_driver.is_none())
+    }),
     // What it may use.
     honoured("cpus", |it, node| { it.task().limits.cpu_nanos = Some(cpus(node)).filter(|cpus| *cpus > 0); Ok(()) }),
     honoured("cpu_period", |it, node| { it.cpu_period = number::<u32>(node)?.max(1).into(); Ok(()) }),

@@ -469,3 +469,21 @@ fn services_that_share_a_writable_host_directory_form_a_placement_group() {
     check_groups(&on("a"), writer, "same");
     check_groups(&on("a"), &on("b"), "none");
 }
+
+#[test]
+fn only_a_forwarding_log_driver_changes_the_spec() {
+    let expected = r#"{"name": "syslog", "options": {"syslog-facility": "16"}}"#;
+    check(
+        "logging: {driver: syslog, options: {syslog-facility: 16}}",
+        &[("/task/container/log_driver", expected)],
+    );
+    for logging in ["{driver: json-file}", "{driver: loki}", "{options: {max-size: 1m}}"] {
+        let stack = stack(&format!("logging: {logging}")).unwrap();
+        assert_eq!(stack.services["web"].spec.task.container.log_driver, None);
+    }
+}
+
+#[test]
+fn x_swarm_sets_the_docker_api_access() {
+    check("x-swarm: {docker_api: read-only}", &[("/task/container/docker_api", r#""ReadOnly""#)]);
+}

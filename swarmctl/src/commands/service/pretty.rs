@@ -136,6 +136,10 @@ fn container(container: &v1::ContainerSpec) {
         println!("{title:<16}{}, version {}, target {place}", usage.source, usage.version);
     }
     line("Privileges", &rights(container).join(", "));
+    if let Some(driver) = &container.log_driver {
+        line("Log driver", &driver.name);
+        line(" Options", &joined(&driver.options));
+    }
     line("Docker API", docker_api(container.docker_api()));
     for mount in &container.mounts {
         println!("Mount:          {}{}", mount.target, if mount.read_only { " (read-only)" } else { "" });

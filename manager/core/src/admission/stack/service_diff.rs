@@ -237,7 +237,14 @@ impl Fields {
         self.debug("memory-swap", &it.memory_swap_bytes);
         self.debug("shm-size", &it.shm_bytes);
         self.debug("generic-resource", &it.generic_resources);
+        self.logging(it);
         self.isolation(it);
+    }
+
+    fn logging(&mut self, it: &ContainerSpec) {
+        let Some(driver) = &it.log_driver else { return };
+        self.put("log-driver", &driver.name);
+        driver.options.iter().for_each(|(key, value)| self.put(&format!("log-opt.{key}"), quoted(value)));
     }
 
     fn isolation(&mut self, it: &ContainerSpec) {

@@ -1,0 +1,121 @@
+//! Forwards the output of tasks to syslog or journald.
+//!
+//! A forwarder reads the log files that the task's shim writes, so no receiver can block a container.
+
+mod backlog;
+mod connection;
+mod forwarder;
+mod journald;
+mod syslog;
+mod tls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use swarm_model::{LogDriver, LogOrigin, TaskId};
+use swarm_runtime::Runtime;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use backlog::{Backlog, Route};
+use forwarder::{Forwarder, Phase, RETAINED_BYTES};
+
+/// The forwarders of this node. Its methods block for file operations.
+pub(crate) struct LogForwarding {
+    directory: PathBuf,
+    runtime: Arc<Runtime>,
+    /// The forwarder of a removed task leaves this map and ends by itself.
+    forwarders: Mutex<BTreeMap<TaskId, Arc<Forwarder>>>,
+    /// One permit for each byte that removed tasks may keep on disk.
+    retention: Arc<Semaphore>,
+    work: TaskTracker,
+    stopping: CancellationToken,
+}
+
+impl LogForwarding {
+    pub fn new(
+        directory: PathBuf,
+        runtime: Arc<Runtime>,
+        work: TaskTracker,
+        stopping: CancellationToken,
+    ) -> Self {
+        let retention = Arc::new(Semaphore::new(RETAINED_BYTES));
+        Self { directory, runtime, forwarders: Mutex::default(), retention, work, stopping }
+    }
+
+    /// Resumes the forwarders of an earlier swarmd. Their containers count as exited until [`Self::note_running`].
+    pub fn recover(&self) {
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if let Err(error) = self.resume(path.clone()) {
+                tracing::warn!(path = %path.display(), %error, "cannot resume log forwarding");
+                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) {
+                    backlog::delete(&path);
+                }
+            }
+        }
+    }
+
+    fn resume(&self, directory: PathBuf) -> io::Result<()> {
+        let route = Route::load(&directory)?;
+        let backlog = self.backlog(directory, &route);
+        let phase = if backlog.has_container() { Phase::Exited } else { Phase::Removed };
+        self.spawn(route, backlog, phase)
+    }
+
+    /// Call this before the container starts. A container that restarts in place keeps its forwarder.
+    pub fn start(&self, driver: LogDriver, origin: LogOrigin) -> io::Result<()> {
+        let task = origin.task;
+        if self.forwarders.lock().contains_key(&task) {
+            return Ok(());
+        }
+        // A removed container of the same task may still have a backlog.
+        let directory = self.directory.join(format!("{task}.{:08x}", rand::random::<u32>()));
+        let route = Route { driver, origin };
+        route.store(&directory).inspect_err(|_| backlog::delete(&directory))?;
+        let backlog = self.backlog(directory, &route);
+        self.spawn(route, backlog, Phase::Exited)
+    }
+
+    fn backlog(&self, directory: PathBuf, route: &Route) -> Backlog {
+        Backlog::new(directory, self.runtime.log_directory(&route.origin.task.to_string()))
+    }
+
+    fn spawn(&self, route: Route, backlog: Backlog, phase: Phase) -> io::Result<()> {
+        let task = route.origin.task;
+        let forwarder = Arc::new(Forwarder::new(route, backlog, phase)?);
+        if phase != Phase::Removed {
+            self.forwarders.lock().insert(task, Arc::clone(&forwarder));
+        }
+        let running = forwarder.run(Arc::clone(&self.retention));
+        self.work.spawn(self.stopping.clone().run_until_cancelled_owned(running));
+        Ok(())
+    }
+
+    pub fn note_running(&self, task: TaskId) {
+        self.forwarders.lock().get(&task).inspect(|forwarder| forwarder.set_phase(Phase::Running));
+    }
+
+    pub fn note_exited(&self, task: TaskId) {
+        self.forwarders.lock().get(&task).inspect(|forwarder| forwarder.set_phase(Phase::Exited));
+    }
+
+    /// Takes the log files of a container that is about to be removed, so that its last lines are still sent.
+    pub fn take_logs(&self, task: TaskId) {
+        let Some(forwarder) = self.forwarders.lock().remove(&task) else { return };
+        if let Err(error) = forwarder.backlog.take_logs() {
+            tracing::warn!(task.id = %task, %error, "cannot keep the logs of a removed task for forwarding");
+        }
+        forwarder.set_phase(Phase::Removed);
+    }
+
+    /// The reasons why running tasks' output is not being delivered.
+    pub fn failures(&self) -> BTreeSet<String> {
+        self.forwarders.lock().values().filter_map(|forwarder| forwarder.failure()).collect()
+    }
+}

@@ -1,0 +1,99 @@
+//! The files of one forwarder.
+//!
+//! ```text
+//! route.json    the driver, and the fields that identify the container
+//! cursor.json   the end of the delivered output
+//! logs/         the container's log files, after the container was removed
+//! ```
+//!
+//! Nothing is synced, as with the log files themselves. A lost cursor only causes duplicates.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use swarm_model::{LogDriver, LogOrigin};
+use swarm_runtime::logs::{Batch, Cursor};
+
+const ROUTE: &str = "route.json";
+const CURSOR: &str = "cursor.json";
+const LOGS: &str = "logs";
+
+/// The settings of a forwarder, which can outlive its task's assignment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Route {
+    pub driver: LogDriver,
+    pub origin: LogOrigin,
+}
+
+impl Route {
+    pub fn load(directory: &Path) -> io::Result<Self> {
+        serde_json::from_slice(&fs::read(directory.join(ROUTE))?)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    pub fn store(&self, directory: &Path) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        fs::write(directory.join(ROUTE), serde_json::to_vec(self)?)
+    }
+}
+
+/// A container's undelivered output.
+pub(super) struct Backlog {
+    directory: PathBuf,
+    /// The log directory. The lock keeps it from moving during a read.
+    logs: Mutex<PathBuf>,
+    cursor: Mutex<Cursor>,
+}
+
+impl Backlog {
+    pub fn new(directory: PathBuf, container_logs: PathBuf) -> Self {
+        let logs = Some(directory.join(LOGS)).filter(|taken| taken.exists()).unwrap_or(container_logs);
+        let cursor =
+            fs::read(directory.join(CURSOR)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self { directory, logs: Mutex::new(logs), cursor: Mutex::new(cursor.unwrap_or_default()) }
+    }
+
+    pub fn has_container(&self) -> bool {
+        self.logs.lock().parent().is_some_and(|parent| parent != self.directory && parent.exists())
+    }
+
+    pub fn read(&self) -> io::Result<Option<Batch>> {
+        self.cursor.lock().read(&self.logs.lock())
+    }
+
+    /// The cursor advances in memory even if it cannot be stored.
+    pub fn advance(&self, cursor: Cursor) -> io::Result<()> {
+        let (bytes, temporary) = (serde_json::to_vec(&cursor)?, self.directory.join("cursor.new"));
+        *self.cursor.lock() = cursor;
+        fs::write(&temporary, bytes)?;
+        fs::rename(temporary, self.directory.join(CURSOR))
+    }
+
+    pub fn take_logs(&self) -> io::Result<()> {
+        let (mut logs, taken) = (self.logs.lock(), self.directory.join(LOGS));
+        match fs::rename(std::mem::replace(&mut *logs, taken.clone()), taken) {
+            // The container wrote nothing.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
+    }
+
+    pub fn size_bytes(&self) -> io::Result<u64> {
+        fs::read_dir(&*self.logs.lock())?.map(|file| Ok(file?.metadata()?.len())).sum()
+    }
+
+    pub fn delete(&self) -> io::Result<()> {
+        swarm_remove::remove_tree(&self.directory)
+    }
+}
+
+/// Deletes a directory that has no usable route.
+pub(super) fn delete(directory: &Path) {
+    if let Err(error) = swarm_remove::remove_tree(directory) {
+        tracing::warn!(path = %directory.display(), %error, "cannot remove a log forwarder's files");
+    }
+}

@@ -1,0 +1,197 @@
+//! Sends one container's output in batches. A batch that fails is sent again.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use swarm_model::{LogReceiver, TaskId};
+use swarm_runtime::logs::Entry;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use super::backlog::{Backlog, Route};
+use super::connection::Connection;
+use super::{journald, syslog};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
+/// A batch that takes longer is reported. The connection stays open, because closing it would lose buffered lines.
+const STALL_TIME: Duration = Duration::from_secs(5);
+/// Every removed task has this long to deliver its output.
+const REMOVAL_GRACE: Duration = Duration::from_secs(30);
+/// After that, its output is kept for this long if it fits in [`RETAINED_BYTES`].
+const RETENTION: Duration = Duration::from_secs(3_600);
+pub(super) const RETAINED_BYTES: usize = 256 << 20;
+/// Each task counts as at least this much, so at most 256 removed tasks are retained.
+const MIN_RETAINED_BYTES: u64 = 1 << 20;
+
+/// The state of a forwarder's container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Running,
+    /// The container writes nothing now, but may start.
+    Exited,
+    Removed,
+}
+
+enum Encoder {
+    Syslog(syslog::Encoder),
+    Journald(journald::Encoder),
+}
+
+pub(super) struct Forwarder {
+    pub backlog: Arc<Backlog>,
+    task: TaskId,
+    receiver: LogReceiver,
+    /// The receiver's address or the driver's name, for messages.
+    destination: String,
+    encoder: Encoder,
+    phase: watch::Sender<Phase>,
+    failure: Mutex<Option<String>>,
+}
+
+impl Forwarder {
+    pub fn new(Route { mut driver, origin }: Route, backlog: Backlog, phase: Phase) -> io::Result<Self> {
+        let receiver = driver.receiver().map_err(io::Error::other)?;
+        let receiver = receiver.ok_or_else(|| io::Error::other("the logging driver has no receiver"))?;
+        Ok(Self {
+            backlog: Arc::new(backlog),
+            task: origin.task,
+            encoder: match &receiver {
+                LogReceiver::Syslog(options) => Encoder::Syslog(syslog::Encoder::new(options, &origin)),
+                LogReceiver::Journald => Encoder::Journald(journald::Encoder::new(&origin)),
+            },
+            receiver,
+            destination: driver
+                .options
+                .remove("syslog-address")
+                .filter(|it| !it.is_empty())
+                .unwrap_or(driver.name),
+            phase: watch::Sender::new(phase),
+            failure: Mutex::default(),
+        })
+    }
+
+    pub fn set_phase(&self, phase: Phase) {
+        self.phase.send_replace(phase);
+    }
+
+    /// `None` for an exited container, whose receiver the operator can no longer correct.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone().filter(|_| *self.phase.borrow() == Phase::Running)
+    }
+
+    /// Returns when the container is removed and its output is delivered or has expired.
+    pub async fn run(self: Arc<Self>, retention: Arc<Semaphore>) {
+        tokio::select! {
+            () = self.forward() => {}
+            () = self.expire(&retention) => {
+                tracing::warn!(task.id = %self.task, receiver = self.destination, "dropping the undelivered logs of a removed task");
+            }
+        }
+        if let Err(error) = self.on_disk(Backlog::delete).await {
+            tracing::warn!(task.id = %self.task, %error, "cannot remove a log forwarder's files");
+        }
+    }
+
+    async fn expire(&self, retention: &Semaphore) {
+        self.phase.subscribe().wait_for(|phase| *phase == Phase::Removed).await.expect("self has the sender");
+        sleep(REMOVAL_GRACE).await;
+        let bytes = self.on_disk(Backlog::size_bytes).await.unwrap_or(0).max(MIN_RETAINED_BYTES);
+        if let Ok(_reserved) = retention.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)) {
+            sleep(RETENTION).await;
+        }
+    }
+
+    async fn forward(&self) {
+        let (mut phases, mut connection, mut retry_delay) = (self.phase.subscribe(), None, POLL_INTERVAL);
+        loop {
+            // The phase is read first, so that the last read of the files follows the container's last write.
+            let phase = *phases.borrow_and_update();
+            if let Err(error) = self.drain(&mut connection).await {
+                connection = None;
+                self.report(&error.to_string());
+                sleep(retry_delay).await;
+                retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+                continue;
+            }
+            self.clear_failure();
+            retry_delay = POLL_INTERVAL;
+            match phase {
+                Phase::Running => sleep(POLL_INTERVAL).await,
+                Phase::Exited => {
+                    connection = None;
+                    phases.changed().await.expect("self has the sender");
+                }
+                Phase::Removed => return,
+            }
+        }
+    }
+
+    /// Sends everything that has been written so far.
+    async fn drain(&self, connection: &mut Option<Connection>) -> io::Result<()> {
+        while let Some(batch) = self.on_disk(Backlog::read).await? {
+            let mut sending = pin!(self.send(connection, &batch.entries));
+            if let Ok(result) = timeout(STALL_TIME, &mut sending).await {
+                result?;
+                self.clear_failure();
+            } else {
+                self.report("the receiver is slow or not responding");
+                sending.await?;
+            }
+            if batch.follows_gap {
+                tracing::warn!(task.id = %self.task, "log rotation deleted output before it was forwarded");
+            }
+            if let Err(error) = self.on_disk(move |backlog| backlog.advance(batch.next)).await {
+                // The disk check reports a full disk.
+                tracing::debug!(task.id = %self.task, %error, "cannot store the log forwarding position");
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&self, connection: &mut Option<Connection>, entries: &[Entry]) -> io::Result<()> {
+        // Receivers close idle connections, so only a failure of a new connection is reported.
+        if let Some(open) = connection
+            && self.write(open, entries).await.is_ok()
+        {
+            return Ok(());
+        }
+        self.write(connection.insert(Connection::open(&self.receiver).await?), entries).await
+    }
+
+    async fn write(&self, connection: &mut Connection, entries: &[Entry]) -> io::Result<()> {
+        for entry in entries {
+            let record = match &self.encoder {
+                Encoder::Syslog(_) if entry.bytes.is_empty() => continue,
+                Encoder::Syslog(encoder) => encoder.record(entry),
+                Encoder::Journald(encoder) => encoder.record(entry),
+            };
+            connection.send(&record).await?;
+        }
+        connection.confirm().await
+    }
+
+    fn report(&self, cause: &str) {
+        let message = format!("cannot forward logs to {}: {cause}", self.destination);
+        if self.failure.lock().replace(message).is_none() {
+            tracing::warn!(task.id = %self.task, receiver = self.destination, error = cause, "cannot forward logs; retrying");
+        }
+    }
+
+    fn clear_failure(&self) {
+        if self.failure.lock().take().is_some() {
+            tracing::info!(task.id = %self.task, receiver = self.destination, "log forwarding has resumed");
+        }
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Backlog) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let backlog = Arc::clone(&self.backlog);
+        tokio::task::spawn_blocking(move || work(&backlog)).await?
+    }
+}

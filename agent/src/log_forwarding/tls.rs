@@ -1,0 +1,85 @@
+//! TLS settings for a syslog server.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use swarm_model::SyslogTls;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+
+/// Several times the size of a system's CA bundle.
+const MAX_PEM_BYTES: u64 = 1 << 20;
+
+/// Reads the files for each connection, so that renewed certificates are used. Blocks.
+pub(super) fn connector(options: &SyslogTls) -> io::Result<TlsConnector> {
+    let provider = Arc::new(crypto::ring::default_provider());
+    let verifier = match &options.ca_cert {
+        _ if options.skip_verify => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
+        Some(path) => load(path, |pem| swarm_image::certificate_verifier(pem).ok())?,
+        None => swarm_image::certificate_verifier("").map_err(io::Error::other)?,
+    };
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
+    let config = match &options.cert_and_key {
+        Some((cert, key)) => {
+            let chain =
+                load(cert, |pem| CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::ok).collect())?;
+            let key = load(key, |pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok())?;
+            builder.with_client_auth_cert(chain, key).map_err(io::Error::other)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    Ok(Arc::new(config).into())
+}
+
+/// The error never quotes the file, because every operator can read the error.
+fn load<T>(path: &Path, parse: impl FnOnce(&str) -> Option<T>) -> io::Result<T> {
+    let pem = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_PEM_BYTES)));
+    let pem = pem.map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))?;
+    parse(&pem).ok_or_else(|| io::Error::other(format!("invalid PEM file {}", path.display())))
+}
+
+/// The verifier for `syslog-tls-skip-verify`.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,94 @@
+//! Expands the `tag`, `labels` and `env` options for one task.
+
+use std::collections::BTreeMap;
+
+use gotmpl::tmap;
+use serde::{Deserialize, Serialize};
+
+use crate::{ContainerSpec, LogDriver, TaskFacts, TaskId, Template, TemplateError};
+
+const MAX_TAG_BYTES: usize = 255;
+/// With these two limits, a record with a 16 KiB line fits in a UDP datagram even if every value is escaped.
+const MAX_ATTRIBUTES: usize = 32;
+const MAX_ATTRIBUTE_BYTES: usize = 512;
+const SHORT_ID_BYTES: usize = 12;
+
+/// Identifies a container in each of its forwarded records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogOrigin {
+    pub task: TaskId,
+    /// `SERVICE.SLOT.TASK`.
+    pub name: String,
+    pub image: String,
+    /// The node's host name.
+    pub hostname: String,
+    pub tag: String,
+    /// The selected labels and environment variables.
+    pub attributes: BTreeMap<String, String>,
+}
+
+impl LogDriver {
+    /// `env` is the container's environment, as `KEY=VALUE`.
+    ///
+    /// # Errors
+    /// The tag is not a valid template.
+    pub fn origin(
+        &self,
+        facts: &TaskFacts<'_>,
+        spec: &ContainerSpec,
+        env: &[String],
+    ) -> Result<LogOrigin, TemplateError> {
+        let name = format!("{}.{}.{}", facts.service_name, facts.slot, facts.task);
+        let image = spec.image.name.trim_start_matches("docker.io/library/").trim_start_matches("docker.io/");
+        let digest = spec.image.digest.as_deref().unwrap_or_default();
+        let labels = labels(facts, spec, &name);
+        let values = tmap! {
+            "ID" => facts.task.hostname(),
+            "FullID" => facts.task.to_string(),
+            "Name" => name.as_str(),
+            "ImageID" => truncated(digest.trim_start_matches("sha256:"), SHORT_ID_BYTES),
+            "ImageFullID" => digest,
+            "ImageName" => image,
+            // Existing syslog filters match this name.
+            "DaemonName" => "docker",
+            "Hostname" => facts.hostname,
+            "ContainerLabels" => &labels,
+        };
+        let tag = Template::parse(self.option("tag").unwrap_or("{{.ID}}"))?.fill_with(&values)?;
+        let keys = |option| self.option(option).into_iter().flat_map(|keys| keys.split(','));
+        let variable = |key: &str| env.iter().find_map(|entry| entry.strip_prefix(key)?.strip_prefix('='));
+        let attributes = keys("labels")
+            .filter_map(|key| Some((key, labels.get(key)?.as_str())))
+            .chain(keys("env").filter_map(|key| Some((key, variable(key)?))))
+            .take(MAX_ATTRIBUTES)
+            .map(|(key, value)| (key.to_owned(), truncated(value, MAX_ATTRIBUTE_BYTES)));
+        Ok(LogOrigin {
+            task: facts.task,
+            name,
+            image: image.to_owned(),
+            hostname: facts.hostname.to_owned(),
+            tag: truncated(&tag, MAX_TAG_BYTES),
+            attributes: attributes.collect(),
+        })
+    }
+}
+
+/// The container's labels, with those that Docker Swarm adds.
+fn labels(facts: &TaskFacts<'_>, spec: &ContainerSpec, name: &str) -> BTreeMap<String, String> {
+    let added = [
+        ("node.id", facts.node.to_string()),
+        ("service.id", facts.service.to_string()),
+        ("service.name", facts.service_name.to_owned()),
+        ("task.id", facts.task.to_string()),
+        ("task.name", name.to_owned()),
+    ];
+    let mut labels = spec.labels.clone();
+    labels.extend(added.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
+    let stack = facts.service_labels.get_key_value(crate::Stack::LABEL);
+    labels.extend(stack.map(|(key, value)| (key.clone(), value.clone())));
+    labels
+}
+
+fn truncated(text: &str, max_bytes: usize) -> String {
+    text[..text.floor_char_boundary(max_bytes)].to_owned()
+}
