@@ -2,6 +2,7 @@
 
 mod dependency;
 mod file;
+mod logging;
 mod mount;
 mod port;
 
@@ -14,6 +15,7 @@ use swarm_proto::v1;
 
 pub use dependency::{dependency, overlap, shown as dependency_shown};
 pub use file::{config, secret};
+pub use logging::{log_driver, log_option};
 pub use mount::mount;
 #[cfg(test)]
 pub use port::ports;
@@ -285,6 +287,17 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
             name.clone_into(&mut address.network);
             Ok((network, address))
         }
+    }
+}
+
+pub fn docker_api(text: &str) -> Result<v1::DockerApiAccess, String> {
+    match text {
+        "restricted" => Ok(v1::DockerApiAccess::Restricted),
+        "read-only" => Ok(v1::DockerApiAccess::ReadOnly),
+        "deployer" => Ok(v1::DockerApiAccess::Deployer),
+        "admin" => Ok(v1::DockerApiAccess::Admin),
+        "host" => Ok(v1::DockerApiAccess::Host),
+        _ => Err(format!("invalid access {text:?}: must be restricted, read-only, deployer, admin or host")),
     }
 }
 

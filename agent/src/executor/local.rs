@@ -4,6 +4,8 @@
 //! DIR/state/        what the agent keeps about its tasks
 //! DIR/images/       image content and unpacked layers
 //! DIR/containers/   a directory per container: the runtime's
+//! DIR/sockets/      the tasks' Docker sockets
+//! DIR/forwarding/   the state of log forwarders
 //! DIR/builds/       what builds of images have left for later ones
 //! ```
 //!
@@ -50,14 +52,16 @@ use swarm_proto::v1::{ExamineNetworks, NodeNetworks};
 use swarm_runtime::logs::{ReadOptions, Reader, Stream};
 use swarm_runtime::{Container, ContainerSpec, LogLimits, Runtime, RuntimeConfig};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::{Executor, LogLine, LogOptions, LogReader};
 use crate::answers::Answers;
 use crate::builds::{BuildError, BuildEvent, BuildFiles, BuildRequest, Builds, BuiltImage};
+use crate::docker_socket::DockerSockets;
 use crate::error_text::chain;
 use crate::images::{Images, Needed, OpenImagesError, ReadyImage};
+use crate::log_forwarding::LogForwarding;
 use crate::manager_connections::Managers;
 use crate::node_to_node::Moves;
 use crate::state_store::{StateError, StateStore};
@@ -139,6 +143,8 @@ struct Local {
     network: NetworkSlot,
     networks: SharedNetworks,
     balancers: Balancers,
+    docker_sockets: DockerSockets,
+    log_forwarding: LogForwarding,
     down_backends: down_backends::Publisher,
     /// Held while the networks are examined: once at a time, however many ask.
     examining: tokio::sync::Mutex<()>,
@@ -173,6 +179,8 @@ struct LocalTask {
     container: Option<Arc<Container>>,
     /// On its networks, while it runs.
     membership: Option<Membership>,
+    /// The Docker socket is served until this is dropped.
+    docker_socket: Option<DropGuard>,
     /// It runs only while its lease is renewed.
     is_fenced: bool,
     /// Volumes of the cluster that it mounts, from just before its start to its end.
@@ -207,6 +215,7 @@ impl LocalTask {
     /// Its container has ended, or never began.
     fn end(&mut self) {
         (self.container, self.image, self.membership) = (None, None, None);
+        self.docker_socket = None;
         self.volumes.clear();
     }
 }
@@ -242,6 +251,13 @@ impl LocalExecutor {
             Builds::open(&directory.join("builds"), images.clone(), Arc::clone(&runtime), stopping.clone());
         let state = StateStore::open(&directory.join("state"))?;
         let (volumes, notes) = (config.volumes.clone(), state.volume_notes().to_owned());
+        let work = TaskTracker::new();
+        let log_forwarding = LogForwarding::new(
+            directory.join("forwarding"),
+            Arc::clone(&runtime),
+            work.clone(),
+            stopping.clone(),
+        );
         let node = Arc::new(Local {
             volumes: KnownVolumes::new(volumes, notes),
             state,
@@ -253,6 +269,7 @@ impl LocalExecutor {
             network: NetworkSlot::default(),
             networks: SharedNetworks::default(),
             balancers: Balancers::default(),
+            docker_sockets: DockerSockets::new(directory.join("sockets"), managers.clone(), stopping.clone()),
             down_backends: down_backends::Publisher::default(),
             examining: tokio::sync::Mutex::default(),
             holder_watch: HolderWatch::default(),
@@ -267,7 +284,8 @@ impl LocalExecutor {
             tasks: Mutex::default(),
             stopping,
             program: InstalledProgram::new(config.program.clone()),
-            work: TaskTracker::new(),
+            work,
+            log_forwarding,
             config,
         });
         let recovered = recover::recover(&node)?;

@@ -35,7 +35,7 @@ impl Files for Operations {
         let kind = kind(request.kind())?;
         let v1::UpdateFileRequest { file, version, labels, content, signal, unchanged_content, .. } = request;
         if let Some(expected) = unchanged_content {
-            self.check_content(GetFile { kind, file: file.clone() }, &Content(expected)).await?;
+            self.check_content(GetFile(kind, file.clone()), &Content(expected)).await?;
         }
         let (content, signal) = (content.map(Content), Some(signal).filter(|signal| !signal.is_empty()));
         let update = UpdateFile { kind, file, version, labels, content, signal };

@@ -17,6 +17,19 @@ pub enum DockerApiAccess {
 }
 
 impl DockerApiAccess {
+    pub const ALL: [Self; 5] = [Self::Restricted, Self::ReadOnly, Self::Deployer, Self::Admin, Self::Host];
+
+    /// The value of `--docker-api`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Restricted => "restricted",
+            Self::ReadOnly => "read-only",
+            Self::Deployer => "deployer",
+            Self::Admin => "admin",
+            Self::Host => "host",
+        }
+    }
+
     /// The role that the task has in the cluster's API. `None`: it has no access.
     pub fn role(self) -> Option<OperatorRole> {
         match self {

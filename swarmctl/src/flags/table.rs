@@ -129,6 +129,10 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { text.clone_into(&mut container(spec).stop_signal); Ok(()) }),
     value("stop-grace-period", "DURATION", "Time between the stop signal and SIGKILL [default: 10s]",
         |spec, text| { container(spec).stop_grace_period = Some(micros(parse::duration(text)?)); Ok(()) }),
+    value("log-driver", "DRIVER", "Also send the output to syslog or journald; with json-file, local, none or '' it is only kept on the node",
+        |spec, text| { parse::log_driver(container(spec), text); Ok(()) }),
+    value("log-opt", "KEY=VALUE", "Logging driver option, e.g. tag={{.Name}}; KEY= removes it; syslog-address and TLS files require the admin role",
+        |spec, text| parse::log_option(container(spec), text)),
     // Files.
     switch("read-only", "Make the root file system read-only",
         |spec, text| { container(spec).read_only = parse::switch(text)?; Ok(()) }),
@@ -190,6 +194,8 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| { container(spec).privileged = parse::switch(text)?; Ok(()) }),
     value("security-opt", "OPTION", "no-new-privileges[=false] stops or allows setuid programs [default: the cluster's profile]; seccomp=unconfined disables the system call filter and requires the admin role",
         |spec, text| parse::security_opt(container(spec), text)),
+    value("docker-api", "restricted|read-only|deployer|admin|host", "Access to the cluster's Docker API through a mount of /var/run/docker.sock; restricted is read-only without environment values and config contents; host mounts the node's own socket; all but restricted require the admin role [default: restricted]",
+        |spec, text| { container(spec).docker_api = parse::docker_api(text)? as i32; Ok(()) }),
     value("pid", "host|private", "PID namespace; host shares the node's and requires the admin role",
         |spec, text| { container(spec).host_pid = parse::host_or("pid", "private", text)?; Ok(()) }),
     value("userns", "host|private", "User namespace; private maps container root to an unprivileged host UID [default: host]",
@@ -434,6 +440,7 @@ mod tests {
             ("--network service:vpn", "--network-rm service:vpn"),
             ("--endpoint-mode dnsrr", "--endpoint-mode vip"),
             ("--privileged --pid host --network host", "--privileged=false --pid private --network-rm host"),
+            ("--log-opt tag=a --log-driver syslog", "--log-driver="),
             ("--userns private", "--userns host"),
             ("--security-opt seccomp=unconfined", "--security-opt seccomp=default"),
             (

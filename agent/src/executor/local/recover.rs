@@ -8,7 +8,8 @@ use std::time::Duration;
 use swarm_agent_core::{Found, Recovered, may_restart};
 use swarm_model::{TaskId, Timestamp};
 use swarm_remove::remove_tree;
-use swarm_runtime::{FoundState, Outcome};
+use swarm_runtime::{Container, FoundState, Outcome};
+use tokio_util::sync::DropGuard;
 
 use super::containers::{discard_files, exit, watch};
 use super::{Local, OpenLocalError, data_path};
@@ -18,6 +19,7 @@ use crate::state_store::Stored;
 /// Reads the records and finds the containers; those that run are watched from now on.
 pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     let stored = node.state.load()?;
+    node.log_forwarding.recover();
     let mut containers = BTreeMap::new();
     for found in node.runtime.adopt()? {
         if found.id == super::host_checks::TEST_CONTAINER {
@@ -59,13 +61,16 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
             FoundState::Running(container) => {
                 let pid = container.init_pid();
                 let container = Arc::new(container);
+                let docker_socket = adopt_docker_socket(node, task, &container);
                 node.with_task(task, |local| {
                     local.container = Some(Arc::clone(&container));
                     local.is_adopted = true;
+                    local.docker_socket = docker_socket;
                     if let Some(record) = record {
                         local.observe(&record.assignment);
                     }
                 });
+                node.log_forwarding.note_running(task);
                 node.work.spawn(watch(Arc::clone(node), task, container));
                 Found::Running {
                     pid: u32::try_from(pid).expect("a process's number"),
@@ -83,12 +88,21 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
     Ok(Recovered { node, tasks, containers, before_reboot, networks })
 }
 
+fn adopt_docker_socket(node: &Local, task: TaskId, container: &Container) -> Option<DropGuard> {
+    node.docker_sockets.adopt(task, container).unwrap_or_else(|error| {
+        tracing::error!(task.id = %task, %error, "cannot recover the task's Docker socket; replace the task");
+        None
+    })
+}
+
 /// A container without a shim, whose processes may still run: its replacement must not meet them. After a reboot none
 /// does, and its output is kept.
 fn end_lost(node: &Local, task: TaskId, stored: &Stored) {
-    if !stored.before_reboot.contains(&task)
-        && let Err(error) = node.runtime.remove(&task.to_string())
-    {
+    if stored.before_reboot.contains(&task) {
+        return;
+    }
+    node.log_forwarding.take_logs(task);
+    if let Err(error) = node.runtime.remove(&task.to_string()) {
         tracing::error!(task.id = %task, error = chain(&error), "cannot remove a container whose supervisor process (shim) has exited");
     }
 }
@@ -124,7 +138,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     node.tasks.lock().clear();
     failures.extend(data_path::clear(node).err());
     node.runtime.remove_cgroup_parent();
-    for name in ["state", "images", "containers", "builds"] {
+    for name in ["state", "images", "containers", "builds", "sockets", "forwarding"] {
         let path = node.config.directory.join(name);
         if let Err(error) = remove_tree(&path) {
             failures.push(format!("cannot remove {}: {error}", path.display()));

@@ -2,7 +2,8 @@
 
 use swarm_model::{
     Command, Constraint, Demand, Device, EndpointMode, FailureAction, FileKind, HealthCheck, HealthTest,
-    Hook, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder, UpdatePolicy, device_name,
+    Hook, LogDriver, Platform, RestartCondition, ServiceMode, SpreadBy, Ulimit, UpdateOrder, UpdatePolicy,
+    device_name,
 };
 
 use super::draft::{Draft, command, cpus, dependency, duration, number, pairs, text, texts};
@@ -40,7 +41,7 @@ pub static LINES: &[Line<Draft>] = &[
     near("annotations", "applied as container labels", |it, node| { it.container().labels.extend(pairs(node)); Ok(true) }),
     refused("provider", "provider plugins cannot run on a cluster", "run the dependency as a regular service"),
     refused("models", "nodes have no built-in model runner", "run a model server as a service"),
-    refused("use_api_socket", "nodes do not provide the Docker API", LEAVE_OUT),
+    refused("use_api_socket", "registry credentials are not passed to containers", "mount /var/run/docker.sock instead"),
     refused("credential_spec", WINDOWS, LEAVE_OUT),
     // From its start to its end.
     honoured("depends_on", |it, node| {
@@ -59,7 +60,13 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("stop_grace_period", |it, node| { it.container().stop_grace_period = duration(node); Ok(()) }),
     near("attach", "ignored; view the output with `swarmctl service logs`", |_, _| Ok(true)),
     near("develop", "ignored; to redeploy when files change, run `swarmctl image build --deploy SERVICE --watch`", |_, _| Ok(true)),
-    near("logging", "ignored; logs are stored on the task's node and shown by `swarmctl service logs`", |_, _| Ok(true)),
+    near("logging", "ignored unless the driver is syslog or journald; logs are stored on the task's node and shown by \
+         `swarmctl service logs`", |it, node| {
+        let options = node.get("options").map(pairs).unwrap_or_default();
+        // Storing a driver that has no effect would replace the tasks of deployed stacks.
+        it.container().log_driver = Some(LogDriver { name: node.text_of("driver").to_owned(), options }).filter(LogDriver::forwards);
+        Ok(it.container().log_driver.is_none())
+    }),
     // What it may use.
     honoured("cpus", |it, node| { it.task().limits.cpu_nanos = Some(cpus(node)).filter(|cpus| *cpus > 0); Ok(()) }),
     honoured("cpu_period", |it, node| { it.cpu_period = number::<u32>(node)?.max(1).into(); Ok(()) }),
@@ -126,10 +133,12 @@ pub static LINES: &[Line<Draft>] = &[
     refused("volumes.*.bind.propagation", "a container's mounts do not propagate to the node", LEAVE_OUT),
     near("volumes.*.#local", "text files and small directories that are read-only or tracked by git are uploaded with \
          each deployment; other paths are copied to a volume", |_, _| Ok(false)),
-    but("an absolute path refers to the node's file system; a missing directory is created, unless \
-         it existed on that node before and has since disappeared", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
-    near("volumes.*", "docker.sock exists only on nodes that also run Docker, and the Docker API does not show \
-         this cluster's containers", |_, node| Ok(node.text_of("source").ends_with("/docker.sock"))),
+    but("an absolute path refers to the node; a missing directory is created unless it existed on \
+         that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
+    near("volumes.*", "in a new service, /var/run/docker.sock is the cluster's Docker API, which is read-only unless \
+         `x-swarm.docker_api` grants more", |it, node| {
+        Ok(it.container().mounts.iter().any(|mount| mount.is_docker_socket() && mount.target == node.text_of("target")))
+    }),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
     but("services that share a volume run on one node", honoured("volumes_from", |_, _| Ok(()))),
     honoured("configs", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Config, file)); Ok(()) }),
