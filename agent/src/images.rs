@@ -418,9 +418,9 @@ impl Store {
     ) -> Result<(Descriptor, ImageManifest), Cause> {
         match (image.source, digest) {
             (PullSource::Cluster, Some(digest)) => self.fetch_from_cluster(digest, progress).await,
-            (PullSource::Cluster, None) => {
-                Err(Cause::stays("cannot pull from the cluster's image store: the manager sent no image digest"))
-            }
+            (PullSource::Cluster, None) => Err(Cause::stays(
+                "cannot pull from the cluster's image store: the manager sent no image digest",
+            )),
             (PullSource::Registry, digest) => self.fetch_from_registry(&image.name, digest, progress).await,
         }
     }

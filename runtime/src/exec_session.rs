@@ -196,8 +196,10 @@ impl Opening {
                 id,
                 io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("protocol error: unexpected response {answer:?} from the container's \
-                         supervisor process"),
+                    format!(
+                        "protocol error: unexpected response {answer:?} from the container's \
+                         supervisor process"
+                    ),
                 ),
             )),
         }
@@ -313,8 +315,10 @@ impl Session {
             Ok(Answer::Ended { code, signal }) => Ok(SessionEvent::Ended { code, signal }),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("protocol error: unexpected message from the container's supervisor process: \
-                     {other:?}"),
+                format!(
+                    "protocol error: unexpected message from the container's supervisor process: \
+                     {other:?}"
+                ),
             )),
         }
     }

@@ -222,8 +222,10 @@ impl Client {
     pub fn local(&self, command: &str) -> Result<v1::local_client::LocalClient<Channel>> {
         match &self.remote {
             None => Ok(v1::local_client::LocalClient::new(self.channel())),
-            Some((_, Transport::Ssh)) => Err(Failure::usage(format!("{command} applies to a single node, but this context connects to the whole cluster"))
-                .next(format!("swarmctl -H ssh://USER@HOST {command}"))),
+            Some((_, Transport::Ssh)) => Err(Failure::usage(format!(
+                "{command} applies to a single node, but this context connects to the whole cluster"
+            ))
+            .next(format!("swarmctl -H ssh://USER@HOST {command}"))),
             Some((name, Transport::Tls(_))) => {
                 Err(Failure::usage(format!("{command} must be run locally on the node"))
                     .why(format!("context {name:?} connects to remote managers"))

@@ -55,7 +55,8 @@ impl Cluster {
             self.nodes.start(number, &self.network, &self.place)?;
         }
         self.nodes.form_cluster(&self.network, &self.place).await?;
-        let mut proxy = PortProxy::new(&self.network).context("cannot set up forwarding of published ports")?;
+        let mut proxy =
+            PortProxy::new(&self.network).context("cannot set up forwarding of published ports")?;
         context::write(&args.name, &self.place.socket(1))?;
         println!(
             "cluster {:?} of {} nodes is ready in {:.1} s; try: swarmctl --context {} node ls",

@@ -28,8 +28,10 @@ pub const MAX_INDEX: u16 = 4095;
 pub enum PlanError {
     #[error("gateway pool {0} (the address range for tasks) is too small: must be a /{max} or larger", max = BLOCK_PREFIX - 1)]
     PoolTooSmall(Ipv4Net),
-    #[error("invalid node index {index} (the number of the node's subnet): must be between 1 and {max} \
-         to fit in gateway pool {pool}")]
+    #[error(
+        "invalid node index {index} (the number of the node's subnet): must be between 1 and {max} \
+         to fit in gateway pool {pool}"
+    )]
     IndexOutOfRange { index: u16, max: u16, pool: Ipv4Net },
 }
 

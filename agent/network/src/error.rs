@@ -13,8 +13,10 @@ use crate::netlink::NetlinkError;
 pub enum OpenError {
     #[error("cannot allocate this node's subnet from the cluster's address range (--gateway-pool)")]
     Plan(#[from] PlanError),
-    #[error("data path address {address} is inside the gateway pool {pool} (the address range for \
-         tasks): choose another pool")]
+    #[error(
+        "data path address {address} is inside the gateway pool {pool} (the address range for \
+         tasks): choose another pool"
+    )]
     DataAddressInPool { address: Ipv4Addr, pool: ipnet::Ipv4Net },
     #[error(
         "no interface on this host has the data path address {address}: set --data-path-addr to a \

@@ -46,7 +46,11 @@ impl BuildFiles {
         for directory in (0..count).map(|number| top.join(number.to_string())) {
             match fs::symlink_metadata(&directory) {
                 Ok(found) if found.is_dir() => {}
-                Ok(_) => return Err(io::Error::other("the node's cached copy of the build context is invalid: it is not a directory")),
+                Ok(_) => {
+                    return Err(io::Error::other(
+                        "the node's cached copy of the build context is invalid: it is not a directory",
+                    ));
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir(directory)?,
                 Err(error) => return Err(error),
             }

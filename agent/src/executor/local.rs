@@ -486,7 +486,9 @@ fn answer_blocking<T: Send + 'static>(
     tracker.spawn(async move {
         let worker = Arc::clone(&node);
         let result = tokio::task::spawn_blocking(move || work(&worker)).await;
-        let result = result.unwrap_or_else(|error| Err(format!("internal error: a background job was interrupted: {error}")));
+        let result = result.unwrap_or_else(|error| {
+            Err(format!("internal error: a background job was interrupted: {error}"))
+        });
         node.answers.send(event(result)).await;
     });
 }

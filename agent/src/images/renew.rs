@@ -139,7 +139,8 @@ impl Store {
         let fetch = |channel| fetch_parts(channel, digest, &new, changed).boxed();
         let fetched =
             if new.is_empty() { Some(Vec::new()) } else { in_time(ask_any(&self.managers, fetch)).await? };
-        let mut fetched = Bytes::from(fetched.ok_or("no manager can send only the changed parts of the image layer")?);
+        let mut fetched =
+            Bytes::from(fetched.ok_or("no manager can send only the changed parts of the image layer")?);
         let fetched =
             new.iter().map(|it| (it.frame.digest, fetched.split_to(it.frame.bytes as usize))).collect();
         let (here, earlier) = (Arc::clone(&earlier.frames), earlier.layers[&most].clone());

@@ -238,8 +238,9 @@ impl Database {
         for item in self.database.iter() {
             let (key, value) = item.map_err(|source| self.sled("read", source))?;
             if *key == *META_KEY {
-                let sealed = checked(&value)
-                    .ok_or_else(|| self.damaged("checksum mismatch in the metadata of the saved cluster state"))?;
+                let sealed = checked(&value).ok_or_else(|| {
+                    self.damaged("checksum mismatch in the metadata of the saved cluster state")
+                })?;
                 if sealed == UNFINISHED {
                     return Err(CheckpointError::Unfinished { path: self.path.clone() });
                 }
@@ -253,7 +254,9 @@ impl Database {
             Some((_, digest)) if digest != self.digest => {
                 Err(self.damaged("the saved cluster state does not match its recorded checksum"))
             }
-            None if self.digest != 0 => Err(self.damaged("the metadata of the saved cluster state is missing")),
+            None if self.digest != 0 => {
+                Err(self.damaged("the metadata of the saved cluster state is missing"))
+            }
             Some((head, _)) => {
                 self.head = Some(head);
                 Ok(())

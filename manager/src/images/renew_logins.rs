@@ -34,7 +34,11 @@ impl Images {
                     continue;
                 }
                 if let Err(error) = self.renew_login(known).await {
-                    warn!(registry = name.as_str(), error = chain(&error), "cannot renew a registry login with its credential helper; will retry");
+                    warn!(
+                        registry = name.as_str(),
+                        error = chain(&error),
+                        "cannot renew a registry login with its credential helper; will retry"
+                    );
                 }
                 attempts.insert(name, Instant::now());
             }

@@ -84,7 +84,11 @@ async fn pass<L: Future<Output = Loaded> + Send + 'static, N: Future<Output = ()
         }
     }
     drop(pieces);
-    let loaded = loading?.await.map_err(|_| Status::internal("internal error: the manager stopped storing the built image unexpectedly; retry the build"));
+    let loaded = loading?.await.map_err(|_| {
+        Status::internal(
+            "internal error: the manager stopped storing the built image unexpectedly; retry the build",
+        )
+    });
     Some(loaded.and_then(|loaded| Ok(loaded?)).map(|image| {
         let news = v1::BuildNews { news: Some(News::Built(image)) };
         v1::FromTask { message: Some(Said::Build(news)) }

@@ -72,9 +72,12 @@ impl Clusters for Operations {
 
     async fn set_privileges(&self, request: Request<v1::SetPrivilegesRequest>) -> Reply<v1::Cluster> {
         let (by, v1::SetPrivilegesRequest { profile }) = asked(request)?;
-        let profile = v1::PrivilegeProfile::try_from(profile)
-            .map_err(|_| Status::invalid_argument(format!("invalid privilege profile {profile}: this manager does not know that --privileges \
-                 value")))?;
+        let profile = v1::PrivilegeProfile::try_from(profile).map_err(|_| {
+            Status::invalid_argument(format!(
+                "invalid privilege profile {profile}: this manager does not know that --privileges \
+                 value"
+            ))
+        })?;
         Ok(Response::new(views::cluster(&self.command(by, SetPrivileges(profile.into())).await?)))
     }
 

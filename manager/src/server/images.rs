@@ -157,7 +157,11 @@ impl Images for ImageCalls {
             Ok(Ok(opened)) => opened,
             Ok(Err(error @ StoreError::NotFound { .. })) => return Err(Status::not_found(chain(&error))),
             Ok(Err(error)) => return Err(Status::internal(chain(&error))),
-            Err(_) => return Err(Status::internal("internal error: the manager stopped opening the image blob unexpectedly; retry")),
+            Err(_) => {
+                return Err(Status::internal(
+                    "internal error: the manager stopped opening the image blob unexpectedly; retry",
+                ));
+            }
         };
         let file = Parts::new(file, total, &parts)?;
         let (chunks, stream) = mpsc::channel(MAX_CHUNKS);
@@ -253,7 +257,11 @@ struct Parts {
 impl Parts {
     /// `parts`: offset and length of each; none: all of the file.
     fn new(file: File, total_bytes: u64, parts: &[u64]) -> Result<Self, Status> {
-        let refused = || Status::invalid_argument("protocol error: invalid byte ranges in a request to download an image blob");
+        let refused = || {
+            Status::invalid_argument(
+                "protocol error: invalid byte ranges in a request to download an image blob",
+            )
+        };
         let (pairs, rest) = parts.as_chunks::<2>();
         if !rest.is_empty() || pairs.len() > MAX_PARTS {
             return Err(refused());

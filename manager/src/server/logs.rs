@@ -59,8 +59,10 @@ impl LogService for Operations {
         let node = calling_node(&request)?;
         let mut batches = request.into_inner();
         let Some(first) = batches.message().await? else {
-            return Err(Status::invalid_argument("protocol error: a node sent task logs without the ID of the log request (a bug or \
-                 a version mismatch)"));
+            return Err(Status::invalid_argument(
+                "protocol error: a node sent task logs without the ID of the log request (a bug or \
+                 a version mismatch)",
+            ));
         };
         let publisher = self.logs.publish(node, first.subscription_id).await?;
         publisher.send(first.entries).await?;

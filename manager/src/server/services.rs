@@ -17,7 +17,9 @@ impl Services for Operations {
         let (by, v1::CreateServiceRequest { spec, request_id }) = asked(request)?;
         let request_id = match request_id.as_str() {
             "" => None,
-            id => Some(id.parse().map_err(|_| Status::invalid_argument("invalid request ID: must be 25 characters of 0-9 and a-z"))?),
+            id => Some(id.parse().map_err(|_| {
+                Status::invalid_argument("invalid request ID: must be 25 characters of 0-9 and a-z")
+            })?),
         };
         let (service, warnings) = self.create_service(by, wanted(spec)?, request_id).await?;
         Ok(Response::new(v1::CreateServiceResponse { service: Some(views::service(&service)), warnings }))

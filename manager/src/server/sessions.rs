@@ -86,8 +86,11 @@ impl Sessions for SessionCalls {
 
 async fn registration(inbound: &mut Streaming<v1::AgentMessage>) -> Result<Registration, Status> {
     let first = tokio::time::timeout(REGISTRATION_TIMEOUT, inbound.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the node to register after it connected to this manager"))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded(
+            "timed out waiting for the node to register after it connected to this manager",
+        )
+    })??;
     let first = first.ok_or_else(|| {
         Status::invalid_argument("the node closed its connection before it registered with this manager")
     })?;

@@ -125,8 +125,10 @@ impl TaskStreams for TaskStreamCalls {
         let (node, _) = calling_member(&request)?;
         let mut agent = request.into_inner();
         let Some(Said::StreamId(id)) = first(&mut agent).await?.message else {
-            return Err(Status::invalid_argument("protocol error: a node answered an exec, cp, build or similar request without the \
-                 request's ID (a bug or a version mismatch)"));
+            return Err(Status::invalid_argument(
+                "protocol error: a node answered an exec, cp, build or similar request without the \
+                 request's ID (a bug or a version mismatch)",
+            ));
         };
         let operator = id.parse().ok().and_then(|id| self.operations.task_streams.meet(id, node));
         let operator = operator.ok_or_else(|| {
@@ -309,10 +311,15 @@ fn noted(what: What) -> Option<(&'static str, String)> {
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let message = tokio::time::timeout(BEGIN_TIMEOUT, stream.message()).await;
     let message = message.map_err(|_| {
-        Status::deadline_exceeded("protocol error: timed out waiting for the first message of an exec, cp, build or \
-             similar request")
+        Status::deadline_exceeded(
+            "protocol error: timed out waiting for the first message of an exec, cp, build or \
+             similar request",
+        )
     })??;
-    message
-        .ok_or_else(|| Status::invalid_argument("protocol error: the connection for an exec, cp, build or similar request closed before \
-             its first message"))
+    message.ok_or_else(|| {
+        Status::invalid_argument(
+            "protocol error: the connection for an exec, cp, build or similar request closed before \
+             its first message",
+        )
+    })
 }

@@ -94,7 +94,9 @@ pub fn accept_tls(
                 .await
                 {
                     Ok(Ok(connection)) => drop(sender.send(connection).await),
-                    Ok(Err(error)) => debug!(%from, %error, "rejected an incoming connection during TLS authentication"),
+                    Ok(Err(error)) => {
+                        debug!(%from, %error, "rejected an incoming connection during TLS authentication")
+                    }
                     Err(_) => debug!(%from, "rejected an incoming connection: TLS handshake timed out"),
                 }
                 drop(permit);

@@ -75,8 +75,10 @@ impl Peers {
     /// # Errors
     /// Nothing answers there in time, or it is another node.
     pub async fn connect(&self, node: NodeId, address: SocketAddr) -> io::Result<PeerStream> {
-        let mut refused = io::Error::other("internal error: cannot connect to another node because no valid TLS server name can be \
-             derived from its ID (this is a bug)");
+        let mut refused = io::Error::other(
+            "internal error: cannot connect to another node because no valid TLS server name can be \
+             derived from its ID (this is a bug)",
+        );
         // A certificate names its node's role, which may have changed just now.
         for name in names_of(node) {
             let name = ServerName::try_from(name).expect("node ids are DNS labels");

@@ -27,7 +27,9 @@ impl Kind {
     pub fn head(self, length: usize) -> io::Result<[u8; HEAD_BYTES]> {
         let length = u32::try_from(length).ok().filter(|_| length <= MAX_BYTES);
         let [a, b, c, d] = length
-            .ok_or_else(|| io::Error::other("internal error: a message to or from the backup process is too large"))?
+            .ok_or_else(|| {
+                io::Error::other("internal error: a message to or from the backup process is too large")
+            })?
             .to_le_bytes();
         let letter = Self::ALL.iter().find(|(kind, _)| *kind == self).map_or(0, |(_, letter)| *letter);
         Ok([letter, a, b, c, d])
@@ -37,8 +39,9 @@ impl Kind {
     pub fn of_head([letter, length @ ..]: [u8; HEAD_BYTES]) -> io::Result<(Self, usize)> {
         let kind = Self::ALL.iter().find(|(_, known)| *known == letter).map(|(kind, _)| *kind);
         let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
-        kind.zip(Some(length).filter(|length| *length <= MAX_BYTES))
-            .ok_or_else(|| io::Error::other("internal error: invalid message between swarmd and its backup process"))
+        kind.zip(Some(length).filter(|length| *length <= MAX_BYTES)).ok_or_else(|| {
+            io::Error::other("internal error: invalid message between swarmd and its backup process")
+        })
     }
 }
 

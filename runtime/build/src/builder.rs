@@ -47,7 +47,8 @@ impl<'a> Builder<'a> {
         let document = document.ok_or("internal error: the base image's configuration is not available");
         let mut state = match base {
             Origin::Stage(earlier) => {
-                let earlier = self.done.get(earlier).ok_or("internal error: the stage named in FROM was not built")?;
+                let earlier =
+                    self.done.get(earlier).ok_or("internal error: the stage named in FROM was not built")?;
                 self.build.budget.spend(earlier.size())?;
                 earlier.child()
             }

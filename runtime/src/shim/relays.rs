@@ -60,8 +60,10 @@ impl Relays {
         enter(&netns)?;
         let listener = listen(ports.from);
         if let Err(error) = enter(&own) {
-            note!("the container's supervisor process is exiting: it cannot leave the container's \
-                 network namespace: {error}");
+            note!(
+                "the container's supervisor process is exiting: it cannot leave the container's \
+                 network namespace: {error}"
+            );
             exit_now(super::NOT_STARTED);
         }
         let mut relay = Relay { ports, listener: listener?, netns, process: None, restarts: 0, ended: None };

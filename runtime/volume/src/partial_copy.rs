@@ -204,7 +204,8 @@ impl Incoming {
     pub fn commit(&mut self) -> Result<(), String> {
         if !self.synced {
             return Err(
-                "protocol error: the source node ended the volume transfer before it was synced to disk".to_owned()
+                "protocol error: the source node ended the volume transfer before it was synced to disk"
+                    .to_owned(),
             );
         }
         let name = &*self.name;
@@ -306,9 +307,9 @@ impl Incoming {
     }
 
     fn opened(&self) -> io::Result<&File> {
-        self.file
-            .as_ref()
-            .ok_or_else(|| io::Error::other("protocol error: the source node sent volume data without naming a file"))
+        self.file.as_ref().ok_or_else(|| {
+            io::Error::other("protocol error: the source node sent volume data without naming a file")
+        })
     }
 
     /// The directory that a name is in, which is never outside of the copy, and the name.

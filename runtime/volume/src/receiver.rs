@@ -126,10 +126,9 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
         Say::EndRound => return copy.sync().map_err(|error| format!("cannot write to the disk: {error}")),
         Say::Commit => return copy.commit(),
         Say::EndInterval { .. } => {
-            return Err(
-                "protocol error: received an update for a standby copy during a one-time volume \
-                 transfer".to_owned()
-            );
+            return Err("protocol error: received an update for a standby copy during a one-time volume \
+                 transfer"
+                .to_owned());
         }
         Say::Remove { path } => copy.remove(path),
         Say::Keep { path, number } => copy.keep(path, *number),

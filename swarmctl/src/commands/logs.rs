@@ -199,9 +199,12 @@ async fn print_sorted(sorter: Sorter) -> Result<()> {
 }
 
 fn sort_failure(error: std::io::Error) -> Failure {
-    Failure::failed(format!("cannot sort the logs in the temporary directory {}", std::env::temp_dir().display()))
-        .why(error.to_string())
-        .next("set TMPDIR to a writable directory with free space, or use --tail or --since")
+    Failure::failed(format!(
+        "cannot sort the logs in the temporary directory {}",
+        std::env::temp_dir().display()
+    ))
+    .why(error.to_string())
+    .next("set TMPDIR to a writable directory with free space, or use --tail or --since")
 }
 
 /// A service's name wins over a task's.

@@ -92,8 +92,10 @@ async fn login_with_helper(client: &Client, request: v1::UpdateRegistryRequest) 
             .next("upgrade all managers, then log in again"));
     }
     println!("Login Succeeded");
-    eprintln!("The leader renews this login automatically with the credential helper. Install \
-         docker-credential-{helper} on every manager.");
+    eprintln!(
+        "The leader renews this login automatically with the credential helper. Install \
+         docker-credential-{helper} on every manager."
+    );
     Ok(())
 }
 

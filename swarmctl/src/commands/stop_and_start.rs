@@ -29,7 +29,10 @@ pub async fn stop(client: &Client, names: &[String], wait: &WaitArgs) -> Result<
         let waited = until_stopped(client, &stopped, wait).await;
         if waited.is_err() && !later.is_empty() {
             let names: Vec<&str> = later.iter().map(|spec| spec.name.as_str()).collect();
-            eprintln!("warning: these services were not stopped: {0}; to stop them: swarmctl stop {0}", names.join(" "));
+            eprintln!(
+                "warning: these services were not stopped: {0}; to stop them: swarmctl stop {0}",
+                names.join(" ")
+            );
         }
         waited?;
         left = later;
@@ -159,9 +162,11 @@ async fn mark_stopped(client: &Client, specs: &[v1::ServiceSpec]) -> Result<Vec<
 async fn until_stopped(client: &Client, services: &[v1::Service], wait: &WaitArgs) -> Result<()> {
     for service in services.iter().filter(|_| !wait.detach) {
         if !service.spec.as_ref().is_some_and(|spec| spec.stopped) {
-            return Err(Failure::failed("the managers do not support stopped services, because they run an older version of \
-                 swarmd")
-                .next("upgrade swarmd on all nodes"));
+            return Err(Failure::failed(
+                "the managers do not support stopped services, because they run an older version of \
+                 swarmd",
+            )
+            .next("upgrade swarmd on all nodes"));
         }
         progress::wait(client, service, Goal::Stopped, wait).await?;
     }

@@ -31,8 +31,13 @@ impl Files {
         config
             .or_else(|| std::env::home_dir().map(|home| home.join(".config")))
             .map(|config| Self(config.join("swarmctl")))
-            .ok_or_else(|| Failure::failed("cannot locate swarmctl's configuration directory: neither HOME nor XDG_CONFIG_HOME \
-                 is set").next("pass --host"))
+            .ok_or_else(|| {
+                Failure::failed(
+                    "cannot locate swarmctl's configuration directory: neither HOME nor XDG_CONFIG_HOME \
+                 is set",
+                )
+                .next("pass --host")
+            })
     }
 
     /// In order.

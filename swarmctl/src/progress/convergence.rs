@@ -253,7 +253,9 @@ impl Picture {
             State::Updating | State::RollbackStarted if self.is_job() => self.verdict(Goal::Running, now),
             State::Updating | State::RollbackStarted => Verdict::Going,
             State::RollbackCompleted => Verdict::RolledBack(update.message.clone()),
-            State::Paused | State::RollbackPaused => Verdict::Failed(format!("paused until you intervene: {}", update.message)),
+            State::Paused | State::RollbackPaused => {
+                Verdict::Failed(format!("paused until you intervene: {}", update.message))
+            }
         }
     }
 
@@ -335,7 +337,9 @@ impl Picture {
                 let said = legacy::remarks(&self.service).find(|(kind, _)| {
                     matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
                 });
-                let turn = || format!("{of} is queued for its update while earlier tasks are monitored for failures");
+                let turn = || {
+                    format!("{of} is queued for its update while earlier tasks are monitored for failures")
+                };
                 said.map_or_else(turn, |(_, text)| text.to_owned())
             }
             (state, "") => format!("{of} is {}", name(state)),

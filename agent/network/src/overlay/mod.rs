@@ -387,8 +387,11 @@ impl Overlays {
                 );
             }
             if member.repair_primary().is_ok_and(|was_changed| was_changed) {
-                tracing::warn!(task, "restored the nftables rules and routes for a task's external traffic after \
-                     they were modified");
+                tracing::warn!(
+                    task,
+                    "restored the nftables rules and routes for a task's external traffic after \
+                     they were modified"
+                );
             }
             if Instant::now() >= end {
                 return self.audited.clone_from(task);

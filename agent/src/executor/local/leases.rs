@@ -118,8 +118,10 @@ pub(super) async fn keep(node: Arc<Local>) {
             continue;
         };
         if end.replace(until).is_none() {
-            tracing::info!("tasks may write to their storage again: the managers renewed their time-limited \
-                 permission");
+            tracing::info!(
+                "tasks may write to their storage again: the managers renewed their time-limited \
+                 permission"
+            );
         }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
         for (task, container) in renewed {

@@ -110,7 +110,9 @@ impl Command for UpdateFile {
         match (&content, &signal) {
             (None, None) => admission.check_labels(&labels)?,
             (None, Some(_)) => {
-                return Err(ApiError::Invalid(SpecError::Missing { field: "--signal notifies tasks of changed content, so new content" }));
+                return Err(ApiError::Invalid(SpecError::Missing {
+                    field: "--signal notifies tasks of changed content, so new content",
+                }));
             }
             (Some(content), signal) => {
                 admission.check_content(file, content, file.is_template(), &labels)?;

@@ -230,7 +230,8 @@ impl Admission<'_> {
             let there: Vec<&str> = there.map(|node| node.engine.hostname.as_str()).collect();
             let way_out = match there[..] {
                 [] if volume.kept_copies().next().is_some() => {
-                    "to fail over to the volume's warm (standby) copy, run swarmctl service relocate".to_owned()
+                    "to fail over to the volume's warm (standby) copy, run swarmctl service relocate"
+                        .to_owned()
                 }
                 [] => "no other node has one either, so restore a backup with swarmctl volume restore"
                     .to_owned(),

@@ -56,7 +56,10 @@ impl Command for CreateVolume {
             return if (known.scope, &known.labels, known.warm_copies) == (scope, &labels, warm_copies) {
                 Ok(Decision::AlreadyDone(Subject::Volume(name)))
             } else {
-                Err(name_taken(&name, "a volume with different labels, scope or number of warm (standby) copies"))
+                Err(name_taken(
+                    &name,
+                    "a volume with different labels, scope or number of warm (standby) copies",
+                ))
             };
         }
         admission.check_volume_count(1)?;

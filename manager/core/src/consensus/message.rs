@@ -23,8 +23,10 @@ pub(crate) enum MessageError {
     UnknownType(i32),
     #[error("protocol error: received local-only Raft message type {0:?} from a peer")]
     Local(MessageType),
-    #[error("protocol error: Raft read index request has no context (request ID); this is a bug or a \
-         version mismatch between managers")]
+    #[error(
+        "protocol error: Raft read index request has no context (request ID); this is a bug or a \
+         version mismatch between managers"
+    )]
     NoContext,
     #[error("protocol error: Raft message contains an entry of unknown type {0}")]
     UnknownEntry(i32),

@@ -256,7 +256,9 @@ fn warm_copy(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> Option<P
             let why = if copy.problem.is_empty() { String::new() } else { format!(": {}", copy.problem) };
             (at, format!("the warm copy on {} is out of date{why}", copy.hostname))
         }
-        (None, Some(why)) => (now, format!("the volume has too few warm copies (standby copies on other nodes): {why}")),
+        (None, Some(why)) => {
+            (now, format!("the volume has too few warm copies (standby copies on other nodes): {why}"))
+        }
         (None, None) => return None,
     };
     let remedies = vec![Remedy::anywhere(format!("swarmctl volume inspect {}", volume.name))];

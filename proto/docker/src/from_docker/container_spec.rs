@@ -1,6 +1,6 @@
 //! The container part of a service's spec.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
@@ -47,8 +47,8 @@ pub(super) fn container_spec(
         init: is_set(&spec.init),
         tty: is_set(&spec.tty),
         open_stdin: is_set(&spec.open_stdin),
-        cap_add: spec.capability_add.unwrap_or_default(),
-        cap_drop: spec.capability_drop.unwrap_or_default(),
+        cap_add: capabilities(spec.capability_add.unwrap_or_default(), current.cap_add),
+        cap_drop: capabilities(spec.capability_drop.unwrap_or_default(), current.cap_drop),
         sysctls: map(spec.sysctls),
         ulimits: in_current_order(ulimits, &current.ulimits),
         stop_signal: spec.stop_signal.unwrap_or_default(),
@@ -67,9 +67,17 @@ pub(super) fn container_spec(
 }
 
 /// The Docker CLI sorts these lists in every update. That alone must not replace tasks.
-fn in_current_order<T: PartialEq>(mut items: Vec<T>, current: &[T]) -> Vec<T> {
+pub(super) fn in_current_order<T: PartialEq>(mut items: Vec<T>, current: &[T]) -> Vec<T> {
     items.sort_by_cached_key(|item| current.iter().position(|old| old == item).unwrap_or(usize::MAX));
     items
+}
+
+/// The Docker CLI rewrites the names, e.g. `chown` as `CAP_CHOWN`.
+fn capabilities(names: Vec<String>, current: Vec<String>) -> Vec<String> {
+    let set = |names: &[String]| -> BTreeSet<_> {
+        names.iter().map(|name| name.to_uppercase().replacen("CAP_", "", 1)).collect()
+    };
+    if set(&names) == set(&current) { current } else { names }
 }
 
 /// A name without a value is not set.

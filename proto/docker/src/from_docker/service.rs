@@ -3,7 +3,7 @@
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
 
-use super::container_spec::{container_spec, log_driver};
+use super::container_spec::{container_spec, in_current_order, log_driver};
 use super::{is_set, map, micros, or_unlimited, reject, unsigned, word};
 use crate::error::{Error, Result};
 use crate::to_docker::{self, BRIDGE, Catalog, HOST, NONE, set};
@@ -126,11 +126,16 @@ fn ports(
         same.map(|at| added.remove(at)).is_none()
     };
     let removed: Vec<_> = current.extract_if(.., is_removed).collect();
-    // A port that only gets another published number must not open on more addresses.
+    // A port with one changed number must not open on more addresses.
     for new in &mut added {
-        let key = |port: &v1::PortSpec| (port.protocol, port.mode, port.target);
-        if let Some(old) = removed.iter().find(|old| key(old) == key(new)) {
-            *new = v1::PortSpec { published: new.published, published_range: None, ..old.clone() };
+        let is_predecessor = |old: &&v1::PortSpec| {
+            (old.protocol, old.mode) == (new.protocol, new.mode)
+                && (old.target == new.target || old.published == new.published)
+        };
+        if let Some(old) = removed.iter().find(is_predecessor) {
+            let published_range = old.published_range.filter(|_| new.published == 0);
+            *new =
+                v1::PortSpec { target: new.target, published: new.published, published_range, ..old.clone() };
         }
     }
     Ok([current, added].concat())
@@ -233,7 +238,7 @@ fn restart_policy(
 fn placement(placement: docker::TaskSpecPlacement, current: v1::Placement) -> Result<v1::Placement> {
     let spreads = placement.preferences.into_iter().flatten().filter_map(|it| it.spread?.spread_descriptor);
     Ok(v1::Placement {
-        constraints: placement.constraints.unwrap_or_default(),
+        constraints: in_current_order(placement.constraints.unwrap_or_default(), &current.constraints),
         preferences: spreads.map(|label| format!("spread={label}")).collect(),
         max_replicas_per_node: unsigned("MaxReplicas", placement.max_replicas)?,
         ..current

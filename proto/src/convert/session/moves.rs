@@ -24,7 +24,8 @@ pub(super) fn orders(orders: Vec<wire::MoveOrder>) -> Result<BTreeMap<MoveKey, M
             Order::Send(send) => MoveOrder::Send {
                 to: parse("node id", &send.to_id)?,
                 max_rate_bytes: Some(send.max_rate_bytes).filter(|rate| *rate > 0),
-                index: u16::try_from(send.to_index).map_err(|_| invalid("internal node number", send.to_index))?,
+                index: u16::try_from(send.to_index)
+                    .map_err(|_| invalid("internal node number", send.to_index))?,
                 stage: match send.stage() {
                     Stage::Copy => SendStage::Copy,
                     Stage::GoOn => SendStage::GoOn,

@@ -86,9 +86,9 @@ pub(super) fn next_frame(
         return Ok(Some(bytes));
     }
     let frame = Digest::from(<[u8; 32]>::try_from(bytes).expect("so many were read"));
-    let (blob, offset) = known
-        .place(&frame)
-        .ok_or_else(|| io::Error::other(format!("previously uploaded layer chunk {frame} not found in the image store")))?;
+    let (blob, offset) = known.place(&frame).ok_or_else(|| {
+        io::Error::other(format!("previously uploaded layer chunk {frame} not found in the image store"))
+    })?;
     let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
     if Digest::of(&bytes) != frame {
         let advice = "remove the previous version of the image with `swarmctl image rm --force IMAGE`";

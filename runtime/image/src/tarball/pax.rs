@@ -19,7 +19,8 @@ pub(super) struct Overrides {
 impl Overrides {
     pub(super) fn read(&mut self, mut records: &[u8]) -> Result<(), String> {
         while !records.is_empty() {
-            let (key, value, rest) = pax_record(records).ok_or("a PAX record is malformed in a tar header")?;
+            let (key, value, rest) =
+                pax_record(records).ok_or("a PAX record is malformed in a tar header")?;
             self.apply(key, value)?;
             records = rest;
         }

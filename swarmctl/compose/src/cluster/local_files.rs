@@ -132,7 +132,10 @@ fn volume(
         (local, Some(outer)) => {
             volume.begins_with = Some(outer.source.clone());
             volume.missing_directories.extend((*local == Local::Nothing).then(|| outer.subpath.clone()));
-            (outer.subpath.clone(), format!("stored in the volume {name}, as part of the mounted directory {}", shown(path)))
+            (
+                outer.subpath.clone(),
+                format!("stored in the volume {name}, as part of the mounted directory {}", shown(path)),
+            )
         }
         (Local::Data { why }, None) => {
             volume.begins_with = Some(source.to_owned());

@@ -37,7 +37,8 @@ pub async fn examine(daemon: &Daemon) -> Result<Vec<String>> {
     };
     match lines(FindingSeverity::Failure) {
         failures if failures.is_empty() => Ok(lines(FindingSeverity::Warning)),
-        failures => Err(Failure::failed("host checks failed, so this host is not ready to be a node").why(failures.join("\n       "))),
+        failures => Err(Failure::failed("host checks failed, so this host is not ready to be a node")
+            .why(failures.join("\n       "))),
     }
 }
 

@@ -72,8 +72,13 @@ impl Platform {
             self.formats().iter().map(|&it| format!("swarmd*{}", self.suffix(it))).collect();
         let kept = self
             .installed
-            .map(|it| format!("; swarmd is already installed there from its {} package, and the format cannot be \
-                 changed", it.name()))
+            .map(|it| {
+                format!(
+                    "; swarmd is already installed there from its {} package, and the format cannot be \
+                 changed",
+                    it.name()
+                )
+            })
             .unwrap_or_default();
         Failure::failed("no suitable package to install swarmd on this host")
             .why(why + &kept)
@@ -108,7 +113,8 @@ impl Packages {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let sha256 = sha256(&path).map_err(|error| unreadable(&path, &error))?;
         let format = Format::of_file(&name).filter(|format| platform.formats().contains(format));
-        let format = format.ok_or_else(|| platform.unsuitable(format!("{name} has the wrong format for this host")))?;
+        let format = format
+            .ok_or_else(|| platform.unsuitable(format!("{name} has the wrong format for this host")))?;
         let package = Package { name, path, format, sha256 };
         verify(&package)?;
         Ok(package)
@@ -121,8 +127,11 @@ impl Packages {
             return Err(platform.unsuitable(format!("{} not found", swarmd.display())));
         }
         if platform.arch != std::env::consts::ARCH || !platform.formats().contains(&Format::Tar) {
-            return Err(platform.unsuitable("the local swarmd and swarmctl binaries cannot be installed on this host, which \
-                 needs another CPU architecture or package format".to_owned()));
+            return Err(platform.unsuitable(
+                "the local swarmd and swarmctl binaries cannot be installed on this host, which \
+                 needs another CPU architecture or package format"
+                    .to_owned(),
+            ));
         }
         let archive = self.own.take().map_or_else(|| pack(&swarmd, &swarmctl), Ok)?;
         let path = self.own.insert(archive).to_path_buf();
@@ -224,7 +233,10 @@ mod tests {
         assert_eq!(choose(path, "aarch64", Rpm, None), "swarmd-1-1.aarch64.rpm");
         assert_eq!(choose(path, "x86_64", Rpm, None), "swarmd-1-linux-x86_64.tar.gz");
         assert_eq!(choose(path, "x86_64", Deb, Some(Tar)), "swarmd-1-linux-x86_64.tar.gz");
-        assert!(choose(path, "x86_64", Rpm, Some(Rpm)).ends_with("from its rpm package, and the format cannot be changed"));
+        assert!(
+            choose(path, "x86_64", Rpm, Some(Rpm))
+                .ends_with("from its rpm package, and the format cannot be changed")
+        );
         assert!(choose(path, "aarch64", Deb, None).ends_with("has no package for this host"));
         assert!(choose(&path.join("swarmd_1_amd64.deb"), "x86_64", Rpm, None).ends_with("wrong format"));
         File::create(path.join("swarmd_2_amd64.deb")).unwrap();

@@ -128,8 +128,10 @@ async fn upgrade_node(member: &Member, manager: &Client, args: &UpgradeClusterAr
             check_restart(member, manager, args).await.map_err(|failure| failure.next(advice))?;
         }
         if !unlock_key.is_empty() && member.daemon.status.role() == v1::NodeRole::Manager {
-            host.report("the restart locks this manager (autolock is enabled); if the upgrade is \
-                 interrupted, run swarmctl cluster unlock there");
+            host.report(
+                "the restart locks this manager (autolock is enabled); if the upgrade is \
+                 interrupted, run swarmctl cluster unlock there",
+            );
         }
         host.activate(package).await?;
     }

@@ -161,9 +161,11 @@ pub async fn prerequisites(
         change.kind == "service" && dependencies.iter().all(|dependency| dependency.name != change.name)
     };
     if let Some(change) = changes.iter().find(is_other) {
-        let what =
-            format!("cannot run {service}: changes in the project would update the service {}; deploy \
-                 those changes first", change.name);
+        let what = format!(
+            "cannot run {service}: changes in the project would update the service {}; deploy \
+                 those changes first",
+            change.name
+        );
         return Err(Failure::failed(what).next("swarmctl up"));
     }
     seed_volumes::fill(client, &whole, beginnings, wait.quiet).await?;

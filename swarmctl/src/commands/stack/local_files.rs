@@ -131,7 +131,9 @@ fn look(path: &str, is_written: bool) -> Local {
     let mut content = Content::default();
     match content.add_all(Path::new(path), "") {
         Ok(()) => Local::Files(content.files),
-        Err(why) => Local::Data { why: format!("; the directory is not uploaded with each deployment: {why}") },
+        Err(why) => {
+            Local::Data { why: format!("; the directory is not uploaded with each deployment: {why}") }
+        }
     }
 }
 

@@ -296,7 +296,9 @@ fn address(node: &str, range: &PortRange<'_>) -> String {
     let place = match port.mode {
         PortMode::Host => "on the nodes that run its tasks",
         PortMode::Ingress if port.host_ips.is_empty() => "on any node",
-        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => "only from localhost, on any node",
+        PortMode::Ingress if port.host_ips.iter().all(std::net::IpAddr::is_loopback) => {
+            "only from localhost, on any node"
+        }
         PortMode::Ingress => "on the nodes with that address",
     };
     let scheme = match port.target {

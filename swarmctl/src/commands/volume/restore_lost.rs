@@ -80,7 +80,9 @@ pub async fn run_all(
             .next("fix the causes above and repeat the command; their services keep waiting"));
     }
     if lost.is_empty() {
-        println!("No volume is on a lost node (one that is down or removed), so there is nothing to restore.");
+        println!(
+            "No volume is on a lost node (one that is down or removed), so there is nothing to restore."
+        );
     }
     Ok(())
 }

@@ -174,7 +174,10 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
                 "the task waits for a warm copy of volume {name} on {}",
                 hosts.join(", ")
             ))
-            .or("to start without a warm copy (standby copy of the volume)", format!("swarmctl volume update --warm-copy 0 {name}"));
+            .or(
+                "to start without a warm copy (standby copy of the volume)",
+                format!("swarmctl volume update --warm-copy 0 {name}"),
+            );
             return (!hosts.is_empty()).then(|| {
                 match volume.nodes.iter().find_map(|node| store.node(*node)) {
                     None => reason,
@@ -189,7 +192,8 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
         let hostname = &store.node(moving.to)?.engine.hostname;
         Some(match volume.is_taken_over() {
             true => {
-                Reason::of(format!("volume {name} is failing over to its warm (standby) copy on {hostname}")).passing()
+                Reason::of(format!("volume {name} is failing over to its warm (standby) copy on {hostname}"))
+                    .passing()
             }
             false => Reason::of(format!("the remaining data of volume {name} is being copied to {hostname}"))
                 .passing(),

@@ -226,8 +226,10 @@ fn check_empty(lost: &BTreeSet<String>, empty: &BTreeSet<String>) -> Check {
     match empty.difference(lost).next() {
         Some(other) => {
             let lost = Vec::from_iter(lost.iter().cloned()).join(", ");
-            Err(format!("invalid --empty {other}: not one of the lost volumes; the lost volumes to restore \
-                 are {lost}"))
+            Err(format!(
+                "invalid --empty {other}: not one of the lost volumes; the lost volumes to restore \
+                 are {lost}"
+            ))
         }
         None => Ok(()),
     }

@@ -86,9 +86,10 @@ impl LeaderView<'_> {
     /// Explains that the node `newer` has newer data of the volume `name` than its owner.
     pub fn outdated_by(&self, name: &str, newer: NodeId) -> Option<Reason> {
         let newer = node_name(self.store.node(newer)?);
-        let why =
-            format!("volume {name} is outdated: node {newer} took over the volume after the cluster \
-                 backup was made");
+        let why = format!(
+            "volume {name} is outdated: node {newer} took over the volume after the cluster \
+                 backup was made"
+        );
         Some(
             Reason::of(why)
                 .or("to use the newer data", format!("swarmctl volume move --adopt {name} {newer}")),

@@ -133,7 +133,10 @@ async fn compare(
         ))
     };
     if volume.scope() == v1::VolumeScope::PerNode {
-        return Err(refusal("each node has its own volume with this name, and `up` cannot update them all".to_owned(), "add :ro to the mount. "));
+        return Err(refusal(
+            "each node has its own volume with this name, and `up` cannot update them all".to_owned(),
+            "add :ro to the mount. ",
+        ));
     }
     if is_being_removed(client, volume).await? {
         let cause = "the stack is being removed, and its tasks may still write to the volume".to_owned();

@@ -1,0 +1,106 @@
+//! Traefik and Prometheus find services and tasks.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddrV4, TcpStream};
+use std::time::Duration;
+
+use swarm_test_support::require_program;
+use swarm_tests::e2e::{Cluster, Options, eventually};
+
+use super::{Background, Shell, start, tool};
+
+const COMPOSE: &str = "
+name: app
+services:
+  traefik:
+    image: busybox:1
+    command: [/traefik, --global.checknewversion=false, '--entrypoints.web.address=:80',
+      --providers.docker.exposedbydefault=false, --providers.swarm.exposedbydefault=false,
+      --providers.swarm.refreshseconds=1]
+    ports: ['8080:80']
+    volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro', 'TRAEFIK:/traefik:ro', '/lib:/lib:ro', 'LOADER:/lib64:ro']
+    deploy: {placement: {constraints: [node.role==worker]}}
+  container:
+    image: demo:1
+    labels:
+      traefik.enable: 'true'
+      traefik.http.routers.container.rule: Host(`container`)
+      traefik.http.services.container.loadbalancer.server.port: '80'
+  service:
+    image: demo:1
+    deploy:
+      labels:
+        traefik.enable: 'true'
+        traefik.http.routers.service.rule: Host(`service`)
+        traefik.http.services.service.loadbalancer.server.port: '80'
+";
+
+fn get(address: SocketAddrV4, host: &str, path: &str) -> Result<String, String> {
+    let response = || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(&address.into(), Duration::from_secs(3))?;
+        stream.set_read_timeout(Some(Duration::from_secs(3)))?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes())?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
+    };
+    let response = response().map_err(|error| error.to_string())?;
+    let body = response.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1.0 200"));
+    body.map(|(_, body)| body.to_owned()).ok_or(response.clone())
+}
+
+#[test]
+fn traefik_and_prometheus_discover_tasks() {
+    let Some(traefik) = tool("traefik/bin/traefik", "TRAEFIK") else { return };
+    let Some((cluster, sh)) = start(Options { nodes: 2, ..Options::default() }) else { return };
+    let compose = COMPOSE.replace("LOADER", if cfg!(target_arch = "x86_64") { "/lib64" } else { "/lib" });
+    sh.write("compose.yaml", &compose.replace("TRAEFIK", traefik.canonicalize().unwrap().to_str().unwrap()));
+    sh.ok("swarmctl up");
+    for replicas in [1, 3, 2] {
+        sh.ok(&format!("docker service scale -d app_container={replicas} app_service={replicas}"));
+        for name in ["container", "service"] {
+            eventually(&format!("Traefik balances over {replicas} tasks of {name}"), || {
+                let tasks = cluster.running(&format!("app_{name}"));
+                let expected: BTreeSet<_> =
+                    tasks.iter().map(|task| format!("host={}", &task.id[..12])).collect();
+                let host =
+                    |_| Ok(get(cluster.endpoint(1, 8080), name, "/")?.split(' ').next().unwrap().to_owned());
+                let seen = (0..6).map(host).collect::<Result<BTreeSet<_>, String>>()?;
+                if seen == expected && seen.len() == replicas { Ok(()) } else { Err(format!("{seen:?}")) }
+            });
+        }
+    }
+    if require_program("prometheus") {
+        prometheus(&cluster, &sh);
+    }
+    cluster.finish();
+}
+
+/// All targets are dropped after discovery, so that nothing is scraped.
+fn prometheus(cluster: &Cluster, sh: &Shell) {
+    let host = format!("unix://{}", sh.socket().display());
+    let jobs = ["tasks", "services", "nodes"].map(|role| {
+        serde_json::json!({
+            "job_name": role,
+            "dockerswarm_sd_configs": [{ "host": host, "role": role, "refresh_interval": "5s" }],
+            "relabel_configs": [{ "action": "drop" }],
+        })
+    });
+    sh.write("prometheus.yml", &serde_json::json!({ "scrape_configs": jobs }).to_string());
+    let address = cluster.endpoint(1, 9090);
+    let line = format!(
+        "exec prometheus --config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address={address}"
+    );
+    let mut server = Background(cluster.network().spawn(1, &mut sh.command(&line)).unwrap());
+    let task = sh.ok("docker inspect -f {{.NetworkSettings.Networks.app_default.IPAddress}} $(docker ps -lqf name=app_service)");
+    let expected = [
+        format!("\"{task}:80\""),
+        format!("\"{}:80\"", cluster.address(2)),
+        r#""job":"services""#.to_owned(),
+    ];
+    eventually("Prometheus finds tasks, nodes and services", || {
+        assert_eq!(server.0.try_wait().unwrap(), None, "Prometheus exited");
+        let targets = get(address, "prometheus", "/api/v1/targets")?;
+        if expected.iter().all(|text| targets.contains(text)) { Ok(()) } else { Err(targets) }
+    });
+}
