@@ -223,7 +223,7 @@ pub fn memory(bytes: u64) -> String {
 
 /// Microseconds since the epoch as RFC 3339, UTC; empty for 0.
 pub fn rfc3339(micros: u64) -> String {
-    timestamp(micros).map(|time| time.to_string()).unwrap_or_default()
+    swarm_docker::inspect::time(micros)
 }
 
 /// `2 minutes ago`; empty for 0.

@@ -12,6 +12,7 @@ mod filters;
 mod from_docker;
 mod go_json;
 mod image_defaults;
+pub mod inspect;
 mod response;
 mod routes;
 mod server;

@@ -3,10 +3,8 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use serde_json::{Value, json};
 use swarm_compose::text_file::read_bytes;
+use swarm_docker::inspect;
 use swarm_proto::v1;
 
 use super::{each, print_objects, service};
@@ -42,7 +40,7 @@ pub async fn run(client: &Client, kind: v1::FileKind, command: FileCommand) -> R
                 found.iter().for_each(show);
                 return Ok(());
             }
-            print_objects(found.iter().map(object).collect(), format.as_ref())
+            print_objects(found.iter().map(inspect::file).collect(), format.as_ref())
         }
         FileCommand::Update { args, wait } => update(client, kind, args, &wait).await,
         FileCommand::Rm { names } => {
@@ -134,28 +132,6 @@ fn row(file: &v1::FileObject, full: bool) -> Row {
         .column("USED BY", "UsedBy", file.used_by.join(", "))
         .field("FullID", file.id.clone())
         .labels(&file.labels)
-}
-
-/// In Docker's shape.
-fn object(file: &v1::FileObject) -> Value {
-    let meta = file.meta.unwrap_or_default();
-    let mut spec = json!({ "Name": file.name, "Labels": file.labels });
-    if file.kind() == v1::FileKind::Config {
-        spec["Data"] = BASE64_STANDARD.encode(&file.content).into();
-    }
-    if file.is_template {
-        spec["Templating"] = json!({ "Name": "golang" });
-    }
-    let version = |version: &v1::file_object::Version| json!({ "Number": version.number, "CreatedAt": rfc3339(version.created_at) });
-    json!({
-        "ID": file.id,
-        "Version": { "Index": meta.version },
-        "CreatedAt": rfc3339(meta.created_at),
-        "UpdatedAt": rfc3339(meta.updated_at),
-        "Spec": spec,
-        "Versions": file.versions.iter().map(version).collect::<Vec<_>>(),
-        "UsedBy": file.used_by,
-    })
 }
 
 fn show(file: &v1::FileObject) {

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
 use swarm_build::Pattern;
+use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_proto::v1;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_stream::StreamExt;
 
 use super::each;
 use super::recovery::confirm;
-use super::task::{short_image, split_tag};
 use crate::cli::{ImageCommand, ListArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -80,7 +80,7 @@ async fn load(client: &Client, input: Option<PathBuf>, quiet: bool) -> Result<()
         return Err(error);
     }
     for image in answer?.into_inner().images {
-        println!("Loaded image: {}", short_image(&image.name));
+        println!("Loaded image: {}", familiar_name(&image.name));
     }
     Ok(())
 }
@@ -140,7 +140,7 @@ async fn pull(client: &Client, image: String, quiet: bool) -> Result<()> {
     drop(drawing);
     let image =
         pulled.ok_or_else(|| Failure::failed("the pull did not complete: the manager returned no image"))?;
-    println!("{}@{}", short_image(&image.name), image.digest);
+    println!("{}@{}", familiar_name(&image.name), image.digest);
     if !quiet {
         eprintln!(
             "services and builds use this stored image, even if the tag changes in the registry, \
@@ -232,7 +232,7 @@ async fn prune(client: &Client, filter: &[(String, String)], force: bool) -> Res
     }
     println!("No service uses these images:");
     for image in &unused {
-        println!("  {}  {}", short_image(&image.name), size(image.total_bytes));
+        println!("  {}  {}", familiar_name(&image.name), size(image.total_bytes));
     }
     confirm(force)?;
     // Other names may keep the content.
@@ -271,8 +271,8 @@ async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<
         patterns.map(|it| Pattern::of_source(&it).map_err(|error| Failure::usage(error.to_string())));
     let patterns = patterns.collect::<Result<Vec<_>>>()?;
     let is_meant = |image: &&v1::Image| {
-        let name = short_image(&image.name);
-        patterns.is_empty() || patterns.iter().any(|it| it.matches(&name) || it.matches(split_tag(&name).0))
+        let name = familiar_name(&image.name);
+        patterns.is_empty() || patterns.iter().any(|it| it.matches(name) || it.matches(split_tag(name).0))
     };
     let rows = images.iter().filter(is_meant).map(|image| row(image, args.no_trunc)).collect();
     let rows = filter(
@@ -288,8 +288,8 @@ async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<
 }
 
 fn row(image: &v1::Image, full: bool) -> Row {
-    let name = short_image(&image.name);
-    let (repository, tag) = split_tag(&name);
+    let name = familiar_name(&image.name);
+    let (repository, tag) = split_tag(name);
     let created = image.meta.map_or(0, |meta| meta.created_at);
     let id = image.digest.trim_start_matches("sha256:");
     Row::default()

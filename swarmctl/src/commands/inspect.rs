@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use serde_json::Value;
+use swarm_docker::inspect;
 
 use super::{image, network, node, print_objects, service, short_names, task, volume};
 use crate::cli::{InspectArgs, ObjectKind};
@@ -54,13 +55,12 @@ fn has_id_prefix(object: &Value, name: &str) -> bool {
 
 async fn get(client: &Client, kind: ObjectKind, name: &str) -> Result<Value> {
     Ok(match kind {
-        ObjectKind::Service => service::service_object(
-            &service::get(client, name).await?,
-            super::cluster::privileges(client).await?,
-        ),
+        ObjectKind::Service => {
+            inspect::service(&service::get(client, name).await?, super::cluster::privileges(client).await?)
+        }
         ObjectKind::Task => task::inspect(client, name.to_owned()).await?,
         ObjectKind::Image => image::inspect::get(client, name.to_owned()).await?,
-        ObjectKind::Network => network::object(&network::get(client, name).await?),
+        ObjectKind::Network => inspect::network(&network::get(client, name).await?),
         ObjectKind::Volume => volume::object(&volume::get(client, name).await?),
         ObjectKind::Node => node::object(&node::get(client, name).await?),
     })

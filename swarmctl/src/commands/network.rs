@@ -6,7 +6,7 @@ pub mod doctor;
 
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use swarm_docker::inspect;
 use swarm_proto::v1;
 use tonic::Code;
 
@@ -30,7 +30,7 @@ pub async fn run(client: &Client, command: NetworkCommand) -> Result<()> {
         NetworkCommand::Inspect { networks, format, verbose: _ } => {
             let mut objects = Vec::new();
             for name in networks {
-                objects.push(object(&get(client, &name).await?));
+                objects.push(inspect::network(&get(client, &name).await?));
             }
             print_objects(objects, format.as_ref())
         }
@@ -147,52 +147,6 @@ fn row(network: &v1::Network, full: bool) -> Row {
         .field("IPv6", !network.ipv6_subnet.is_empty())
         .labels(&network.labels)
         .field("Dangling", network.services.is_empty())
-}
-
-/// In the shape that `docker network inspect --verbose` prints.
-pub(super) fn object(network: &v1::Network) -> Value {
-    let mut options = serde_json::Map::new();
-    if network.mtu != 0 {
-        options.insert("com.docker.network.driver.mtu".to_owned(), network.mtu.to_string().into());
-    }
-    if network.encrypted {
-        options.insert("encrypted".to_owned(), "".into());
-    }
-    let service = |service: &v1::network::Member| {
-        let tasks = network.tasks.iter().filter(|task| task.service_id == service.id);
-        let task = |task: &v1::network::Member| {
-            json!({
-                "Name": task.name, "ID": task.id, "EndpointIP": task.address, "EndpointIPv6": task.ipv6_address,
-                "Node": task.node_hostname,
-            })
-        };
-        let tasks: Vec<Value> = tasks.map(task).collect();
-        (
-            service.name.clone(),
-            json!({
-                "ID": service.id, "VIP": service.address, "VIPv6": service.ipv6_address, "Tasks": tasks,
-            }),
-        )
-    };
-    let ipv4 = json!({ "Subnet": network.subnet, "Gateway": network.gateway });
-    let ipv6 = Some(&network.ipv6_subnet).filter(|subnet| !subnet.is_empty());
-    let subnets: Vec<Value> =
-        [ipv4].into_iter().chain(ipv6.map(|subnet| json!({ "Subnet": subnet }))).collect();
-    json!({
-        "Name": network.name,
-        "Id": network.id,
-        "Created": rfc3339(network.meta.map_or(0, |meta| meta.created_at)),
-        "Scope": "swarm",
-        "Driver": "overlay",
-        "IPAM": { "Driver": "default", "Config": subnets },
-        "EnableIPv6": ipv6.is_some(),
-        "Internal": network.internal,
-        "Attachable": network.attachable,
-        "Options": options,
-        "Labels": network.labels,
-        "FreeAddresses": network.free_addresses,
-        "Services": network.services.iter().map(service).collect::<serde_json::Map<_, _>>(),
-    })
 }
 
 /// Waits for tasks that are on their way out: who removes a service and then its network means both.

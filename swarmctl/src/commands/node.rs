@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker::inspect;
 use swarm_proto::v1;
 
 use super::cluster::{role_name, wire_availability, wire_role};
 use super::doctor::hostname;
 use super::print_objects;
 use super::relocate::{Loss, tell_of_data};
-use super::service::{counted_resources, generic_resources};
 use super::task;
 use super::volume::drain;
 use crate::cli::{Availability, ListArgs, NodeChange, NodeCommand, Role};
@@ -287,51 +287,7 @@ fn manager_status(node: &v1::Node) -> &'static str {
 }
 
 pub(super) fn object(node: &v1::Node) -> Value {
-    let engine = node.engine.clone().unwrap_or_default();
-    let spec = node.spec.clone().unwrap_or_default();
-    let meta = node.meta.unwrap_or_default();
-    let platform = engine.platform.unwrap_or_default();
-    let resources = engine.resources.unwrap_or_default();
-    let reserved = node.reserved.unwrap_or_default();
-    json!({
-        "ID": node.id,
-        "Version": { "Index": meta.version },
-        "CreatedAt": rfc3339(meta.created_at),
-        "UpdatedAt": rfc3339(meta.updated_at),
-        "Spec": {
-            "Role": role(spec.role()),
-            "Availability": availability(spec.availability()).to_lowercase(),
-            "MoveData": spec.availability() == v1::NodeAvailability::DrainWithData,
-            "Labels": spec.labels,
-        },
-        "Description": {
-            "Hostname": engine.hostname,
-            "Platform": { "Architecture": platform.arch, "OS": platform.os },
-            "Resources": {
-                "NanoCPUs": resources.cpu_nanos,
-                "MemoryBytes": resources.memory_bytes,
-                "GenericResources": generic_resources(&engine.generic_resources),
-                "Devices": engine.devices,
-            },
-            "Reserved": {
-                "NanoCPUs": reserved.cpu_nanos,
-                "MemoryBytes": reserved.memory_bytes,
-                "GenericResources": counted_resources(&node.reserved_generic_resources),
-            },
-            "Engine": { "EngineVersion": engine.version, "Labels": engine.labels },
-        },
-        "Status": {
-            "State": status(node).to_lowercase(),
-            "Message": node.state_message,
-            "Since": rfc3339(node.state_since),
-            "Addr": engine.data_address,
-            "Tasks": node.tasks,
-            "Conditions": super::node_conditions::to_json(node),
-        },
-        "ManagerStatus": if node.manager_address.is_empty() { Value::Null } else {
-            json!({ "Leader": node.leader, "Addr": node.manager_address })
-        },
-    })
+    inspect::node(node).set("Status.Conditions", super::node_conditions::to_json(node)).into()
 }
 
 fn show(node: &v1::Node) {

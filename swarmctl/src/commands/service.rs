@@ -1,16 +1,15 @@
 //! `service create|ls|ps|inspect|scale|update|rollback|relocate|logs|rm`.
 
-mod json;
 mod pretty;
 
 use std::collections::BTreeMap;
 
+use swarm_docker::inspect;
+use swarm_docker::to_docker::familiar_name;
 use swarm_model::{Id, STATE_FORMAT};
 use swarm_proto::v1;
 
-pub use json::{attachments, counted_resources, generic_resources, service_object, task_object};
-
-use super::task::{print_tasks, short_image};
+use super::task::print_tasks;
 use super::{each, logs, print_objects, relocate};
 use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
@@ -47,7 +46,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
                 return Ok(());
             }
             let profile = super::cluster::privileges(client).await?;
-            print_objects(found.iter().map(|it| json::service_object(it, profile)).collect(), format.as_ref())
+            print_objects(found.iter().map(|it| inspect::service(it, profile)).collect(), format.as_ref())
         }
         ServiceCommand::Scale { targets, wait } => scale(client, &targets, &wait).await,
         ServiceCommand::Update { service, flags, wait } => update(client, &service, &flags, &wait).await,
@@ -244,7 +243,7 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
     let now = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.image.as_ref());
     if service.spec.as_ref().is_some_and(|spec| spec.follow_tag)
         && let Some((before, now)) = before.as_ref().zip(now)
-        && let [before, now] = [before, now].map(|image| super::task::short_image(&image.name))
+        && let [before, now] = [before, now].map(|image| familiar_name(&image.name))
         && before != now
     {
         eprintln!(
@@ -342,7 +341,7 @@ fn row(service: &v1::Service, full: bool) -> Row {
         .column("NAME", "Name", spec.name.clone())
         .column("MODE", "Mode", Mode::of(&spec).name())
         .column("REPLICAS", "Replicas", replicas(service, &spec))
-        .column("IMAGE", "Image", short_image(&image(&spec)))
+        .column("IMAGE", "Image", familiar_name(&image(&spec)))
         .column("PORTS", "Ports", published_ports::list(&service.ports))
         .field("FullID", service.id.clone())
         .labels(&spec.labels)

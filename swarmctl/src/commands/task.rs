@@ -2,7 +2,9 @@
 
 mod health;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker::inspect;
+use swarm_docker::to_docker::{desired_state, familiar_name};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use swarm_proto::v1::from_task::Message as Said;
@@ -41,7 +43,7 @@ pub async fn all(client: &Client) -> Result<Vec<v1::Task>> {
 
 pub async fn inspect(client: &Client, task: String) -> Result<Value> {
     let task = client.tasks().get(v1::GetTaskRequest { task }).await?.into_inner();
-    let mut object = object(&task, super::cluster::privileges(client).await?);
+    let mut object = inspect::task(&task, super::cluster::privileges(client).await?);
     object["Status"]["Health"] = health::of(client, &task).await;
     Ok(object)
 }
@@ -76,7 +78,7 @@ pub async fn request(client: &Client, task: String, what: What) -> Result<()> {
 /// rollback that is not the newest of all.
 pub async fn print_tasks(client: &Client, mut tasks: Vec<v1::Task>, args: &ListArgs) -> Result<()> {
     let rank = |task: &v1::Task| {
-        (matches!(desired(task), "ready" | "running"), task.meta.map_or(0, |meta| meta.created_at))
+        (matches!(desired_state(task), "ready" | "running"), task.meta.map_or(0, |meta| meta.created_at))
     };
     tasks.sort_by(|a, b| {
         (&a.service_name, a.slot, rank(b), &b.id).cmp(&(&b.service_name, b.slot, rank(a), &a.id))
@@ -124,9 +126,9 @@ fn row(task: &v1::Task, history: bool, full: bool) -> Row {
     Row::default()
         .column("ID", "ID", short(&task.id, full))
         .column("NAME", "Name", if history { format!(" \\_ {name}") } else { name.clone() })
-        .column("IMAGE", "Image", short_image(&task.image))
+        .column("IMAGE", "Image", familiar_name(&task.image))
         .column("NODE", "Node", task.node_hostname.clone())
-        .column("DESIRED STATE", "DesiredState", capital(desired(task)))
+        .column("DESIRED STATE", "DesiredState", capital(desired_state(task)))
         .column("CURRENT STATE", "CurrentState", current.trim_end().to_owned())
         .column("ERROR", "Error", reason)
         .column("PORTS", "Ports", host_ports(task))
@@ -141,73 +143,12 @@ fn row(task: &v1::Task, history: bool, full: bool) -> Row {
         .field("CreatedAt", rfc3339(task.meta.map_or(0, |meta| meta.created_at)))
 }
 
-fn desired(task: &v1::Task) -> &'static str {
-    let ended = task.status.as_ref().is_some_and(|status| status.state() >= v1::TaskState::Complete);
-    match task.desired() {
-        // As Docker shows it: nothing is wanted of a task that has ended.
-        v1::DesiredState::Ready | v1::DesiredState::Running if ended => "shutdown",
-        v1::DesiredState::Unspecified => "unknown",
-        v1::DesiredState::Ready => "ready",
-        v1::DesiredState::Running => "running",
-        v1::DesiredState::Shutdown => "shutdown",
-        v1::DesiredState::Remove => "remove",
-    }
-}
-
 fn host_ports(task: &v1::Task) -> String {
     let host = task.ports.iter().filter(|port| port.mode() == v1::port_spec::Mode::Host);
     crate::published_ports::list(host)
 }
 
-/// Docker shows `nginx:latest`, not `docker.io/library/nginx:latest`.
-pub fn short_image(image: &str) -> String {
-    let image = image.split('@').next().unwrap_or(image);
-    let image = image.strip_prefix("docker.io/").unwrap_or(image);
-    image.strip_prefix("library/").unwrap_or(image).to_owned()
-}
-
-/// A short name's repository and tag. `None`: it is an image that was pulled by its digest.
-pub fn split_tag(image: &str) -> (&str, Option<&str>) {
-    match image.rsplit_once(':') {
-        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
-        _ => (image, None),
-    }
-}
-
 fn capital(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
-}
-
-pub fn object(task: &v1::Task, profile: v1::PrivilegeProfile) -> Value {
-    let status = task.status.clone().unwrap_or_default();
-    let meta = task.meta.unwrap_or_default();
-    json!({
-        "ID": task.id,
-        "Version": { "Index": meta.version },
-        "CreatedAt": rfc3339(meta.created_at),
-        "UpdatedAt": rfc3339(meta.updated_at),
-        "Name": format!("{}.{}.{}", task.service_name, task.slot, task.id),
-        "ServiceID": task.service_id,
-        "ServiceName": task.service_name,
-        "Slot": task.slot,
-        "Revision": task.revision,
-        "NodeID": task.node_id,
-        "NodeHostname": task.node_hostname,
-        "Address": task.address,
-        "NetworksAttachments": super::service::attachments(&task.networks),
-        "Restarts": task.restarts,
-        "RestartCount": status.restarts.map_or(0, |it| it.count),
-        "NotBefore": rfc3339(task.not_before),
-        "DesiredState": desired(task),
-        "GenericResources": super::service::generic_resources(&task.generic_resources),
-        "Spec": task.spec.as_ref().map(|spec| super::service::task_object(spec, profile)),
-        "Status": {
-            "State": task_state(status.state()),
-            "Timestamp": rfc3339(status.at),
-            "Message": status.message,
-            "Err": status.error,
-            "ContainerStatus": { "PID": status.pid, "ExitCode": status.exit_code, "OOMKilled": status.oom_killed },
-        },
-    })
 }

@@ -9,7 +9,8 @@ pub mod warm_copies;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use swarm_docker::inspect::Object;
+use swarm_docker::to_docker;
 use swarm_proto::v1;
 use tonic::Code;
 
@@ -249,33 +250,34 @@ fn total(volume: &v1::Volume) -> String {
 
 pub(super) fn object(volume: &v1::Volume) -> serde_json::Value {
     let copy = |copy: &v1::VolumeCopy| {
-        json!({
-            "NodeID": copy.node_id,
-            "Node": copy.node_hostname,
-            "NodeState": copy.node_state().as_str_name().trim_start_matches("NODE_STATE_").to_lowercase(),
-            "SizeBytes": copy.bytes,
-            "IsWholeSize": copy.bytes.map(|_| !copy.more),
-        })
+        Object::empty()
+            .set("NodeID", &copy.node_id)
+            .set("Node", &copy.node_hostname)
+            .set(
+                "NodeState",
+                copy.node_state().as_str_name().trim_start_matches("NODE_STATE_").to_lowercase(),
+            )
+            .set("SizeBytes", copy.bytes)
+            .set("IsWholeSize", copy.bytes.map(|_| !copy.more))
     };
-    json!({
-        "Name": volume.name,
-        "CreatedAt": rfc3339(volume.meta.map_or(0, |meta| meta.created_at)),
-        "Labels": volume.labels,
-        "Scope": scope(volume),
-        "Owner": { "NodeID": volume.owner_id, "Epoch": volume.epoch },
-        "Services": volume.services,
-        "Copies": volume.copies.iter().map(copy).collect::<Vec<_>>(),
-        "OldCopies": old_copies(volume),
-        "NewerCopy": (!volume.newer_copy_hostname.is_empty()).then_some(&volume.newer_copy_hostname),
-        "Slot": (!volume.slot.is_empty()).then_some(&volume.slot),
-        "BeingDeleted": volume.removed,
-        "Move": volume.r#move.as_ref().map(moving::object),
-        "WarmCopies": warm_copies::copies(volume),
-        "WarmProblem": (!volume.warm_problem.is_empty()).then_some(&volume.warm_problem),
-        "TakeOver": volume.take_over.as_ref().map(warm_copies::take_over),
-        "Backups": volume.backups.as_ref().map(backup::object),
-        "MoveFailure": (!volume.move_failure.is_empty()).then_some(&volume.move_failure),
-    })
+    Object::of(to_docker::volume(volume))
+        .fill("", &["CreatedAt"])
+        .set("Scope", scope(volume))
+        .set("Owner.NodeID", &volume.owner_id)
+        .set("Owner.Epoch", volume.epoch)
+        .set("Services", &volume.services)
+        .list("Copies", volume.copies.iter().map(copy))
+        .set("OldCopies", old_copies(volume))
+        .set("NewerCopy", (!volume.newer_copy_hostname.is_empty()).then_some(&volume.newer_copy_hostname))
+        .set("Slot", (!volume.slot.is_empty()).then_some(&volume.slot))
+        .set("BeingDeleted", volume.removed)
+        .set("Move", volume.r#move.as_ref().map(moving::object))
+        .set("WarmCopies", warm_copies::copies(volume))
+        .set("WarmProblem", (!volume.warm_problem.is_empty()).then_some(&volume.warm_problem))
+        .set("TakeOver", volume.take_over.as_ref().map(warm_copies::take_over))
+        .set("Backups", volume.backups.as_ref().map(backup::object))
+        .set("MoveFailure", (!volume.move_failure.is_empty()).then_some(&volume.move_failure))
+        .into()
 }
 
 /// Returns when the data is gone from every node that is there, or after a while.

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use swarm_archive::Mark;
 use swarm_compose::text_file::read_bytes;
+use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_proto::task_stream::{PIECE_BYTES, PieceWriter, Window};
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -30,7 +31,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::super::exec::{Says, begin_with, broke_off, say};
 use super::super::service;
-use super::super::task::{short_image, split_tag};
 use crate::cli::{BuildArgs, BuildSecret, SecretSource, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -91,10 +91,10 @@ async fn build_and_deploy(client: &Client, args: &BuildArgs) -> Result<()> {
     if args.quiet {
         println!("{}", image.digest);
     } else {
-        images.iter().for_each(|image| println!("{}@{}", short_image(&image.name), image.digest));
+        images.iter().for_each(|image| println!("{}@{}", familiar_name(&image.name), image.digest));
         eprintln!("built on {} in {:.1} s", drawing.host, began.elapsed().as_secs_f64());
     }
-    let name = short_image(&image.name);
+    let name = familiar_name(&image.name);
     match &args.deploy {
         Some(service) => {
             let wait = WaitArgs { detach: false, quiet: args.quiet, timeout: DEPLOY_TIMEOUT };
@@ -102,7 +102,7 @@ async fn build_and_deploy(client: &Client, args: &BuildArgs) -> Result<()> {
         }
         None if args.quiet => Ok(()),
         None => {
-            eprintln!("  next: {}", next(client, &name).await);
+            eprintln!("  next: {}", next(client, name).await);
             Ok(())
         }
     }
@@ -225,7 +225,7 @@ async fn warn_of_copies(client: &Client, bases: Vec<String>) {
 /// it has it already; nor may an image take the place of one of its `bases`.
 fn default_name(service: &v1::ServiceSpec, bases: &[String]) -> String {
     let is_it = |image: &str| {
-        split_tag(&short_image(image)) == (&service.name, Some("latest")) || image == service.name
+        split_tag(familiar_name(image)) == (&service.name, Some("latest")) || image == service.name
     };
     let image = service.task.as_ref().and_then(|task| task.container.as_ref()?.image.clone());
     let image = swarm_model::ImageRef::from(image.unwrap_or_default());
@@ -340,7 +340,7 @@ async fn send(
 
 /// What is to be typed now: an update of the service that runs another version, or a new service.
 async fn next(client: &Client, image: &str) -> String {
-    let repository = |image: &str| split_tag(&short_image(image)).0.to_owned();
+    let repository = |image: &str| split_tag(familiar_name(image)).0.to_owned();
     let services = client.services().list(v1::ListServicesRequest::default()).await;
     let services = services.map(|services| services.into_inner().services).unwrap_or_default();
     let specs = services.into_iter().filter_map(|service| service.spec);

@@ -1,10 +1,10 @@
 //! `image inspect` and `image history`, in Docker's shapes.
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker::inspect;
 use swarm_proto::v1;
 
 use super::super::print_objects;
-use super::super::task::{short_image, split_tag};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
 use crate::output::{Format, Row, ago, print, rfc3339, short, size};
@@ -40,7 +40,8 @@ pub async fn inspect(client: &Client, names: Vec<String>, format: Option<&Format
 }
 
 pub async fn get(client: &Client, name: String) -> Result<Value> {
-    Ok(object(&documents(client, name).await?))
+    let Documents { images, config, .. } = documents(client, name).await?;
+    Ok(inspect::image(&images, &config))
 }
 
 /// The digests and sizes of an image's layers and configuration.
@@ -48,29 +49,6 @@ pub async fn blob_sizes(client: &Client, name: String) -> Result<Vec<(String, u6
     let manifest = documents(client, name).await?.manifest;
     let blobs = manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]);
     Ok(blobs.filter_map(|blob| Some((blob["digest"].as_str()?.to_owned(), blob["size"].as_u64()?))).collect())
-}
-
-fn object(Documents { images, config, .. }: &Documents) -> Value {
-    let first = images.first().cloned().unwrap_or_default();
-    let names: Vec<String> = images.iter().map(|image| short_image(&image.name)).collect();
-    let mut digests: Vec<String> =
-        names.iter().map(|name| format!("{}@{}", split_tag(name).0, first.digest)).collect();
-    digests.dedup();
-    let tags: Vec<&String> = names.iter().filter(|name| split_tag(name).1.is_some()).collect();
-    json!({
-        "Id": first.digest,
-        "RepoTags": tags,
-        "RepoDigests": digests,
-        "Created": config["created"],
-        "Author": config["author"],
-        "Architecture": config["architecture"],
-        "Variant": config["variant"],
-        "Os": config["os"],
-        "Size": first.total_bytes,
-        "Config": config["config"],
-        "RootFS": { "Type": "layers", "Layers": config["rootfs"]["diff_ids"] },
-        "Metadata": { "LastTagTime": rfc3339(first.meta.map_or(0, |meta| meta.created_at)) },
-    })
 }
 
 /// How the history is shown.
@@ -127,6 +105,8 @@ fn row(step: &Value, bytes: u64, id: String, full: bool) -> Row {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

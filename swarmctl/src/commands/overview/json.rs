@@ -1,9 +1,10 @@
 //! The same as JSON: a contract, so that it is written out here.
 
 use serde_json::{Value, json};
+use swarm_docker::inspect;
 use swarm_proto::v1;
 
-use crate::commands::{events, task};
+use crate::commands::events;
 use crate::output::rfc3339;
 
 pub fn of(overview: &v1::ClusterOverview) -> Value {
@@ -27,7 +28,7 @@ pub fn of_story(story: &v1::Explanation, profile: v1::PrivilegeProfile) -> Value
         "Problems": story.problems.iter().map(problem).collect::<Vec<_>>(),
         "Facts": facts(&story.facts),
         "Exclusions": story.exclusions.iter().map(exclusion).collect::<Vec<_>>(),
-        "Tasks": story.tasks.iter().map(|it| task::object(it, profile)).collect::<Vec<_>>(),
+        "Tasks": story.tasks.iter().map(|it| inspect::task(it, profile)).collect::<Vec<_>>(),
         "History": story.history.iter().map(events::object).collect::<Vec<_>>(),
         "LastWords": story.last_words,
     })

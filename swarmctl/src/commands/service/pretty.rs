@@ -1,18 +1,19 @@
 //! `service inspect --pretty`.
 
+use serde_json::Value;
+use swarm_docker::inspect::{self, docker_api, session_affinity, traffic};
+use swarm_docker::to_docker::{command_words, familiar_name, health_test};
 use swarm_model::Demand;
 use swarm_proto::v1;
 
-use super::json::{
-    command_words, endpoint_mode, failure_action, health_test, on_node_loss, order, restart_condition,
-    session_affinity, traffic, update_state,
-};
 use crate::flags::Mode;
 use crate::output::{ago, cpu, joined, memory};
 use crate::parse::dependency_shown;
 
 pub fn show(service: &v1::Service) {
     let spec = service.spec.clone().unwrap_or_default();
+    // The names of states and policies come from the JSON form. The profile does not affect them.
+    let json = inspect::service(service, v1::PrivilegeProfile::default());
     println!("ID:             {}", service.id);
     println!("Name:           {}", spec.name);
     line("Labels", &joined(&spec.labels));
@@ -24,7 +25,11 @@ pub fn show(service: &v1::Service) {
         ago(service.meta.map_or(0, |meta| meta.created_at))
     );
     if let Some(update) = &service.update {
-        println!("Update:         {} (started {})", update_state(update), ago(update.started_at));
+        println!(
+            "Update:         {} (started {})",
+            text(&json["UpdateStatus"]["State"]),
+            ago(update.started_at)
+        );
         line(" Message", &update.message);
     }
     when(&spec);
@@ -37,12 +42,12 @@ pub fn show(service: &v1::Service) {
     let in_place = if restart.in_place { ", in place" } else { "" };
     println!(
         "Restart:        {}, delay {}, attempts: {attempts}{in_place}",
-        restart_condition(restart.condition()),
+        text(&json["Spec"]["TaskTemplate"]["RestartPolicy"]["Condition"]),
         seconds(restart.delay_micros.unwrap_or(0))
     );
     let asked = spec.on_node_loss() != v1::OnNodeLoss::Unspecified;
     let by_default = if asked { "" } else { " (default)" };
-    println!("Node loss:      {}{by_default}", on_node_loss(service.on_node_loss()));
+    println!("Node loss:      {}{by_default}", text(&json["OnNodeLoss"]));
     if spec.follow_tag {
         println!("Follows tag:    yes");
     }
@@ -50,10 +55,10 @@ pub fn show(service: &v1::Service) {
     line("Constraints", &placement.constraints.join(", "));
     line("Group", &placement.group);
     line("Preferences", &placement.preferences.join(", "));
-    policy("UpdateConfig", spec.update.as_ref());
-    policy("RollbackConfig", spec.rollback.as_ref());
+    policy("UpdateConfig", spec.update.as_ref(), &json["Spec"]);
+    policy("RollbackConfig", spec.rollback.as_ref(), &json["Spec"]);
     if spec.endpoint_mode() == v1::EndpointMode::Dnsrr {
-        println!("Endpoint mode:  {}", endpoint_mode(&spec));
+        println!("Endpoint mode:  dnsrr");
     }
     reached(service, &spec, task.container.as_ref());
     println!();
@@ -116,7 +121,7 @@ fn when(spec: &v1::ServiceSpec) {
 
 fn container(container: &v1::ContainerSpec) {
     let image = container.image.clone().unwrap_or_default();
-    println!("Image:          {}", super::short_image(&image.name));
+    println!("Image:          {}", familiar_name(&image.name));
     line(" Digest", &image.digest);
     line("Entrypoint", &container.entrypoint.join(" "));
     line("Args", &container.args.join(" "));
@@ -143,17 +148,6 @@ fn container(container: &v1::ContainerSpec) {
     line("Docker API", docker_api(container.docker_api()));
     for mount in &container.mounts {
         println!("Mount:          {}{}", mount.target, if mount.read_only { " (read-only)" } else { "" });
-    }
-}
-
-fn docker_api(access: v1::DockerApiAccess) -> &'static str {
-    match access {
-        v1::DockerApiAccess::Unspecified => "",
-        v1::DockerApiAccess::Restricted => "restricted",
-        v1::DockerApiAccess::ReadOnly => "read-only",
-        v1::DockerApiAccess::Deployer => "deployer",
-        v1::DockerApiAccess::Admin => "admin",
-        v1::DockerApiAccess::Host => "host",
     }
 }
 
@@ -194,9 +188,9 @@ fn resources(task: &v1::TaskSpec) {
     line("Reservations", &reserved.collect::<Vec<_>>().join(", "));
 }
 
-fn policy(name: &str, policy: Option<&v1::UpdatePolicy>) {
+fn policy(name: &str, policy: Option<&v1::UpdatePolicy>, spec: &Value) {
     let Some(policy) = policy else { return };
-    let order = match order(policy) {
+    let order = match text(&spec[name]["Order"]) {
         "" => "start-first where possible",
         order => order,
     };
@@ -205,7 +199,7 @@ fn policy(name: &str, policy: Option<&v1::UpdatePolicy>) {
         format!("{name}:"),
         policy.parallelism.unwrap_or(1),
         seconds(policy.monitor_micros.unwrap_or(0)),
-        failure_action(policy),
+        text(&spec[name]["FailureAction"]),
         policy.max_failure_ratio
     );
 }
@@ -213,6 +207,10 @@ fn policy(name: &str, policy: Option<&v1::UpdatePolicy>) {
 #[expect(clippy::cast_precision_loss, reason = "shown to people")]
 fn seconds(micros: u64) -> String {
     format!("{}s", micros as f64 / 1e6)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 fn line(name: &str, value: &str) {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use swarm_compose::cluster::{Build, Content, Stack};
+use swarm_docker::to_docker::{familiar_name, split_tag};
 use tempfile::NamedTempFile;
 
 use super::super::image::build::{bases, build_all, pin_base};
-use super::super::task::{short_image, split_tag};
 use crate::cli::{BuildArgs, BuildSecret, BuildSsh, ProgressForm, SecretSource};
 use crate::client::Client;
 use crate::failure::{Failure, Result};
@@ -61,8 +61,8 @@ pub async fn build(client: &Client, stack: &mut Stack, purpose: Purpose<'_>, qui
 }
 
 fn with_tag(name: &str) -> String {
-    let name = short_image(name);
-    if split_tag(&name).1.is_some() { name } else { name + ":latest" }
+    let name = familiar_name(name);
+    if split_tag(name).1.is_some() { name.to_owned() } else { format!("{name}:latest") }
 }
 
 /// Which of the builds makes the image of that name.

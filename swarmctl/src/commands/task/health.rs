@@ -1,11 +1,11 @@
 //! What a task's health checks said: its node has it, and is asked for it.
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use swarm_docker::inspect;
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 
 use crate::client::Client;
-use crate::output::rfc3339;
 
 /// In the shape of Docker's `State.Health`; null for a task that was never checked.
 pub async fn of(client: &Client, task: &v1::Task) -> Value {
@@ -19,21 +19,10 @@ pub async fn of(client: &Client, task: &v1::Task) -> Value {
         Ok(found) => found,
         Err(status) => (Vec::new(), status.message().to_owned()),
     };
-    let health = match status.health() {
-        v1::HealthState::Unspecified if log.is_empty() => return Value::Null,
-        // It has ended.
-        v1::HealthState::Unspecified => "none",
-        v1::HealthState::Starting => "starting",
-        v1::HealthState::Healthy => "healthy",
-        v1::HealthState::Unhealthy => "unhealthy",
-    };
-    let failing = log.iter().rev().take_while(|entry| !passed(entry)).count();
-    let log: Vec<Value> = log.iter().map(result).collect();
-    let mut object = json!({ "Status": health, "FailingStreak": failing, "Log": log });
-    if !notice.is_empty() {
-        object["Notice"] = notice.into();
+    if status.health() == v1::HealthState::Unspecified && log.is_empty() {
+        return Value::Null;
     }
-    object
+    inspect::health(status.health(), &log, &notice)
 }
 
 /// The last tries, oldest first, or why they are missing.
@@ -54,19 +43,4 @@ async fn log(client: &Client, task: &v1::Task) -> Result<(Vec<v1::LogEntry>, Str
         }
     }
     Ok((log, notice))
-}
-
-fn passed(entry: &v1::LogEntry) -> bool {
-    entry.check.is_some_and(|check| check.passed)
-}
-
-fn result(entry: &v1::LogEntry) -> Value {
-    let check = entry.check.unwrap_or_default();
-    json!({
-        "Start": rfc3339(entry.at),
-        "End": rfc3339(entry.at.saturating_add(check.took_micros)),
-        // Docker knows commands only.
-        "ExitCode": check.exit_code.unwrap_or(i32::from(!check.passed)),
-        "Output": String::from_utf8_lossy(&entry.line),
-    })
 }

@@ -1,12 +1,12 @@
 //! All about one object: what is wrong with it, its tasks, who changed what, and what it writes.
 
+use swarm_docker::to_docker::{familiar_name, split_tag};
 use swarm_proto::v1;
 
 use super::super::rows::{BAD, BOLD, Block, DIM, GOING, PLAIN, Row, width, wrapped};
 use super::super::state::{Choice, State, task_name};
 use super::texts::{own_name, second, slot, slots, when};
 use super::{ROOMY, problems};
-use crate::commands::task::{short_image, split_tag};
 use crate::progress::task_state;
 
 const NAME: usize = 3;
@@ -220,8 +220,8 @@ fn plain_mark(state: v1::TaskState) -> char {
 
 /// The tag, without the image's name where that says more.
 fn version(image: &str) -> String {
-    let image = short_image(image);
-    let (repository, tag) = split_tag(&image);
+    let image = familiar_name(image);
+    let (repository, tag) = split_tag(image);
     tag.map_or_else(|| repository.rsplit('/').next().unwrap_or(repository).to_owned(), str::to_owned)
 }
 

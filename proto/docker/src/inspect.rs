@@ -1,0 +1,21 @@
+//! The JSON that `swarmctl inspect` prints.
+//!
+//! Each object starts as the result of [`crate::to_docker`]. This module adds the empty values that Docker omits, our
+//! own fields, and the values that differ from Docker's. The output is a released interface: only add to it.
+
+mod container_spec;
+mod object;
+mod resources;
+mod service;
+mod task;
+
+pub use container_spec::docker_api;
+pub use object::Object;
+pub use resources::{file, image, network, node};
+pub use service::{service, session_affinity, traffic};
+pub use task::{health, task};
+
+/// RFC 3339, or an empty string for 0.
+pub fn time(micros: u64) -> String {
+    crate::to_docker::time(micros).unwrap_or_default()
+}

@@ -1,0 +1,99 @@
+//! Nodes, secrets, configs, networks and images.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use swarm_proto::v1;
+
+use super::object::{EMPTY_LIST, Object};
+use super::time;
+use crate::to_docker::{self, ImageDocument, counted_resources};
+
+pub fn node(node: &v1::Node) -> Object {
+    let spec = node.spec.clone().unwrap_or_default();
+    let moves_data = spec.availability() == v1::NodeAvailability::DrainWithData;
+    let docker = to_docker::node(&v1::Node { spec: Some(spec), ..node.clone() });
+    let reserved = node.reserved.unwrap_or_default();
+    // Docker's status depends on Raft membership. This one depends on the address.
+    let manager = (!node.manager_address.is_empty()).then(|| {
+        Object::of(&docker.manager_status)
+            .fill(node.leader, &["Leader"])
+            .fill(&node.manager_address, &["Addr"])
+    });
+    let object = Object::of(&docker)
+        .fill("", &["CreatedAt", "UpdatedAt", "Status.Message"])
+        .fill("", &["Description.Platform.Architecture", "Description.Platform.OS"])
+        .fill(EMPTY_LIST, &["Description.Resources.GenericResources"])
+        .set("ManagerStatus", manager)
+        .set("Spec.MoveData", moves_data)
+        .set("Description.Resources.Devices", node.engine.as_ref().map_or(&[][..], |it| &it.devices))
+        .set("Description.Reserved.NanoCPUs", reserved.cpu_nanos)
+        .set("Description.Reserved.MemoryBytes", reserved.memory_bytes)
+        .set("Description.Reserved.GenericResources", counted_resources(&node.reserved_generic_resources))
+        .set("Status.Since", time(node.state_since))
+        .set("Status.Tasks", node.tasks);
+    // Docker's name for this state is "disconnected".
+    if node.state() == v1::NodeState::Away { object.set("Status.State", "away") } else { object }
+}
+
+/// A secret or a config.
+pub fn file(file: &v1::FileObject) -> Value {
+    let object = if file.kind() == v1::FileKind::Config {
+        Object::of(to_docker::config(file)).fill("", &["Spec.Data"])
+    } else {
+        Object::of(to_docker::secret(file))
+    };
+    let version = |version: &v1::file_object::Version| {
+        Object::empty().set("Number", version.number).set("CreatedAt", time(version.created_at))
+    };
+    object
+        .fill("", &["CreatedAt", "UpdatedAt"])
+        .list("Versions", file.versions.iter().map(version))
+        .set("UsedBy", &file.used_by)
+        .into()
+}
+
+/// Includes the services, like `docker network inspect --verbose`.
+pub fn network(network: &v1::Network) -> Value {
+    let mut docker = to_docker::network(network);
+    // Every network has an IPv4 subnet, which is the first entry.
+    let mut subnets = docker.ipam.as_mut().and_then(|ipam| ipam.config.take()).into_iter().flatten();
+    let ipv4 = Object::of(subnets.next()).fill("", &["Subnet", "Gateway"]);
+    let services = network.services.iter().map(|service| (&service.name, network_service(network, service)));
+    Object::of(docker)
+        .fill("", &["Created"])
+        .list("IPAM.Config", std::iter::once(ipv4).chain(subnets.map(Object::of)))
+        .set("FreeAddresses", network.free_addresses)
+        .set("Services", services.collect::<BTreeMap<_, _>>())
+        .into()
+}
+
+fn network_service(network: &v1::Network, service: &v1::network::Member) -> Object {
+    let task = |task: &v1::network::Member| {
+        Object::empty()
+            .set("Name", &task.name)
+            .set("ID", &task.id)
+            .set("EndpointIP", &task.address)
+            .set("EndpointIPv6", &task.ipv6_address)
+            .set("Node", &task.node_hostname)
+    };
+    Object::empty()
+        .set("ID", &service.id)
+        .set("VIP", &service.address)
+        .set("VIPv6", &service.ipv6_address)
+        .list("Tasks", network.tasks.iter().filter(|task| task.service_id == service.id).map(task))
+}
+
+/// Copies the fields of `config` unchanged, because Docker's types drop unknown keys and reject unexpected values.
+pub fn image(names: &[v1::Image], config: &Value) -> Value {
+    Object::of(to_docker::image(names, ImageDocument::default()))
+        .fill("", &["Metadata.LastTagTime"])
+        .set("Created", &config["created"])
+        .set("Author", &config["author"])
+        .set("Architecture", &config["architecture"])
+        .set("Variant", &config["variant"])
+        .set("Os", &config["os"])
+        .set("Config", &config["config"])
+        .set("RootFS.Layers", &config["rootfs"]["diff_ids"])
+        .into()
+}

@@ -1,0 +1,125 @@
+//! Services and their specs.
+
+use serde::Serialize;
+use serde_json::Value;
+use swarm_proto::v1;
+
+use super::object::Object;
+use super::task::task_spec;
+use crate::to_docker::{self, Catalog};
+
+pub fn service(service: &v1::Service, profile: v1::PrivilegeProfile) -> Value {
+    let docker = to_docker::service(service, &Catalog::default()).service;
+    let addresses = docker.endpoint.iter().flat_map(|it| it.virtual_ips.iter().flatten());
+    let addresses =
+        addresses.zip(&service.addresses).map(|(it, ours)| Object::of(it).set("Network", &ours.network));
+    Object::of(&docker)
+        .fill("", &["CreatedAt", "UpdatedAt"])
+        .fill(Value::Null, &["ServiceStatus.CompletedTasks"])
+        .set("Spec", spec(&service.spec.clone().unwrap_or_default(), profile))
+        .list("Endpoint.Ports", service.ports.iter().map(port))
+        .list("Endpoint.VirtualIPs", addresses)
+        // Docker hides the status after the next change of the service.
+        .set("UpdateStatus", service.update.as_ref().map(update_status))
+        .set("Revision", service.revision)
+        .set("Revisions", &service.revisions)
+        .set("Remarks", &service.remarks)
+        .set("OnNodeLoss", on_node_loss(service.on_node_loss()))
+        .list("Data", service.data.iter().map(data_owner))
+        .into()
+}
+
+fn spec(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> Object {
+    use v1::service_mode::Mode;
+    let docker = to_docker::service_spec(spec, &Catalog::default());
+    let object = Object::of(&docker)
+        .set("TaskTemplate", spec.task.as_ref().map(|task| task_spec(task, profile)))
+        .set("UpdateConfig", spec.update.map(|it| policy(&it, docker.update_config)))
+        .set("RollbackConfig", spec.rollback.map(|it| policy(&it, docker.rollback_config)))
+        .list("EndpointSpec.Ports", spec.ports.iter().map(port))
+        .set("EndpointSpec.SessionAffinity", session_affinity(spec))
+        .list("DependsOn", spec.depends_on.iter().map(dependency))
+        .set("Schedule", spec.schedule.as_ref().map(schedule))
+        .set("OnNodeLoss", on_node_loss(spec.on_node_loss()))
+        .set("FollowTag", spec.follow_tag)
+        .set("Stopped", spec.stopped);
+    // Docker's global modes are empty objects, which are false in a template's `{{if}}`.
+    match spec.mode.and_then(|mode| mode.mode) {
+        Some(Mode::Global(_)) => object.set("Mode.Global.TasksPerNode", 1),
+        Some(Mode::GlobalJob(_)) => object.set("Mode.GlobalJob.TasksPerNode", 1),
+        Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)) | None => object,
+    }
+}
+
+fn policy(policy: &v1::UpdatePolicy, docker: impl Serialize) -> Object {
+    // Docker's `RollbackConfig` cannot hold this action.
+    let rolls_back = policy.failure_action() == v1::update_policy::FailureAction::Rollback;
+    Object::of(docker)
+        .fill(0, &["Delay", "Monitor"])
+        .fill("", &["Order"])
+        .fill(if rolls_back { "rollback" } else { "" }, &["FailureAction"])
+        // Docker's count is signed.
+        .set("Parallelism", policy.parallelism.unwrap_or(1))
+}
+
+fn update_status(update: &v1::UpdateStatus) -> Object {
+    Object::of(to_docker::update_status(update))
+        .fill("", &["StartedAt", "CompletedAt"])
+        .fill("unspecified", &["State"])
+        .set("FromRevision", update.from_revision)
+        .set("ToRevision", update.to_revision)
+}
+
+fn port(port: &v1::PortSpec) -> Object {
+    Object::of(to_docker::port(port))
+        .fill(0, &["PublishedPort"])
+        .set("HostIPs", &port.host_ips)
+        .set("PublishedRange", port.published_range.map(|range| format!("{}-{}", range.first, range.last)))
+        .set("Traffic", traffic(port))
+        .set("ProxyProtocol", if port.proxy_protocol { "v2" } else { "none" })
+}
+
+fn dependency(dependency: &v1::Dependency) -> Object {
+    Object::empty()
+        .set("Service", &dependency.service)
+        .set("Condition", dependency.condition().as_str_name().to_lowercase())
+        .set("Restart", dependency.restart)
+        .set("Required", dependency.required)
+}
+
+fn schedule(schedule: &v1::Schedule) -> Object {
+    Object::empty()
+        .set("Cron", &schedule.cron)
+        .set("TimeZone", &schedule.time_zone)
+        .set("Overlap", schedule.overlap().as_str_name().to_lowercase())
+}
+
+fn data_owner(owner: &v1::DataOwner) -> Object {
+    Object::empty().set("Slot", owner.slot).set("NodeID", &owner.node_id).set("Epoch", owner.epoch)
+}
+
+/// An empty string means that the managers choose.
+fn on_node_loss(what: v1::OnNodeLoss) -> &'static str {
+    match what {
+        v1::OnNodeLoss::Unspecified => "",
+        v1::OnNodeLoss::Replace => "replace",
+        v1::OnNodeLoss::Wait => "wait",
+        v1::OnNodeLoss::Fence => "fence",
+        v1::OnNodeLoss::Warm => "warm",
+    }
+}
+
+pub fn session_affinity(spec: &v1::ServiceSpec) -> &'static str {
+    match spec.session_affinity() {
+        v1::SessionAffinity::None => "none",
+        v1::SessionAffinity::ClientIp => "client-ip",
+    }
+}
+
+pub fn traffic(port: &v1::PortSpec) -> &'static str {
+    match port.traffic() {
+        v1::port_spec::Traffic::Cluster => "cluster",
+        v1::port_spec::Traffic::PreferLocal => "prefer-local",
+        v1::port_spec::Traffic::LocalOnly => "local-only",
+    }
+}
