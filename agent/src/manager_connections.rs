@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use swarm_model::{Certificate, EncryptionReport, HostPort, NodeRole, NodeVolumes, Timestamp, TunnelKey};
+use swarm_proto::v1::UsageReport;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
@@ -49,6 +50,8 @@ pub struct Managers {
     encryption: Arc<watch::Sender<Option<EncryptionReport>>>,
     /// The results of the last health checks; `None`: not known yet.
     faults: Arc<watch::Sender<Option<Vec<swarm_model::NodeFault>>>>,
+    /// `None`: not measured yet.
+    usage: Arc<watch::Sender<Option<UsageReport>>>,
     /// Volumes of this machine; `None`: not known yet.
     volumes: Arc<watch::Sender<Option<NodeVolumes>>>,
     /// The last connection for image content.
@@ -78,6 +81,7 @@ impl Managers {
             tunnel_keys: Arc::default(),
             encryption: Arc::default(),
             faults: Arc::default(),
+            usage: Arc::default(),
             volumes: Arc::default(),
             content: Arc::default(),
         }
@@ -178,6 +182,14 @@ impl Managers {
 
     pub(crate) fn faults(&self) -> watch::Receiver<Option<Vec<swarm_model::NodeFault>>> {
         self.faults.subscribe()
+    }
+
+    pub(crate) fn report_usage(&self, report: UsageReport) {
+        self.usage.send_replace(Some(report));
+    }
+
+    pub(crate) fn usage(&self) -> watch::Receiver<Option<UsageReport>> {
+        self.usage.subscribe()
     }
 
     /// Tells the managers what keeps this node from encrypting.

@@ -1,4 +1,4 @@
-//! Runs the node's health checks and reports their faults to the leader.
+//! Runs the node's health checks and reports their faults, and the tasks' resource usage, to the leader.
 //!
 //! A check that hangs stops the reports, and the leader then shows the node's health as unknown.
 
@@ -7,6 +7,7 @@ mod mounts;
 mod ports;
 mod raft;
 mod tunnel;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +28,13 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 type Running = (Arc<Assignment>, i32);
 
 pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
+    tokio::select! {
+        () = check(Arc::clone(&executor), questions.clone(), managers.clone()) => {}
+        () = usage::measure(executor, questions, managers) => {}
+    }
+}
+
+async fn check(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut tunnel, mut ports, mut mounts) =

@@ -8,10 +8,12 @@ use swarm_agent_core::{Closed, Event, SessionId};
 use swarm_model::{AgentMessage, ManagerMessage, Registration, Timestamp};
 use swarm_proto::v1 as wire;
 use swarm_proto::v1::sessions_client::SessionsClient;
+use swarm_proto::v1::usage_client::UsageClient;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::answers::Answers;
@@ -29,6 +31,7 @@ const OUTBOUND_LIMIT: usize = 1_024;
 const MESSAGE_LIMIT_BYTES: usize = 64 << 20;
 /// For a manager to take note that the node leaves.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(1);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Trailer in which a manager that does not lead names the leader.
 const LEADER_TRAILER: &str = "swarm-leader";
 /// Trailer in which a manager tells a node that was removed when that was.
@@ -124,7 +127,7 @@ async fn run(
         Err(error) => return Closed::Failed(error.to_string()),
     };
     answers.post(Event::SessionOpened { session });
-    let mut client = SessionsClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
+    let mut client = SessionsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
     // The registration is in `messages` by now or soon; the manager answers once it has it.
     let inbound = match client.open(ReceiverStream::new(messages)).await {
         Ok(response) => response.into_inner(),
@@ -134,6 +137,7 @@ async fn run(
     let ended = tokio::select! {
         ended = receive(session, inbound, manager, managers, answers, asked, &mut witness) => ended,
         () = certify(managers, &outbound) => Ok(()),
+        () = report_usage(managers, channel) => Ok(()),
         () = report(managers.listening(), AgentMessage::Listening, &outbound) => Ok(()),
         () = report(managers.faults(), node_health::message, &outbound) => Ok(()),
         () = report(managers.volumes(), AgentMessage::Volumes, &outbound) => Ok(()),
@@ -184,6 +188,20 @@ async fn report<T: Clone>(
             return;
         }
         if known.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn report_usage(managers: &Managers, channel: Channel) {
+    let (mut reports, mut client) = (managers.usage(), UsageClient::new(channel));
+    loop {
+        let report = reports.borrow_and_update().clone();
+        if let Some(report) = report {
+            // A lost report only leaves a gap. Managers before state format 13 do not implement the call.
+            let _ = tokio::time::timeout(USAGE_TIMEOUT, client.report(report)).await;
+        }
+        if reports.changed().await.is_err() {
             return;
         }
     }

@@ -3,6 +3,8 @@
 
 mod manager;
 
+mod alerts;
+pub mod metrics;
 mod server;
 
 mod operations;
@@ -13,6 +15,7 @@ mod images;
 mod raft_transport;
 mod task_logs;
 mod task_streams;
+mod usage;
 
 pub mod engine;
 

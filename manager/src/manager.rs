@@ -41,12 +41,14 @@ use crate::backup::Backup;
 use crate::engine::Engine;
 use crate::images::{Images, clean_up_once};
 use crate::keys::Keyring;
+use crate::metrics::Metrics;
 use crate::operations::Operations;
 use crate::peer_probe::Survey;
 use crate::raft_transport::Peers;
 use crate::server::Listener;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
+use crate::usage::UsageStore;
 use autolock::follow_autolock;
 use expel::expel;
 use founding::{Founding, first_credentials, random};
@@ -220,6 +222,7 @@ impl Manager {
             images,
             logs: Logs::new(engine.clone()),
             task_streams: TaskStreams::default(),
+            usage: UsageStore::default(),
             authority: ClusterAuthority::new(engine.clone(), peers.clone()),
             keyring: keyring.clone(),
             peers: peers.clone(),
@@ -234,6 +237,8 @@ impl Manager {
             tokio::spawn(expel(engine.clone(), operations.expelled.clone())),
             tokio::spawn(follow_autolock(engine.clone(), keyring.clone())),
             tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),
+            tokio::spawn(operations.usage.clone().record_history(engine.clock())),
+            tokio::spawn(crate::alerts::run(engine.clone())),
             tokio::spawn(peers.follow(engine, losses)),
             tokio::spawn(operations.clone().keep_backups()),
             tokio::spawn(operations.clone().follow_tags()),
@@ -283,6 +288,11 @@ impl Manager {
     /// The services for the node's local socket, whose callers are operators: only root may be able to open it.
     pub fn local_routes(&self) -> Routes {
         self.operations.routes(Listener::Local)
+    }
+
+    /// The data source for [`crate::metrics::serve`].
+    pub fn metrics(&self) -> Metrics {
+        Metrics { engine: self.operations.engine.clone(), usage: self.operations.usage.clone() }
     }
 
     /// What this manager knows by itself, with a leader or without.

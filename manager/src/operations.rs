@@ -27,6 +27,7 @@ use crate::keys::Keyring;
 use crate::raft_transport::Peers;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
+use crate::usage::UsageStore;
 pub use choose_builder::BuildCall;
 pub use images::Step;
 pub use task_visits::{Visit, choose, choose_any};
@@ -42,6 +43,7 @@ pub struct Operations {
     pub images: Images,
     pub logs: Logs,
     pub task_streams: TaskStreams,
+    pub usage: UsageStore,
     pub authority: ClusterAuthority,
     pub keyring: Keyring,
     pub peers: Peers,

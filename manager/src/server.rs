@@ -26,6 +26,7 @@ mod sessions;
 mod stacks;
 mod task_streams;
 mod tasks;
+mod usage;
 mod views;
 mod volumes;
 mod watch;
@@ -126,6 +127,7 @@ impl Operations {
             task_streams_server::TaskStreamsServer(streams);
             sessions_server::SessionsServer(sessions::SessionCalls::new(self.clone()));
             certificate_authority_server::CertificateAuthorityServer(self.clone());
+            usage_server::UsageServer(self.clone());
             raft_server::RaftServer(self.clone());
         }
         routes.routes()

@@ -45,6 +45,9 @@ pub struct NodeArgs {
     /// Listen address of a manager [default: 0.0.0.0:2378, or the port that the cluster already uses]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub listen: Option<std::net::SocketAddrV4>,
+    /// Serve Prometheus metrics and service discovery on a manager, without authentication, e.g. 10.0.0.1:9323 [default: off]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub metrics_listen: Option<std::net::SocketAddr>,
     /// Node name [default: the machine's host name]
     #[arg(long)]
     pub hostname: Option<String>,

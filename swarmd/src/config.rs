@@ -1,7 +1,7 @@
 //! The node's configuration: a TOML file, and flags over it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
@@ -20,6 +20,7 @@ struct FileConfig {
     data_dir: Option<PathBuf>,
     socket: Option<PathBuf>,
     listen: Option<SocketAddrV4>,
+    metrics_listen: Option<SocketAddr>,
     hostname: Option<String>,
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -45,6 +46,8 @@ pub struct Config {
     pub socket: PathBuf,
     /// Where its manager listens; `None`: where it began to.
     pub listen: Option<SocketAddrV4>,
+    /// `None`: the metrics listener is off.
+    pub metrics_listen: Option<SocketAddr>,
     pub hostname: String,
     pub labels: BTreeMap<String, String>,
     pub cgroup_parent: String,
@@ -93,6 +96,7 @@ impl Config {
             data_dir: args.data_dir.or(file.data_dir).unwrap_or_else(|| "/var/lib/swarm".into()),
             socket: args.socket.or(file.socket).unwrap_or_else(|| "/run/swarm/swarmd.sock".into()),
             listen: args.listen.or(file.listen),
+            metrics_listen: args.metrics_listen.or(file.metrics_listen),
             hostname,
             labels,
             cgroup_parent,

@@ -1,9 +1,11 @@
 //! The daemon's life: bring the node back into its cluster, listen at the local socket, stop in good order.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -18,6 +20,7 @@ use crate::systemd;
 
 /// For the node's parts to end once its containers are as they are to be. Writing the last checkpoint takes a second or two.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
+const METRICS_BIND_RETRY: Duration = Duration::from_secs(30);
 
 /// Runs until SIGTERM or SIGINT.
 ///
@@ -32,6 +35,9 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let listener = local_socket::bind(&config.socket)?;
     let socket = config.socket.clone();
     let managers = ManagerDoor::default();
+    if let Some(address) = config.metrics_listen {
+        tokio::spawn(serve_metrics(address, managers.clone()));
+    }
     let node = Arc::new(
         Node::open(config, managers.clone())
             .await
@@ -81,4 +87,15 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
     server.abort();
     let _ = std::fs::remove_file(&socket);
     outcome
+}
+
+/// A missing address or an occupied port must not keep the node down, so a failed bind is retried.
+async fn serve_metrics(address: SocketAddr, managers: ManagerDoor) {
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return swarm_manager::metrics::serve(listener, || managers.metrics()).await,
+            Err(error) => error!(%address, %error, "cannot listen on the `metrics-listen` address; retrying"),
+        }
+        tokio::time::sleep(METRICS_BIND_RETRY).await;
+    }
 }

@@ -11,6 +11,8 @@ use std::task::{Context, Poll};
 
 use anyhow::Context as _;
 use http::{Request, Response};
+use swarm_manager::Manager;
+use swarm_manager::metrics::Metrics;
 use tokio::net::UnixListener;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
@@ -20,23 +22,30 @@ use tonic::{Code, Status};
 use tower::Service;
 
 /// The manager's services, while there is a manager.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct ManagerDoor(Arc<RwLock<Behind>>);
 
 /// What a call for the cluster meets.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 enum Behind {
     #[default]
     NoCluster,
     Worker,
     /// A manager whose disk cannot be read before it is unlocked.
     Locked,
-    Manager(Routes),
+    Manager(Routes, Metrics),
 }
 
 impl ManagerDoor {
-    pub fn open(&self, routes: Routes) {
-        self.set(Behind::Manager(routes));
+    pub fn open(&self, manager: &Manager) {
+        self.set(Behind::Manager(manager.local_routes(), manager.metrics()));
+    }
+
+    pub fn metrics(&self) -> Option<Metrics> {
+        match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+            Behind::Manager(_, metrics) => Some(metrics.clone()),
+            Behind::NoCluster | Behind::Worker | Behind::Locked => None,
+        }
     }
 
     pub fn lock(&self) {
@@ -58,7 +67,7 @@ impl ManagerDoor {
 
     fn routes(&self) -> Result<Routes, Status> {
         match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
-            Behind::Manager(routes) => Ok(routes.clone()),
+            Behind::Manager(routes, _) => Ok(routes.clone()),
             Behind::NoCluster => Err(Status::new(Code::FailedPrecondition, NO_CLUSTER)),
             Behind::Worker => Err(Status::new(Code::FailedPrecondition, WORKER)),
             Behind::Locked => {
@@ -71,7 +80,7 @@ impl ManagerDoor {
 }
 
 /// The local services, and behind them the manager's.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct LocalDoor {
     pub local: Routes,
     pub manager: ManagerDoor,

@@ -18,7 +18,7 @@ pub use browser::Browser;
 pub use cluster::{Cluster, Options, Output, TaskRow, unique_name};
 pub use disk::SmallDisk;
 pub use fuse::FuseServer;
-pub use http::{get, get_from, status, try_get};
+pub use http::{get, get_from, get_path, status, try_get};
 pub use image::{Archive, append, busybox_image, demo_image};
 pub use leaks::cgroups_of;
 pub use process::{binary, kill, require_root, signal};

@@ -8,13 +8,16 @@ pub(crate) mod fleet;
 pub(crate) mod node_health;
 mod observations;
 pub(crate) mod raft_membership;
+mod restarts;
 mod serving;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{CopyMoment, Departure, DesiredState, NodeId, Task, TaskState, Timestamp, Volume};
+use swarm_model::{
+    CopyMoment, Departure, DesiredState, NodeId, ServiceId, Task, TaskState, Timestamp, Volume,
+};
 
 use crate::store::Store;
 use facts::NodeFacts;
@@ -37,6 +40,8 @@ pub(crate) struct ObservedState {
     pub serving: Serving,
     pub volumes: Volumes,
     pub facts: BTreeMap<NodeId, NodeFacts>,
+    /// Restarts after a container exited, in place or as a new task. Services without restarts have no entry.
+    pub restarts: BTreeMap<ServiceId, u64>,
 }
 
 impl ObservedState {
@@ -49,6 +54,7 @@ impl ObservedState {
             serving: Serving::default(),
             volumes: Volumes::of(store),
             facts: BTreeMap::new(),
+            restarts: BTreeMap::new(),
         }
     }
 

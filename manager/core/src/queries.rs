@@ -19,11 +19,15 @@ use crate::views::{
 
 mod any;
 mod image_use;
+mod monitoring;
 mod overview;
 mod stacks;
 
 pub use any::{AnyAnswer, AnyQuery};
 pub use image_use::{GetImageUse, ImageUse};
+pub use monitoring::{
+    BackupAge, ClusterMetrics, GetMetrics, ListNodeServices, ListScrapeTargets, ScrapeTarget,
+};
 pub use overview::{Explain, GetOverview};
 pub(crate) use stacks::stack_view;
 pub use stacks::{GetStack, ListStacks};

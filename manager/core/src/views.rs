@@ -3,9 +3,11 @@
 mod error;
 mod leader_view;
 pub(crate) mod lookup;
+mod metrics_endpoint;
 mod objects;
 pub(crate) mod wording;
 
 pub use error::{ApiError, Kind};
 pub(crate) use leader_view::LeaderView;
+pub(crate) use metrics_endpoint::MetricsEndpoint;
 pub use objects::*;

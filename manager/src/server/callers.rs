@@ -256,6 +256,7 @@ mod tests {
             "TaskStreams/FindBaseImage",
             "TaskStreams/FindMissingLayers",
             "TaskStreams/LoadFinishedLayers",
+            "Usage/Report",
         ];
         assert_eq!(allowed(node(NodeRole::Worker)), [&everyone[..], &of_nodes].concat());
         let of_managers = [&everyone[..], &of_nodes[..5], &["Raft/Send"], &of_nodes[5..]].concat();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use swarm_manager_core::api::{
-    GetCluster, RenewTunnelKeys, SetBindPaths, SetCertificateLife, SetEncryption, SetHealthPort, SetNodeLoss,
-    SetPrivileges,
+    GetCluster, RenewTunnelKeys, SetAlertWebhook, SetBindPaths, SetCertificateLife, SetEncryption,
+    SetHealthPort, SetNodeLoss, SetPrivileges,
 };
 use swarm_pki::JoinToken;
 use swarm_proto::v1;
@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::callers::asked;
 use super::{Answers, Reply, answers, views};
+use crate::alerts::webhook;
 use crate::keys::{ParseUnlockKeyError, UnlockKey};
 use crate::operations::Operations;
 
@@ -75,6 +76,13 @@ impl Clusters for Operations {
         let profile = v1::PrivilegeProfile::try_from(profile)
             .map_err(|_| Status::invalid_argument(format!("invalid privilege profile {profile}")))?;
         Ok(Response::new(views::cluster(&self.command(by, SetPrivileges(profile.into())).await?)))
+    }
+
+    async fn set_alert_webhook(&self, request: Request<v1::SetAlertWebhookRequest>) -> Reply<v1::Cluster> {
+        let (by, v1::SetAlertWebhookRequest { url }) = asked(request)?;
+        let url = (!url.is_empty()).then(|| webhook::parse(&url)).transpose();
+        let url = url.map_err(|reason| Status::invalid_argument(format!("invalid webhook URL: {reason}")))?;
+        Ok(Response::new(views::cluster(&self.command(by, SetAlertWebhook(url)).await?)))
     }
 
     async fn set_encryption(&self, request: Request<v1::SetEncryptionRequest>) -> Reply<v1::Cluster> {

@@ -7,14 +7,14 @@ use swarm_manager_core::api::{
     ClusterOverview, Excluded, Explain, Explanation, Fact, GetOverview, NodeGlance, OverviewView, Problem,
     Remedy, ServiceGlance, SlotState, Subject, UnderWay,
 };
-use swarm_model::{TaskId, Timestamp};
+use swarm_model::{ObjectKind, TaskId, Timestamp};
 use swarm_proto::v1;
 use swarm_proto::v1::overview_server::Overview;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
-use super::{Answers, Reply, answers, events, views};
+use super::{Answers, Reply, answers, events, usage, views};
 use crate::operations::Operations;
 use crate::task_logs::{Target, Wanted};
 
@@ -88,7 +88,9 @@ impl Overview for OverviewCalls {
             Some(task) => last_words(&self.operations, task).await,
             None => Vec::new(),
         };
-        Ok(Response::new(explanation(&story, last_words)))
+        let service = story.subject.id.parse().ok().filter(|_| story.subject.kind == ObjectKind::Service);
+        let usage = service.map(|service| usage::history(&self.operations.usage.history(service)));
+        Ok(Response::new(explanation(&story, last_words, usage)))
     }
 }
 
@@ -113,7 +115,11 @@ async fn last_words(operations: &Operations, task: TaskId) -> Vec<String> {
     lines
 }
 
-fn explanation(story: &Explanation, last_words: Vec<String>) -> v1::Explanation {
+fn explanation(
+    story: &Explanation,
+    last_words: Vec<String>,
+    usage: Option<v1::UsageHistory>,
+) -> v1::Explanation {
     let fact = |Fact { name, items }: &Fact| v1::explanation::Fact {
         name: name.clone(),
         value: items.join(", "),
@@ -133,6 +139,7 @@ fn explanation(story: &Explanation, last_words: Vec<String>) -> v1::Explanation 
         tasks: story.tasks.iter().map(views::task).collect(),
         history: story.history.iter().map(events::wire).collect(),
         last_words,
+        usage,
     }
 }
 

@@ -46,6 +46,11 @@ pub fn cluster(view: &ClusterView) -> v1::Cluster {
         }),
         bind_paths: cluster.bind_paths.clone(),
         health_port: cluster.health_port.into(),
+        alert_webhook_origin: cluster
+            .alert_webhook
+            .as_ref()
+            .map(crate::alerts::webhook::origin)
+            .unwrap_or_default(),
         privileges: v1::PrivilegeProfile::from(cluster.privileges) as i32,
         data_port: cluster.data_port.0.into(),
         encryption: v1::ClusterEncryption::from(cluster.encryption) as i32,

@@ -1,5 +1,6 @@
 //! The cluster object: exactly one.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -58,6 +59,15 @@ pub struct Cluster {
     pub encryption: ClusterEncryption,
     #[serde(default, skip_serializing_if = "is_default")]
     pub privileges: PrivilegeProfile,
+    /// The URL to which the leader posts new and resolved problems.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub alert_webhook: Option<Secret>,
+    /// The titles, by problem ID, of the problems that the webhook has received and that are not resolved yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub announced_problems: BTreeMap<String, String>,
+    /// The error, while deliveries to the webhook keep failing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub alert_failure: Option<String>,
 }
 
 /// The privileges of a container whose spec asks for none.

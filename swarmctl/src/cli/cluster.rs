@@ -156,6 +156,9 @@ pub enum ClusterCommand {
         /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 or 503; 0 disables it
         #[arg(long, value_name = "PORT")]
         health_port: Option<u16>,
+        /// URL to which the leader posts new and resolved problems as JSON; "none" disables the webhook
+        #[arg(long, value_name = "URL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        alert_webhook: Option<String>,
         /// Default privileges of new tasks; running tasks keep theirs
         #[arg(long, value_name = "PROFILE")]
         privileges: Option<Privileges>,

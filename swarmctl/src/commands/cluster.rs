@@ -23,17 +23,17 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             bind_path_add,
             bind_path_rm,
             health_port,
+            alert_webhook,
             privileges,
             encrypt_networks,
             renew_network_keys,
             silence,
         } => {
-            if let Some(port) = health_port.map(Into::into) {
-                client.clusters().set_health_port(v1::SetHealthPortRequest { port }).await?;
-            }
+            set_health_port(client, health_port).await?;
             if renew_network_keys {
                 client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;
             }
+            set_alert_webhook(client, alert_webhook).await?;
             set_privileges(client, privileges).await?;
             set_node_loss(client, &silence).await?;
             set_bind_paths(client, bind_path_add, bind_path_rm).await?;
@@ -155,6 +155,20 @@ async fn set_bind_paths(client: &Client, add: Vec<String>, remove: Vec<String>) 
     if !(add.is_empty() && remove.is_empty()) {
         client.clusters().set_bind_paths(v1::SetBindPathsRequest { add, remove }).await?;
     }
+    Ok(())
+}
+
+async fn set_health_port(client: &Client, port: Option<u16>) -> Result<()> {
+    if let Some(port) = port.map(Into::into) {
+        client.clusters().set_health_port(v1::SetHealthPortRequest { port }).await?;
+    }
+    Ok(())
+}
+
+async fn set_alert_webhook(client: &Client, url: Option<String>) -> Result<()> {
+    let Some(url) = url else { return Ok(()) };
+    let url = if url == "none" { String::new() } else { url };
+    client.clusters().set_alert_webhook(v1::SetAlertWebhookRequest { url }).await?;
     Ok(())
 }
 
@@ -331,6 +345,10 @@ async fn about_cluster(client: &Client, with_id: bool) -> Result<Fields> {
         v1::PrivilegeProfile::Docker => "docker",
         v1::PrivilegeProfile::Strict => "strict",
     };
+    let webhook = match cluster.alert_webhook_origin.as_str() {
+        "" => "none".to_owned(),
+        origin => format!("{origin}/..."),
+    };
     let mut fields = if with_id { vec![("Cluster", cluster.id)] } else { Vec::new() };
     fields.extend([
         ("Leader", cluster.leader_id),
@@ -351,6 +369,7 @@ async fn about_cluster(client: &Client, with_id: bool) -> Result<Fields> {
             "HealthPort",
             if cluster.health_port == 0 { "none".to_owned() } else { cluster.health_port.to_string() },
         ),
+        ("AlertWebhook", webhook),
         ("RaftTerm", cluster.raft_term.to_string()),
         ("RaftApplied", cluster.raft_applied.to_string()),
     ]);

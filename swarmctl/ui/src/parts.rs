@@ -9,6 +9,7 @@ mod services;
 mod slots;
 mod tasks;
 mod timeline;
+mod usage;
 
 use std::collections::VecDeque;
 
@@ -28,6 +29,7 @@ pub use services::services;
 pub use slots::{big, small, summed};
 pub use tasks::tasks;
 pub use timeline::story;
+pub use usage::usage;
 
 /// Who looks at what, and what is known.
 pub struct Look<'a> {

@@ -108,7 +108,7 @@ impl Membership {
             .and_then(|()| begin(config, &record, engine, &credentials));
         match begun {
             Ok((agent, managers, ways)) => {
-                door.open(manager.local_routes());
+                door.open(&manager);
                 let (manager, credentials) = (Some(Arc::new(manager)), Arc::new(credentials));
                 let discovery =
                     Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);
@@ -229,7 +229,7 @@ impl Membership {
         };
         let (agent, managers, ways) = begin(config, &record, engine, &credentials)?;
         match &manager {
-            Some(manager) => door.open(manager.local_routes()),
+            Some(manager) => door.open(manager),
             None => door.refer(),
         }
         let discovery = Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);

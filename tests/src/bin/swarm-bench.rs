@@ -53,6 +53,8 @@ enum Benchmark {
     Network(network::Options),
     /// What it costs a leader to say what is wrong, of a large cluster: once, and while a view stays open
     Overview(overview::Options),
+    /// Duration of a Prometheus scrape of the leader, by default with 10,000 tasks
+    Metrics(fleet::metrics::Options),
     /// Failed requests in updates and random changes of a service; how soon balancers and names follow; how evenly they spread (root)
     Balance(balance::Options),
     /// Memory of a manager and an agent while nothing happens (root)
@@ -98,6 +100,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Spread(options) => spread::run(options)?,
         Benchmark::Network(options) => network::run(options)?,
         Benchmark::Overview(options) => overview::run(options)?,
+        Benchmark::Metrics(options) => fleet::metrics::run(options)?,
         Benchmark::Balance(options) => balance::run(options)?,
         Benchmark::Idle(options) => idle::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,

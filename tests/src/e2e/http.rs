@@ -10,8 +10,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One request on a connection of its own; the answer's body.
 pub fn try_get(address: impl Into<SocketAddr>) -> Result<String, String> {
+    get_path(address, "/")
+}
+
+/// As [`try_get`], for any path.
+pub fn get_path(address: impl Into<SocketAddr>, path: &str) -> Result<String, String> {
     let address = address.into();
-    let answer = request(address, "/")?;
+    let answer = request(address, path)?;
     match answer.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(body.trim().to_owned()),
         _ => Err(format!("{address}: {answer:?}")),

@@ -1,5 +1,7 @@
 //! The cluster itself: its bootstrap, join secrets, root, locks, and how long nodes may be silent.
 
+mod alerts;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use super::stack::CONTAINER_DEFAULTS_FORMAT;
 use super::{Admission, Admitted, Claims, Command, Decision, Subject};
 use crate::store::{Action, addresses};
 use crate::views::{ApiError, ClusterView, Kind, lookup};
+pub use alerts::{NoteAlertDelivery, SetAlertWebhook};
 
 /// For how long a node may be silent at most before its tasks are replaced.
 const SILENCES: std::ops::RangeInclusive<Duration> =
@@ -84,6 +87,9 @@ impl Command for Box<CreateCluster> {
             node_loss: NodeLoss::default(),
             bind_paths: Vec::new(),
             health_port: 0,
+            alert_webhook: None,
+            announced_problems: [].into(),
+            alert_failure: None,
             data_port: create.data_port,
             tunnel_keys_since: None,
             privileges: PrivilegeProfile::Docker,

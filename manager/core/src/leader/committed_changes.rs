@@ -53,6 +53,7 @@ impl Leader {
             Changed::ServiceForgotten(service) => {
                 self.assignments.forget_service(*service);
                 self.plan.forget_service(*service);
+                self.observed.restarts.remove(service);
                 self.timers.set(Timer::Service(*service), None);
                 self.dirty.remove(service);
                 self.dirty_slots.forget(*service);
@@ -183,6 +184,7 @@ impl Leader {
     fn task_created(&mut self, id: TaskId, store: &Store, watch: &mut Watch) {
         let Some(task) = store.task(id) else { return };
         self.plan.add_task(task, store);
+        self.observed.count_replacement(task, store);
         self.networks.set_task(task, true);
         self.dirty_slots.note(task);
         self.mark_assignment(id, store);

@@ -217,6 +217,7 @@ impl Leader {
         let has_begun = status.pid.is_some() || state >= TaskState::Running;
         // Not longer than it exists, whatever its agent says.
         status.ran = status.ran.map(|ran| ran.min(now.since(task.created_at)));
+        self.observed.count_restarts_in_place(task, &status);
         match self.observed.tasks.note(id, status, now) {
             Seen::Stale => return,
             Seen::Detail => {

@@ -10,7 +10,7 @@ use swarm_model::{
 
 use super::view::{Problem, Remedy, Subject, UnderWay};
 use crate::scheduler::reason::Reason;
-use crate::views::{LeaderView, wording};
+use crate::views::{LeaderView, MetricsEndpoint, wording};
 
 /// What all nodes have to do, as renewing their certificates, takes less, unless one of them does not do it.
 const STANDS_STILL: Duration = Duration::from_secs(60 * 60);
@@ -40,7 +40,8 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
     let volumes = view.store.volumes().filter(|volume| !volume.removed);
     let volumes = volumes
         .flat_map(|volume| [outdated(view, volume), backup(volume, now), warm_copy(view, volume, now)]);
-    let whole = [unknown(view), managers(view, now), rotation(view, now), versions(view, now)];
+    let whole =
+        [unknown(view), managers(view, now), rotation(view, now), versions(view, now), webhook(view, now)];
     whole
         .into_iter()
         .chain(volumes)
@@ -49,7 +50,24 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         .chain(subnets(view))
         .chain(shared_ports(view, now))
         .chain(excluded(view, now))
+        .chain(view.store.services().filter_map(|service| metrics_labels(service)))
         .collect()
+}
+
+fn webhook(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
+    let failure = view.store.cluster()?.alert_failure.as_ref()?;
+    let cause = format!(
+        "cannot deliver alerts to the webhook: {failure}; fix the receiver, or set another URL with \
+         `swarmctl cluster update --alert-webhook URL`"
+    );
+    Some(warning(Problem::WEBHOOK_ID, whole(view), "alert webhook failing", now, cause))
+}
+
+fn metrics_labels(service: &Service) -> Option<Problem> {
+    let cause =
+        format!("{}; Prometheus cannot discover the tasks", MetricsEndpoint::of(&service.spec).err()?);
+    let (id, subject) = (format!("metrics {}", service.id), Subject::service(service.id, &service.spec.name));
+    Some(warning(&id, subject, "invalid metrics label", service.updated_at, cause))
 }
 
 /// Published ports on which programs of nodes listen.

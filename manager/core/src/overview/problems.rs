@@ -125,7 +125,7 @@ impl Problems {
         let sentences = own.iter().take(MAX_SENTENCES).map(|trouble| trouble.sentence(service));
         self.of_services.insert(summary.name.clone(), self.found.len());
         self.found.push(Problem {
-            id: format!("service {}", summary.id),
+            id: Problem::id_for_service(&summary.id),
             subject: glance.subject(),
             others: Vec::new(),
             is_warning: false,

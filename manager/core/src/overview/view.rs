@@ -69,6 +69,16 @@ pub struct Problem {
     pub remedies: Vec<Remedy>,
 }
 
+impl Problem {
+    /// The ID of the problem that reports a failing alert webhook.
+    pub const WEBHOOK_ID: &str = "cluster webhook";
+
+    /// The ID of the problem that reports a service's missing or failing tasks.
+    pub fn id_for_service(service_id: &str) -> String {
+        format!("service {service_id}")
+    }
+}
+
 /// A command that would mend it, to be run as it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remedy {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use derive_more::{From, TryInto};
-use swarm_model::{Cluster, Content, Image, Node, OperatorAccount, Service, TaskId, Volume};
+use swarm_model::{Cluster, Content, Image, Node, OperatorAccount, Service, ServiceId, TaskId, Volume};
 
 use super::*;
 use crate::overview::{Explanation, OverviewView};
@@ -50,12 +50,15 @@ pub enum AnyQuery {
     GetStack(GetStack),
     GetOverview(GetOverview),
     Explain(Explain),
+    GetMetrics(GetMetrics),
+    ListScrapeTargets(ListScrapeTargets),
+    ListNodeServices(ListNodeServices),
 }
 
 impl AnyQuery {
     /// Whether it needs the cluster at a glance, which is kept only while somebody looks.
     pub(crate) fn needs_overview(&self) -> bool {
-        matches!(self, Self::GetOverview(_) | Self::Explain(_))
+        matches!(self, Self::GetOverview(_) | Self::Explain(_) | Self::GetMetrics(_))
     }
 
     pub(crate) fn answer(self, input: &QueryInput<'_>) -> Result<AnyAnswer, ApiError> {
@@ -99,6 +102,9 @@ impl AnyQuery {
             Self::GetStack(it) => it.answer(input)?.into(),
             Self::GetOverview(it) => it.answer(input)?.into(),
             Self::Explain(it) => it.answer(input)?.into(),
+            Self::GetMetrics(it) => it.answer(input)?.into(),
+            Self::ListScrapeTargets(it) => it.answer(input)?.into(),
+            Self::ListNodeServices(it) => it.answer(input)?.into(),
         })
     }
 }
@@ -144,6 +150,9 @@ pub enum AnyAnswer {
     Deployment(DeploymentView),
     Overview(Option<OverviewView>),
     Explanation(Explanation),
+    Metrics(ClusterMetrics),
+    ScrapeTargets(Vec<ScrapeTarget>),
+    ServiceIds(BTreeSet<ServiceId>),
 }
 
 impl AnyAnswer {

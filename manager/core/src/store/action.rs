@@ -53,6 +53,16 @@ pub(crate) enum Action {
     SetPrivileges {
         profile: PrivilegeProfile,
     },
+    SetAlertWebhook {
+        url: Option<Secret>,
+    },
+    /// Has no effect if `url` is no longer the webhook.
+    NoteAlertDelivery {
+        url: Secret,
+        firing: BTreeMap<String, String>,
+        resolved: Vec<String>,
+        failure: Option<String>,
+    },
     /// Made from the cluster at version `base`; takes the place of one that is under way.
     BeginRootRotation {
         base: u64,

@@ -171,6 +171,10 @@ impl Store {
             Action::SetPrivileges { profile } => {
                 self.set_in_cluster(stamp, |cluster| cluster.privileges = profile)
             }
+            Action::SetAlertWebhook { url } => self.set_alert_webhook(stamp, url),
+            Action::NoteAlertDelivery { url, firing, resolved, failure } => {
+                self.note_alert_delivery(&url, firing, &resolved, failure)
+            }
             Action::RenewTunnelKeys => {
                 self.set_in_cluster(stamp, |cluster| cluster.tunnel_keys_since = Some(stamp.at))
             }

@@ -35,7 +35,8 @@
 //!   new manager addresses;
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
-//!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers.
+//!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers;
+//!   the alert webhook.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -203,6 +204,8 @@ enums! {
         #[since(3, "cluster update --bind-path-add and --bind-path-rm")] SetBindPaths { paths },
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
         #[since(13, "cluster update --privileges")] SetPrivileges { profile },
+        #[since(13, "cluster update --alert-webhook")] SetAlertWebhook { url },
+        #[since(13, "cluster update --alert-webhook")] NoteAlertDelivery { url, firing, resolved, failure },
         #[since(10, "cluster update --renew-network-keys")] RenewTunnelKeys,
         #[since(10, "cluster update --encrypt-networks")] SetEncryption { encryption },
         BeginRootRotation { base, rotation },
@@ -440,7 +443,10 @@ structs! {
         #[since(10, "cluster init --data-path-port")] data_port,
         #[since(10, "cluster update --renew-network-keys")] tunnel_keys_since,
         #[since(10, "cluster update --encrypt-networks")] encryption,
-        #[since(13, "cluster update --privileges")] privileges
+        #[since(13, "cluster update --privileges")] privileges,
+        #[since(13, "cluster update --alert-webhook")] alert_webhook,
+        #[since(13, "cluster update --alert-webhook")] announced_problems,
+        #[since(13, "cluster update --alert-webhook")] alert_failure
     }
     JoinSecrets { worker, manager }
     RootRotation { started_at, root_certificate, root_key, cross_signed, root_digest, join }

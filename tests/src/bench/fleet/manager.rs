@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use swarm_manager::{Bootstrap, Manager, ManagerConfig};
 use swarm_model::{Availability, DataPort};
 use swarm_network::NodeNetworkConfig;
-use tokio::net::UnixListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 
@@ -21,7 +21,7 @@ pub struct ServeOptions {
     directory: PathBuf,
 }
 
-/// Founds a cluster in `directory` and serves it until standard input ends; prints its address first.
+/// Founds a cluster in `directory` and serves it until standard input ends; prints its API and metrics addresses first.
 pub fn serve(options: &ServeOptions) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(serve_until_told(&options.directory))
@@ -46,10 +46,12 @@ async fn serve_until_told(directory: &Path) -> anyhow::Result<()> {
     let (manager, _) = Manager::bootstrap(config, bootstrap).await?;
     let operators = UnixListenerStream::new(UnixListener::bind(socket(directory))?);
     let server = Server::builder().add_routes(manager.local_routes()).serve_with_incoming(operators);
-    println!("{}", manager.address());
+    let (scrapes, metrics) = (TcpListener::bind(listen).await?, manager.metrics());
+    println!("{} {}", manager.address(), scrapes.local_addr()?);
     let end = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
     tokio::select! {
         served = server => served?,
+        () = swarm_manager::metrics::serve(scrapes, || Some(metrics.clone())) => {}
         () = manager.failed() => anyhow::bail!("the manager failed"),
         told = end => drop(told??),
     }
@@ -66,6 +68,7 @@ pub struct ManagerProcess {
     child: Child,
     socket: PathBuf,
     address: String,
+    pub metrics: SocketAddrV4,
     /// Read no further, but open: a closed one would kill whoever writes.
     _output: BufReader<ChildStdout>,
 }
@@ -84,8 +87,9 @@ impl ManagerProcess {
         let mut address = String::new();
         output.read_line(&mut address)?;
         ensure!(!address.is_empty(), "the manager ended: {}", child.wait()?);
-        let address = address.trim().to_owned();
-        Ok(Self { child, socket: socket(directory), address, _output: output })
+        let (address, metrics) = address.trim().split_once(' ').context("expected two addresses")?;
+        let (address, metrics) = (address.to_owned(), metrics.parse()?);
+        Ok(Self { child, socket: socket(directory), address, metrics, _output: output })
     }
 
     /// `host:port` for agents.

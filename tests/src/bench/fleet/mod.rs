@@ -5,6 +5,7 @@
 
 pub mod agents;
 mod manager;
+pub mod metrics;
 pub mod steady;
 mod three;
 

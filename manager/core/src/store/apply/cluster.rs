@@ -1,8 +1,9 @@
 //! Actions on the cluster itself: its founding, settings, join secrets and root.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{Cluster, NodeRole, RootRotation};
+use swarm_model::{Cluster, NodeRole, RootRotation, Secret};
 
 use super::{ApplyError, Changed, Result, Stamp};
 use crate::store::Store;
@@ -36,6 +37,35 @@ impl Store {
             }
             Ok(())
         })
+    }
+
+    /// A new receiver gets all current problems.
+    pub(super) fn set_alert_webhook(&mut self, stamp: Stamp, url: Option<Secret>) -> Result {
+        self.set_in_cluster(stamp, |cluster| {
+            if cluster.alert_webhook != url {
+                cluster.alert_webhook = url;
+                cluster.announced_problems.clear();
+                cluster.alert_failure = None;
+            }
+        })
+    }
+
+    /// Keeps the cluster's version, so that an alert never conflicts with an operator's update.
+    pub(super) fn note_alert_delivery(
+        &mut self,
+        url: &Secret,
+        firing: BTreeMap<String, String>,
+        resolved: &[String],
+        failure: Option<String>,
+    ) -> Result {
+        let mut cluster = Cluster::clone(self.cluster().ok_or(ApplyError::NoCluster)?);
+        if cluster.alert_webhook.as_ref() == Some(url) {
+            cluster.announced_problems.retain(|id, _| !resolved.contains(id));
+            cluster.announced_problems.extend(firing);
+            cluster.alert_failure = failure;
+            self.put_cluster(cluster);
+        }
+        Ok(Changed::Nothing)
     }
 
     pub(super) fn begin_rotation(&mut self, stamp: Stamp, base: u64, rotation: Box<RootRotation>) -> Result {

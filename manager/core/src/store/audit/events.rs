@@ -49,6 +49,7 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         | Action::DescribeNode { .. }
         | Action::SetManagerAddress { .. }
         | Action::SetTunnelKeys { .. }
+        | Action::NoteAlertDelivery { .. }
         | Action::RenewOperator { .. } => return None,
         Action::CreateCluster(cluster) => {
             (ObjectKind::Cluster, "create", cluster.id.to_string(), String::new(), String::new())
@@ -69,6 +70,10 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         Action::SetHealthPort { port } => return cluster(store, by, format!("health port {port}")),
         Action::SetPrivileges { profile } => {
             return cluster(store, by, format!("privilege profile {profile:?}").to_lowercase());
+        }
+        Action::SetAlertWebhook { url } => {
+            let what = if url.is_some() { "alert webhook set" } else { "alert webhook removed" };
+            return cluster(store, by, what.to_owned());
         }
         Action::RenewTunnelKeys => {
             return cluster(store, by, "keys of encrypted networks renewed".to_owned());

@@ -1,0 +1,114 @@
+//! Measures the CPU, memory and TCP connections of running tasks, and sums them by service.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use swarm_model::{Assignment, ServiceId, TaskId};
+use swarm_proto::v1::{ServiceUsage, UsageReport};
+use swarm_runtime::Container;
+
+use crate::executor::Executor;
+use crate::manager_connections::Managers;
+use crate::questions::Questions;
+
+const INTERVAL: Duration = Duration::from_secs(15);
+
+/// By task and PID, because a restart in place resets the CPU time.
+type Samples = BTreeMap<(TaskId, i32), Sample>;
+
+struct Sample {
+    service: ServiceId,
+    at: Instant,
+    /// Since the container started.
+    cpu_nanos: u64,
+    memory_bytes: u64,
+    connections: Option<u64>,
+}
+
+pub(super) async fn measure(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
+    let mut previous = Samples::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let tasks = questions.running().await.into_iter();
+        let tasks: Vec<_> = tasks.filter_map(|task| Some((executor.container(task.task)?, task))).collect();
+        if tasks.is_empty() && previous.is_empty() {
+            continue;
+        }
+        let read = move || {
+            let samples =
+                tasks.iter().filter_map(|(it, task)| Some(((task.task, it.init_pid()), sample(task, it)?)));
+            samples.collect()
+        };
+        let current: Samples = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        managers.report_usage(report(&previous, &current));
+        previous = current;
+    }
+}
+
+/// `None` if the container has exited.
+fn sample(task: &Assignment, container: &Container) -> Option<Sample> {
+    let usage = container.stats().ok()?;
+    let path = format!("/proc/{}/net/snmp", container.init_pid());
+    let snmp = task.has_own_network().then(|| std::fs::read_to_string(path).ok()).flatten();
+    Some(Sample {
+        service: task.service,
+        at: Instant::now(),
+        cpu_nanos: usage.cpu_nanos,
+        memory_bytes: usage.memory_bytes,
+        connections: snmp.as_deref().and_then(open_connections),
+    })
+}
+
+/// The kernel's counter covers IPv4 and IPv6, and reading it does not walk the socket table.
+fn open_connections(snmp: &str) -> Option<u64> {
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let (names, values) = (lines.next()?, lines.next()?);
+    names.zip(values).find(|(name, _)| *name == "CurrEstab")?.1.parse().ok()
+}
+
+/// A CPU rate needs two samples, so a container counts from its second sample.
+fn report(previous: &Samples, current: &Samples) -> UsageReport {
+    let mut services: BTreeMap<ServiceId, ServiceUsage> = BTreeMap::new();
+    for (before, now) in current.iter().filter_map(|(key, now)| Some((previous.get(key)?, now))) {
+        let sum = services.entry(now.service).or_default();
+        let seconds = now.at.duration_since(before.at).as_secs_f64();
+        sum.tasks += 1;
+        sum.cpu_nanos += (now.cpu_nanos.saturating_sub(before.cpu_nanos) as f64 / seconds) as u64;
+        sum.memory_bytes += now.memory_bytes;
+        if let Some(connections) = now.connections {
+            *sum.connections.get_or_insert(0) += connections;
+        }
+    }
+    let services = services.into_iter().map(|(id, sum)| ServiceUsage { service_id: id.to_string(), ..sum });
+    UsageReport { services: services.collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_sums_the_containers_that_have_two_samples() {
+        let (service, start) = (ServiceId::from_u128(1), Instant::now());
+        let sample = |task, pid, seconds, cpu_nanos| {
+            let at = start + Duration::from_secs(seconds);
+            (
+                (TaskId::from_u128(task), pid),
+                Sample { service, at, cpu_nanos, memory_bytes: 7, connections: Some(2) },
+            )
+        };
+        let previous = [sample(1, 10, 0, 100), sample(2, 20, 0, 0), sample(3, 30, 0, 900)].into();
+        let current = [sample(1, 10, 10, 600), sample(2, 20, 10, 100), sample(3, 31, 10, 5)].into();
+        let service_id = service.to_string();
+        let expected =
+            ServiceUsage { service_id, tasks: 2, cpu_nanos: 60, memory_bytes: 14, connections: Some(4) };
+        assert_eq!(report(&previous, &current).services, [expected]);
+    }
+
+    #[test]
+    fn connections_are_read_by_column_name() {
+        assert_eq!(open_connections("Ip: A\nIp: 1\nTcp: MaxConn CurrEstab InSegs\nTcp: -1 3 9\n"), Some(3));
+        assert_eq!(open_connections("Ip: A\nIp: 1\n"), None);
+    }
+}

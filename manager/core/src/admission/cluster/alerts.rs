@@ -1,0 +1,43 @@
+//! The alert webhook: its URL, and the record of its deliveries.
+
+use std::collections::BTreeMap;
+
+use swarm_model::Secret;
+
+use crate::admission::{Admission, Command, Decision};
+use crate::store::Action;
+use crate::views::{ApiError, ClusterView};
+
+/// Sets or removes the webhook. The shell has validated the URL.
+#[derive(Debug, Clone)]
+pub struct SetAlertWebhook(pub Option<Secret>);
+
+impl Command for SetAlertWebhook {
+    type Answer = ClusterView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        admission.change_cluster(Action::SetAlertWebhook { url: self.0 })
+    }
+}
+
+/// Records the outcome of a delivery to `url`. Has no effect if the webhook has changed since.
+#[derive(Debug, Clone)]
+pub struct NoteAlertDelivery {
+    pub url: Secret,
+    /// Titles by problem ID.
+    pub firing: BTreeMap<String, String>,
+    /// Problem IDs.
+    pub resolved: Vec<String>,
+    pub failure: Option<String>,
+}
+
+impl Command for NoteAlertDelivery {
+    type Answer = ClusterView;
+    /// Alerts must continue when the disk is nearly full.
+    const NEEDS_SPACE: bool = false;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let Self { url, firing, resolved, failure } = self;
+        admission.change_cluster(Action::NoteAlertDelivery { url, firing, resolved, failure })
+    }
+}

@@ -1,0 +1,119 @@
+//! Posts new and resolved problems to the alert webhook while this manager is the leader.
+//!
+//! There is no queue: each attempt sends the difference between the current problems and the replicated set of announced
+//! problems. A message is recorded after its delivery, so it is repeated if the leader fails between the two.
+
+mod changes;
+mod message;
+pub mod webhook;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_manager_core::api::{GetOverview, GetSecrets, NoteAlertDelivery};
+use swarm_manager_core::interface::Leadership;
+use swarm_model::{Cluster, Principal, Secret};
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::engine::Engine;
+use changes::{Changes, Status, Tracker};
+
+const POLL: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_mins(5);
+/// `status` reports the webhook after this many failures in a row.
+const FAILURES_TO_REPORT: u32 = 3;
+
+/// Runs until the manager stops.
+pub async fn run(engine: Engine) {
+    let mut leadership = engine.leadership();
+    let is_leader = |now: &Leadership| matches!(now, Leadership::Leader { .. });
+    while let Ok(term) = leadership.wait_for(is_leader).await.map(|term| *term) {
+        tokio::select! {
+            () = run_as_leader(&engine) => return,
+            _ = leadership.wait_for(|now| *now != term) => {}
+        }
+    }
+}
+
+async fn run_as_leader(engine: &Engine) {
+    let (elected, mut audit_events) = (Instant::now(), engine.happened());
+    loop {
+        sleep(POLL).await;
+        audit_events.mark_unchanged();
+        let Ok(cluster) = engine.query(GetSecrets).await else { continue };
+        if let Some(url) = &cluster.alert_webhook {
+            Sender { engine, url, failures: 0, retry_at: elected }.run(elected).await;
+        } else if audit_events.changed().await.is_err() {
+            // Setting a webhook is an audit event, so an idle cluster is not polled. The error means that the engine stopped.
+            return;
+        }
+    }
+}
+
+/// The deliveries to one URL.
+struct Sender<'a> {
+    engine: &'a Engine,
+    url: &'a Secret,
+    /// In a row.
+    failures: u32,
+    retry_at: Instant,
+}
+
+impl Sender<'_> {
+    /// Returns when the cluster's URL changes.
+    async fn run(mut self, elected: Instant) {
+        let mut tracker = Tracker::default();
+        loop {
+            sleep(POLL).await;
+            let answers =
+                tokio::join!(self.engine.query(GetSecrets), self.engine.query(GetOverview::default()));
+            let (Ok(cluster), Ok(Some(view))) = answers else { continue };
+            if cluster.alert_webhook.as_ref() != Some(self.url) {
+                return;
+            }
+            let changes =
+                tracker.changes(&Status::of(&view.overview), &cluster.announced_problems, elected.elapsed());
+            // Only a delivery clears a recorded failure.
+            if (!changes.is_empty() || cluster.alert_failure.is_some()) && Instant::now() >= self.retry_at {
+                self.deliver(&cluster, &changes).await;
+            }
+        }
+    }
+
+    async fn deliver(&mut self, cluster: &Cluster, changes: &Changes<'_>) {
+        let mut note = NoteAlertDelivery {
+            url: self.url.clone(),
+            firing: BTreeMap::new(),
+            resolved: Vec::new(),
+            failure: None,
+        };
+        match webhook::post(self.url, message::json(cluster.id, changes)).await {
+            Ok(()) => {
+                self.failures = 0;
+                note.firing.extend(changes.firing.iter().map(|it| (it.id.clone(), message::title(it))));
+                note.resolved.extend(changes.resolved.iter().map(|(id, _)| (*id).to_owned()));
+            }
+            Err(error) => {
+                let backoff = POLL.saturating_mul(2_u32.saturating_pow(self.failures)).min(MAX_BACKOFF);
+                warn!(
+                    receiver = webhook::origin(self.url),
+                    error,
+                    ?backoff,
+                    "cannot deliver an alert; retrying"
+                );
+                self.failures = self.failures.saturating_add(1);
+                self.retry_at = Instant::now() + backoff;
+                note.failure = Some(error);
+                if self.failures < FAILURES_TO_REPORT || note.failure == cluster.alert_failure {
+                    return;
+                }
+            }
+        }
+        // Continuing without the record would repeat the message. The loss of leadership ends this loop.
+        while let Err(error) = self.engine.command(Principal::Manager, note.clone()).await {
+            warn!(%error, "cannot record an alert delivery; retrying");
+            sleep(POLL).await;
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Decides which problems to announce and which to resolve.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use swarm_manager_core::api::{ClusterOverview, Problem};
+use swarm_model::NodeState;
+
+/// A problem must be present, or absent, for this long before the change is sent.
+const STABLE: Duration = Duration::from_secs(5);
+/// The time in which a new leader finds existing problems again. A stuck health check takes longest, at 60 s.
+const REDISCOVERY: Duration = Duration::from_secs(90);
+/// Of each kind of change. Further changes follow in the next message.
+const MAX_PER_MESSAGE: usize = 25;
+/// Further problems are announced when others are resolved.
+const MAX_ANNOUNCED: usize = 1_000;
+
+/// The facts of the overview that the decision needs.
+pub struct Status<'a> {
+    problems: &'a [Problem],
+    all_nodes_known: bool,
+    /// Problem IDs of the services that lack replicas. Such a service has not recovered, even while it has no problem.
+    degraded: BTreeSet<String>,
+}
+
+impl<'a> Status<'a> {
+    pub fn of(overview: &'a ClusterOverview) -> Self {
+        let services = overview.services.iter().map(|it| &it.summary);
+        let degraded = services.filter(|it| it.job.is_empty() && it.running < it.desired);
+        Self {
+            problems: &overview.problems,
+            all_nodes_known: overview.nodes.iter().all(|it| it.view.state != NodeState::Unknown),
+            degraded: degraded.map(|it| Problem::id_for_service(&it.id)).collect(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Changes<'a> {
+    pub firing: Vec<&'a Problem>,
+    /// IDs and titles.
+    pub resolved: Vec<(&'a str, &'a str)>,
+}
+
+impl Changes<'_> {
+    pub fn is_empty(&self) -> bool {
+        self.firing.is_empty() && self.resolved.is_empty()
+    }
+}
+
+/// When this leader saw each current or announced problem. All times count from its election.
+#[derive(Default)]
+pub struct Tracker(BTreeMap<String, Seen>);
+
+struct Seen {
+    first: Duration,
+    last: Duration,
+}
+
+impl Tracker {
+    pub fn changes<'a>(
+        &mut self,
+        status: &Status<'a>,
+        announced: &'a BTreeMap<String, String>,
+        now: Duration,
+    ) -> Changes<'a> {
+        if !status.all_nodes_known && now < REDISCOVERY {
+            self.0.clear();
+            return Changes::default();
+        }
+        let problems = status.problems.iter().filter(|it| it.id != Problem::WEBHOOK_ID);
+        for problem in problems.clone() {
+            self.0.entry(problem.id.clone()).or_insert(Seen { first: now, last: now }).last = now;
+        }
+        self.0.retain(|id, seen| seen.last == now || announced.contains_key(id));
+        let is_new = |it: &&Problem| !announced.contains_key(&it.id) && now >= self.0[&it.id].first + STABLE;
+        let is_resolved = |id: &str| {
+            let due = self.0.get(id).map_or(REDISCOVERY, |seen| seen.last + STABLE);
+            now >= due && status.all_nodes_known && !status.degraded.contains(id)
+        };
+        let room = MAX_ANNOUNCED.saturating_sub(announced.len()).min(MAX_PER_MESSAGE);
+        let titles = announced.iter().map(|(id, title)| (id.as_str(), title.as_str()));
+        Changes {
+            firing: problems.filter(is_new).take(room).collect(),
+            resolved: titles.filter(|(id, _)| is_resolved(id)).take(MAX_PER_MESSAGE).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use swarm_manager_core::api::Subject;
+    use swarm_model::{ObjectKind, Timestamp};
+
+    use super::*;
+
+    pub fn problem(id: &str) -> Problem {
+        Problem {
+            id: id.to_owned(),
+            subject: Subject { kind: ObjectKind::Service, id: "1".to_owned(), name: "web".to_owned() },
+            others: Vec::new(),
+            is_warning: false,
+            state: "0 of 1 run".to_owned(),
+            since: Timestamp::ZERO,
+            cause: String::new(),
+            change: String::new(),
+            remedies: Vec::new(),
+        }
+    }
+
+    /// Each step has the seconds since the election, the facts at that time, and the expected changes.
+    #[track_caller]
+    fn check(announced: &[&str], steps: &[(u64, &str, &str)]) {
+        let announced = announced.iter().map(|id| ((*id).to_owned(), String::new())).collect();
+        let mut tracker = Tracker::default();
+        for (seconds, facts, expected) in steps {
+            let problems = Vec::from_iter(facts.contains("problem").then(|| problem("a")));
+            let status = Status {
+                problems: &problems,
+                all_nodes_known: !facts.contains("unknown"),
+                degraded: facts.contains("degraded").then(|| "a".to_owned()).into_iter().collect(),
+            };
+            let changes = tracker.changes(&status, &announced, Duration::from_secs(*seconds));
+            let found =
+                "firing".repeat(changes.firing.len()) + "resolved".repeat(changes.resolved.len()).as_str();
+            assert_eq!(found, *expected, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn only_lasting_changes_are_sent() {
+        check(&[], &[(0, "problem", ""), (4, "", ""), (6, "problem", ""), (11, "problem", "firing")]);
+        check(&["a"], &[(0, "problem", ""), (4, "", ""), (6, "problem", ""), (11, "", "resolved")]);
+    }
+
+    #[test]
+    fn a_new_leader_resolves_nothing_without_evidence() {
+        check(&["a"], &[(60, "", ""), (100, "unknown", ""), (110, "degraded", ""), (120, "", "resolved")]);
+    }
+
+    #[test]
+    fn unknown_nodes_delay_new_problems_for_a_limited_time() {
+        let facts = "problem, unknown";
+        check(&[], &[(0, facts, ""), (60, facts, ""), (90, facts, ""), (95, facts, "firing")]);
+    }
+}

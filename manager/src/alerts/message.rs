@@ -1,0 +1,76 @@
+//! The JSON body of a webhook request.
+
+use serde_json::{Value, json};
+use swarm_manager_core::api::Problem;
+use swarm_model::{ClusterId, ObjectKind};
+use swarm_proto::v1;
+
+use super::changes::Changes;
+
+/// Of one line in `text`.
+const MAX_LINE_CHARS: usize = 500;
+
+pub fn json(cluster: ClusterId, changes: &Changes<'_>) -> String {
+    let firing = changes.firing.iter().map(|problem| {
+        json!({
+            "id": problem.id,
+            "title": title(problem),
+            "severity": severity(problem),
+            "kind": problem.subject.kind.name(),
+            "name": problem.subject.name,
+            "cause": problem.cause,
+        })
+    });
+    let resolved = changes.resolved.iter().map(|(id, title)| json!({ "id": id, "title": title }));
+    let body = json!({
+        "text": text(changes),
+        "cluster": cluster.to_string(),
+        "firing": firing.collect::<Value>(),
+        "resolved": resolved.collect::<Value>(),
+    });
+    body.to_string()
+}
+
+/// E.g. `service web: 0 of 1 running`.
+pub fn title(problem: &Problem) -> String {
+    let state = v1::Problem { state: problem.state.clone(), ..Default::default() }.label();
+    match problem.subject.kind {
+        ObjectKind::Cluster => format!("cluster: {state}"),
+        kind => format!("{} {}: {state}", kind.name(), problem.subject.name),
+    }
+}
+
+fn severity(problem: &Problem) -> &'static str {
+    if problem.is_warning { "warning" } else { "critical" }
+}
+
+fn text(changes: &Changes<'_>) -> String {
+    if changes.is_empty() {
+        return "The alert webhook works again.".to_owned();
+    }
+    let firing = changes.firing.iter().map(|it| format!("[{}] {} ({})", severity(it), title(it), it.cause));
+    let resolved = changes.resolved.iter().map(|(_, title)| format!("[resolved] {title}"));
+    firing.chain(resolved).map(|line| escape(&line)).collect::<Vec<_>>().join("\n")
+}
+
+/// A cause can contain a container's output, which must not add lines, or Slack's `<…>` links and mentions.
+fn escape(line: &str) -> String {
+    let line: String = line.chars().take(MAX_LINE_CHARS).collect();
+    line.replace(char::is_control, " ").replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::alerts::changes::tests::problem;
+
+    #[test]
+    fn text_has_one_escaped_line_per_change() {
+        let problem = Problem { cause: "<!channel>\n&".to_owned(), ..problem("a") };
+        let changes = Changes { firing: vec![&problem], resolved: vec![("b", "node n1: down")] };
+        assert_eq!(
+            text(&changes),
+            "[critical] service web: 0 of 1 running (&lt;!channel&gt; &amp;)\n[resolved] node n1: down"
+        );
+    }
+}

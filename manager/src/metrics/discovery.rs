@@ -1,0 +1,49 @@
+//! Target lists in the JSON format of Prometheus's `http_sd_configs`.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use swarm_manager_core::api::{Capture, ScrapeTarget};
+use swarm_model::NodeRole;
+
+#[derive(Serialize)]
+struct Group {
+    targets: [String; 1],
+    labels: BTreeMap<&'static str, String>,
+}
+
+/// The label is `manager`, because the series that a manager serves have their own `node` label.
+pub fn managers(state: &Capture, port: u16) -> String {
+    let managers = state.nodes().filter(|node| node.spec.role == NodeRole::Manager);
+    json(managers.filter_map(|node| {
+        let (host, _) = node.manager_address.as_ref()?.rsplit_once(':')?;
+        Some(Group {
+            targets: [format!("{host}:{port}")],
+            labels: [("manager", node.engine.hostname.clone())].into(),
+        })
+    }))
+}
+
+pub fn nodes(state: &Capture, port: u16) -> String {
+    json(state.nodes().map(|node| Group {
+        targets: [format!("{}:{port}", node.engine.data_address)],
+        labels: [("node", node.engine.hostname.clone()), ("node_id", node.id.to_string())].into(),
+    }))
+}
+
+pub fn tasks(targets: &[ScrapeTarget]) -> String {
+    json(targets.iter().map(|target| {
+        let mut labels = BTreeMap::from([
+            ("service", target.service.clone()),
+            ("stack", target.stack.clone()),
+            ("slot", target.slot.to_string()),
+            ("node", target.node.engine.hostname.clone()),
+        ]);
+        labels.extend(target.path.clone().map(|path| ("__metrics_path__", path)));
+        Group { targets: [target.address.to_string()], labels }
+    }))
+}
+
+fn json(groups: impl Iterator<Item = Group>) -> String {
+    serde_json::to_string(&groups.collect::<Vec<_>>()).expect("strings always serialize")
+}

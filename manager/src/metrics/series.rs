@@ -1,0 +1,178 @@
+//! The series of one scrape. Labels name nodes, services and volumes, never tasks. Nothing is kept between scrapes.
+
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::registry::Registry;
+use swarm_manager_core::api::{
+    BackupAge, ClusterMetrics, Evidence, ManagerStatus, NodeView, OwnState, ServiceSummary,
+};
+use swarm_model::{Availability, NodeCheck, NodeState, ServiceId};
+
+use crate::usage::{Totals, Usage};
+
+/// A gauge's name, its help text, and its value for an object. An object without a value has no series.
+type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
+
+const RAFT: &[Gauge<Scrape>] = &[
+    ("is_leader", "1 if this manager is the leader.", |it| Some(it.is_leader.into())),
+    ("has_leader", "1 if this manager knows a leader.", |it| Some(it.raft.leader.is_some().into())),
+    ("term", "Current Raft term.", |it| Some(it.raft.term as f64)),
+    ("applied_index", "Index of the last applied log entry.", |it| Some(it.raft.capture.index() as f64)),
+    ("uncommitted_entries", "Log entries not known to be committed.", |it| Some(it.raft.uncommitted as f64)),
+    ("voters", "Managers that vote.", |it| Some(it.raft.voters.len() as f64)),
+];
+
+const NODE: &[Gauge<NodeView>] = &[
+    ("ready", "1 if the node is ready, 0 if it is down.", |it| {
+        (it.state != NodeState::Unknown).then(|| (it.state == NodeState::Ready).into())
+    }),
+    ("active", "1 if the node is neither paused nor drained.", |it| {
+        Some((it.node.spec.availability == Availability::Active).into())
+    }),
+    ("manager_reachable", "1 if the manager votes and responds to the leader.", |it| {
+        Some(matches!(it.manager?, ManagerStatus::Leader | ManagerStatus::Reachable).into())
+    }),
+    ("tasks", "Tasks assigned to the node.", |it| Some(it.tasks.into())),
+    ("cpu_capacity_cores", "CPUs of the node.", |it| Some(it.node.engine.resources.cpu_nanos as f64 / 1e9)),
+    ("cpu_reserved_cores", "CPUs that tasks reserve.", |it| Some(it.reserved.cpu_nanos as f64 / 1e9)),
+    ("memory_capacity_bytes", "Memory of the node.", |it| Some(it.node.engine.resources.memory_bytes as f64)),
+    ("memory_reserved_bytes", "Memory that tasks reserve.", |it| Some(it.reserved.memory_bytes as f64)),
+];
+
+const SERVICE: &[Gauge<ServiceSummary>] = &[
+    ("desired_replicas", "Replicas that should run. Jobs have none.", |it| {
+        it.job.is_empty().then(|| it.desired.into())
+    }),
+    ("running_replicas", "Replicas that are running.", |it| Some(it.running.into())),
+];
+
+const USAGE: &[Gauge<Usage>] = &[
+    ("measured_tasks", "Tasks in the CPU, memory and connection sums.", |it| Some(it.tasks.into())),
+    ("cpu_usage_cores", "CPUs that the tasks use, averaged over 15 s.", |it| Some(it.cpu_cores())),
+    ("memory_usage_bytes", "Memory that the tasks use.", |it| Some(it.memory_bytes as f64)),
+    ("tcp_connections", "Open TCP connections of the tasks.", |it| Some(it.connections? as f64)),
+];
+
+const BACKUP: &[Gauge<BackupAge>] = &[
+    ("age_seconds", "Time since the last complete backup.", |it| Some(it.age.as_secs_f64())),
+    ("interval_seconds", "Scheduled time between backups.", |it| Some(it.interval.as_secs_f64())),
+];
+
+#[derive(Debug)]
+pub struct Scrape {
+    pub raft: OwnState,
+    pub is_leader: bool,
+    /// Only on a leader with a quorum.
+    pub cluster: Option<ClusterMetrics>,
+    pub usage: Totals,
+}
+
+impl Scrape {
+    /// In the OpenMetrics text format.
+    pub fn into_text(self) -> String {
+        let (mut registry, mut body) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        text::encode(&mut body, &registry).expect("writing to a string cannot fail");
+        body
+    }
+}
+
+impl Collector for Scrape {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let out = &mut encoder;
+        let no_labels: [(&str, &str); 0] = [];
+        gauges(out, "raft", RAFT, [(no_labels, self)])?;
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        problems(out, cluster)?;
+        nodes(out, cluster, &self.usage)?;
+        services(out, cluster, &self.usage)?;
+        gauges(out, "volume_backup", BACKUP, cluster.backups.iter().map(|it| ([("volume", &it.volume)], it)))
+    }
+}
+
+fn problems(out: &mut DescriptorEncoder, cluster: &ClusterMetrics) -> fmt::Result {
+    let help = "Problems that swarmctl status shows.";
+    let mut family = out.encode_descriptor("swarm_problems", help, None, MetricType::Gauge)?;
+    for (severity, is_warning) in [("critical", false), ("warning", true)] {
+        let count = cluster.overview.problems.iter().filter(|it| it.is_warning == is_warning).count();
+        family.encode_family(&[("severity", severity)])?.encode_gauge(&count)?;
+    }
+    Ok(())
+}
+
+fn nodes(out: &mut DescriptorEncoder, cluster: &ClusterMetrics, usage: &Totals) -> fmt::Result {
+    let views: Vec<_> =
+        cluster.overview.nodes.iter().map(|it| (it.view.node.id.to_string(), &it.view)).collect();
+    // Host names need not be unique.
+    let rows =
+        || views.iter().map(|(id, view)| ([("node", &view.node.engine.hostname), ("node_id", id)], *view));
+    gauges(out, "node", NODE, rows())?;
+    gauges(
+        out,
+        "node",
+        USAGE,
+        rows().filter_map(|(labels, view)| Some((labels, usage.nodes.get(&view.node.id)?))),
+    )?;
+    let help = "1 if the node's health check fails. Absent without a current report.";
+    let mut family = out.encode_descriptor("swarm_node_check_failing", help, None, MetricType::Gauge)?;
+    for (labels, view) in rows().filter(|(_, view)| view.health.evidence == Evidence::Current) {
+        for check in NodeCheck::ALL {
+            let fails = view.health.faults.iter().any(|(fault, _)| fault.check == check);
+            family
+                .encode_family(&(labels, [("check", check_label(check))]))?
+                .encode_gauge(&u32::from(fails))?;
+        }
+    }
+    Ok(())
+}
+
+fn services(out: &mut DescriptorEncoder, cluster: &ClusterMetrics, usage: &Totals) -> fmt::Result {
+    let summaries = || cluster.overview.services.iter().map(|it| &*it.summary);
+    let rows = || summaries().map(|it| ([("service", &it.name), ("stack", &it.stack)], it));
+    let ids = || rows().filter_map(|(labels, it)| Some((labels, it.id.parse::<ServiceId>().ok()?)));
+    gauges(out, "service", SERVICE, rows())?;
+    gauges(out, "service", USAGE, ids().filter_map(|(labels, id)| Some((labels, usage.services.get(&id)?))))?;
+    let help = "Restarts after a container exited, since this leader was elected.";
+    let mut family = out.encode_descriptor("swarm_service_restarts", help, None, MetricType::Counter)?;
+    for (labels, id) in ids() {
+        let restarts = cluster.restarts.get(&id).copied().unwrap_or_default();
+        ConstCounter::new(restarts).encode(family.encode_family(&labels)?)?;
+    }
+    Ok(())
+}
+
+fn gauges<'a, T: 'a, L: EncodeLabelSet>(
+    out: &mut DescriptorEncoder,
+    prefix: &str,
+    table: &[Gauge<T>],
+    rows: impl IntoIterator<Item = (L, &'a T)>,
+) -> fmt::Result {
+    let rows: Vec<_> = rows.into_iter().collect();
+    for (name, help, value) in table {
+        let name = format!("swarm_{prefix}_{name}");
+        let mut family = out.encode_descriptor(&name, help, None, MetricType::Gauge)?;
+        for (labels, object) in &rows {
+            if let Some(value) = value(object) {
+                family.encode_family(labels)?.encode_gauge(&value)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_label(check: NodeCheck) -> &'static str {
+    match check {
+        NodeCheck::Runtime => "runtime",
+        NodeCheck::Network => "network",
+        NodeCheck::Tunnel => "tunnel",
+        NodeCheck::Disk => "disk",
+        NodeCheck::Mounts => "mounts",
+        NodeCheck::Ports => "ports",
+        NodeCheck::Clock => "clock",
+        NodeCheck::Raft => "raft",
+    }
+}

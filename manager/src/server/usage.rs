@@ -1,0 +1,40 @@
+//! Receives the agents' usage reports, and converts usage history to wire types.
+
+use std::collections::BTreeSet;
+
+use swarm_manager_core::api::ListNodeServices;
+use swarm_proto::v1;
+use tonic::{Request, Response};
+
+use super::Reply;
+use super::sessions::calling_node;
+use crate::operations::Operations;
+use crate::usage::{Point, STEP, Usage};
+
+impl v1::usage_server::Usage for Operations {
+    async fn report(&self, request: Request<v1::UsageReport>) -> Reply<v1::UsageReportResponse> {
+        let node = calling_node(&request)?;
+        let reported = request.into_inner().services;
+        // A node may report only the services that it runs, each once. This also bounds the stored report.
+        let mut assigned =
+            if reported.is_empty() { BTreeSet::new() } else { self.query(ListNodeServices(node)).await? };
+        let mut services = Vec::with_capacity(assigned.len());
+        for v1::ServiceUsage { service_id, tasks, cpu_nanos, memory_bytes, connections } in reported {
+            if let Some(service) = service_id.parse().ok().filter(|service| assigned.remove(service)) {
+                services.push((service, Usage { tasks, cpu_nanos, memory_bytes, connections }));
+            }
+        }
+        self.usage.report(node, services, self.engine.clock().now());
+        Ok(Response::new(v1::UsageReportResponse {}))
+    }
+}
+
+pub fn history(points: &[Point]) -> v1::UsageHistory {
+    let wire = |point: &Point| v1::usage_history::Point {
+        at: point.at().as_micros(),
+        tasks: point.tasks,
+        cpu_cores: point.cpu_cores,
+        memory_bytes: point.memory_bytes,
+    };
+    v1::UsageHistory { step: STEP.as_secs() * 1_000_000, points: points.iter().map(wire).collect() }
+}

@@ -1,0 +1,171 @@
+//! The resources that services use: each node's latest report, and one hour of history per service.
+//!
+//! The data is neither replicated nor written to disk. A service or node without a current report has no value, not zero.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use swarm_model::{NodeId, ServiceId, Timestamp};
+
+use crate::engine::Clock;
+
+/// The time between two points of a history.
+pub const STEP: Duration = Duration::from_secs(30);
+const HISTORY: Duration = Duration::from_hours(1);
+/// Agents report every 15 s, so one report may be lost.
+const REPORT_LIFE: Duration = Duration::from_secs(40);
+/// Further services get no history. At 2 KiB each, all histories take at most 20 MiB.
+const MAX_HISTORIES: usize = 10_000;
+
+/// The sums over some tasks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub tasks: u32,
+    /// Nanoseconds of CPU time per second.
+    pub cpu_nanos: u64,
+    pub memory_bytes: u64,
+    pub connections: Option<u64>,
+}
+
+impl Usage {
+    pub fn cpu_cores(&self) -> f64 {
+        self.cpu_nanos as f64 / 1e9
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.tasks = self.tasks.saturating_add(other.tasks);
+        self.cpu_nanos = self.cpu_nanos.saturating_add(other.cpu_nanos);
+        self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
+        self.connections = self.connections.into_iter().chain(other.connections).reduce(u64::saturating_add);
+    }
+}
+
+/// A service's usage at one time, in 16 bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Point {
+    unix_seconds: u32,
+    pub tasks: u32,
+    pub cpu_cores: f32,
+    pub memory_bytes: f32,
+}
+
+impl Point {
+    fn new(usage: &Usage, at: Timestamp) -> Self {
+        Self {
+            unix_seconds: u32::try_from(at.since(Timestamp::ZERO).as_secs()).unwrap_or(u32::MAX),
+            tasks: usage.tasks,
+            cpu_cores: usage.cpu_cores() as f32,
+            memory_bytes: usage.memory_bytes as f32,
+        }
+    }
+
+    pub fn at(&self) -> Timestamp {
+        Timestamp::ZERO + Duration::from_secs(self.unix_seconds.into())
+    }
+}
+
+/// The sums over all current reports.
+#[derive(Debug, Default)]
+pub struct Totals {
+    pub services: BTreeMap<ServiceId, Usage>,
+    pub nodes: BTreeMap<NodeId, Usage>,
+}
+
+/// Clones share the data.
+#[derive(Clone, Default)]
+pub struct UsageStore(Arc<Mutex<Tables>>);
+
+#[derive(Default)]
+struct Tables {
+    reports: BTreeMap<NodeId, Report>,
+    histories: BTreeMap<ServiceId, VecDeque<Point>>,
+}
+
+struct Report {
+    at: Timestamp,
+    services: Vec<(ServiceId, Usage)>,
+}
+
+impl UsageStore {
+    pub fn report(&self, node: NodeId, services: Vec<(ServiceId, Usage)>, at: Timestamp) {
+        self.0.lock().reports.insert(node, Report { at, services });
+    }
+
+    pub fn totals(&self, now: Timestamp) -> Totals {
+        let reports = &mut self.0.lock().reports;
+        reports.retain(|_, report| now.since(report.at) < REPORT_LIFE);
+        let mut totals = Totals::default();
+        for (node, report) in reports.iter() {
+            for (service, usage) in &report.services {
+                totals.services.entry(*service).or_default().add(usage);
+                totals.nodes.entry(*node).or_default().add(usage);
+            }
+        }
+        totals
+    }
+
+    /// Oldest point first.
+    pub fn history(&self, service: ServiceId) -> Vec<Point> {
+        self.0.lock().histories.get(&service).into_iter().flatten().copied().collect()
+    }
+
+    /// Runs until the manager stops. A follower receives no reports, so its histories expire.
+    pub async fn record_history(self, clock: Clock) {
+        loop {
+            tokio::time::sleep(STEP).await;
+            self.record(clock.now());
+        }
+    }
+
+    fn record(&self, now: Timestamp) {
+        let totals = self.totals(now);
+        let histories = &mut self.0.lock().histories;
+        histories.retain(|_, points| {
+            points.retain(|point| now.since(point.at()) < HISTORY);
+            !points.is_empty()
+        });
+        for (service, usage) in &totals.services {
+            if histories.len() < MAX_HISTORIES || histories.contains_key(service) {
+                histories.entry(*service).or_default().push_back(Point::new(usage, now));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: Usage = Usage { tasks: 1, cpu_nanos: 5, memory_bytes: 7, connections: None };
+
+    fn at(steps: u32) -> Timestamp {
+        Timestamp::ZERO + STEP * steps
+    }
+
+    #[test]
+    fn totals_sum_the_reports_that_have_not_expired() {
+        let (store, web) = (UsageStore::default(), ServiceId::from_u128(1));
+        store.report(NodeId::from_u128(1), vec![(web, Usage { connections: Some(3), ..ONE })], at(0));
+        store.report(NodeId::from_u128(2), vec![(web, ONE)], at(1));
+        let both = Usage { tasks: 2, cpu_nanos: 10, memory_bytes: 14, connections: Some(3) };
+        assert_eq!(store.totals(at(1)).services[&web], both);
+        assert_eq!(store.totals(at(2)).services[&web], ONE);
+        assert!(store.totals(at(3)).services.is_empty());
+    }
+
+    #[test]
+    fn history_covers_one_hour_and_has_no_points_without_reports() {
+        let (store, web) = (UsageStore::default(), ServiceId::from_u128(1));
+        for step in 0..200 {
+            store.report(NodeId::from_u128(1), vec![(web, ONE)], at(step));
+            store.record(at(step));
+        }
+        assert_eq!(store.history(web).len(), 120);
+        store.record(at(210));
+        assert_eq!(store.history(web).last().map(Point::at), Some(at(199)));
+        store.record(at(400));
+        assert!(store.0.lock().histories.is_empty());
+    }
+}

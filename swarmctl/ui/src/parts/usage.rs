@@ -1,0 +1,99 @@
+//! Plots of a service's CPU and memory usage in the last hour. A period without data is a gap in the line.
+
+use maud::{Markup, html};
+use swarm_proto::v1::UsageHistory;
+use swarm_proto::v1::usage_history::Point;
+
+use crate::text::memory;
+
+const HOUR_MICROS: u64 = 3_600_000_000;
+/// In SVG units. The style sheet stretches the plot.
+const WIDTH: u64 = 360;
+const HEIGHT: f32 = 100.0;
+
+struct Quantity {
+    name: &'static str,
+    value: fn(&Point) -> f32,
+    format: fn(f32) -> String,
+    /// The lowest top of the scale, so that the noise of an idle service stays flat.
+    min_scale: f32,
+}
+
+const CPU: Quantity = Quantity {
+    name: "CPU",
+    value: |point| point.cpu_cores,
+    format: |cores| format!("{cores:.2} CPUs"),
+    min_scale: 0.1,
+};
+const MEMORY: Quantity = Quantity {
+    name: "Memory",
+    value: |point| point.memory_bytes,
+    format: |bytes| match bytes as u64 {
+        bytes @ ..0x10_0000 => format!("{} KiB", bytes >> 10),
+        bytes => memory(bytes),
+    },
+    min_scale: 1e6,
+};
+
+/// `now` is the leader's time in microseconds. An older manager sends no history.
+pub fn usage(history: Option<&UsageHistory>, now: u64) -> Markup {
+    html! {
+        div.split.even #usage hidden[history.is_none()] {
+            @if let Some(history) = history { (plot(&CPU, history, now)) (plot(&MEMORY, history, now)) }
+        }
+    }
+}
+
+fn plot(quantity: &Quantity, history: &UsageHistory, now: u64) -> Markup {
+    let peak = history.points.iter().map(quantity.value).reduce(f32::max);
+    let current = history.points.last().filter(|point| is_adjacent(history, point.at, now));
+    let summary = match (current.map(quantity.value).map(quantity.format), peak.map(quantity.format)) {
+        (Some(current), Some(peak)) => format!("{current}, peak {peak}"),
+        (None, Some(peak)) => format!("no current data, peak {peak}"),
+        (_, None) => "no data".to_owned(),
+    };
+    let scale = peak.unwrap_or_default().max(quantity.min_scale);
+    html! {
+        section.plot {
+            h2 { (quantity.name) " " span { (summary) } }
+            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
+                aria-label={ (quantity.name) " in the last hour" } {
+                path d=(line(history, now, |point| (quantity.value)(point) / scale)) {}
+            }
+            p { span { "1 hour ago" } span { "now" } }
+        }
+    }
+}
+
+/// An SVG path. `height` returns a value from 0 to 1.
+fn line(history: &UsageHistory, now: u64, height: impl Fn(&Point) -> f32) -> String {
+    let mut previous = None;
+    let segments = history.points.iter().filter_map(|point| {
+        let x = HOUR_MICROS.checked_sub(now.saturating_sub(point.at))? * WIDTH / HOUR_MICROS;
+        let y = HEIGHT * (1.0 - height(point));
+        let continues = previous.replace(point.at).is_some_and(|at| is_adjacent(history, at, point.at));
+        // `h0` draws a lone point as a dot.
+        Some(if continues { format!("L{x} {y:.0}") } else { format!("M{x} {y:.0}h0") })
+    });
+    segments.collect()
+}
+
+/// Whether no point is missing between the two times.
+fn is_adjacent(history: &UsageHistory, earlier: u64, later: u64) -> bool {
+    later.saturating_sub(earlier) <= history.step.saturating_add(history.step / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_points_are_a_gap() {
+        let step = 30_000_000;
+        let point = |steps: u64, cpu_cores| Point { at: steps * step, cpu_cores, ..Point::default() };
+        let history = UsageHistory { step, points: vec![point(0, 1.0), point(1, 2.0), point(3, 0.0)] };
+        let page = usage(Some(&history), HOUR_MICROS).into_string();
+        assert!(page.contains(r#"d="M0 50h0L3 0M9 100h0""#), "{page}");
+        assert!(page.contains("no current data, peak 2.00 CPUs"), "{page}");
+    }
+}
