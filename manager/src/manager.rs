@@ -41,12 +41,14 @@ use crate::backup::Backup;
 use crate::engine::Engine;
 use crate::images::{Images, clean_up_once};
 use crate::keys::Keyring;
+use crate::metrics::Metrics;
 use crate::operations::{Operations, TaskConnection};
 use crate::peer_probe::Survey;
 use crate::raft_transport::Peers;
 use crate::server::Listener;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
+use crate::usage::UsageStore;
 use autolock::follow_autolock;
 use expel::expel;
 use founding::{Founding, first_credentials, random};
@@ -221,6 +223,7 @@ impl Manager {
             images,
             logs: Logs::new(engine.clone()),
             task_streams: TaskStreams::default(),
+            usage: UsageStore::default(),
             authority: ClusterAuthority::new(engine.clone(), peers.clone()),
             keyring: keyring.clone(),
             peers: peers.clone(),
@@ -235,6 +238,8 @@ impl Manager {
             tokio::spawn(expel(engine.clone(), operations.expelled.clone())),
             tokio::spawn(follow_autolock(engine.clone(), keyring.clone())),
             tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),
+            tokio::spawn(operations.usage.clone().record_history(engine.clock())),
+            tokio::spawn(crate::alerts::run(engine.clone())),
             tokio::spawn(peers.follow(engine, losses)),
             tokio::spawn(operations.clone().keep_backups()),
             tokio::spawn(operations.clone().follow_tags()),
@@ -289,6 +294,11 @@ impl Manager {
     /// Passes the connections of tasks' Docker sockets to `serve`. Only the first call has an effect.
     pub fn serve_docker_sockets(&self, serve: impl Fn(TaskConnection) + Send + Sync + 'static) {
         self.operations.docker_server.get_or_init(|| Box::new(serve));
+    }
+
+    /// The data source for [`crate::metrics::serve`].
+    pub fn metrics(&self) -> Metrics {
+        Metrics { engine: self.operations.engine.clone(), usage: self.operations.usage.clone() }
     }
 
     /// What this manager knows by itself, with a leader or without.

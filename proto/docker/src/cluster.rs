@@ -1,23 +1,27 @@
 //! The gRPC API as one caller sees it. Specs are read only through the methods here, which hide environment values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::http::{Request, Response};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use swarm_model::{OperatorRole, STATE_FORMAT};
 use swarm_proto::v1;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::error::{Result, optional};
+use crate::error::{Error, Result, optional};
 use crate::to_docker::Catalog;
 
 /// A list of a large cluster is one message.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const REPORT_PAUSE: Duration = Duration::from_millis(100);
 
 type Reply = BoxFuture<'static, std::result::Result<Response<Body>, Status>>;
 
@@ -158,8 +162,29 @@ impl Cluster {
     }
 
     /// An empty `service_id` selects all tasks.
+    ///
+    /// A new leader shows running tasks as assigned until their nodes have reported. A proxy would drop its routes, so
+    /// this waits for those reports.
     pub(crate) async fn list_tasks(&self, service_id: &str) -> Result<Vec<v1::Task>> {
         let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
+        let is_assigned =
+            |task: &v1::Task| task.status.iter().any(|it| it.state() == v1::TaskState::Assigned);
+        let tasks = self.tasks().list(request.clone()).await?.into_inner().tasks;
+        let nodes: BTreeSet<&String> =
+            tasks.iter().filter(|it| is_assigned(it)).map(|it| &it.node_id).collect();
+        if nodes.is_empty() {
+            return Ok(tasks);
+        }
+        let is_awaited = |node: &v1::Node| node.state() == v1::NodeState::Unknown && nodes.contains(&node.id);
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        while self.list_nodes().await?.iter().any(is_awaited) {
+            if Instant::now() > deadline {
+                return Err(Error::unavailable(
+                    "a node has not reported its tasks to the new leader yet; retry",
+                ));
+            }
+            tokio::time::sleep(REPORT_PAUSE).await;
+        }
         Ok(self.tasks().list(request).await?.into_inner().tasks)
     }
 

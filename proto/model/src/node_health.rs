@@ -21,10 +21,12 @@ pub enum NodeCheck {
     Clock,
     /// A manager can connect to the other managers. The detail of a fault is the other manager's address.
     Raft,
+    /// The log receivers of running tasks accept output.
+    Logs,
 }
 
 impl NodeCheck {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Runtime,
         Self::Network,
         Self::Tunnel,
@@ -33,6 +35,7 @@ impl NodeCheck {
         Self::Ports,
         Self::Clock,
         Self::Raft,
+        Self::Logs,
     ];
 }
 

@@ -15,6 +15,7 @@ pub fn name(check: NodeCheck) -> &'static str {
         NodeCheck::Ports => "ports",
         NodeCheck::Clock => "clock",
         NodeCheck::Raft => "raft",
+        NodeCheck::Logs => "logs",
     }
 }
 

@@ -110,7 +110,7 @@ impl Membership {
         match begun {
             Ok((agent, managers, ways)) => {
                 docker_api::serve_tasks(&manager);
-                door.open(manager.local_routes());
+                door.open(&manager);
                 let (manager, credentials) = (Some(Arc::new(manager)), Arc::new(credentials));
                 let discovery =
                     Discovery::start(&record, manager.as_ref(), &agent, &managers, &ways.to_nodes);
@@ -233,7 +233,7 @@ impl Membership {
         match &manager {
             Some(manager) => {
                 docker_api::serve_tasks(manager);
-                door.open(manager.local_routes());
+                door.open(manager);
             }
             None => door.refer(),
         }

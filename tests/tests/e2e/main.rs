@@ -1,6 +1,7 @@
 //! End-to-end tests: real daemons as hosts in network namespaces, real containers. They need root.
 
 mod addresses;
+mod alerts;
 mod backups;
 mod bad_input;
 mod builds;
@@ -29,6 +30,7 @@ mod log_forwarding;
 mod main_job;
 mod managers;
 mod mesh;
+mod metrics;
 mod modes;
 mod networks;
 mod node_health;

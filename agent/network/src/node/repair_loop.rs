@@ -149,7 +149,7 @@ fn look(state: &Mutex<State>) -> (bool, Option<Duration>) {
             let (count, first) = (restored.len(), &restored[..restored.len().min(5)]);
             tracing::warn!(
                 count,
-                ?first,
+                repair_steps = ?first,
                 "restored the node's network configuration after other software changed it"
             );
             (false, Some(AUDIT_INTERVAL))

@@ -76,7 +76,7 @@ pub(super) fn check(node: &Local) -> Vec<NodeFault> {
     )));
     faults.extend(disks(node).map(fault(NodeCheck::Disk, FaultScope::Node, "")));
     let undelivered = node.log_forwarding.failures().into_iter().take(MAX_LOG_FAULTS);
-    faults.extend(undelivered.map(fault(NodeCheck::Runtime, FaultScope::Node, "")));
+    faults.extend(undelivered.map(fault(NodeCheck::Logs, FaultScope::Node, "")));
     faults
 }
 

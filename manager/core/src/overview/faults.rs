@@ -70,6 +70,7 @@ fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
         let (state, command) = match fault.check {
             NodeCheck::Clock => ("clock is wrong", "timedatectl set-ntp true"),
             NodeCheck::Raft => ("cut off from a manager", "swarmctl cluster doctor"),
+            NodeCheck::Logs => ("logs are not forwarded", "journalctl -u swarmd"),
             NodeCheck::Disk => ("disk is nearly full", "df -h"),
             NodeCheck::Network | NodeCheck::Tunnel => ("network is broken", "swarmctl cluster doctor"),
             NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports => {
@@ -79,7 +80,7 @@ fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
         let is_clock = fault.check == NodeCheck::Clock;
         let id = if is_clock { "clocks".to_owned() } else { format!("{state} {}", node.id) };
         let problem = problems.entry(id.clone()).or_insert_with(|| Problem {
-            is_warning: is_clock,
+            is_warning: is_clock || fault.check == NodeCheck::Logs,
             remedies: vec![Remedy::on(&name, command)],
             ..problem(id, nodes::subject(node), state, now, (*message).to_owned())
         });

@@ -18,6 +18,7 @@ impl From<NodeCheck> for wire::NodeCheck {
             NodeCheck::Ports => Self::Ports,
             NodeCheck::Clock => Self::Clock,
             NodeCheck::Raft => Self::Raft,
+            NodeCheck::Logs => Self::Logs,
         }
     }
 }

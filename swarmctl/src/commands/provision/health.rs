@@ -119,8 +119,10 @@ fn fault(node: &v1::Node, goal: Goal) -> Option<String> {
     if goal == Goal::Ready {
         return missing_vote(node);
     }
-    // Ports and mounts fail because of an application, not because of the node.
-    let is_own = |it: &&v1::NodeCondition| !matches!(it.check(), NodeCheck::Ports | NodeCheck::Mounts);
+    // Ports, mounts and logs fail because of an application, not because of the node.
+    let is_own = |it: &&v1::NodeCondition| {
+        !matches!(it.check(), NodeCheck::Ports | NodeCheck::Mounts | NodeCheck::Logs)
+    };
     missing_vote(node).or_else(|| node_conditions::failing(node).find(is_own).map(|it| it.message.clone()))
 }
 

@@ -229,7 +229,7 @@ pub(super) async fn find(client: &Client, wanted: v1::ListBackups) -> Result<Vec
 }
 
 pub(super) fn report_restored(volume: &str, backup: &v1::Backup) {
-    println!("volume {volume} was restored to its state of {} from backup {}", ago(backup.at), backup.name);
+    println!("volume {volume} was restored from backup {} (taken {})", backup.name, ago(backup.at));
 }
 
 /// Tells how far it is, to the end; the backups that it was about. Who leaves ends it.
