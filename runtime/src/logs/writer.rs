@@ -115,12 +115,12 @@ impl Writer {
         result
     }
 
-    /// Writes a last line that has no newline.
+    /// Writes a last line that has no newline. Readers add none, because the output may be binary.
     pub fn finish(&mut self, now: Timestamp) -> io::Result<()> {
         for (stream, pending) in [(Stream::Stdout, &mut self.stdout), (Stream::Stderr, &mut self.stderr)] {
             if !pending.is_empty() {
                 unfinished::remove(&self.directory, stream);
-                Prefix::new(now, stream).append(&mut self.out, false, pending);
+                Prefix::new(now, stream).append(&mut self.out, true, pending);
                 pending.clear();
             }
         }
