@@ -166,6 +166,7 @@ fn gauges<'a, T: 'a, L: EncodeLabelSet>(
 
 fn check_label(check: NodeCheck) -> &'static str {
     match check {
+        NodeCheck::Logs => "logs",
         NodeCheck::Runtime => "runtime",
         NodeCheck::Network => "network",
         NodeCheck::Tunnel => "tunnel",

@@ -34,9 +34,15 @@ struct PathStat {
     link_target: String,
 }
 
-async fn open(call: &Call, what: What) -> Result<TaskStream> {
+struct Transfer {
+    stream: TaskStream,
+    errors: Vec<u8>,
+}
+
+async fn open(call: &Call, what: What) -> Result<Transfer> {
     let container = Container::find(call.cluster(), &call.id).await?;
-    TaskStream::open(call.cluster(), container.running_task_id()?, what).await
+    let stream = TaskStream::open(call.cluster(), container.running_task_id()?, what).await?;
+    Ok(Transfer { stream, errors: Vec::new() })
 }
 
 /// Docker's paths are relative to the container's root.
@@ -45,15 +51,14 @@ fn path(call: &Call) -> Result<String> {
 }
 
 /// The next piece of output. A failure of the copy gets the status `failure`.
-async fn read(stream: &mut TaskStream, failure: StatusCode) -> Result<Option<Bytes>> {
-    let mut errors = Vec::new();
+async fn read(Transfer { stream, errors }: &mut Transfer, failure: StatusCode) -> Result<Option<Bytes>> {
     loop {
         match stream.next().await? {
             Received::Stdout(data) => return Ok(Some(data)),
             Received::Stderr(text) if errors.len() < HEADER_BYTES => errors.extend_from_slice(&text),
             Received::Ended(ended) if ended.exit_code == 0 => return Ok(None),
             Received::Ended(_) => {
-                return Err(Error::new(failure, String::from_utf8_lossy(&errors).trim_end()));
+                return Err(Error::new(failure, String::from_utf8_lossy(errors).trim_end()));
             }
             Received::Refused(refused) => return Err(Error::conflict(refused.reason)),
             _ => {}
@@ -128,7 +133,7 @@ pub async fn upload(call: Call) -> Result {
     let path = format!("{}/", path(&call)?.trim_end_matches('/'));
     let mut archive = open(&call, What::CopyIn(v1::CopyToTask { path, owners: true })).await?;
     read(&mut archive, StatusCode::NOT_FOUND).await?;
-    let sender = archive.sender.clone();
+    let sender = archive.stream.sender.clone();
     let send = async {
         while let Some(data) = call.chunk().await? {
             sender.input(data).await;

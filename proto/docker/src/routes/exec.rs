@@ -50,7 +50,8 @@ pub async fn create(call: Call) -> Result {
         size: watch::Sender::new(size),
         state: ExecState::Created { at: Instant::now() }.into(),
     })?;
-    created(docker::IdResponse { id })
+    // `IdResponse` spells the key `ID`, which docker-py does not accept.
+    created(serde_json::json!({ "Id": id }))
 }
 
 /// Records the exit code when it is dropped, also if the client disconnects.

@@ -203,8 +203,18 @@ async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) ->
 }
 
 fn grace(call: &Call, container: &Container) -> Result<Duration> {
-    let seconds = call.number::<i64>("t")?.and_then(|seconds| u64::try_from(seconds).ok());
-    Ok(seconds.map_or(Duration::from_micros(container.options().stop_grace_period()), Duration::from_secs))
+    let own = Duration::from_micros(container.options().stop_grace_period());
+    let asked =
+        call.number::<i64>("t")?.map_or(own, |it| it.try_into().map_or(Duration::MAX, Duration::from_secs));
+    // The node would kill the container earlier than the caller expects.
+    if asked > own {
+        return Err(Error::invalid(format!(
+            "the timeout cannot exceed the container's --stop-timeout of {} s; to give it longer, run `docker kill \
+             --signal TERM` and `docker wait`",
+            own.as_secs()
+        )));
+    }
+    Ok(asked)
 }
 
 pub async fn stop(call: Call) -> Result {
@@ -221,7 +231,14 @@ pub async fn restart(call: Call) -> Result {
     if !container.state().is_up() {
         return start(call).await;
     }
-    if !container.spec.restart.is_some_and(|policy| policy.in_place) {
+    grace(&call, &container)?;
+    let policy = container.spec.restart.unwrap_or_default();
+    if !policy.in_place {
+        if policy.condition() != v1::restart_policy::Condition::Any || policy.max_attempts != 0 {
+            return Err(Error::conflict(
+                "the service's restart policy might not replace this task; use `docker service update --force`",
+            ));
+        }
         return stop(call).await;
     }
     let mut watch = Watch::open(call.cluster(), &container.service.id).await?;

@@ -11,8 +11,9 @@ use crate::operators::token;
 
 /// Every path in the router's source, so that a new endpoint is tested too.
 fn paths() -> Vec<String> {
-    let routes =
-        include_str!("../../../../proto/docker/src/routes.rs").split('"').filter(|it| it.starts_with('/'));
+    let routes = include_str!("../../../../proto/docker/src/routes.rs")
+        .split('"')
+        .filter(|it| it.starts_with('/') && !it.starts_with("//"));
     let files = ["/secrets", "/configs"]
         .into_iter()
         .flat_map(|it| ["/create", "/web", "/web/update"].map(|end| [it, end].concat()));
@@ -33,7 +34,7 @@ fn a_laptop_has_its_operators_role() {
     sh.ok(&format!("swarmctl service create --name web --update-monitor 1s busybox:1 {IDLE}"));
     for role in ["read-only", "deployer"] {
         let token = token(&cluster, role, role, &[]);
-        sh.ok(&format!("swarmctl context create {role} --managers {} --token {token}", cluster.address(1)));
+        sh.ok(&format!("swarmctl context create {role} --manager {} --token {token}", cluster.address(1)));
     }
     let laptop = "env -u SWARM_HOST -u DOCKER_HOST";
     let deployer = format!("{laptop} swarmctl --context deployer docker");

@@ -62,6 +62,7 @@ fn background(sh: &Shell) {
     sh.until("docker inspect -f {{.State.Health.Status}} box", "healthy");
     sh.ok("docker exec -d box touch /sick");
     sh.until("docker inspect -f {{.State.Health.Status}} box", "unhealthy");
+    sh.fails("docker stop -t 300 box", "--stop-timeout of 10 s");
     sh.fails("docker rm box", "container is running");
     sh.check(
         "docker stop box; docker inspect -f {{.State.Status}} box; docker logs -n 1 box",
@@ -83,6 +84,7 @@ fn a_leader_change_causes_no_container_events() {
     let sh = Shell { swarmd: cluster.socket(leader % 3 + 1), ..sh };
     let _events = sh.background("docker events --since 1h -f type=container --format {{.Action}}", "events");
     sh.until("cat events", "create\nstart");
+    sh.fails("docker restart web.1", "restart policy");
     cluster.kill(leader);
     // The new leader must not show the container as stopped before its node has reported.
     sh.check("until docker ps --format {{.State}}; do :; done", "running");

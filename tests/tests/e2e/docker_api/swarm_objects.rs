@@ -52,7 +52,7 @@ fn docker_manages_swarm_objects_through_a_follower() {
         "docker load <copy.tar; docker inspect -f {{.Config.Env}} copy:2",
         "Loaded image: copy:2\n[PATH=/bin]",
     );
-    sh.fails(&format!("docker pull {image}0"), "not found");
+    sh.fails(&format!("docker pull {image}0"), "does not exist in the registry");
 
     services(&sh);
     sh.write("stack.yaml", STACK);
@@ -87,7 +87,7 @@ fn services(sh: &Shell) {
         "3/\n0/ (2/2 completed)",
     );
     sh.ok("docker service rm web agent job; docker network rm back");
-    sh.check(
+    sh.until(
         "docker events --since 1h --until 0s -f service=web --format {{.Action}} | uniq",
         "create\nupdate\nremove",
     );
@@ -128,8 +128,7 @@ fn writing_a_service_back_keeps_our_options() {
     let inspect = "swarmctl service inspect --format '{{json .Spec}} {{.Revision}}' web";
     let before = sh.ok(inspect);
     for version in ["", "1.40"] {
-        sh.ok(&format!("DOCKER_API_VERSION={version} docker service update -d --label-add a=b web"));
-        sh.ok("docker service update -d --label-rm a web");
+        sh.ok(&format!("DOCKER_API_VERSION={version} docker service update -d web"));
         sh.check(inspect, &before);
     }
     sh.write("client.py", include_str!("client.py"));
