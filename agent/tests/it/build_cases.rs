@@ -41,7 +41,7 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ),
     (
         "shell-test",
-        r#"Dockerfile: line 3: [2/2] RUN env: command not found: "/bin/bash" does not exist in the image"#,
+        r#"Dockerfile: line 3: [2/2] RUN env: command not found: "/bin/bash" does not exist in the image: no such file or directory"#,
     ),
     (
         "WorkdirUser",

@@ -100,6 +100,8 @@ impl Command {
         } else {
             format!("is not in the image's PATH ({})", self.search_path)
         };
+        // The Docker CLI exits with 127 only if the error contains these words.
+        let reason = format!("{reason}: no such file or directory");
         Failure::CommandNotFound { command: self.command.clone(), reason }
     }
 }
