@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_model::TaskId;
+use swarm_proto::task_stream::PIECE_BYTES;
 use swarm_proto::v1::DockerSocketData;
 use swarm_proto::v1::docker_socket_client::DockerSocketClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -23,8 +24,6 @@ use crate::manager_connections::Managers;
 
 /// Open connections of one task. A log viewer has one or two for each container that it shows.
 const MAX_CONNECTIONS: usize = 128;
-/// The limit of `DockerSocketData.data`.
-const CHUNK_BYTES: usize = 32 << 10;
 /// For one manager to accept a connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The managers are tried again for this long, which covers a leader election.
@@ -133,7 +132,7 @@ fn is_final(result: &Result<Call, Status>) -> bool {
 
 /// Returns when the client has closed both directions. Otherwise an idle stream, e.g. of events, would stay open.
 async fn upload(mut client: ReadHalf<'_>, requests: mpsc::Sender<DockerSocketData>) -> io::Result<()> {
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut buffer = vec![0; PIECE_BYTES];
     while let length @ 1.. = client.read(&mut buffer).await? {
         let message = DockerSocketData { task_id: String::new(), data: buffer[..length].to_vec().into() };
         if requests.send(message).await.is_err() {

@@ -15,8 +15,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt};
 
+use crate::catalog::Catalog;
 use crate::error::{Error, Result, optional};
-use crate::to_docker::Catalog;
 
 /// A list of a large cluster is one message.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;

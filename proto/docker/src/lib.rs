@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod call;
+mod catalog;
 mod cluster;
 mod container;
 mod error;

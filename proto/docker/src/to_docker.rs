@@ -11,8 +11,8 @@ mod task;
 use std::collections::{BTreeMap, HashMap};
 
 use bollard_stubs::models as docker;
-use swarm_proto::v1;
 
+pub use crate::catalog::Catalog;
 pub use container_spec::{command_words, container_spec, file_target, health_check, health_test, mount};
 pub use image::{ImageDocument, familiar_name, image, image_names, image_reference, split_tag};
 pub use node::{generic_resources, node};
@@ -24,47 +24,6 @@ pub use task::{Task, desired_state, health, task};
 pub const BRIDGE: &str = "bridge";
 pub const HOST: &str = "host";
 pub const NONE: &str = "none";
-
-/// Networks, secrets and configs. Our specs refer to them by name, and Docker's by ID.
-///
-/// With an empty catalog, the conversions show names, and addresses without a prefix length.
-#[derive(Default)]
-pub struct Catalog {
-    networks: BTreeMap<String, v1::Network>,
-    file_ids: BTreeMap<(i32, String), String>,
-}
-
-impl Catalog {
-    pub fn new(networks: Vec<v1::Network>, files: impl IntoIterator<Item = v1::FileObject>) -> Self {
-        Self {
-            networks: networks.into_iter().map(|network| (network.name.clone(), network)).collect(),
-            file_ids: files.into_iter().map(|file| ((file.kind, file.name), file.id)).collect(),
-        }
-    }
-
-    /// By name, ID or unique ID prefix.
-    pub(crate) fn find_network(&self, name: &str) -> Option<&v1::Network> {
-        let mut by_id =
-            self.networks.values().filter(|network| !name.is_empty() && network.id.starts_with(name));
-        self.networks.get(name).or_else(|| by_id.next().filter(|_| by_id.next().is_none()))
-    }
-
-    pub(crate) fn file_name(&self, id: &str) -> Option<&str> {
-        self.file_ids.iter().find(|(_, known)| *known == id).map(|((_, name), _)| name.as_str())
-    }
-
-    fn network_id(&self, name: &str) -> String {
-        self.networks.get(name).map_or(name, |network| &network.id).to_owned()
-    }
-
-    fn prefix_length(&self, network: &str) -> Option<i64> {
-        self.networks.get(network)?.subnet.split_once('/')?.1.parse().ok()
-    }
-
-    fn cidr(&self, v1::NetworkAddress { network, address, .. }: &v1::NetworkAddress) -> String {
-        self.prefix_length(network).map_or_else(|| address.clone(), |length| format!("{address}/{length}"))
-    }
-}
 
 /// RFC 3339, from microseconds since the epoch. `None` for 0.
 pub fn time(micros: u64) -> Option<String> {

@@ -2,6 +2,7 @@
 
 use swarm_proto::v1;
 
+use super::container_spec::in_current_order;
 use crate::call::ApiVersion;
 
 /// Restores those fields from `current`. The numbers are the minor API versions that introduced them.
@@ -37,6 +38,8 @@ pub fn keep_unknown_fields(spec: &mut v1::ServiceSpec, current: &v1::ServiceSpec
             container.files.extend(current.files.iter().filter(|file| is_file(file)).cloned());
         }
     }
+    container.mounts = in_current_order(std::mem::take(&mut container.mounts), &current.mounts);
+    container.files = in_current_order(std::mem::take(&mut container.files), &current.files);
 }
 
 fn restore<T: Default + PartialEq + Clone>(new: &mut T, old: &T) {
