@@ -97,11 +97,15 @@ impl Images for ImageCalls {
     }
 
     async fn resolve(&self, request: Request<v1::ResolveImageRequest>) -> Reply<v1::ResolveImageResponse> {
-        let resolved = self.operations.images.resolve(&request.into_inner().name, AskRegistry::Yes).await?;
+        let (images, request) = (&self.operations.images, request.into_inner());
+        let resolved = images.resolve(&request.name, AskRegistry::Yes).await?;
+        let volumes =
+            if request.with_volumes { images.declared_volumes(&resolved.image).await? } else { None };
         let platforms = resolved.platforms.iter().map(Into::into).collect();
         Ok(Response::new(v1::ResolveImageResponse {
             digest: resolved.image.digest.unwrap_or_default(),
             platforms,
+            volumes: volumes.unwrap_or_default(),
         }))
     }
 

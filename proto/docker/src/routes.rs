@@ -1,5 +1,6 @@
 //! The endpoints, without their version prefix.
 
+mod anonymous_volumes;
 mod archive;
 mod attach;
 mod containers;

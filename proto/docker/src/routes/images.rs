@@ -223,7 +223,12 @@ pub async fn load(call: Call) -> Result {
 
 pub async fn distribution(call: Call) -> Result {
     let name = call.id.strip_suffix("/json").ok_or_else(|| Error::not_found("page not found"))?.to_owned();
-    let resolved = call.cluster().images().resolve(v1::ResolveImageRequest { name }).await?.into_inner();
+    let resolved = call
+        .cluster()
+        .images()
+        .resolve(v1::ResolveImageRequest { name, with_volumes: false })
+        .await?
+        .into_inner();
     let platform = |it: v1::Platform| docker::OciPlatform {
         architecture: Some(it.arch),
         os: Some(it.os),

@@ -13,7 +13,7 @@ use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
 use tokio::time::timeout;
 
-use super::refuse_compose;
+use super::{anonymous_volumes, refuse_compose};
 use crate::call::Call;
 use crate::cluster::Cluster;
 use crate::container::{Container, State};
@@ -53,19 +53,26 @@ pub async fn create(call: Call) -> Result {
         body.hostname = Some(id[..12].to_owned());
     }
     let image = word(&body.image).to_owned();
-    let spec = from_docker::standalone_service(name, body, &cluster.catalog().await?)?;
+    let runs_once = body.host_config.as_ref().is_some_and(|host| is_set(&host.auto_remove));
+    let mut spec = from_docker::standalone_service(name, body, &cluster.catalog().await?)?;
     remove_abandoned(cluster).await?;
-    match cluster
-        .services()
-        .create(v1::CreateServiceRequest { spec: Some(spec), request_id: id.clone() })
-        .await
-    {
+    let result: Result<_> = async {
+        if !runs_once {
+            anonymous_volumes::name(cluster, &id, &mut spec).await?;
+        }
+        Ok(cluster
+            .services()
+            .create(v1::CreateServiceRequest { spec: Some(spec), request_id: id.clone() })
+            .await?)
+    }
+    .await;
+    match result {
         // The managers' warnings recommend flags that `docker run` does not have.
         Ok(_) => created(docker::ContainerCreateResponse { id, warnings: Vec::new() }),
-        Err(status) if status.code() == tonic::Code::NotFound => {
-            Err(Error::not_found(format!("No such image: {image}: {}", status.message())))
+        Err(error) if error.is_not_found() => {
+            Err(Error::not_found(format!("No such image: {image}: {}", error.message)))
         }
-        Err(status) => Err(status.into()),
+        Err(error) => Err(error),
     }
 }
 
@@ -280,6 +287,9 @@ pub async fn remove(call: Call) -> Result {
     }
     if container.is_standalone() {
         optional(call.cluster().remove_service(container.id()).await)?;
+        if call.flag("v") {
+            anonymous_volumes::remove(call.cluster(), &container).await?;
+        }
     }
     empty(StatusCode::NO_CONTENT)
 }

@@ -10,6 +10,7 @@ fn docker_runs_containers() {
     sh.ok("docker node update --availability drain node-1");
     foreground(&sh);
     background(&sh);
+    anonymous_volumes(&sh);
     sh.ok("docker run -d --name web -p 8080:80 demo:1");
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
     sh.check(
@@ -40,6 +41,14 @@ fn foreground(sh: &Shell) {
     sh.check("docker start -a once || echo $?; docker wait once", "x\nx\n4\n4");
     sh.until("swarmctl status >/dev/null && docker ps -a --format {{.State}}", "exited");
     sh.check("docker container prune -f >/dev/null; docker ps -aq", "");
+}
+
+fn anonymous_volumes(sh: &Shell) {
+    sh.ok("mkdir db; (echo FROM busybox:1; echo VOLUME /image) >db/Dockerfile; swarmctl build -t db:1 db");
+    let script = "echo a >>/image/f; echo b >>/flag/f; cat /image/f /flag/f";
+    sh.check(&format!("docker run --name db -v /flag -v data:/d db:1 sh -c '{script}'"), "a\nb");
+    sh.check("docker start -a db", "a\na\nb\nb");
+    sh.check("docker rm -v db; docker volume ls -q", "db\ndata");
 }
 
 fn background(sh: &Shell) {

@@ -1,0 +1,53 @@
+//! The anonymous volumes of standalone containers. `docker start` creates a new task, and a task's own volumes end with
+//! it, so these become cluster volumes that are named after the container's ID.
+
+use std::path::Path;
+
+use swarm_proto::v1;
+use swarm_proto::v1::mount::Kind;
+
+use crate::cluster::Cluster;
+use crate::container::Container;
+use crate::error::{Result, optional};
+
+/// Also adds the image's `VOLUME`s that no mount covers.
+pub async fn name(cluster: &Cluster, id: &str, spec: &mut v1::ServiceSpec) -> Result<()> {
+    let container = spec.task.get_or_insert_default().container.get_or_insert_default();
+    let request = v1::ResolveImageRequest {
+        name: container.image.get_or_insert_default().name.clone(),
+        with_volumes: true,
+    };
+    for path in cluster.images().resolve(request).await?.into_inner().volumes {
+        let target = path.trim_end_matches('/').to_owned();
+        if target.starts_with('/')
+            && !container.mounts.iter().any(|it| Path::new(&target).starts_with(&it.target))
+        {
+            container.mounts.push(v1::Mount {
+                target,
+                kind: Some(Kind::VolumeName(String::new())),
+                ..Default::default()
+            });
+        }
+    }
+    for (number, mount) in container.mounts.iter_mut().enumerate() {
+        if mount.kind == Some(Kind::VolumeName(String::new())) {
+            mount.kind = Some(Kind::VolumeName(format!("{id}-{number}")));
+        }
+    }
+    Ok(())
+}
+
+/// Call this after the container was removed. As in Docker, a volume that another container uses is kept.
+pub async fn remove(cluster: &Cluster, container: &Container) -> Result<()> {
+    for mount in &container.options().mounts {
+        if let Some(Kind::VolumeName(name)) = &mount.kind
+            && name.starts_with(container.id())
+        {
+            match cluster.volumes().remove(v1::RemoveVolumeRequest { name: name.clone() }).await {
+                Err(status) if status.code() == tonic::Code::FailedPrecondition => {}
+                result => drop(optional(result)?),
+            }
+        }
+    }
+    Ok(())
+}
