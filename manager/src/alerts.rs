@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{GetOverview, GetSecrets, NoteAlertDelivery};
 use swarm_manager_core::interface::Leadership;
-use swarm_model::{Cluster, Principal, Secret};
+use swarm_model::{AnnouncedProblem, Cluster, Principal, Secret};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -91,7 +91,9 @@ impl Sender<'_> {
         match webhook::post(self.url, message::json(cluster.id, changes)).await {
             Ok(()) => {
                 self.failures = 0;
-                note.firing.extend(changes.firing.iter().map(|it| (it.id.clone(), message::title(it))));
+                note.firing.extend(changes.firing.iter().map(|it| {
+                    (it.id.clone(), AnnouncedProblem { title: message::title(it), is_warning: it.is_warning })
+                }));
                 note.resolved.extend(changes.resolved.iter().map(|(id, _)| (*id).to_owned()));
             }
             Err(error) => {

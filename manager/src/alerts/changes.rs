@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_manager_core::api::{ClusterOverview, Problem};
-use swarm_model::NodeState;
+use swarm_model::{AnnouncedProblem, NodeState};
 
 /// A problem must be present, or absent, for this long before the change is sent.
 const STABLE: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ impl Tracker {
     pub fn changes<'a>(
         &mut self,
         status: &Status<'a>,
-        announced: &'a BTreeMap<String, String>,
+        announced: &'a BTreeMap<String, AnnouncedProblem>,
         now: Duration,
     ) -> Changes<'a> {
         if !status.all_nodes_known && now < REDISCOVERY {
@@ -73,13 +73,16 @@ impl Tracker {
             self.0.entry(problem.id.clone()).or_insert(Seen { first: now, last: now }).last = now;
         }
         self.0.retain(|id, seen| seen.last == now || announced.contains_key(id));
-        let is_new = |it: &&Problem| !announced.contains_key(&it.id) && now >= self.0[&it.id].first + STABLE;
+        let is_new = |it: &&Problem| match announced.get(&it.id) {
+            Some(sent) => sent.is_warning && !it.is_warning,
+            None => now >= self.0[&it.id].first + STABLE,
+        };
         let is_resolved = |id: &str| {
             let due = self.0.get(id).map_or(REDISCOVERY, |seen| seen.last + STABLE);
             now >= due && status.all_nodes_known && !status.degraded.contains(id)
         };
         let room = MAX_ANNOUNCED.saturating_sub(announced.len()).min(MAX_PER_MESSAGE);
-        let titles = announced.iter().map(|(id, title)| (id.as_str(), title.as_str()));
+        let titles = announced.iter().map(|(id, sent)| (id.as_str(), sent.title.as_str()));
         Changes {
             firing: problems.filter(is_new).take(room).collect(),
             resolved: titles.filter(|(id, _)| is_resolved(id)).take(MAX_PER_MESSAGE).collect(),
@@ -111,7 +114,10 @@ pub mod tests {
     /// Each step has the seconds since the election, the facts at that time, and the expected changes.
     #[track_caller]
     fn check(announced: &[&str], steps: &[(u64, &str, &str)]) {
-        let announced = announced.iter().map(|id| ((*id).to_owned(), String::new())).collect();
+        let announced = announced
+            .iter()
+            .map(|id| ((*id).to_owned(), AnnouncedProblem { title: String::new(), is_warning: false }))
+            .collect();
         let mut tracker = Tracker::default();
         for (seconds, facts, expected) in steps {
             let problems = Vec::from_iter(facts.contains("problem").then(|| problem("a")));
@@ -124,6 +130,17 @@ pub mod tests {
             let found =
                 "firing".repeat(changes.firing.len()) + "resolved".repeat(changes.resolved.len()).as_str();
             assert_eq!(found, *expected, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn a_warning_is_sent_again_only_when_it_becomes_critical() {
+        for (was_warning, is_warning, expected) in [(true, false, 1), (true, true, 0), (false, true, 0)] {
+            let announced =
+                [("a".to_owned(), AnnouncedProblem { title: String::new(), is_warning: was_warning })].into();
+            let problems = [Problem { is_warning, ..problem("a") }];
+            let status = Status { problems: &problems, all_nodes_known: true, degraded: BTreeSet::new() };
+            assert_eq!(Tracker::default().changes(&status, &announced, STABLE).firing.len(), expected);
         }
     }
 

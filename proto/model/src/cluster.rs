@@ -62,12 +62,19 @@ pub struct Cluster {
     /// The URL to which the leader posts new and resolved problems.
     #[serde(default, skip_serializing_if = "is_default")]
     pub alert_webhook: Option<Secret>,
-    /// The titles, by problem ID, of the problems that the webhook has received and that are not resolved yet.
+    /// By ID, the problems that the webhook has received and that are not resolved yet.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub announced_problems: BTreeMap<String, String>,
+    pub announced_problems: BTreeMap<String, AnnouncedProblem>,
     /// The error, while deliveries to the webhook keep failing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub alert_failure: Option<String>,
+}
+
+/// A problem as the alert webhook last received it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnnouncedProblem {
+    pub title: String,
+    pub is_warning: bool,
 }
 
 /// The privileges of a container whose spec asks for none.

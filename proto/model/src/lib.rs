@@ -47,7 +47,8 @@ mod volume;
 pub use absence::{Absence, AbsenceCause, Departure, DepartureAnswer};
 pub use backup::{BackupCommand, BackupFailure, BackupPlace, BackupSchedule};
 pub use cluster::{
-    Autolock, Cluster, JoinSecrets, NodeLoss, PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
+    AnnouncedProblem, Autolock, Cluster, JoinSecrets, NodeLoss, PrivilegeProfile, RootRotation, STATE_FORMAT,
+    Secret,
 };
 pub use data::{DataOwner, LEASE, OnNodeLoss, TAKE_OVER};
 pub use dependency::{Condition, Dependency};

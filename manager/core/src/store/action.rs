@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use swarm_model::{
-    AbsenceCause, Actor, BackupSchedule, Cluster, ClusterEncryption, Content, DesiredState,
+    AbsenceCause, Actor, AnnouncedProblem, BackupSchedule, Cluster, ClusterEncryption, Content, DesiredState,
     EngineDescription, Enrolment, FileId, FileObject, Image, Network, NetworkId, Node, NodeId, NodeLoss,
     NodeRole, NodeSpec, OperatorAccount, OperatorId, Outcome, PortSpec, PrivilegeProfile, RootRotation,
     STATE_FORMAT, Secret, Service, ServiceId, ServiceSpec, StackRevision, StackStatus, TaskId, Timestamp,
@@ -59,7 +59,7 @@ pub(crate) enum Action {
     /// Has no effect if `url` is no longer the webhook.
     NoteAlertDelivery {
         url: Secret,
-        firing: BTreeMap<String, String>,
+        firing: BTreeMap<String, AnnouncedProblem>,
         resolved: Vec<String>,
         failure: Option<String>,
     },

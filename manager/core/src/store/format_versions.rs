@@ -45,12 +45,12 @@ use std::time::Duration;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{
-    Absence, AbsenceCause, Actor, Autolock, Availability, BackupCommand, BackupFailure, BackupPlace,
-    BackupSchedule, ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition, Constraint,
-    ConstraintKey, ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency, DesiredState,
-    Device, DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId, FileKey,
-    FileKind, FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook,
-    Image, ImageRef, Invitation, JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network,
+    Absence, AbsenceCause, Actor, AnnouncedProblem, Autolock, Availability, BackupCommand, BackupFailure,
+    BackupPlace, BackupSchedule, ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition,
+    Constraint, ConstraintKey, ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency,
+    DesiredState, Device, DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId,
+    FileKey, FileKind, FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest,
+    Hook, Image, ImageRef, Invitation, JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network,
     NetworkId, NetworkSpec, Node, NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator,
     OperatorAccount, OperatorId, OperatorRole, Outcome, Overlap, Placement, Platform, PortMode, PortSpec,
     PrivilegeProfile, Protocol, PullSource, RemovedNode, RemovedOperator, Resources, RestartCondition,
@@ -448,6 +448,7 @@ structs! {
         #[since(13, "cluster update --alert-webhook")] announced_problems,
         #[since(13, "cluster update --alert-webhook")] alert_failure
     }
+    AnnouncedProblem { title, is_warning }
     JoinSecrets { worker, manager }
     RootRotation { started_at, root_certificate, root_key, cross_signed, root_digest, join }
     Autolock { unlock_key, version }

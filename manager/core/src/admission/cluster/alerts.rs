@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::Secret;
+use swarm_model::{AnnouncedProblem, Secret};
 
 use crate::admission::{Admission, Command, Decision};
 use crate::store::Action;
@@ -24,8 +24,8 @@ impl Command for SetAlertWebhook {
 #[derive(Debug, Clone)]
 pub struct NoteAlertDelivery {
     pub url: Secret,
-    /// Titles by problem ID.
-    pub firing: BTreeMap<String, String>,
+    /// By problem ID.
+    pub firing: BTreeMap<String, AnnouncedProblem>,
     /// Problem IDs.
     pub resolved: Vec<String>,
     pub failure: Option<String>,

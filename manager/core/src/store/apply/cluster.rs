@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{Cluster, NodeRole, RootRotation, Secret};
+use swarm_model::{AnnouncedProblem, Cluster, NodeRole, RootRotation, Secret};
 
 use super::{ApplyError, Changed, Result, Stamp};
 use crate::store::Store;
@@ -54,7 +54,7 @@ impl Store {
     pub(super) fn note_alert_delivery(
         &mut self,
         url: &Secret,
-        firing: BTreeMap<String, String>,
+        firing: BTreeMap<String, AnnouncedProblem>,
         resolved: &[String],
         failure: Option<String>,
     ) -> Result {
