@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use swarm_manager_core::api::{ApiError, CreateService, GetService, ServiceView, UpdateService};
 use swarm_manager_core::unknown_part;
-use swarm_model::{Id, ImageRef, MountKind, Principal, PullSource, Service, ServiceSpec, UpdateOrder};
+use swarm_model::{
+    DockerApiAccess, Id, ImageRef, MountKind, Principal, PullSource, Service, ServiceSpec, UpdateOrder,
+};
 
 use super::{OperationError, Operations};
 use crate::images::{AskRegistry, ImageError};
@@ -47,7 +49,10 @@ impl Operations {
     ) -> Result<(ServiceView, Vec<String>), OperationError> {
         let before = self.query(GetService(service.clone())).await?;
         let current = before.service.spec.clone();
-        if let Some(part) = unknown_part(&current, knows_format) {
+        // Admission sets this default again, so a client that does not know it removes nothing.
+        let mut explicit = ServiceSpec::clone(&current);
+        explicit.task.container.docker_api.take_if(|access| *access == DockerApiAccess::Restricted);
+        if let Some(part) = unknown_part(&explicit, knows_format) {
             return Err(ApiError::FailedPrecondition(format!(
                 "service {} uses {part}, which this client version does not support and would \
                  remove: nothing was changed; upgrade swarmctl to the managers' version and retry",

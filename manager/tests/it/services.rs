@@ -102,6 +102,29 @@ async fn an_update_needs_the_current_version_and_keeps_what_it_does_not_change()
     assert_eq!(after.spec.unwrap().task, before.spec.unwrap().task);
 }
 
+#[tokio::test]
+async fn a_released_client_can_update_a_service_that_mounts_the_docker_socket() {
+    let cluster = Cluster::new().await;
+    let mut sent = spec("web", "shop/web:1", 1);
+    let kind = Some(v1::mount::Kind::BindSource("/var/run/docker.sock".to_owned()));
+    let mount = v1::Mount { target: "/s".to_owned(), kind, ..Default::default() };
+    sent.task.as_mut().unwrap().container.as_mut().unwrap().mounts.push(mount);
+    cluster.services().create(create(sent.clone())).await.unwrap();
+    let version = cluster.service("web").await.meta.unwrap().version;
+    let request = v1::UpdateServiceRequest {
+        service_id: "web".to_owned(),
+        version,
+        spec: Some(sent),
+        knows_format: 12,
+        at_once: false,
+    };
+    let after = cluster.services().update(request).await.unwrap().into_inner().service.unwrap();
+    assert_eq!(
+        after.spec.unwrap().task.unwrap().container.unwrap().docker_api(),
+        v1::DockerApiAccess::Restricted
+    );
+}
+
 /// Its health check was gone after a `service scale` with the swarmctl of before.
 #[tokio::test]
 async fn an_older_client_removes_nothing_that_it_does_not_know() {

@@ -62,10 +62,14 @@ pub static LINES: &[Line<Draft>] = &[
     near("develop", "ignored; to redeploy when files change, run `swarmctl image build --deploy SERVICE --watch`", |_, _| Ok(true)),
     near("logging", "ignored unless the driver is syslog or journald; logs are stored on the task's node and shown by \
          `swarmctl service logs`", |it, node| {
-        let options = node.get("options").map(pairs).unwrap_or_default();
+        let mut options = node.get("options").map(pairs).unwrap_or_default();
+        options.retain(|key, _| !key.ends_with("-regex"));
         // Storing a driver that has no effect would replace the tasks of deployed stacks.
         it.container().log_driver = Some(LogDriver { name: node.text_of("driver").to_owned(), options }).filter(LogDriver::forwards);
         Ok(it.container().log_driver.is_none())
+    }),
+    near("logging.options", "labels-regex and env-regex are ignored; list the names in labels and env", |it, node| {
+        Ok(it.container().log_driver.is_some() && pairs(node).keys().any(|key| key.ends_with("-regex")))
     }),
     // What it may use.
     honoured("cpus", |it, node| { it.task().limits.cpu_nanos = Some(cpus(node)).filter(|cpus| *cpus > 0); Ok(()) }),

@@ -474,7 +474,7 @@ fn services_that_share_a_writable_host_directory_form_a_placement_group() {
 fn only_a_forwarding_log_driver_changes_the_spec() {
     let expected = r#"{"name": "syslog", "options": {"syslog-facility": "16"}}"#;
     check(
-        "logging: {driver: syslog, options: {syslog-facility: 16}}",
+        "logging: {driver: syslog, options: {syslog-facility: 16, labels-regex: a}}",
         &[("/task/container/log_driver", expected)],
     );
     for logging in ["{driver: json-file}", "{driver: loki}", "{options: {max-size: 1m}}"] {
