@@ -121,7 +121,7 @@ fn an_image_with_the_same_layer_twice_did_not_start() {
         fs::write(layer.join("which"), name).unwrap();
         spec.layers.push(layer);
     }
-    assert_eq!(host.run(spec).stdout, "a\n");
+    assert_eq!(host.run(spec).stdout, "a");
 }
 
 #[test]

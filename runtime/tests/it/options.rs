@@ -51,13 +51,13 @@ fn a_privileged_container_may_what_the_hosts_root_may() {
 fn more_rights_are_to_be_had_only_where_they_may() {
     let script = "grep -E 'NoNewPrivs|Seccomp:' /proc/self/status | tr -d '\t\n'";
     let web = |spec: &mut ContainerSpec| spec.user = "web".to_owned();
-    assert_eq!(seen(web, script), "NoNewPrivs:1Seccomp:2\n");
+    assert_eq!(seen(web, script), "NoNewPrivs:1Seccomp:2");
     let with_new = |spec: &mut ContainerSpec| {
         web(spec);
         spec.new_privileges = true;
     };
-    assert_eq!(seen(with_new, script), "NoNewPrivs:0Seccomp:2\n");
-    assert_eq!(seen(|spec| spec.seccomp_unconfined = true, script), "NoNewPrivs:1Seccomp:0\n");
+    assert_eq!(seen(with_new, script), "NoNewPrivs:0Seccomp:2");
+    assert_eq!(seen(|spec| spec.seccomp_unconfined = true, script), "NoNewPrivs:1Seccomp:0");
 }
 
 #[test]

@@ -238,7 +238,10 @@ mod tests {
                 .ends_with("from its rpm package, and the format cannot be changed")
         );
         assert!(choose(path, "aarch64", Deb, None).ends_with("has no package for this host"));
-        assert!(choose(&path.join("swarmd_1_amd64.deb"), "x86_64", Rpm, None).ends_with("wrong format"));
+        assert!(
+            choose(&path.join("swarmd_1_amd64.deb"), "x86_64", Rpm, None)
+                .ends_with("wrong format for this host")
+        );
         File::create(path.join("swarmd_2_amd64.deb")).unwrap();
         assert!(choose(path, "x86_64", Deb, None).contains("has several versions"));
     }
