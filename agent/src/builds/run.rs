@@ -191,7 +191,6 @@ impl Build {
         let mut output = Output {
             reader: self.runtime.log_reader(container.id(), ReadOptions::default()),
             last: VecDeque::new(),
-            begun: String::new(),
         };
         // Output waits for whoever reads it, and may have no end. The limits hold meanwhile.
         let stopped = CancellationToken::new();
@@ -251,30 +250,36 @@ impl Build {
         output: &mut Output,
         stopped: &CancellationToken,
     ) -> Result<(), Failed> {
+        let pass = |line: String, last: &mut VecDeque<String>| -> Result<(), Failed> {
+            let line = self.masked(line);
+            if last.len() == LAST_LINES {
+                last.pop_front();
+            }
+            last.push_back(line.clone());
+            let told = self.tell_unless(BuildEvent::Output { step, line }, || stopped.is_cancelled());
+            Ok(told.map_err(|error| error.to_string())?)
+        };
+        // The unfinished line of each stream.
+        let mut begun = [String::new(), String::new()];
         let mut is_last = false;
         while !stopped.is_cancelled() {
             self.proceed()?;
             let entries = output.reader.read_batch().map_err(|error| chain(&error))?;
             if entries.is_empty() {
                 if is_last {
-                    break;
+                    let mut unterminated = begun.into_iter().filter(|line| !line.is_empty());
+                    return unterminated.try_for_each(|line| pass(line, &mut output.last));
                 }
                 is_last = has_ended(container)?;
             }
             for entry in entries {
-                if output.begun.len() < LINE_BYTES {
-                    output.begun.push_str(&String::from_utf8_lossy(&entry.bytes));
+                let line = &mut begun[entry.stream as usize];
+                if line.len() < LINE_BYTES {
+                    line.push_str(&String::from_utf8_lossy(&entry.bytes));
                 }
-                if entry.partial {
-                    continue;
+                if !entry.partial {
+                    pass(std::mem::take(line), &mut output.last)?;
                 }
-                let line = self.masked(std::mem::take(&mut output.begun));
-                if output.last.len() == LAST_LINES {
-                    output.last.pop_front();
-                }
-                output.last.push_back(line.clone());
-                self.tell_unless(BuildEvent::Output { step, line }, || stopped.is_cancelled())
-                    .map_err(|error| error.to_string())?;
             }
         }
         Ok(())
@@ -448,8 +453,6 @@ fn has_ended(container: &Container) -> io::Result<bool> {
 struct Output {
     reader: Reader,
     last: VecDeque<String>,
-    /// A line whose end did not come yet.
-    begun: String,
 }
 
 /// `None`: the node does not say how much it has.

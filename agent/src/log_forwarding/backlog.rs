@@ -97,3 +97,16 @@ pub(super) fn delete(directory: &Path) {
         tracing::warn!(path = %directory.display(), %error, "cannot remove a log forwarder's files");
     }
 }
+
+#[cfg(test)]
+mod stored_tests {
+    use swarm_stored::{Encoding, check_samples};
+
+    use super::*;
+
+    #[test]
+    fn samples_are_read_whole() {
+        check_samples::<Route>("log-forwarding-route", Encoding::Json);
+        check_samples::<Cursor>("log-forwarding-cursor", Encoding::Json);
+    }
+}

@@ -214,7 +214,7 @@ fn a_plain_dockerfile_becomes_an_image_and_the_second_time_nothing_is_done() {
 #[test]
 fn a_failure_names_the_line_and_the_last_output() {
     with_builder(|builder| async move {
-        let request = builder.request("FROM busybox\n\nRUN echo one && echo two >&2 && exit 7\n");
+        let request = builder.request("FROM busybox\n\nRUN printf one && printf two >&2 && exit 7\n");
         let (failed, _) = builder.try_build(request).await;
         let Err(BuildError::Step { line, reason, mut output, .. }) = failed else { panic!("{failed:?}") };
         output.sort();
