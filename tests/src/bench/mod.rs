@@ -4,6 +4,7 @@ pub mod balance;
 pub mod build;
 mod calls;
 pub mod commit;
+pub mod docker_api;
 pub mod exec;
 pub mod failover;
 pub mod fleet;

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use nix::sched::{CloneFlags, setns};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -100,4 +101,11 @@ pub fn allow_open_files(count: u64) -> anyhow::Result<()> {
             .with_context(|| format!("{count} open files are needed: ulimit -n"))?;
     }
     Ok(())
+}
+
+/// The stdout of a command that must succeed.
+pub fn output(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

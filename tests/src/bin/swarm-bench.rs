@@ -3,8 +3,8 @@
 use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
-    balance, build, commit, exec, failover, fleet, idle, moves, network, node_loss, overview, scheduler,
-    secret, shop, spread, start, store, submit, up, volume,
+    balance, build, commit, docker_api, exec, failover, fleet, idle, moves, network, node_loss, overview,
+    scheduler, secret, shop, spread, start, store, submit, up, volume,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -55,6 +55,8 @@ enum Benchmark {
     Overview(overview::Options),
     /// Duration of a Prometheus scrape of the leader, by default with 10,000 tasks
     Metrics(fleet::metrics::Options),
+    /// `docker service ls` and `docker ps` with 100 tasks, against a private Docker Engine (root)
+    DockerApi(docker_api::Options),
     /// Failed requests in updates and random changes of a service; how soon balancers and names follow; how evenly they spread (root)
     Balance(balance::Options),
     /// Memory of a manager and an agent while nothing happens (root)
@@ -101,6 +103,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Network(options) => network::run(options)?,
         Benchmark::Overview(options) => overview::run(options)?,
         Benchmark::Metrics(options) => fleet::metrics::run(options)?,
+        Benchmark::DockerApi(options) => docker_api::run(options)?,
         Benchmark::Balance(options) => balance::run(options)?,
         Benchmark::Idle(options) => idle::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 
 use crate::bench::Report;
 use crate::bench::figures::{Times, rounded};
-use crate::bench::process::load_average;
+use crate::bench::process::{load_average, output};
 use crate::e2e::{Cluster, busybox_image, eventually};
 
 const IMAGE: &str = "bench/busybox:1";
@@ -102,10 +102,4 @@ fn docker_compose() -> Command {
         },
         Command::new,
     )
-}
-
-fn output(command: &mut Command) -> anyhow::Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -1,0 +1,134 @@
+//! `docker service ls` and `docker ps` against this project's Docker API and against Docker Engine.
+//!
+//! Both servers run the same services and get the same client. They take turns, so that a change in the machine's load
+//! affects both.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::Report;
+use super::figures::{Times, rounded};
+use super::process::{load_average, output};
+use crate::e2e::{Cluster, busybox_image, eventually};
+
+const IMAGE: &str = "bench/busybox:1";
+const REPLICAS: usize = 10;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Number of services, each with ten tasks
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=50))]
+    services: u16,
+    /// How often each command is timed
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    rounds: u16,
+}
+
+/// # Errors
+/// `docker` or `dockerd` is not on the `PATH`, or a list is incomplete.
+///
+/// # Panics
+/// A server or its tasks do not start.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    let services = usize::from(options.services);
+    let cluster = Cluster::start(1);
+    let engine = Engine::start(&cluster.directory().join("docker"))?;
+    let sockets = [cluster.socket(1).with_extension("docker.sock"), engine.socket.clone()];
+    let archive = busybox_image(IMAGE).write(cluster.directory());
+    for socket in &sockets {
+        deploy(socket, &archive, services)?;
+    }
+
+    let mut report = Report::new(&["DOCKER API", "FIGURE", "OF"]);
+    let tasks = services * REPLICAS;
+    for (command, rows) in [("service ls", services), ("ps", tasks)] {
+        let mut samples = [Vec::new(), Vec::new()];
+        for _ in 0..options.rounds {
+            for (socket, times) in sockets.iter().zip(&mut samples) {
+                times.push(time_list(socket, command, rows)?);
+            }
+        }
+        let [ours, theirs] = samples.map(|times| Times::of(times).map(|times| times.median_ms()));
+        let (ours, theirs) = ours.zip(theirs).context("no round")?;
+        let (ratio, key) = (rounded(ours / theirs), command.replace(' ', "_"));
+        report.row(
+            &format!("docker {command}"),
+            format!("{ours:.1} ms, Docker {theirs:.1} ms, ratio {ratio:.2}"),
+            format!("{tasks} tasks, median of {}, load average {}", options.rounds, load_average()),
+        );
+        report.figure(format!("{key}_ms"), ours);
+        report.figure(format!("docker_{key}_ms"), theirs);
+        report.figure(format!("{key}_ratio"), ratio);
+    }
+    drop(engine);
+    cluster.finish();
+    Ok(report)
+}
+
+fn docker(socket: &Path, arguments: &str) -> Command {
+    let mut command = Command::new("docker");
+    command.arg("-H").arg(format!("unix://{}", socket.display())).args(arguments.split(' '));
+    command
+}
+
+fn deploy(socket: &Path, archive: &Path, services: usize) -> anyhow::Result<()> {
+    output(docker(socket, "load -i").arg(archive))?;
+    for number in 1..=services {
+        let options = format!("--detach --no-resolve-image --stop-signal KILL --replicas {REPLICAS}");
+        output(&mut docker(socket, &format!("service create {options} --name s{number} {IMAGE} sleep 1d")))?;
+        eventually("the tasks run", || {
+            time_list(socket, "ps", number * REPLICAS).map_err(|it| it.to_string())
+        });
+    }
+    Ok(())
+}
+
+fn time_list(socket: &Path, command: &str, rows: usize) -> anyhow::Result<Duration> {
+    let started = Instant::now();
+    let table = output(&mut docker(socket, command))?;
+    let took = started.elapsed();
+    ensure!(table.lines().count() == rows + 1, "docker {command} should list {rows} rows:\n{table}");
+    Ok(took)
+}
+
+/// A private Docker Engine in Swarm mode, with its own network and mount namespaces.
+struct Engine {
+    daemon: Child,
+    socket: PathBuf,
+}
+
+impl Engine {
+    fn start(directory: &Path) -> anyhow::Result<Self> {
+        output(Command::new("dockerd").arg("--version")).context("install Debian's docker.io")?;
+        std::fs::create_dir_all(directory)?;
+        let socket = directory.join("sock");
+        let script = "mount -t tmpfs run /run && ip link set lo up && echo {} >config.json && exec dockerd \
+            --config-file config.json --data-root $PWD/data --host unix://$PWD/sock --iptables=false";
+        let daemon = Command::new("unshare")
+            .args(["--net", "--mount", "sh", "-c", script])
+            .current_dir(directory)
+            .stdin(Stdio::null())
+            .stderr(File::create(directory.join("log"))?)
+            .spawn()?;
+        let engine = Self { daemon, socket };
+        eventually("dockerd listens", || {
+            let log = |_| std::fs::read_to_string(directory.join("log")).unwrap_or_default();
+            output(&mut docker(&engine.socket, "version")).map_err(log)
+        });
+        output(&mut docker(&engine.socket, "swarm init --advertise-addr 127.0.0.1"))?;
+        Ok(engine)
+    }
+}
+
+impl Drop for Engine {
+    /// On SIGTERM, `dockerd` stops its containers and gives up on them after 15 s.
+    fn drop(&mut self) {
+        let _ = kill_process(Pid::from_child(&self.daemon), Signal::TERM);
+        let _ = self.daemon.wait();
+    }
+}
