@@ -122,7 +122,7 @@ impl CheckpointStore {
 fn tell_of_repair(error: &CheckpointError) {
     match error {
         CheckpointError::Unfinished { .. } => {
-            info!("{error}; recreating it from the manager's second copy");
+            info!("{error}; recreating the database from its second copy on this manager");
         }
         error => warn!(
             error = chain(error),

@@ -151,7 +151,7 @@ enum RequestError {
     Query(&'static str),
     #[error("invalid port: must be a number from 1 to 65535")]
     Port,
-    #[error("this node is not a manager, or its manager is locked")]
+    #[error("this node is not a manager, or is locked by autolock")]
     NoManager,
     #[error("timed out waiting for a quorum of managers")]
     NoQuorum,

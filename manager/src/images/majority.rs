@@ -89,7 +89,7 @@ impl Images {
                     v1::GetBlobRequest { digest: digest.to_string(), own_only: false, parts: vec![0, 0] };
                 client.get_blob(request).await.map(drop).map_err(|status| match status.code() {
                     tonic::Code::NotFound => {
-                        "cannot fetch or store the image; check that manager's free disk space".to_owned()
+                        "that manager cannot fetch or store the image; check its free disk space".to_owned()
                     }
                     _ => status.message().to_owned(),
                 })

@@ -23,7 +23,7 @@ const RAFT: &[Gauge<Scrape>] = &[
     ("term", "Current Raft term.", |it| Some(it.raft.term as f64)),
     ("applied_index", "Index of the last applied log entry.", |it| Some(it.raft.capture.index() as f64)),
     ("uncommitted_entries", "Log entries not known to be committed.", |it| Some(it.raft.uncommitted as f64)),
-    ("voters", "Managers that vote.", |it| Some(it.raft.voters.len() as f64)),
+    ("voters", "Number of voting managers in Raft.", |it| Some(it.raft.voters.len() as f64)),
 ];
 
 const NODE: &[Gauge<NodeView>] = &[
@@ -44,14 +44,16 @@ const NODE: &[Gauge<NodeView>] = &[
 ];
 
 const SERVICE: &[Gauge<ServiceSummary>] = &[
-    ("desired_replicas", "Replicas that should run. Jobs have none.", |it| {
+    ("desired_replicas", "Desired replicas. Not reported for jobs.", |it| {
         it.job.is_empty().then(|| it.desired.into())
     }),
     ("running_replicas", "Replicas that are running.", |it| Some(it.running.into())),
 ];
 
 const USAGE: &[Gauge<Usage>] = &[
-    ("measured_tasks", "Tasks in the CPU, memory and connection sums.", |it| Some(it.tasks.into())),
+    ("measured_tasks", "Tasks counted in the CPU, memory and connection metrics.", |it| {
+        Some(it.tasks.into())
+    }),
     ("cpu_usage_cores", "CPUs that the tasks use, averaged over 15 s.", |it| Some(it.cpu_cores())),
     ("memory_usage_bytes", "Memory that the tasks use.", |it| Some(it.memory_bytes as f64)),
     ("tcp_connections", "Open TCP connections of the tasks.", |it| Some(it.connections? as f64)),
@@ -117,7 +119,7 @@ fn nodes(out: &mut DescriptorEncoder, cluster: &ClusterMetrics, usage: &Totals) 
         USAGE,
         rows().filter_map(|(labels, view)| Some((labels, usage.nodes.get(&view.node.id)?))),
     )?;
-    let help = "1 if the node's health check fails. Absent without a current report.";
+    let help = "1 if the node's health check fails. Omitted if the node has not reported recently.";
     let mut family = out.encode_descriptor("swarm_node_check_failing", help, None, MetricType::Gauge)?;
     for (labels, view) in rows().filter(|(_, view)| view.health.evidence == Evidence::Current) {
         for check in NodeCheck::ALL {

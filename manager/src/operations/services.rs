@@ -94,7 +94,7 @@ impl Operations {
         let may_be_undone = spec.follow_tag && is_pinned(asked) && !has_run;
         if may_be_undone && matches!(self.images.newer(image, AskRegistry::Yes).await, Ok(Some(_))) {
             return Err(ApiError::FailedPrecondition(format!(
-                "cannot pin service {} to this digest: it follows the tag {}, which points to a \
+                "cannot pin service {} to this digest: it uses --follow-tag, and the tag {} points to a \
                  different image; add --follow-tag=false",
                 spec.name, image.name
             )));

@@ -59,7 +59,7 @@ impl Operations {
         }
         let (kind, name) = (file.kind, &file.name);
         Err(Status::failed_precondition(format!(
-            "the content of {kind} {name} differs, and only its labels can be updated this way; use a new \
+            "cannot change the content of {kind} {name}: this request can update only its labels; use a new \
              name, or run `swarmctl {kind} update {name} FILE`"
         )))
     }

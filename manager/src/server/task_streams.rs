@@ -72,7 +72,7 @@ impl TaskStreams for TaskStreamCalls {
                     | What::RestoreVolume(_)
             )
         };
-        let (.., says) = self.open(request, fits, "the copy is incomplete").await?;
+        let (.., says) = self.open(request, fits, "the data transfer is incomplete").await?;
         Ok(Response::new(says))
     }
 

@@ -36,8 +36,8 @@ impl ServiceSpec {
         let loss = match (self.ports.len() != ports, forwards_logs) {
             (false, false) => return None,
             (true, false) => "loopback ports are not published",
-            (false, true) => "logs are not forwarded",
-            (true, true) => "loopback ports are not published and logs are not forwarded",
+            (false, true) => "logs are not forwarded to the log driver",
+            (true, true) => "loopback ports are not published and logs are not forwarded to the log driver",
         };
         Some(format!("service {}: {loss} until all nodes are upgraded", self.name))
     }

@@ -77,7 +77,7 @@ impl Template {
             text.split("{{").skip(1).map(|action| action.trim_start_matches(['-', ' ', '\t', '\r', '\n']));
         // The engine parses each of them inside of the one before.
         if actions.clone().filter(|action| action.starts_with("else")).count() > MAX_BRANCHES {
-            return Err(refused(&format!("exceeds the limit of {MAX_BRANCHES} else branches")));
+            return Err(refused(&format!("too many `else` branches: the limit is {MAX_BRANCHES}")));
         }
         // A few that name each other twice go on for ever.
         if actions.clone().any(|action| action.starts_with("template") || action.starts_with("block")) {

@@ -143,7 +143,7 @@ impl ServiceSpec {
             }
             if port.mode == PortMode::Host && port.traffic != Traffic::Cluster {
                 let reason = format!(
-                    "port {} cannot use the traffic option with mode=host, which always routes to \
+                    "port {} cannot use traffic= with mode=host, which always routes to \
                      the local node",
                     port.target
                 );

@@ -256,7 +256,7 @@ pub enum FormerError {
     Verifier(#[source] rustls::server::VerifierBuilderError),
     #[error("the certificate was not issued by the cluster's root CA")]
     Unknown(#[source] rustls::Error),
-    #[error("the certificate does not match the key that signed the request")]
+    #[error("the certificate's public key differs from the key in the certificate signing request")]
     OtherKey,
     #[error("the certificate has no valid node identity")]
     Identity(#[source] crate::identity::IdentityError),

@@ -111,7 +111,7 @@ impl Command for UpdateFile {
             (None, None) => admission.check_labels(&labels)?,
             (None, Some(_)) => {
                 return Err(ApiError::Invalid(SpecError::Missing {
-                    field: "--signal notifies tasks of changed content, so new content",
+                    field: "with --signal, new content for the secret or config",
                 }));
             }
             (Some(content), signal) => {

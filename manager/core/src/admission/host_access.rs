@@ -36,7 +36,10 @@ impl Admission<'_> {
 
     /// Whether the caller may change what tasks of the service read.
     pub(super) fn check_input(&self, service: &Service) -> Result<(), ApiError> {
-        let who = format!("anyone who controls the inputs of service {}", service.spec.name);
+        let who = format!(
+            "anyone who controls the image, secrets, configs or network of service {}",
+            service.spec.name
+        );
         let mut containers = service.revisions.values().map(|spec| &spec.task.container);
         containers.try_for_each(|container| self.refuse_host_access(container, &who))
     }

@@ -239,7 +239,7 @@ impl Admission<'_> {
             return Err(invalid(
                 "network",
                 format!(
-                    "ip={ipv4} requires a single task, but service {} can have several; use \
+                    "ip={ipv4} requires a single task, but service {} can have several tasks; use \
                      --replicas 1, or omit ip= and use the service's stable virtual IP",
                     spec.name
                 ),

@@ -170,8 +170,10 @@ impl Trial<'_, '_> {
         for (kind, name, user) in networks.chain(files) {
             match user {
                 Some(user) => {
-                    self.warnings
-                        .push(format!("{kind} {name} is not removed: service {} uses it", user.spec.name));
+                    self.warnings.push(format!(
+                        "keeping {kind} {name} because service {} still uses it",
+                        user.spec.name
+                    ));
                 }
                 None => self.changes.push(StackChange::of(ChangeAct::Remove, kind, name.clone())),
             }

@@ -280,7 +280,7 @@ impl Admission<'_> {
             Some(node) => {
                 let node = self.hostname(*node);
                 format!(
-                    "node {node} still has some of the data and is down, so choose another name or \
+                    "the deletion cannot finish while node {node} is down; choose another volume name, or \
                      remove that node"
                 )
             }
@@ -475,7 +475,8 @@ impl Admission<'_> {
         let Some((slot, node)) = elsewhere.into_iter().find(|(_, node)| *node != home) else { return Ok(()) };
         match spec.task.container.mounts.iter().find(kept) {
             Some(mount) => Err(ApiError::FailedPrecondition(format!(
-                "task {}.{slot} has its data for {} on node {}, but the volumes to mount are on node {}",
+                "task {}.{slot} cannot use data on two nodes: its existing mount {} is on node {}, but \
+                 the service's other volumes are on node {}",
                 service.spec.name,
                 mount.target,
                 self.hostname(node),

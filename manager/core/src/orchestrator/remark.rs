@@ -54,7 +54,7 @@ pub enum Remark {
 }
 
 const NO_ROOM_BESIDE_DATA: &str =
-    "old task keeps running: its data is on this node, which currently cannot fit the replacement task";
+    "old task keeps running: the node that holds its data currently cannot fit the replacement task";
 
 impl Remark {
     /// The slot that it is about; `None`: the service.

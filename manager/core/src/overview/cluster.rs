@@ -272,7 +272,7 @@ fn warm_copy(view: &LeaderView<'_>, volume: &Volume, now: Timestamp) -> Option<P
     let (since, cause) = match (late, missing) {
         (Some((at, copy)), _) => {
             let why = if copy.problem.is_empty() { String::new() } else { format!(": {}", copy.problem) };
-            (at, format!("the warm copy on {} is out of date{why}", copy.hostname))
+            (at, format!("the volume's warm (standby) copy on {} is out of date{why}", copy.hostname))
         }
         (None, Some(why)) => {
             (now, format!("the volume has too few warm copies (standby copies on other nodes): {why}"))

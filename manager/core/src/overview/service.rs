@@ -276,7 +276,8 @@ fn answers_on(ports: &[PortSpec]) -> String {
         let ports: Vec<String> = ports.collect();
         (!ports.is_empty()).then(|| format!("{} on {place}", ports.join(" ")))
     };
-    let places = [of(PortMode::Ingress, "every node"), of(PortMode::Host, "nodes with a task")];
+    let places =
+        [of(PortMode::Ingress, "every node"), of(PortMode::Host, "each node that runs one of its tasks")];
     places.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 

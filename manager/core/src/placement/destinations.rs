@@ -158,8 +158,8 @@ impl<'a> Destinations<'a> {
             let mounts = &service.spec.task.container.mounts;
             if let Some(mount) = mounts.iter().find(|mount| !force && self.stays_behind(mount)) {
                 return Err(format!(
-                    "service {} also has data at {}, which would stay behind: make that mount \
-                     read-only if the service only reads it, or use --force to move without that \
+                    "service {} also has data at {}, which would stay behind on the old node: make that \
+                     mount read-only if the service only reads it, or use --force to move without that \
                      data",
                     service.spec.name, mount.target
                 ));

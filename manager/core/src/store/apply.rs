@@ -68,7 +68,7 @@ pub(crate) enum ApplyError {
     NoCluster,
     #[error("{0} with this ID already exists")]
     IdTaken(&'static str),
-    #[error("the internal number {0} chosen for the new node already belongs to another node")]
+    #[error("another node took the internal index {0} that was chosen for the new node")]
     NodeIndexTaken(u16),
     #[error("{0} no longer exists")]
     Gone(&'static str),
@@ -90,11 +90,13 @@ pub(crate) enum ApplyError {
     NotPlaceable,
     #[error("the volume's data is now on another node")]
     OtherOwner,
-    #[error("the change is outdated: the object has already reached a later state")]
+    #[error("the change is outdated: it would return the object to an earlier state")]
     WouldFall,
     #[error("node is the last manager")]
     LastManager,
-    #[error("node does not have the manager role or is already a Raft member")]
+    #[error(
+        "cannot add the node to the Raft members: it does not have the manager role or is already a member"
+    )]
     NotSeatable,
     #[error("address {0} is already in use")]
     AddressTaken(Ipv4Addr),

@@ -207,7 +207,7 @@ fn a_removed_volume_is_deleted_wherever_it_is_and_its_name_is_taken_until_then()
     world.run_until("all others have deleted it", |world| volume(world, "data").copies.len() == 1);
     world.run_for(Duration::from_secs(90));
     let text = refused(&mut world, spec.clone());
-    assert!(text.contains("still has some of the data and is down"), "{text}");
+    assert!(text.contains("the deletion cannot finish while node"), "{text}");
     world.revive(host);
     world.run_until("it is gone", |world| is_gone(world, "data"));
     create(&mut world, &spec);

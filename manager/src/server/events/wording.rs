@@ -1,9 +1,9 @@
 //! Display text for audit events. The stored texts are part of the replicated state, so they cannot be reworded at their source.
 
 /// Stored text and displayed text. `*` stands for the same variable part in both.
-const TEXTS: [(&str, &str); 17] = [
+const TEXTS: [(&str, &str); 27] = [
     ("certificate life * s", "certificate validity set to * s"),
-    ("silence: *", "node timeouts: *"),
+    ("silence: *", "node heartbeat timeouts (--host-silence, --agent-silence, --mass-silence): *"),
     ("root rotation begun", "CA rotation started"),
     ("root rotation finished", "CA rotation finished"),
     ("is a manager now", "promoted to manager"),
@@ -14,11 +14,27 @@ const TEXTS: [(&str, &str); 17] = [
     ("the tasks that mount it stop", "stopping the tasks that mount the volume"),
     ("it is on * now", "moved to *"),
     ("given up: *", "move aborted: *"),
-    ("the warm copy on * takes its place", "failover to the warm copy on *"),
+    ("the warm copy on * takes its place", "failover to the warm (standby) copy on *"),
     ("it had no data", "the volume had no data"),
     ("its data is deleted on *", "deleting the data on *"),
     ("all services run", "all services are running"),
-    ("follows its tag", "image tag tracking"),
+    ("follows its tag *", "--follow-tag *"),
+    ("on node loss *", "--on-node-loss policy *"),
+    ("forced", "forced replacement of all tasks"),
+    ("slot *", "replica *"),
+    ("volumes of slot *", "volumes of replica *"),
+    ("warm copies: *", "warm (standby) copies: *"),
+    ("deployers may mount: *", "paths that deployers may mount: *"),
+    ("health port *", "port for load balancer health checks set to *"),
+    ("autolock with a new key", "autolock enabled with a new unlock key"),
+    (
+        "encryption of all networks and published ports: starts",
+        "encryption of all networks and published ports: being enabled",
+    ),
+    (
+        "all nodes are upgraded: state format *",
+        "all nodes are upgraded: the cluster state now uses storage format *",
+    ),
 ];
 
 pub(super) fn displayed(stored: &str) -> String {

@@ -171,7 +171,7 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
             let copies = volume.kept_copies().filter_map(|(node, _)| store.node(node));
             let hosts: Vec<&str> = copies.map(|node| node.engine.hostname.as_str()).collect();
             let reason = Reason::of(format!(
-                "the task waits for a warm copy of volume {name} on {}",
+                "the task waits for a warm (standby) copy of volume {name} to be made on {}",
                 hosts.join(", ")
             ))
             .or(

@@ -40,7 +40,7 @@ impl Leader {
                 return;
             }
             if let Some(task) = self.crowding_task(service, store, now).and_then(|task| store.task(task)) {
-                tracing::info!(task.id = %task.id, "rebalancing: replacing task on a node with fewer tasks of its service");
+                tracing::info!(task.id = %task.id, "rebalancing: moving a task to a node that runs fewer tasks of the same service");
                 self.plan.spreading.insert(task.id, now);
                 self.mark_dirty(task);
             }

@@ -177,7 +177,8 @@ impl Fleet {
                             .to_owned()
                     }
                     None if member.outdated => {
-                        "not accepting new tasks: swarmd is older than on all other nodes; upgrade it"
+                        "not accepting new tasks: this node runs an older swarmd than all other nodes; \
+                         upgrade it"
                             .to_owned()
                     }
                     None => String::new(),

@@ -161,14 +161,15 @@ impl<'a> Destinations<'a> {
         }
         if starts_empty && volume.backups.is_some() {
             return Err(format!(
-                "volume {name} cannot start empty, because scheduled backups of the empty volume \
+                "cannot use --empty for volume {name}, because scheduled backups of the empty volume \
                  would replace the backups that contain its data; first run: swarmctl volume backup \
                  {name} --stop-schedule"
             ));
         }
         if self.store.format() < 13 && self.store.may_be_mounted_on(from, name) {
             return Err(format!(
-                "volume {name} may still be mounted on {hostname}; upgrade all nodes or remove that node first"
+                "cannot restore: volume {name} may still be mounted on {hostname}; upgrade all nodes or \
+                 remove that node first"
             ));
         }
         Ok(())
@@ -210,7 +211,8 @@ impl<'a> Destinations<'a> {
             }
             if empty.contains(name) && self.may_have_copy(to.id, volume) {
                 return Err(format!(
-                    "volume {name} cannot start empty on {hostname}, which has an old copy; choose another node with --node"
+                    "cannot use --empty for volume {name} on {hostname}, which has an old copy of it; \
+                     choose another node with --node"
                 ));
             }
         }

@@ -52,8 +52,8 @@ impl LeaderView<'_> {
                 let (name, address) = (wording::node_name(peer), &fault.detail);
                 (peer.id != node && self.is_in_quorum(node) && self.is_in_quorum(peer.id)).then(|| {
                     format!(
-                        "this node cannot connect to the manager {name} at {address}, so the two \
-                         cannot elect a leader together; allow that TCP port between them"
+                        "this node cannot connect to the manager {name} at {address}, so leader elections \
+                         that need both managers will fail; allow that TCP port between them"
                     )
                 })?
             }

@@ -114,8 +114,8 @@ impl LeaderView<'_> {
                     reason = reason.or_at_a_loss(format!("to use the copy on {host}"), adopt, FROM_A_COPY);
                 }
                 reason.why += &format!(
-                    "; a possibly outdated copy of volume {volume} is on {}: the task uses that \
-                     copy if you relocate it while all other nodes are paused",
+                    "; a possibly outdated copy of volume {volume} is on {}: to use that copy, pause all \
+                     other nodes, then run `swarmctl service relocate`",
                     wording::list(&hosts, hosts.len())
                 );
             }
@@ -218,7 +218,9 @@ impl LeaderView<'_> {
                 let reason = Reason { why, ..reason };
                 Some(if is_there.is_none() { self.with_restore(reason, spec) } else { reason })
             }
-            (_, Some(_)) => Some(reason.or_at_a_loss("to fail over to the warm copy", relocate, FROM_A_COPY)),
+            (_, Some(_)) => {
+                Some(reason.or_at_a_loss("to fail over to the warm (standby) copy", relocate, FROM_A_COPY))
+            }
             (_, None) => {
                 let reason = self.with_restore(reason, spec);
                 Some(reason.or_at_a_loss("to start without that data", relocate, WITHOUT_DATA))
@@ -250,9 +252,10 @@ impl LeaderView<'_> {
             let state = |node| self.observed.volumes.state(node, id, &volume.name);
             let (pause, problem) = match volume.owner.node.and_then(state) {
                 Some(MoveState::Refreshes(Refresh { pause, problem })) => (*pause, problem.clone()),
-                Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => {
-                    (Duration::ZERO, format!("sync is {} % complete", done_bytes.min(total) * 100 / total))
-                }
+                Some(MoveState::Copying(CopyProgress { total_bytes: total @ 1.., done_bytes, .. })) => (
+                    Duration::ZERO,
+                    format!("copying the volume: {} % complete", done_bytes.min(total) * 100 / total),
+                ),
                 Some(_) => (Duration::ZERO, "replication is about to start".to_owned()),
                 None => {
                     (Duration::ZERO, "the node that holds the volume is not reporting its status".to_owned())
@@ -298,7 +301,7 @@ impl LeaderView<'_> {
         let (volume, moving) = volumes.find_map(|volume| Some((volume, volume.moving.as_ref()?)))?;
         if volume.is_taken_over() {
             return Some(format!(
-                "failing over to the warm copy of volume {} on {}",
+                "failing over to the warm (standby) copy of volume {} on {}",
                 volume.name,
                 self.hostname(moving.to)
             ));
