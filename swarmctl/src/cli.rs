@@ -59,7 +59,7 @@ pub use volume::{BackupArgs, PruneArgs, StoreArgs, VolumeCommand};
 #[derive(Debug, Parser)]
 #[command(name = "swarmctl", version, propagate_version = true, infer_subcommands = false)]
 pub struct Cli {
-    /// Context of the cluster to use, e.g. "dev" for swarmd dev
+    /// Context that selects the cluster, e.g. "dev" for the local cluster that `swarmd dev` starts
     #[arg(long, global = true, env = CONTEXT_VARIABLE, value_name = "NAME")]
     pub context: Option<String>,
     /// Node to use instead of a context: unix:///PATH or ssh://[USER@]HOST[:PORT]
@@ -158,14 +158,14 @@ pub enum Command {
     Run(Box<RunArgs>),
     /// List the running tasks of all nodes
     Ps(PsArgs),
-    /// List tasks with Docker's container command
+    /// List tasks; provided for compatibility with docker container
     #[command(subcommand)]
     Container(ContainerCommand),
     /// Show the logs of a service or a task, like service logs
     Logs(LogsArgs),
     /// Show services, tasks, images, networks, volumes or nodes as JSON
     Inspect(InspectArgs),
-    /// Restart the containers of services; tasks that do not restart in place are replaced
+    /// Restart the containers of services; tasks are replaced unless the service has --restart-in-place
     Restart(RestartArgs),
     /// Stop all tasks of services, and keep their settings and data
     Stop(ServicesArgs),

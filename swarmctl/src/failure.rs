@@ -148,7 +148,10 @@ impl From<tonic::Status> for Failure {
                 .next("retry in a few seconds");
         }
         let what = if message.is_empty() {
-            format!("the manager returned gRPC status {:?}", status.code())
+            format!(
+                "the request failed: the manager returned gRPC status {:?} without details",
+                status.code()
+            )
         } else {
             message.to_owned()
         };

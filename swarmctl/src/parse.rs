@@ -271,12 +271,11 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
     match network.name.as_str() {
         "" => Err(format!("{text:?} has no network name: use e.g. app or name=app,alias=db")),
         "bridge" | "default" | "private" => {
-            Err("every container already has the default network; omit this flag".to_owned())
+            Err("every container is already connected to the default network; omit this flag".to_owned())
         }
         "service:" => Err("a service name is required, e.g. service:vpn".to_owned()),
         other if other.starts_with("service:") && !network.aliases.is_empty() => Err(format!(
-            "{text:?}: alias cannot be used with service:NAME; a sidecar is reachable by its \
-                 primary service's names"
+            "{text:?}: alias cannot be used with service:NAME; the container shares that service's network namespace and is reachable by that service's names"
         )),
         other if other.starts_with("container:") => {
             Err("container:NAME is not supported; use --network service:NAME to share the network \

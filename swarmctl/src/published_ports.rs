@@ -40,8 +40,7 @@ pub async fn warn_of_unknown_addresses(client: &Client, specs: impl IntoIterator
     let known: BTreeSet<IpAddr> = engines.filter_map(|engine| engine.data_address.parse().ok()).collect();
     for (service, ip) in addresses.iter().filter(|(_, ip)| !known.contains(ip)) {
         eprintln!(
-            "warning: {service} publishes a port at {ip}, which is not the data path address of any \
-             node; the port is reachable only on hosts that have this address"
+            "warning: {service} publishes a port at {ip}, which is not the address that any node uses for container traffic (--data-path-addr); the port is reachable only on hosts that have this address"
         );
     }
 }

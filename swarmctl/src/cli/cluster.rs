@@ -54,7 +54,7 @@ pub enum ContextCommand {
     /// Replace the manager addresses or SSH hosts of a context
     Update {
         name: String,
-        /// Manager addresses, tried in order [default port: that of the context]
+        /// Manager addresses, tried in order [default port: the port saved in the context]
         #[arg(long, required_unless_present = "ssh", value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
         /// Connect through SSH to the first of these nodes that is a manager; needs root or passwordless sudo
@@ -125,10 +125,10 @@ pub struct SilenceArgs {
     /// Time before the tasks of an unreachable host are replaced [default: 1.5s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub host_silence: Option<Duration>,
-    /// The same, if the host is reachable but its swarmd is not responding [default: 30s]
+    /// Time before a node's tasks are replaced if the host is reachable but its swarmd is not responding [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub agent_silence: Option<Duration>,
-    /// The same, if at least half of the nodes are unreachable [default: 30s]
+    /// Time before the tasks of unreachable nodes are replaced if at least half of the nodes are unreachable [default: 30s]
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub mass_silence: Option<Duration>,
 }
@@ -147,19 +147,19 @@ pub enum ClusterCommand {
         /// Validity period of node certificates from their next renewal, from 1h to 90 days
         #[arg(long, value_parser = parse::certificate_life, value_name = "DURATION")]
         cert_expiry: Option<Duration>,
-        /// Allow deployers to mount this host path or NFS export (SERVER:/PATH) and its subdirectories
+        /// Allow users with the deployer role to mount this host path or NFS export (SERVER:/PATH) and its subdirectories
         #[arg(long, value_name = "PATH")]
         bind_path_add: Vec<String>,
         /// Remove a path that --bind-path-add allowed
         #[arg(long, value_name = "PATH")]
         bind_path_rm: Vec<String>,
-        /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 or 503; 0 disables it
+        /// HTTP port on every node for load balancer health checks, e.g. GET /80 returns 200 if the node can serve published port 80, else 503; 0 disables it
         #[arg(long, value_name = "PORT")]
         health_port: Option<u16>,
         /// URL to which the leader posts new and resolved problems as JSON; "none" disables the webhook
         #[arg(long, value_name = "URL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         alert_webhook: Option<String>,
-        /// Default privileges of new tasks; running tasks keep theirs
+        /// Default privileges of new tasks: docker uses Docker's defaults; strict drops three capabilities and blocks privilege gain through setuid; running tasks are not changed
         #[arg(long, value_name = "PROFILE")]
         privileges: Option<Privileges>,
         /// Encrypt all container traffic between nodes, including connections to published ports; no connection is interrupted
@@ -191,7 +191,7 @@ pub enum ClusterCommand {
         /// Print only the key
         #[arg(short, long)]
         quiet: bool,
-        /// Generate a new value; the old value stops working
+        /// Generate a new unlock key; the old key stops working
         #[arg(long)]
         rotate: bool,
     },
@@ -248,9 +248,9 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "ADDRESS")]
         data_path_addr: Option<String>,
     },
-    /// Tell this node the managers' new addresses, or change its own; needs no token and no quorum
+    /// Set new manager addresses on this node, or change this node's own address; needs no token and no quorum
     Reconnect {
-        /// Manager addresses to try [default port: that of the known managers]
+        /// Manager addresses to try [default port: the port of the known managers]
         #[arg(value_name = "HOST[:PORT]", required_unless_present_any = ["advertise_addr", "data_path_addr"])]
         managers: Vec<String>,
         /// Address at which other nodes reach this node [default: unchanged]
@@ -266,13 +266,13 @@ pub enum ClusterCommand {
         /// Print only the token
         #[arg(short, long)]
         quiet: bool,
-        /// Generate a new value; the old value stops working
+        /// Generate a new join token; the old token stops working
         #[arg(long)]
         rotate: bool,
     },
     /// Move this node's tasks to other nodes, then leave the cluster
     Leave {
-        /// Stop the tasks immediately and leave without the managers' consent
+        /// Stop the tasks immediately and leave without waiting for the managers to approve
         #[arg(short, long)]
         force: bool,
     },

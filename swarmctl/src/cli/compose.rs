@@ -35,7 +35,7 @@ pub enum ComposeCommand {
     Ps {
         /// Services to list [default: all services]
         services: Vec<String>,
-        /// Print only the names of the services that have such tasks
+        /// Print only the service names of the matching tasks
         #[arg(long = "services", conflicts_with_all = ["quiet", "filter", "format"])]
         names_only: bool,
         #[command(flatten)]
@@ -54,7 +54,7 @@ pub enum ComposeCommand {
     /// Run a command in a running task, with stdin attached and, on a terminal, a TTY
     #[command(mut_args(name_the_service))]
     Exec {
-        /// Slot of the task [default: the lowest slot with a running task]
+        /// Replica number, e.g. 2 for web.2 [default: the lowest-numbered running replica]
         #[arg(long, value_name = "N")]
         index: Option<u32>,
         #[command(flatten)]

@@ -8,7 +8,7 @@ use crate::parse;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Only events after an index (1234) or a time, e.g. 10m, 2020-01-02, RFC 3339 or Unix seconds (ten digits)
+    /// Only events after this event index (e.g. 1234) or time, e.g. 10m, 2020-01-02, RFC 3339 or Unix seconds (ten digits)
     #[arg(long, value_name = "INDEX|DURATION|TIME")]
     pub since: Option<String>,
     /// Keep printing new events

@@ -37,7 +37,7 @@ pub struct ExecArgs {
 
 #[derive(Debug, Args)]
 pub struct PortForwardArgs {
-    /// Service, slot (e.g. web.2) or task ID
+    /// Service, task name (e.g. web.2) or task ID
     #[arg(value_name = "SERVICE")]
     pub task: String,
     /// Port to forward, e.g. 5432 or 8080:80; :80 picks a free local port; the default address is 127.0.0.1
@@ -75,7 +75,7 @@ pub struct CopyArgs {
 pub struct StatsArgs {
     /// Services or tasks [default: all running tasks]
     pub targets: Vec<String>,
-    /// Show each service's connection count, and how many connections found no task, since each node's swarmd started
+    /// Show each service's connection count, and how many connections had no task to be forwarded to, since each node's swarmd started
     #[arg(long, conflicts_with = "no_stream")]
     pub connections: bool,
     /// Print one sample and exit
@@ -91,7 +91,7 @@ pub struct StatsArgs {
 pub struct TopArgs {
     /// Show the processes of this task, e.g. web.2 [default: show the cluster]
     pub task: Option<String>,
-    /// Print the cluster's first screen as text; exit with 1 if there is a problem
+    /// Print the dashboard's cluster overview once as text; exit with 1 if there is a problem
     #[arg(long, conflicts_with = "task")]
     pub once: bool,
     /// Format of the process list: table, json, or a template such as '{{.PID}} {{.Command}}'

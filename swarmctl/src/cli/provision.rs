@@ -43,7 +43,7 @@ pub struct CreateClusterArgs {
     /// Number of hosts that become managers, starting with the first [default: 3, or 1 with fewer than three hosts]
     #[arg(long, value_name = "NUMBER")]
     pub managers: Option<NonZeroUsize>,
-    /// Address range for connecting tasks to their nodes [default: a range that the first host has no route to]
+    /// Address range of the internal network that connects containers to their node, like Docker's gateway bridge [default: a range that is not in the first host's routing table]
     #[arg(long, value_name = "CIDR")]
     pub gateway_pool: Option<String>,
     #[command(flatten)]

@@ -98,7 +98,7 @@ pub enum ServiceCommand {
 #[derive(Debug, Args)]
 pub struct RelocateArgs {
     pub service: String,
-    /// Only this slot [default: all whose node is down, drained or removed]
+    /// Relocate only this replica, e.g. 2 for web.2 [default: all replicas whose node is down, drained or removed]
     #[arg(long, value_name = "N")]
     pub slot: Option<u32>,
     /// Do not prompt for confirmation

@@ -118,7 +118,7 @@ pub struct UpArgs {
     pub services: Vec<String>,
     #[command(flatten)]
     pub deploy: DeployArgs,
-    /// Wait until the new tasks have passed their monitor period, as stack deploy does [default: until they have run for a moment]
+    /// Wait until the new tasks have run without failure for their update monitor period, as stack deploy does [default: wait until all have run for 250ms]
     #[arg(long)]
     pub monitor: bool,
     /// Only show what would change, like stack plan
@@ -182,7 +182,7 @@ pub struct ImageArgs {
     /// Accepted for Compose compatibility; images are always built, with cached steps reused
     #[arg(long, hide = true, conflicts_with = "no_build")]
     pub build: bool,
-    /// When to resolve image tags: always; missing, only for new images; never, only when a node lacks the image
+    /// When to look up image tags in the registry: on every deployment (always), only for new images (missing), or only when a node lacks the image (never)
     #[arg(long, visible_alias = "resolve-image", value_enum, default_value_t)]
     pub pull: Pull,
 }

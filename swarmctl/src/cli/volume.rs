@@ -20,17 +20,17 @@ pub enum VolumeCommand {
         /// Give each node its own volume [default: one volume, and all tasks that mount it run on its node]
         #[arg(long)]
         per_node: bool,
-        /// Number of other nodes that keep a warm copy, which is a few seconds behind
+        /// Number of other nodes that keep a warm copy: a standby replica of the volume that is a few seconds behind
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         warm_copy: u32,
     },
-    /// Change the number of warm copies of a volume
+    /// Change the number of warm copies (standby replicas) of a volume
     ///
     /// The copies are updated while the service runs, which pauses it for some milliseconds every few seconds. If the node is lost, a service
     /// with --on-node-loss warm fails over to the newest copy. Other services do so after swarmctl service relocate.
     Update {
         name: String,
-        /// Number of warm copies; 0 deletes them
+        /// Number of warm copies (standby replicas on other nodes); 0 deletes them
         #[arg(long, value_name = "N")]
         warm_copy: u32,
     },
@@ -69,7 +69,7 @@ pub enum VolumeCommand {
         name: String,
         /// Archive to read [default: stdin]
         file: Option<PathBuf>,
-        /// Node of a per-node volume, or the node for a new volume
+        /// Node to import to, for a per-node volume or a new volume
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
         /// Overwrite a volume that is not empty
@@ -118,7 +118,7 @@ pub enum VolumeCommand {
         /// Restore a backup of this other volume; the target volume is created if it does not exist
         #[arg(long, value_name = "VOLUME")]
         of: Option<String>,
-        /// Node of a per-node volume, or the node for a new or lost volume
+        /// Node to restore on, for a per-node volume, a new volume, or a volume whose node is down or removed
         #[arg(long, default_value = "", hide_default_value = true)]
         node: String,
         /// Overwrite a volume that is not empty
@@ -127,7 +127,7 @@ pub enum VolumeCommand {
         /// Restore the newest backups of all volumes whose node is down or removed; --from applies to those without a schedule
         #[arg(long, conflicts_with_all = ["name", "of"])]
         all: bool,
-        /// Let this volume of a lost node start empty instead of restoring it
+        /// Recreate this volume empty instead of restoring it; its node must be down or removed
         #[arg(long, value_name = "VOLUME")]
         empty: Vec<String>,
         /// Do not prompt for confirmation before abandoning data on a lost node
@@ -143,7 +143,7 @@ pub enum VolumeCommand {
         /// Do not wait for the move to finish
         #[arg(short, long)]
         detach: bool,
-        /// Keep the service running until the remaining data can be sent within this time [default: 10s]
+        /// Maximum downtime for the final sync; the service keeps running until the remaining data can be copied within this time [default: 10s]
         #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         max_pause: Option<Duration>,
         /// Limit the first copy to this many bytes per second, e.g. 50m [default: no limit]
@@ -212,10 +212,10 @@ pub struct StoreArgs {
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Also remove named volumes and their data; without this flag nothing is removed, as anonymous volumes are deleted with their tasks
+    /// Remove unused named volumes and their data; without this flag volume prune removes nothing, because anonymous volumes are deleted with their tasks; network prune ignores this flag
     #[arg(short, long)]
     pub all: bool,
-    /// Only volumes with a label, e.g. label=KEY or label=KEY=VALUE
+    /// Only volumes or networks with this label, e.g. label=KEY or label=KEY=VALUE
     #[arg(long, value_parser = parse::key_value, value_name = "label=KEY")]
     pub filter: Vec<(String, String)>,
     /// Do not prompt for confirmation

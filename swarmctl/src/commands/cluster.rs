@@ -180,7 +180,7 @@ async fn set_privileges(client: &Client, privileges: Option<Privileges>) -> Resu
     };
     client.clusters().set_privileges(v1::SetPrivilegesRequest { profile: profile as i32 }).await?;
     println!(
-        "New tasks use this privilege profile. To apply it to a running service: swarmctl service \
+        "New tasks use the new --privileges setting. To apply it to a running service: swarmctl service \
          update --force SERVICE"
     );
     Ok(())

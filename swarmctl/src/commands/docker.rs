@@ -104,8 +104,9 @@ async fn current_context() -> Result<String> {
 async fn context(arguments: &[&str]) -> Result<String> {
     let failed = || Failure::failed(format!("`docker context {}` failed", arguments[0]));
     let running = docker().arg("context").args(arguments).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output =
-        tokio::time::timeout(CONTEXT_TIMEOUT, running).await.map_err(|_| failed().why("it timed out"))?;
+    let output = tokio::time::timeout(CONTEXT_TIMEOUT, running)
+        .await
+        .map_err(|_| failed().why("the docker command timed out"))?;
     let output = output.map_err(|error| cannot_run(&error))?;
     if !output.status.success() {
         return Err(failed().why(String::from_utf8_lossy(&output.stderr).trim()));

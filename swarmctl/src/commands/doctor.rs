@@ -67,7 +67,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
             "add a third manager: swarmctl node promote NODE, or swarmctl cluster join-token manager",
         )
     } else {
-        finding("quorum", Fine, "the managers accept changes", "")
+        finding("quorum", Fine, "the managers accept changes (a majority is reachable)", "")
     }];
     let away = |node: &&v1::Node| node.state() == v1::NodeState::Away;
     let missing = |node: &&v1::Node| node.state() != v1::NodeState::Ready && !away(node);
@@ -87,7 +87,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     });
     // Nothing is wrong with them.
     findings.extend(nodes.iter().filter(away).map(|node| {
-        let found = format!("{} is away temporarily: {}", hostname(node), message(node));
+        let found = format!("{} is away (planned restart or shutdown): {}", hostname(node), message(node));
         finding("nodes", Fine, &found, "")
     }));
     let silent = nodes.iter().filter(|it| it.state() == v1::NodeState::Ready && !it.state_message.is_empty());

@@ -226,7 +226,7 @@ async fn prune(client: &Client, filter: &[(String, String)], force: bool) -> Res
     if unused.is_empty() {
         println!(
             "No images to remove: all images are used by services{}.",
-            if filter.is_empty() { "" } else { " or are newer than --filter until" }
+            if filter.is_empty() { "" } else { " or are newer than the time in --filter until" }
         );
         return Ok(());
     }

@@ -119,11 +119,17 @@ async fn receive(
     while let Some(message) = inbound.message().await? {
         match (message.message, &output) {
             (Some(FromTask::Stdout(piece)), Some(output)) => output.try_send(piece.into()).map_err(|_| {
-                Failure::failed("protocol error: the node sent data too fast; connection closed")
+                Failure::failed(
+                    "internal error: the node sent port-forward data faster than allowed; connection closed",
+                )
             })?,
             (Some(FromTask::Ended(_)), _) => output = None,
             (Some(FromTask::Taken(pieces)), _) => window.give(pieces),
-            _ => return Err(Failure::failed("port-forward protocol error: unexpected message")),
+            _ => {
+                return Err(Failure::failed(
+                    "internal error: the node sent an unexpected port-forward message",
+                ));
+            }
         }
     }
     output.map_or(Ok(()), |_| Err(Failure::failed("the task reset the connection")))

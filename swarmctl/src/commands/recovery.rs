@@ -260,9 +260,12 @@ pub async fn recover(client: &Client, yes: bool) -> Result<()> {
     let kept = plan.kept.unwrap_or_default();
     println!("This node will become the only manager, using the cluster state on its own disk:");
     println!("  cluster  {}", kept.cluster_id);
-    println!("  up to    Raft index {}, {}", kept.index, rfc3339(kept.at));
+    println!("  state    up to Raft index {}, {}", kept.index, rfc3339(kept.at));
     if plan.uncommitted > 0 {
-        println!("  and      {} later Raft log entries that may not have been committed", plan.uncommitted);
+        println!(
+            "           plus {} later Raft log entries that may not have been committed",
+            plan.uncommitted
+        );
     }
     println!("  keeps    {}", counts(&kept));
     println!("  drops    managers {}", managers(&plan.dropped));

@@ -311,7 +311,7 @@ async fn remove_copy(client: &Client, name: &str, node: &str, force: bool) -> Re
     let volume = get_any(client, name).await?;
     if volume.unregistered {
         return Err(Failure::usage(format!(
-            "--node does not apply to volume {name}, which is deleted on all nodes at once"
+            "--node cannot be used with volume {name}: this volume can only be deleted from all nodes at once"
         )));
     }
     if !force {

@@ -82,10 +82,10 @@ pub struct TaskFlags {
     /// Time window in which restarts count towards the maximum
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     restart_window: Option<Duration>,
-    /// Run time after which the restart delay is reset and exit code 0 is no failure, e.g. 10s [default: 10m]
+    /// Time a task must run before the restart delay is reset and an exit with code 0 is no longer reported as a failure, e.g. 10s [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     restart_backoff_reset: Option<Duration>,
-    /// Action when a task's node is down [default: wait if the service has a writable volume or bind mount, otherwise replace]
+    /// Action when a task's node is down: replace the task at once, wait for the node, fence (replace the task once it can no longer write), or warm (like fence, using a standby copy of the volume) [default: fence with an NFS mount, wait with a writable volume or bind mount, otherwise replace]
     #[arg(long, value_enum)]
     on_node_loss: Option<OnNodeLoss>,
     /// Number of tasks to update at once (0: all) [default: 1]

@@ -253,9 +253,10 @@ impl Picture {
             State::Updating | State::RollbackStarted if self.is_job() => self.verdict(Goal::Running, now),
             State::Updating | State::RollbackStarted => Verdict::Going,
             State::RollbackCompleted => Verdict::RolledBack(update.message.clone()),
-            State::Paused | State::RollbackPaused => {
-                Verdict::Failed(format!("paused until you intervene: {}", update.message))
-            }
+            State::Paused | State::RollbackPaused => Verdict::Failed(format!(
+                "the rollout is paused until you update or roll back the service: {}",
+                update.message
+            )),
         }
     }
 

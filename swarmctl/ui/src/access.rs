@@ -71,7 +71,7 @@ impl Guard {
             return Err("cross-site requests are not allowed");
         }
         if head.method == Method::POST && origin.is_none() {
-            return Err("the POST request has no Origin header");
+            return Err("request rejected: a POST request must have an Origin header");
         }
         if self.has_cookie(&head.headers) { Ok(Admitted::Known) } else { Err(UNKNOWN) }
     }

@@ -78,7 +78,7 @@ impl Runner {
         match run.await {
             Ok(Ok(said)) => said,
             Ok(Err(error)) => format!("cannot run: {error}"),
-            Err(_) => "the command was aborted".to_owned(),
+            Err(_) => "internal error: the dashboard stopped running the command unexpectedly".to_owned(),
         }
     }
 }

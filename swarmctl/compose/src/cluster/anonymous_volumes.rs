@@ -44,7 +44,9 @@ impl Stack {
                     volumes_from::check_not_shared(self, &name, reason)?;
                     self.note(
                         &name,
-                        format!("anonymous volumes are deleted with each task, because {reason}"),
+                        format!(
+                            "data in anonymous volumes is lost whenever a task is replaced, because {reason}"
+                        ),
                         NoteSubject::DataLoss,
                     );
                 }

@@ -19,8 +19,7 @@ const WRITABLE: &str = "uploaded with each deployment; a task's changes to it ar
 const WRITABLE_SECRET: &str = "uploaded as a secret, because only its owner can read it; a task's changes to it are lost when the container restarts: to keep them, mount its directory";
 const TRACKED: &str = "uploaded with each deployment and mounted read-only, because git tracks this directory; to \
      make it a writable volume, add a .gitkeep file";
-const SEPARATE: &str =
-    "stored separately from the mounted directory that contains it: writes to one do not appear in the other";
+const SEPARATE: &str = "this path is stored separately from its parent directory, which is also mounted: writes through one mount do not appear in the other";
 
 /// Adds the service's mounts of project paths. Returns the targets of those that are uploaded.
 pub fn mount(draft: &mut Draft, stack: &mut Stack, project: &Project, tree: &LocalTree) -> Vec<String> {

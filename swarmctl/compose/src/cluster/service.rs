@@ -137,10 +137,8 @@ pub static LINES: &[Line<Draft>] = &[
     refused("volumes.*.bind.propagation", "a container's mounts do not propagate to the node", LEAVE_OUT),
     near("volumes.*.#local", "text files and small directories that are read-only or tracked by git are uploaded with \
          each deployment; other paths are copied to a volume", |_, _| Ok(false)),
-    but("an absolute path refers to the node; a missing directory is created unless it existed on \
-         that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
-    near("volumes.*", "in a new service, /var/run/docker.sock is the cluster's Docker API, which is read-only unless \
-         `x-swarm.docker_api` grants more", |it, node| {
+    but("an absolute source path is a path on the task's node; a missing directory is created unless it existed on that node before", honoured("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
+    near("volumes.*", "in a newly created service, a mount of /var/run/docker.sock connects to the cluster's Docker API, which is read-only unless `x-swarm.docker_api` grants more access", |it, node| {
         Ok(it.container().mounts.iter().any(|mount| mount.is_docker_socket() && mount.target == node.text_of("target")))
     }),
     honoured("tmpfs", |it, node| node.list().iter().try_for_each(|mount| mounts::add_tmpfs(it, mount))),
@@ -148,8 +146,7 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("configs", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Config, file)); Ok(()) }),
     honoured("secrets", |it, node| { node.list().iter().for_each(|file| it.file(FileKind::Secret, file)); Ok(()) }),
     // Its networks.
-    but("allowed values: host, bridge, none, service:NAME, container:NAME; the last two make the \
-         service a sidecar of another service in the project", honoured("network_mode", network::mode)),
+    but("allowed values: host, bridge, none, service:NAME, container:NAME; the last two share the network namespace of another service in the project", honoured("network_mode", network::mode)),
     honoured("hostname", |it, node| { it.container().hostname = Some(text(node)); it.names.extend(Some(text(node)).filter(|name| network::is_dns_name(name))); Ok(()) }),
     near("domainname", "appended to the container's hostname", |it, node| {
         let host = it.container().hostname.take().unwrap_or_else(|| it.name.clone());
@@ -158,7 +155,7 @@ pub static LINES: &[Line<Draft>] = &[
     }),
     near("container_name", "used as a network alias, not as the container's name", |it, node| { it.names.insert(text(node)); Ok(it.member.spec.carrier().is_none()) }),
     but("requires a service with one replica; the old task stops before the new task starts", honoured("networks.*.ipv4_address", |_, _| Ok(()))),
-    but("must end with the task's IPv4 address on the network, e.g. `fd00::a09:5` for `10.9.0.5`", honoured("networks.*.ipv6_address", |_, _| Ok(()))),
+    but("must end with the task's IPv4 address on the network in hexadecimal, e.g. `fd00::a09:5` for `10.9.0.5`", honoured("networks.*.ipv6_address", |_, _| Ok(()))),
     refused("networks.*.link_local_ips", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
     refused("networks.*.mac_address", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
     refused("networks.*.interface_name", "interfaces are always named eth0, eth1 and so on", LEAVE_OUT),
@@ -195,7 +192,7 @@ pub static LINES: &[Line<Draft>] = &[
         Ok(())
     }),
     values("deploy.update_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.member.spec.update.failure_action = action(node); Ok(()) }),
-    but("without `order`, a new task starts before the old one stops, unless the service has data, host ports, or one replica and no published port", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
+    but("without `order`, a new task starts before the old one stops, unless the service has a writable volume or bind mount, host ports, or one replica and no published port", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
     values("deploy.rollback_config.failure_action", &["pause", "continue"], |it, node| { it.member.spec.rollback.failure_action = action(node); Ok(()) }),
     honoured("deploy.rollback_config", |it, node| update(&mut it.member.spec.rollback, node)),
     values("deploy.restart_policy.condition", &["any", "on-failure", "none"], |it, node| {

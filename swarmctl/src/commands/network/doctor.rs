@@ -162,7 +162,7 @@ impl Report {
                 host,
                 (Tunnel, "tunnel"),
                 Failed,
-                format!("tunnel traffic does not reach {other}"),
+                format!("tunnel traffic does not reach {other}, so containers cannot connect to that node"),
                 advice,
             );
         }
@@ -210,7 +210,7 @@ impl Report {
         let of_networks =
             if network.is_empty() { "networks".to_owned() } else { format!("network {network}") };
         let parts = [
-            (Tunnel, "tunnel", "all other nodes are reachable through the tunnel"),
+            (Tunnel, "tunnel", "all other nodes are reachable through the overlay network tunnel"),
             (Tables, "tables", "the latest network configuration is applied in the kernel"),
             (PublishedPorts, "published ports", "published ports are forwarded correctly"),
             (Overlay, &of_networks, "tasks can reach each other and DNS names resolve"),

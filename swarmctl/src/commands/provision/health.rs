@@ -107,8 +107,10 @@ async fn check(daemon: &Daemon, manager: &Client, goal: Goal) -> Result<()> {
     }
     let nodes = nodes(manager).await?;
     let node = nodes.iter().find(|node| node.id == status.node_id);
-    let fault =
-        node.map_or_else(|| Some("the node is not in the node list".to_owned()), |node| fault(node, goal));
+    let fault = node.map_or_else(
+        || Some("the node is missing from the managers' node list (swarmctl node ls)".to_owned()),
+        |node| fault(node, goal),
+    );
     fault.map_or(Ok(()), |fault| Err(Failure::failed(fault)))
 }
 

@@ -105,7 +105,7 @@ fn find_manager(members: &[Member], cluster: Option<&str>) -> Result<Client> {
     let manager =
         managers.min_by_key(|daemon| (daemon.status.locked, !daemon.status.connected)).ok_or_else(|| {
             Failure::usage("none of the hosts is a manager")
-                .next("also list a manager; a node that is up to date is not restarted")
+                .next("add a manager to the host arguments; a node that is up to date is not restarted")
         })?;
     let cluster = cluster.unwrap_or(&manager.status.cluster_id);
     match members.iter().find(|member| member.daemon.status.cluster_id != cluster) {

@@ -49,7 +49,7 @@ pub fn show(service: &v1::Service) {
     let by_default = if asked { "" } else { " (default)" };
     println!("Node loss:      {}{by_default}", text(&json["OnNodeLoss"]));
     if spec.follow_tag {
-        println!("Follows tag:    yes");
+        println!("Follows tag:    yes (updates when the image tag points to a new image)");
     }
     let placement = task.placement.unwrap_or_default();
     line("Constraints", &placement.constraints.join(", "));

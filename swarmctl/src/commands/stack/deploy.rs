@@ -162,8 +162,7 @@ pub async fn prerequisites(
     };
     if let Some(change) = changes.iter().find(is_other) {
         let what = format!(
-            "cannot run {service}: changes in the project would update the service {}; deploy \
-                 those changes first",
+            "cannot run {service}: the Compose project has undeployed changes that would also update the service {}; deploy those changes first",
             change.name
         );
         return Err(Failure::failed(what).next("swarmctl up"));

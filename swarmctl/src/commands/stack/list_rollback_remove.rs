@@ -66,7 +66,7 @@ pub async fn roll_back(
     answer.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let stack = answer
         .stack
-        .ok_or_else(|| Failure::failed("protocol error: the manager's response contains no stack"))?;
+        .ok_or_else(|| Failure::failed("invalid response from the manager: the stack is missing"))?;
     if dry_run {
         print_changes::full(&stack.name, &answer.changes, &[]).iter().for_each(|line| println!("{line}"));
         return Ok(if answer.changes.is_empty() { ExitCode::SUCCESS } else { super::deploy::PENDING.into() });

@@ -41,7 +41,7 @@ const KEYS: [(&str, &str); 19] = [
     ("q", "quit"),
     ("", ""),
     ("✕ ▲ ◐ ✓", "error, warning, in progress, resolved"),
-    ("█ ▓ ░", "update: done, monitored, pending; node memory: reserved, free"),
+    ("█ ▓ ░", "update bar: done, monitored, pending; memory bar: reserved, free"),
     ("", "container output is shown without colours"),
 ];
 

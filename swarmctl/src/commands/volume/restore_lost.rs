@@ -172,7 +172,9 @@ async fn with_other_volumes(
         let problem = match place {
             None => Some("the volume has no backup schedule, and --from is not set".to_owned()),
             Some(_) => match find(client, list).await {
-                Ok(backups) => backups.is_empty().then(|| "the backup location is empty".to_owned()),
+                Ok(backups) => backups
+                    .is_empty()
+                    .then(|| "the backup location contains no backups of this volume".to_owned()),
                 Err(failure) => Some(failure.in_a_line()),
             },
         };

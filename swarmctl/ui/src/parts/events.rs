@@ -49,7 +49,7 @@ pub fn history(look: &Look<'_>, live: &mut Live, events: &[v1::Event]) -> Markup
                     (line(look, event, &html! {
                         @if event.kind() == ObjectKind::Task { (named(ObjectKind::Task, &event.name)) }
                         (told(event, ""))
-                        @if more > 0 { span.soft { ", and " (more) " more failed before that" } }
+                        @if more > 0 { span.soft { ", and " (more) " more task failures before that" } }
                     }))
                 }
             }

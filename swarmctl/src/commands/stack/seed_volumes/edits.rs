@@ -172,7 +172,10 @@ async fn compare(
         Route::Import(archive)
     } else {
         through_tasks(&edited, &mounts).map_err(|path| {
-            let cause = format!("no running task can write {} to the volume", path.display());
+            let cause = format!(
+                "cannot copy {} into the volume while it is in use: no running task can write that path",
+                path.display()
+            );
             refusal(cause, "run: swarmctl down && swarmctl up. ")
         })?
     };
