@@ -312,7 +312,7 @@ impl Store {
             tracing::warn!(
                 image = image.name,
                 error = chain(error),
-                "incremental pull failed; pulling the full image"
+                "cannot pull only the changed parts of the image; pulling the full image"
             );
             self.fetch_from_source(image, digest, progress).await?;
             layers = self.unpack(&manifest, Renewals::new()).await;

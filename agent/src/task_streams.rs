@@ -150,7 +150,15 @@ impl Node {
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
             Some(What::Restart(_)) => match self.questions.restart(task).await {
                 true => confirm(ends).await,
-                false => refuse(ends, not_tried("the task cannot be restarted in place".to_owned())).await,
+                false => {
+                    refuse(
+                        ends,
+                        not_tried(
+                            "cannot restart the task's container without replacing the task".to_owned(),
+                        ),
+                    )
+                    .await
+                }
             },
             Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
                 Ok(signal) => {

@@ -11,7 +11,7 @@ use crate::spec::InvalidSpec;
 /// Why a runtime cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("the runtime needs root; run the daemon as root")]
+    #[error("the container runtime needs root; run swarmd as root")]
     NotRoot,
     #[error("cgroup parent {parent:?} must be a relative path without `..`, such as \"swarm\"")]
     CgroupParent { parent: String },

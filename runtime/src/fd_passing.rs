@@ -122,5 +122,7 @@ pub fn receive_document<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Op
 }
 
 fn too_large() -> String {
-    format!("the message exceeds the limit of {DOCUMENT_LIMIT_BYTES} bytes")
+    format!(
+        "the message to or from the container's supervisor process exceeds the limit of {DOCUMENT_LIMIT_BYTES} bytes"
+    )
 }

@@ -211,7 +211,9 @@ impl Runtime {
             }
         });
         limited.map_err(|source| StartError::Cgroup { id: id.clone(), source })?;
-        self.shared.learn(&spec).map_err(prepare("the list of shared directories"))?;
+        self.shared
+            .learn(&spec)
+            .map_err(prepare("the list of host directories that containers can write to"))?;
         let shared = self.shared.above(&spec);
         make_own_directories(&mut spec, &directory)
             .map_err(prepare("the container's private directories"))?;

@@ -29,7 +29,7 @@ impl SharedDirectories {
         let known = match atomic_files::read_bounded(&file, FILE_LIMIT_BYTES) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
                 // Nothing that runs may end because of it.
-                tracing::warn!(%error, file = %file.display(), "ignoring the corrupt list of directories shared between containers");
+                tracing::warn!(%error, file = %file.display(), "ignoring the corrupt list of host directories that containers can write to");
                 BTreeSet::new()
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),

@@ -29,8 +29,8 @@ pub enum PlanError {
     #[error("gateway pool {0} (the address range for tasks) is too small: must be a /{max} or larger", max = BLOCK_PREFIX - 1)]
     PoolTooSmall(Ipv4Net),
     #[error(
-        "invalid node index {index} (the number of the node's subnet): must be between 1 and {max} \
-         to fit in gateway pool {pool}"
+        "invalid node subnet number {index}: the address range for tasks (--gateway-pool {pool}) \
+         only has subnets 1 to {max}"
     )]
     IndexOutOfRange { index: u16, max: u16, pool: Ipv4Net },
 }

@@ -55,7 +55,7 @@ pub enum PrepareError {
     Setting { path: &'static str, source: io::Error },
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    #[error("the veth pair of a new network namespace disappeared right after it was created")]
+    #[error("cannot prepare a network namespace: its veth pair was not found right after it was created")]
     Vanished,
 }
 
@@ -94,7 +94,9 @@ pub enum TaskError {
     Prepare { name: String, source: PrepareError },
     #[error("task {name}: cannot use its network namespace")]
     Namespace { name: String, source: io::Error },
-    #[error("task {name}: gateway interface not found in its network namespace: restart the task")]
+    #[error(
+        "task {name}: its interface for published ports and outbound traffic is missing: restart the task"
+    )]
     NoDevice { name: String },
     #[error("task {name}: cannot configure its network")]
     Netlink { name: String, source: NetlinkError },

@@ -112,9 +112,9 @@ impl Build {
         }
         let actual = hasher.finish().to_string();
         match checksum {
-            Some(wanted) if wanted != actual => {
-                Err(io::Error::other(format!("digest mismatch {actual}: expected {wanted}")))
-            }
+            Some(wanted) if wanted != actual => Err(io::Error::other(format!(
+                "digest mismatch: the download has {actual}, expected {wanted}"
+            ))),
             _ => Ok(()),
         }
     }

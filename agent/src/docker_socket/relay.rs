@@ -48,7 +48,9 @@ pub(super) async fn serve(listener: UnixListener, task: TaskId, managers: Manage
                 connections.spawn(Arc::clone(&relay).run(client));
             }
             Ok((client, _)) => {
-                let message = format!("the task has reached its limit of {MAX_CONNECTIONS} open connections");
+                let message = format!(
+                    "the task has reached its limit of {MAX_CONNECTIONS} open connections to its Docker socket"
+                );
                 reject(client, &Status::resource_exhausted(message)).await;
             }
             Err(error) => {

@@ -170,9 +170,9 @@ async fn from_any<'a, T>(
 ) -> Result<T, Cause> {
     match ask_any(managers, attempt).await {
         Ok(Some(answer)) => Ok(answer),
-        Ok(None) => {
-            Err(Cause::stays(format!("no manager stores {digest}: build, load or pull the image again")))
-        }
+        Ok(None) => Err(Cause::stays(format!(
+            "no manager has the image data {digest}: build, load or pull the image again"
+        ))),
         Err(failure) => Err(Cause::may_pass(format!("cannot fetch {digest}: {failure}"))),
     }
 }

@@ -81,7 +81,7 @@ impl Store {
                 Ok(None) => {}
                 Err(error) => {
                     // The managers would do no better for the next one.
-                    tracing::debug!(layer = %layer.digest, error, "incremental pull failed; pulling full layers");
+                    tracing::debug!(layer = %layer.digest, error, "cannot pull only the changed parts of the image; pulling full layers");
                     break;
                 }
             }

@@ -207,7 +207,8 @@ impl<'a> Reported<'a> {
 }
 
 fn destination(node: &Node, place: Option<wire::BackupPlace>) -> io::Result<Destination> {
-    let place = place.ok_or_else(|| io::Error::other("the request has no backup destination"))?;
+    let place =
+        place.ok_or_else(|| io::Error::other("invalid backup request: no destination is specified"))?;
     match BackupPlace::try_from(&place).map_err(io::Error::other)? {
         BackupPlace::Directory { path } => Ok(Destination::Directory {
             path: path.into(),

@@ -70,7 +70,7 @@ impl KnownVolumes {
             Err(error) => return Err(error),
         };
         Err(io::Error::other(format!(
-            "{} {found}: is its disk mounted? To use the path in its current state, run on this \
+            "{} {found}: is its disk mounted? To use the path for the volume anyway, run on this \
              node: rm {}",
             path.display(),
             self.note_path(name).display()

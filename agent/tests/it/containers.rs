@@ -287,7 +287,7 @@ fn failures_name_what_failed() {
         }
         let text = |number| format!("{} {}", ends[&id(number)].state, ends[&id(number)].error);
         assert!(
-            text(1).starts_with("rejected image shop/web:9: no manager stores sha256:aaa"),
+            text(1).starts_with("rejected image shop/web:9: no manager has the image data sha256:aaa"),
             "{}",
             text(1)
         );

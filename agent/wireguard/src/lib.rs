@@ -99,8 +99,9 @@ async fn encrypt(outside: File) -> anyhow::Result<()> {
     let mut served = tokio::task::JoinSet::new();
     for name in DEVICES {
         let address = UnixAddress::from_abstract_name(name)?;
-        let listener = StdListener::bind_addr(&address)
-            .context("cannot bind the control socket; another userspace WireGuard process may be running")?;
+        let listener = StdListener::bind_addr(&address).context(
+            "cannot bind the WireGuard control socket; another userspace WireGuard process may be running",
+        )?;
         listener.set_nonblocking(true)?;
         let tun = TunDevice::from_name(name).context("cannot create a TUN device (/dev/net/tun)")?;
         let sockets = UdpSocketFactory {

@@ -66,10 +66,10 @@ fn wait_until_listed(store: &dyn Store, backup: &Backup) -> Result<(), Failure> 
         let failure = match all.into_iter().find(|listed| listed.name == backup.name) {
             Some(listed) if listed.bytes == backup.bytes => return Ok(()),
             Some(listed) => Failure::Corrupt(format!(
-                "the destination lists {} bytes instead of {}",
+                "its size at the destination is {} bytes instead of {}",
                 listed.bytes, backup.bytes
             )),
-            None => Failure::Unverified("the destination does not list the file".to_owned()),
+            None => Failure::Unverified("the file was not found at the destination".to_owned()),
         };
         std::thread::sleep(pauses.next().ok_or(failure)?);
     }

@@ -170,7 +170,10 @@ fn exchange(
         let failed = |error: Errno| io::Error::other(format!("{}: {}", file.target, reason(error)));
         let before = root.resolve(Path::new(&file.target), OFlags::PATH).map_err(failed)?;
         if u64::try_from(fstatfs(&before)?.f_type).ok() != Some(TMPFS_MAGIC) {
-            return Err(io::Error::other(format!("{}: the container has replaced this file", file.target)));
+            return Err(io::Error::other(format!(
+                "{}: a process in the container has replaced this secret or config file",
+                file.target
+            )));
         }
         replace(&before, &mount).map_err(failed)?;
     }

@@ -379,7 +379,10 @@ impl RootFs {
             Err(_) => Err("the path resolves outside the container".to_owned()),
             Ok(path) if path == Path::new("") => Err("the path resolves to the root directory".to_owned()),
             Ok(path) if of_kernel(path) != of_kernel(asked.strip_prefix("/").unwrap_or(asked)) => {
-                Err(format!("the path resolves to /{}, which is on a kernel file system", path.display()))
+                Err(format!(
+                    "the path resolves to /{}, which is on a kernel file system (/proc or /sys)",
+                    path.display()
+                ))
             }
             Ok(_) => Ok(()),
         }

@@ -53,7 +53,7 @@ impl Relays {
             return if is_there { Ok(()) } else { relay.start() };
         }
         if self.0.len() == MAX_RELAYS {
-            return Err(io::Error::other("the container has too many PROXY protocol relays"));
+            return Err(io::Error::other("the container has too many ports that use the PROXY protocol"));
         }
         let netns = File::open(format!("/proc/{}/ns/net", init.as_raw_pid()))?;
         let own = File::open("/proc/thread-self/ns/net")?;
@@ -61,8 +61,8 @@ impl Relays {
         let listener = listen(ports.from);
         if let Err(error) = enter(&own) {
             note!(
-                "the container's supervisor process is exiting: it cannot leave the container's \
-                 network namespace: {error}"
+                "internal error: the container's supervisor process cannot return to the host's \
+                 network namespace and is exiting: {error}"
             );
             exit_now(super::NOT_STARTED);
         }

@@ -248,7 +248,7 @@ impl Subject {
                 }
             },
             Request::Signal(_) | Request::Resize(_) | Request::Detach => {
-                client.refuse("protocol error: signal, resize or detach without exec or attach".to_owned());
+                client.refuse("protocol error: received a signal, resize or detach request outside an exec or attach session".to_owned());
                 Session::Over
             }
         }

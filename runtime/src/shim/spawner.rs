@@ -128,7 +128,8 @@ impl Process {
         fd_passing::send(&self.socket, request, files)?;
         let mut pid = [0; size_of::<i32>()];
         let Packet { files, .. } = fd_passing::receive(&self.socket, &mut pid)?;
-        let gone = || io::Error::other("swarmd's container launcher process exited or could not fork");
+        let gone =
+            || io::Error::other("the swarmd helper process that starts containers exited or could not fork");
         let pidfd = files.into_iter().next().ok_or_else(gone)?;
         Ok((pidfd, ProcessId::of(i32::from_ne_bytes(pid))?))
     }

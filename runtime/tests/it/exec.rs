@@ -116,7 +116,7 @@ fn what_cannot_run_is_refused_with_a_shells_exit_code() {
         large
             .unwrap_err()
             .to_string()
-            .contains("args and env: the message exceeds the limit of 131072 bytes")
+            .contains("args and env: the message to or from the container's supervisor process exceeds the limit of 131072 bytes")
     );
     host.runtime.remove("refused").unwrap();
 }

@@ -317,7 +317,7 @@ impl Incoming {
         self.synced = false;
         let (parent, name) = tree::split(path);
         if matches!(name, b"" | b"." | b"..") {
-            return Err(io::Error::other("invalid file name"));
+            return Err(io::Error::other("the source node sent an invalid file name"));
         }
         Ok((tree::open(self.volume.as_fd(), parent, OFlags::PATH | OFlags::DIRECTORY)?, name))
     }
@@ -345,7 +345,9 @@ pub fn hash_parts(
     let file = File::from(tree::open(volume, path, OFlags::RDONLY | OFlags::NONBLOCK)?);
     let (size, unit) = (file.metadata()?.len(), hashing.unit_bytes);
     if !file.metadata()?.is_file() || !(1..=PART_LIMIT_BYTES).contains(&unit) {
-        return Err(io::Error::other("cannot compute checksums: not a regular file, or invalid block size"));
+        return Err(io::Error::other(
+            "cannot compute checksums for the volume transfer: the path is not a regular file, or the block size is invalid",
+        ));
     }
     let (mut hashes, mut buffer) = (Vec::new(), vec![0; unit as usize]);
     let mut offset = part.saturating_mul(unit);

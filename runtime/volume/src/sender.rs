@@ -603,7 +603,9 @@ impl<S: Read + Write> Sender<S> {
 
 fn start_trace(root: &OwnedFd, find: Find) -> io::Result<Trace> {
     if find == Find::Hashing {
-        return Err(io::Error::other("configured to detect volume changes by checksums instead"));
+        return Err(io::Error::other(
+            "tracking volume writes is disabled; changes are detected by checksums",
+        ));
     }
     if !TRACED.contains(&(fstatfs(root)?.f_type as i64)) {
         return Err(io::Error::other("tracking volume writes is only supported on ext4 and XFS"));

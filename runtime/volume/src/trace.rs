@@ -135,7 +135,9 @@ impl Trace {
         if state.recent.iter().any(heard) {
             return Ok(());
         }
-        Err(io::Error::other("the kernel does not report write events for this file system"))
+        Err(io::Error::other(
+            "cannot track volume writes: the kernel does not report them for this file system",
+        ))
     }
 }
 
@@ -205,8 +207,9 @@ impl Disk {
         let field = |name: &str| fs::read_to_string(format!("{directory}/{name}"));
         let parse = |text: &str| text.trim().parse::<u64>().map_err(io::Error::other);
         let disk = field("../dev")?;
-        let (major, minor) =
-            disk.split_once(':').ok_or_else(|| io::Error::other("cannot parse the disk's device number"))?;
+        let (major, minor) = disk
+            .split_once(':')
+            .ok_or_else(|| io::Error::other("cannot parse the device number of the volume's disk"))?;
         Ok(Self { number: number(parse(major)?, parse(minor)?), first_sector: parse(&field("start")?)? })
     }
 }

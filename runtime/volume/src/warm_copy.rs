@@ -226,7 +226,7 @@ impl<'a> Held<'a> {
                 ));
             }
             (Stage::Follows { .. }, Say::Commit) => {
-                return Err("protocol error: request to finish a volume move during replication".to_owned());
+                return Err("protocol error: the source node asked to finish a volume move, but this transfer only updates a standby copy".to_owned());
             }
             (Stage::Follows { .. }, Say::Reuse { path, part, hashing }) => {
                 return self.reuse(path, part, hashing).map_err(unwritable);

@@ -11,7 +11,7 @@ pub fn write(name: &str, socket: &Path) -> anyhow::Result<()> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     std::fs::write(&path, text(socket))
-        .with_context(|| format!("cannot write the context {}", path.display()))
+        .with_context(|| format!("cannot write the swarmctl context file {}", path.display()))
 }
 
 /// Removes the context if it is still the one that was written.
@@ -19,7 +19,7 @@ pub fn remove(name: &str, socket: &Path) -> anyhow::Result<()> {
     let path = path(name)?;
     match std::fs::read_to_string(&path) {
         Ok(found) if found == text(socket) => std::fs::remove_file(&path)
-            .with_context(|| format!("cannot remove the context {}", path.display())),
+            .with_context(|| format!("cannot remove the swarmctl context file {}", path.display())),
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -70,8 +70,9 @@ impl Node {
     /// An address is invalid, or the node is in no cluster or locked. Nothing has changed then.
     pub(super) async fn reconnect(&self, request: v1::ReconnectRequest) -> anyhow::Result<()> {
         let change = tokio::time::timeout(CHANGE_LIMIT, self.change.lock()).await;
-        let change = change
-            .context("another command is changing this node's membership; retry when it has finished")?;
+        let change = change.context(
+            "another command is changing this node's cluster membership; retry when it has finished",
+        )?;
         let record = self
             .current_record()
             .await

@@ -139,8 +139,9 @@ fn interrupted() -> Status {
 fn leaves_data(slots: &[String]) -> Status {
     let service = slots[0].rsplit_once('.').map_or(slots[0].as_str(), |(service, _)| service);
     Status::failed_precondition(format!(
-        "cannot leave: this node holds the data of {}, which would stay pending indefinitely. To \
-         move the volumes, run on a manager: swarmctl node update --availability drain --move-data \
+        "cannot leave: this node holds the data of {}; without this node, those tasks would stay \
+         pending indefinitely. To move the volumes, run on a manager: \
+         swarmctl node update --availability drain --move-data \
          NODE. To start the tasks elsewhere without their data: swarmctl node update --availability \
          drain NODE, then swarmctl service relocate {service}; to leave anyway: swarmctl cluster \
          leave --force",

@@ -287,7 +287,7 @@ impl LocalService {
         let node = &self.0;
         let Ok(_change) = tokio::time::timeout(CHANGE_LIMIT, node.change.lock()).await else {
             return Err(Status::unavailable(
-                "another command is changing this node's membership, e.g. a `cluster leave` that is \
+                "another command is changing this node's cluster membership, e.g. a `cluster leave` that is \
                  waiting for tasks to move; cancel it with Ctrl-C, then retry",
             ));
         };

@@ -428,7 +428,8 @@ fn start_agent(
         device_directories: config.device_directories.clone(),
     };
     let open = |answers| LocalExecutor::open(local, managers.clone(), answers);
-    Agent::start(agent, managers.clone(), open).context("cannot start the agent")
+    Agent::start(agent, managers.clone(), open)
+        .context("cannot start the agent (the part of swarmd that runs tasks)")
 }
 
 fn tell_certified(managers: &Managers, credentials: &Credentials) -> anyhow::Result<()> {

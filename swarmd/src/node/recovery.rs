@@ -95,7 +95,7 @@ impl Node {
         let plan = plan(&state, node)?;
         if let Some(objection) = manager.survey(&state, PROBE_LIMIT).await.objection_to_recovery() {
             return Err(Status::failed_precondition(format!(
-                "refusing to recover, which could split the cluster in two: {objection}"
+                "refusing to recover, because recovery could split the cluster in two: {objection}"
             )));
         }
         if !confirmed {

@@ -252,7 +252,10 @@ impl AgentCore {
         while let Some(task) = self.start.next() {
             let Some(assignment) = self.begin(task, Phase::StartQueued, Phase::Starting) else { continue };
             if self.awaits_primary(task) {
-                self.block(task, "waiting for the primary service's task to restart".to_owned());
+                self.block(
+                    task,
+                    "waiting for the task whose network this sidecar shares to restart".to_owned(),
+                );
                 continue;
             }
             if !self.networks.are_there_for(&assignment) {
@@ -408,7 +411,7 @@ impl AgentCore {
                 self.forgotten.insert(task);
             }
             (Err(error), Some(removal)) => {
-                tracing::warn!(task.id = %task, error, "cannot fully remove the task; retrying");
+                tracing::warn!(task.id = %task, error, "cannot remove all of the task's resources from this node; retrying");
                 let pause = FIRST_REMOVAL_PAUSE * 2u32.pow(removal.failures.min(10));
                 removal.failures = removal.failures.saturating_add(1);
                 self.timers.set(Timer::Remove(task), now + pause.min(LONGEST_REMOVAL_PAUSE));

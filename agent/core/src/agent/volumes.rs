@@ -332,8 +332,8 @@ impl AgentCore {
                     tracing::info!(
                         volume = key.volume,
                         reason,
-                        "replication of a volume to its warm copy (standby copy) was interrupted; \
-                         retrying"
+                        "replication of a volume to its standby copy on another node was \
+                         interrupted; retrying"
                     );
                     let problem = cut(reason);
                     it.stands = Some(match matches!(order, MoveOrder::Refresh { .. }) {

@@ -39,12 +39,15 @@ impl State {
         line(text, format_args!("\nnodes (tunnel interface {TUNNEL}, index {device})"));
         line(
             text,
-            format_args!("  {own:>4}  {:<15}  block {}  this node", self.data_address, plan.block(own)),
+            format_args!("  {own:>4}  {:<15}  subnet {}  this node", self.data_address, plan.block(own)),
         );
         for (index, address) in self.tunnel.peers(&mut self.route)? {
             let (block, mark, mac) = (plan.block(index), mark(index), tunnel_mac(index));
             let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-            line(text, format_args!("  {index:>4}  {address:<15}  block {block}  mark {mark:#x}  mac {mac}"));
+            line(
+                text,
+                format_args!("  {index:>4}  {address:<15}  subnet {block}  mark {mark:#x}  mac {mac}"),
+            );
         }
         let set = ruleset::PEER_MARK;
         let marked = read::elements(&mut self.netfilter, family_of(set), TABLE, set)?.len();

@@ -215,7 +215,7 @@ impl State {
 
 pub fn warn_of_captives(error: &NetlinkError) {
     let error = error as &dyn std::error::Error;
-    tracing::warn!(error, "cannot delete conntrack entries for removed backends");
+    tracing::warn!(error, "cannot delete conntrack entries for tasks that no longer serve a published port");
 }
 
 /// Notes the change of a port's backends; `None`: it was not published.

@@ -108,7 +108,10 @@ fn keep(state: &Mutex<State>, overlays: &Mutex<Overlays>, watch: &Watch, mut con
         if changed || Instant::now() >= programs {
             if let Err(error) = state.lock().follow_programs() {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "cannot publish ports that host programs have released; retrying");
+                tracing::warn!(
+                    error,
+                    "cannot publish ports that other programs on this host have stopped using; retrying"
+                );
             }
             programs = Instant::now() + PROGRAMS_INTERVAL;
         }

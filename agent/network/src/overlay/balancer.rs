@@ -198,7 +198,10 @@ impl Balancer {
 
 /// They are without answers until their connections time out: worth a warning, not worth failing a change.
 pub fn warn_of_captives(error: &(dyn std::error::Error + 'static)) {
-    tracing::warn!(error, "cannot delete a task's conntrack entries for removed backends");
+    tracing::warn!(
+        error,
+        "cannot delete a task's conntrack entries for tasks that were removed from load balancing"
+    );
 }
 
 /// Backends of a service address before and after; `None`: there is no such address.

@@ -84,7 +84,7 @@ impl Overlay {
 /// Programming a network, or joining a task to one.
 #[derive(Debug, Error)]
 pub enum OverlayError {
-    #[error("overlay network number {number} is not configured on this node")]
+    #[error("the overlay network with internal ID {number} is not configured on this node")]
     Unknown { number: u16 },
     #[error(transparent)]
     Task(#[from] TaskError),

@@ -138,7 +138,7 @@ fn attach_and_start(
     if let Some(carrier) = &assignment.network_of {
         let gone = |_| {
             StartFailure::NoPrimary(format!(
-                "cannot join the network of the primary service: its task {carrier} is not running \
+                "this sidecar cannot share the network of task {carrier}: that task is not running \
                  on this node"
             ))
         };

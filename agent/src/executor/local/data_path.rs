@@ -291,7 +291,7 @@ fn adopt(node: &Local, network: &NodeNetwork, assignment: &Assignment) -> Result
     adopted.map_err(|error| chain(&error))?;
     networks::adopt(node, network, assignment, &container)?;
     if let Err(error) = start_relays(&container, assignment) {
-        tracing::error!(task.id = %assignment.task, error, "cannot start the PROXY protocol relay; a port of the running task is unreachable");
+        tracing::error!(task.id = %assignment.task, error, "cannot start the process that adds PROXY protocol headers; a port of the running task is unreachable");
     }
     publish(network, assignment)
 }

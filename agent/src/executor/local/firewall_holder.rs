@@ -35,8 +35,9 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         Err(error) => {
             tracing::warn!(
                 %error,
-                "cannot start the firewall helper process: while swarmd is stopped, an nftables \
-                 flush may leave containers unprotected"
+                "cannot start the firewall helper process, which protects swarmd's nftables rules: \
+                 while swarmd is stopped, `nft flush ruleset` may leave containers without a \
+                 firewall"
             );
             Ok(socket)
         }
@@ -77,7 +78,9 @@ async fn watch(node: Arc<Local>, mut holder: Holder, socket: OwnedFd) {
                 );
             }
         };
-        tracing::warn!("the firewall helper process exited and was restarted");
+        tracing::warn!(
+            "the firewall helper process, which protects swarmd's nftables rules, exited and was restarted"
+        );
     }
 }
 

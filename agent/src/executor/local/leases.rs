@@ -110,9 +110,10 @@ pub(super) async fn keep(node: Arc<Local>) {
                 let tasks = tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 tracing::error!(
                     tasks,
-                    "tasks with shared storage or warm copies (standby volume replicas) are frozen: cannot renew their write \
-                     leases without a manager quorum. They resume when a quorum is reachable; run \
-                     swarmctl cluster doctor"
+                    "tasks with shared storage or replicated volumes are frozen: swarmd cannot renew \
+                     their write leases without a manager quorum (a lease is a time-limited \
+                     permission to write). They resume when a quorum is reachable; run swarmctl \
+                     cluster doctor"
                 );
             }
             continue;

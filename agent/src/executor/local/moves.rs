@@ -155,8 +155,8 @@ fn copy(
         tracing::warn!(
             volume = key.volume,
             reason,
-            "cannot track file changes, so each pass of the move rereads the whole volume; downtime \
-             will be longer"
+            "cannot track file changes while moving the volume, so all its data is reread to find \
+             them; its tasks will be down longer"
         );
     }
     let (mut rounds, mut round) = (Vec::new(), 0);
@@ -181,7 +181,7 @@ fn copy(
     while is_mounted(node, &volume)? {
         if stopped.elapsed() >= REMOVAL_LIMIT {
             return Err(MoveFailure::Final(
-                "cannot finish the move: a container still has the volume mounted".to_owned(),
+                "cannot finish moving the volume: a container still has the volume mounted".to_owned(),
             ));
         }
         std::thread::sleep(LOOK_AGAIN);

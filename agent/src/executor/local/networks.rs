@@ -286,7 +286,8 @@ pub(super) fn adopt(
         .into_iter()
         .filter(|file| !docker_socket::is_listener(file));
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
-        return Err("the container's supervisor process has no saved network state".to_owned());
+        return Err("cannot recover the task's network state: its supervisor process (shim) has none saved"
+            .to_owned());
     };
     for namespace in kept {
         network.adopt_overlay(namespace).map_err(|error| chain(&error))?;

@@ -293,15 +293,14 @@ impl Download<'_> {
         layers: &[Option<Arc<Patchwork>>],
         (piece, hash): (u32, Digest),
     ) -> Result<(), Trouble> {
-        let place = parts
-            .layout
-            .place(piece)
-            .ok_or(Trouble::Lies("protocol error: the peer offered an image chunk that does not exist"))?;
+        let place = parts.layout.place(piece).ok_or(Trouble::Lies(
+            "protocol error: another node offered a part of the image that does not exist",
+        ))?;
         let bytes = holder.take(place.length).await?;
         let layer = layers[place.blob].clone().expect("pieces of layers that are here are not wanted");
         let write = move || {
             if Digest::of(&bytes) != hash {
-                return Err(Trouble::Lies("the peer sent an image chunk with the wrong digest"));
+                return Err(Trouble::Lies("another node sent image data with the wrong digest"));
             }
             layer.write(place.offset, &bytes).map_err(|error| Trouble::Here(chain(&error)))
         };
@@ -342,7 +341,7 @@ fn keep_documents(content: &ContentStore, image: Digest, documents: &[Vec<u8>]) 
     let store = |media_type: &str, document: &[u8]| {
         content.write_bytes(media_type, document).map_err(|error| Trouble::Here(chain(&error)))
     };
-    let lies = || Trouble::Lies("the peer sent the manifest or config of a different image");
+    let lies = || Trouble::Lies("another node sent the manifest or config of a different image");
     let first = documents.first().filter(|first| Digest::of(first) == image).ok_or_else(lies)?;
     let target = store(&media_type_of(first).map_err(|_| lies())?, first)?;
     for _ in 0..MAX_DOCUMENTS {

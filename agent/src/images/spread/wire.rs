@@ -53,7 +53,9 @@ pub async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::
 }
 
 pub async fn within<T>(doing: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the peer node");
+    let silent = |_| {
+        io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for another node during an image transfer")
+    };
     tokio::time::timeout(SILENCE_LIMIT, doing).await.map_err(silent)?
 }
 
@@ -81,13 +83,15 @@ impl Holder {
         write(&mut self.0, &[DOCUMENTS]).await?;
         let count = usize::from(within(self.0.read_u8()).await?);
         if count > MAX_DOCUMENTS {
-            return Err(io::Error::other("the peer sent too many image manifests or configs"));
+            return Err(io::Error::other("another node sent too many image manifests or configs"));
         }
         let mut documents = Vec::new();
         for _ in 0..count {
             let length = within(self.0.read_u32()).await?;
             if u64::from(length) > MAX_DOCUMENT_BYTES {
-                return Err(io::Error::other("the peer sent an image manifest or config that is too large"));
+                return Err(io::Error::other(
+                    "another node sent an image manifest or config that is too large",
+                ));
             }
             documents.push(read(&mut self.0, length as usize).await?);
         }

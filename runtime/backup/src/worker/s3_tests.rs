@@ -169,9 +169,13 @@ fn interrupted_responses_do_not_fail_a_backup() {
 #[test]
 fn a_backup_counts_only_once_it_is_listed() {
     check_recovers(Call::List, 3, Fault::Respond(200, listing("")));
-    check_unverified(Call::List, &[Fault::Respond(200, listing(""))], "does not list the file");
+    check_unverified(
+        Call::List,
+        &[Fault::Respond(200, listing(""))],
+        "the file was not found at the destination",
+    );
     let short = "<Contents><Key>data/19700101T000002.000Z-scheduled.tar.zst</Key><Size>1</Size></Contents>";
-    check_fails(Call::List, Fault::Respond(200, listing(short)), "lists 1 bytes");
+    check_fails(Call::List, Fault::Respond(200, listing(short)), "its size at the destination is 1 bytes");
     check_unverified(Call::List, &[Fault::Respond(403, error("AccessDenied"))], "s3:ListBucket");
 }
 

@@ -173,8 +173,12 @@ impl Files {
             }
             frame.read(buffer)
         };
-        let refused =
-            |error| ImportError::member(name, format!("cannot be applied as a layer patch: {error}"));
+        let refused = |error| {
+            ImportError::member(
+                name,
+                format!("holds changes to an earlier layer that cannot be applied: {error}"),
+            )
+        };
         let staged = stage(self.store.writer()?, |buffer| read(buffer).map_err(refused))?;
         self.add_staged(staged)
     }

@@ -77,7 +77,7 @@ pub(super) fn next_frame(
     let length = u32::from_be_bytes(length) as usize;
     if !(1..=MAX_FRAME_BYTES).contains(&length) {
         return Err(io::Error::other(format!(
-            "invalid layer chunk size of {length} bytes in the uploaded image"
+            "the uploaded image is corrupt: a part of a layer has the invalid size of {length} bytes"
         )));
     }
     let mut bytes = vec![0; if kind == SENT { length } else { 32 }];
@@ -87,7 +87,7 @@ pub(super) fn next_frame(
     }
     let frame = Digest::from(<[u8; 32]>::try_from(bytes).expect("so many were read"));
     let (blob, offset) = known.place(&frame).ok_or_else(|| {
-        io::Error::other(format!("previously uploaded layer chunk {frame} not found in the image store"))
+        io::Error::other(format!("the upload reuses data ({frame}) from an earlier image, but that data was not found in the image store"))
     })?;
     let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
     if Digest::of(&bytes) != frame {

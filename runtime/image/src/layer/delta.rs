@@ -224,7 +224,7 @@ impl Read for Frames<'_> {
             if Digest::of(&self.current) != frame.digest {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "cannot rebuild the image layer: a layer chunk is corrupt",
+                    "cannot rebuild the image layer from its previous version: part of its data is corrupt",
                 ));
             }
         }

@@ -97,7 +97,7 @@ impl Source<'_> {
                 }
             }
         }
-        Err(self.bad_answer("the multi-platform image index leads to no image manifest".into()))
+        Err(self.bad_answer("no image manifest was found in the multi-platform image index".into()))
     }
 
     /// Returns the document that the reference names. Docker Hub's quota counts GET requests but not HEAD requests.
@@ -191,7 +191,7 @@ impl Source<'_> {
             };
             bytes = self.document("manifests", &target, &target.media_type).await?;
         }
-        Err(self.bad_answer("the multi-platform image index leads to no image manifest".into()))
+        Err(self.bad_answer("no image manifest was found in the multi-platform image index".into()))
     }
 
     /// Downloads a manifest or configuration and verifies its digest.

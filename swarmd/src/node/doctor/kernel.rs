@@ -23,8 +23,8 @@ fn networking(release: &str, probed: Result<KernelSupport, OpenError>) -> Findin
             return Finding::fine(
                 SUBJECT,
                 format!(
-                    "{release}: supported; swarmd uses routing rules instead of the missing nftables \
-                 egress hook"
+                    "{release}: supported; this kernel has no nftables egress hook, so swarmd uses \
+                 routing rules instead"
                 ),
             );
         }

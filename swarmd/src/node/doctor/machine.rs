@@ -39,8 +39,8 @@ pub fn cgroups() -> Finding {
         Finding::fine(SUBJECT, format!("version 1 with {text}"))
     } else {
         let found = format!(
-            "missing cgroup controllers: {text} are required; found in version 2: {unified:?}, in \
-             version 1: {legacy:?}"
+            "missing cgroup controllers: {text} are required; cgroup v2 has {unified:?}, cgroup v1 \
+             has {legacy:?}"
         );
         Finding::failure(SUBJECT, found, ADVICE)
     }
