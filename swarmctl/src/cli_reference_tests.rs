@@ -37,7 +37,9 @@ fn row(argument: &Arg) -> String {
             .get_value_names()
             .map_or_else(|| argument.get_id().as_str().to_uppercase(), |it| it.join(" "));
         form = format!("{form} {}", if values.is_empty() { name } else { values.join("|") });
-        if let [default] = argument.get_default_values() {
+        if let [default] = argument.get_default_values()
+            && !argument.is_hide_default_value_set()
+        {
             help = format!("{help} [default: {}]", default.display());
         }
     }

@@ -39,7 +39,10 @@ fn keep_a_schedule(cluster: &Cluster, directory: &Path) {
         "failed with exit code 3: no",
     );
     let planned = cluster.ctl_ok(&[&schedule[..], &hook].concat());
-    assert!(planned.contains("volume data is backed up every 2s, and the last 1 are kept"), "{planned}");
+    assert!(
+        planned.contains("volume data is backed up every 2s, and the newest 1 will be kept"),
+        "{planned}"
+    );
     let first = names(cluster);
     eventually("another one takes the place of the first", || match names(cluster) {
         now if now.len() == 1 && now != first => Ok(()),

@@ -1,7 +1,9 @@
 //! Display text for audit events. The stored texts are part of the replicated state, so they cannot be reworded at their source.
 
+use swarm_model::legacy_text::audit::SEPARATOR;
+
 /// Stored text and displayed text. `*` stands for the same variable part in both.
-const TEXTS: [(&str, &str); 27] = [
+const TEXTS: [(&str, &str); 28] = [
     ("certificate life * s", "certificate validity set to * s"),
     ("silence: *", "node heartbeat timeouts (--host-silence, --agent-silence, --mass-silence): *"),
     ("root rotation begun", "CA rotation started"),
@@ -20,6 +22,7 @@ const TEXTS: [(&str, &str); 27] = [
     ("all services run", "all services are running"),
     ("follows its tag *", "--follow-tag *"),
     ("on node loss *", "--on-node-loss policy *"),
+    ("the last *", "keeping the last *"),
     ("forced", "forced replacement of all tasks"),
     ("slot *", "replica *"),
     ("volumes of slot *", "volumes of replica *"),
@@ -37,7 +40,12 @@ const TEXTS: [(&str, &str); 27] = [
     ),
 ];
 
+/// A stored text may list several changes.
 pub(super) fn displayed(stored: &str) -> String {
+    stored.split(SEPARATOR).map(reworded).collect::<Vec<_>>().join(SEPARATOR)
+}
+
+fn reworded(stored: &str) -> String {
     let reworded = TEXTS.iter().find_map(|(pattern, text)| match pattern.split_once('*') {
         Some((start, end)) => Some(text.replace('*', stored.strip_prefix(start)?.strip_suffix(end)?)),
         None => (stored == *pattern).then(|| (*text).to_owned()),
@@ -52,6 +60,7 @@ mod tests {
     #[test]
     fn only_whole_stored_texts_are_reworded() {
         assert_eq!(displayed("it is on node-2 now"), "moved to node-2");
+        assert_eq!(displayed("limits, follows its tag no -> yes"), "limits, --follow-tag no -> yes");
         assert_eq!(displayed("not any more"), "schedule removed");
         assert_eq!(displayed("on node-1: echo not any more"), "on node-1: echo not any more");
         assert_eq!(displayed("image web:1 -> web:2"), "image web:1 -> web:2");

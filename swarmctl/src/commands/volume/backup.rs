@@ -74,7 +74,7 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
         v1::BackupSchedule { place: Some(place), every_ms, keep, before, ..v1::BackupSchedule::default() };
     let request = v1::SetBackupsRequest { name: name.clone(), backups: Some(schedule) };
     client.volumes().set_backups(request).await?;
-    println!("volume {name} is backed up every {}, and the last {keep} backups are kept", duration(every_ms));
+    println!("volume {name} is backed up every {}, and the newest {keep} will be kept", duration(every_ms));
     Ok(())
 }
 
