@@ -235,7 +235,7 @@ impl Driver {
         tokio::select! {
             () = self.executor.stop() => {}
             () = drain => {}
-            () = tokio::time::sleep(STOP_LIMIT) => tracing::warn!("timed out waiting for pending operations during agent shutdown"),
+            () = tokio::time::sleep(STOP_LIMIT) => tracing::warn!("timed out waiting for this node's task operations to finish; stopping the agent anyway"),
         }
     }
 

@@ -227,7 +227,7 @@ impl Builds {
     /// Gives back the space of what was not used for longest. Blocks.
     pub(crate) fn settle(&self) {
         if let Err(error) = self.store.settle() {
-            tracing::warn!(%error, "cannot clean up the build cache");
+            tracing::warn!(%error, "cannot clean up the build cache; it may use extra disk space");
         }
     }
 

@@ -148,7 +148,7 @@ impl Cause {
 pub enum OpenImagesError {
     #[error("cannot open the image store")]
     Content(#[source] StoreError),
-    #[error("cannot open the layer store")]
+    #[error("cannot open the directory of unpacked image layers")]
     Layers(#[source] LayerError),
     #[error("cannot create {path}", path = path.display())]
     Records {
@@ -320,7 +320,7 @@ impl Store {
         let layers = layers.map_err(|error| Cause::stays(chain(&error)))?;
         // A record only spares work later and dates the last use, so failing to write one is no failure.
         if let Err(error) = self.records.write(&image.name, &target) {
-            tracing::warn!(image = image.name, %error, "cannot record when the image was last used");
+            tracing::warn!(image = image.name, %error, "cannot record when the image was last used; it may be removed as unused too early");
         }
         let ready = Arc::new(ReadyImage { manifest, layers });
         self.ready.lock().insert(image.clone(), Arc::clone(&ready));
@@ -404,8 +404,9 @@ impl Store {
     /// What came from other nodes.
     fn find_fetched(&self, digest: Digest) -> Result<(Descriptor, ImageManifest), Cause> {
         let target = stored_document(&self.content, digest);
-        let target = target
-            .ok_or_else(|| Cause::may_pass(format!("image blob {digest} was removed during the download")))?;
+        let target = target.ok_or_else(|| {
+            Cause::may_pass(format!("image {digest} was removed from this node while it was being pulled"))
+        })?;
         let manifest = ImageManifest::load(&self.content, &target, &Platform::current());
         Ok((target, manifest.map_err(|error| Cause::stays(chain(&error)))?))
     }

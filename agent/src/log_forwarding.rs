@@ -53,7 +53,7 @@ impl LogForwarding {
         for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
             let path = entry.path();
             if let Err(error) = self.resume(path.clone()) {
-                tracing::warn!(path = %path.display(), %error, "cannot resume log forwarding");
+                tracing::warn!(path = %path.display(), %error, "cannot resume forwarding a task's logs after swarmd restarted");
                 if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) {
                     backlog::delete(&path);
                 }
@@ -109,7 +109,7 @@ impl LogForwarding {
     pub fn take_logs(&self, task: TaskId) {
         let Some(forwarder) = self.forwarders.lock().remove(&task) else { return };
         if let Err(error) = forwarder.backlog.take_logs() {
-            tracing::warn!(task.id = %task, %error, "cannot keep the logs of a removed task for forwarding");
+            tracing::warn!(task.id = %task, %error, "cannot keep a removed task's logs; lines not yet forwarded to the log receiver may be lost");
         }
         forwarder.set_phase(Phase::Removed);
     }

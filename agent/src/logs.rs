@@ -52,7 +52,7 @@ impl LogStreams {
         if streams.len() >= SUBSCRIPTIONS_LIMIT {
             tracing::warn!(
                 subscription = subscription.id,
-                "too many open log streams; ignoring the new request"
+                "too many clients are reading logs from this node; ignoring a new request for logs"
             );
             return;
         }

@@ -159,7 +159,7 @@ impl StateStore {
     }
 
     fn set_aside(&self, path: &Path, error: &str) {
-        tracing::warn!(path = %path.display(), error, "state file is corrupt; renaming it to *.damaged");
+        tracing::warn!(path = %path.display(), error, "a saved state file is corrupt; ignoring it and renaming it to *.damaged");
         let _ = fs::rename(path, path.with_extension("damaged"));
     }
 

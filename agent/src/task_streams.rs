@@ -114,7 +114,10 @@ impl Node {
         let mut client = TaskStreamsClient::new(channel);
         let mut inbound = client.answer(ReceiverStream::new(messages)).await?.into_inner();
         let Some(wire::ToTask { message: Some(Heard::Begin(begin)) }) = inbound.message().await? else {
-            return Err(Status::invalid_argument("protocol error: the client connected without a request"));
+            return Err(Status::invalid_argument(
+                "protocol error: the client opened a stream to this node (e.g. exec, attach, cp) but sent \
+                 no request",
+            ));
         };
         let ends = (inbound, outbound);
         if let Some(What::BackUpVolume(wanted)) = begin.what {
@@ -154,7 +157,9 @@ impl Node {
                     refuse(
                         ends,
                         not_tried(
-                            "cannot restart the task's container without replacing the task".to_owned(),
+                            "cannot restart the container in place: its task is not on this node, or \
+                             does not have in-place restarts enabled"
+                                .to_owned(),
                         ),
                     )
                     .await

@@ -328,7 +328,7 @@ impl AgentCore {
                 self.networks.kernel.begin_anew();
             }
             Err(error) => {
-                tracing::error!(error, "cannot set up the node's network");
+                tracing::error!(error, "cannot set up the node's network; retrying");
                 self.network = Network::Closed;
                 self.timers.set(Timer::Network, now + NETWORK_RETRY);
             }
@@ -363,7 +363,7 @@ impl AgentCore {
                 }
             }
             Err(error) => {
-                tracing::error!(error, "cannot configure published ports");
+                tracing::error!(error, "cannot configure published ports on this node; retrying");
                 self.mesh.kernel.failed();
                 self.timers.set(Timer::Mesh, now + NETWORK_RETRY);
             }

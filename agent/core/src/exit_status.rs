@@ -32,9 +32,9 @@ pub(crate) fn status_of(exit: &Exit, asked: bool, limits: &Limits, at: Timestamp
 fn out_of_memory(limits: &Limits) -> String {
     match limits.memory_bytes {
         Some(limit) => format!("killed by the kernel: out of memory (limit {})", binary_size(limit)),
-        None => {
-            "killed by the kernel: out of memory (on the node; the service has no memory limit)".to_owned()
-        }
+        None => "killed by the kernel: out of memory (the node's memory ran out; the service has no memory \
+             limit)"
+            .to_owned(),
     }
 }
 

@@ -36,7 +36,7 @@ pub enum OpenError {
          \"swarm-shim (keeps the firewall's tables)\""
     )]
     Kept(#[source] NetlinkError),
-    #[error("the kernel lacks {feature}: use a kernel with it, or load the module")]
+    #[error("the kernel lacks {feature}: load the module, or use a kernel that includes it")]
     KernelFeature { feature: &'static str, source: NetlinkError },
     #[error("cannot set up the node's network")]
     Netlink(#[source] NetlinkError),
@@ -64,7 +64,7 @@ pub enum PrepareError {
 pub enum MeshError {
     #[error("the cluster's address range (--gateway-pool) is too small for all nodes")]
     Node(#[source] PlanError),
-    #[error("port {port} has {count} backends, which exceeds the limit of {limit}")]
+    #[error("published port {port} is served by {count} tasks; the limit is {limit}")]
     TooManyBackends { port: u16, count: usize, limit: usize },
     #[error("cannot configure the routing mesh")]
     Netlink(#[from] NetlinkError),
@@ -73,7 +73,7 @@ pub enum MeshError {
 /// Giving a task its network, changing it or taking it away.
 #[derive(Debug, Error)]
 pub enum TaskError {
-    #[error("task {name} is already attached to the network")]
+    #[error("internal error: the network of task {name} is already set up on this node")]
     Attached { name: String },
     #[error("task {name} has no network on this node")]
     Unknown { name: String },
@@ -92,7 +92,7 @@ pub enum TaskError {
     Full { name: String },
     #[error("task {name}: cannot create a network namespace")]
     Prepare { name: String, source: PrepareError },
-    #[error("task {name}: cannot use its network namespace")]
+    #[error("task {name}: cannot access its network namespace")]
     Namespace { name: String, source: io::Error },
     #[error(
         "task {name}: its interface for published ports and outbound traffic is missing: restart the task"

@@ -34,7 +34,7 @@ pub fn enlarge() {
     let Ok(sysctl) = Sysctl::open() else { return };
     for (name, least) in LIMITS.into_iter().filter(|limit| is_below(&sysctl, *limit)) {
         if let Err(error) = sysctl.set(name, &least.to_string()) {
-            tracing::warn!(%error, "cannot raise {name} to {least}: under load, packets will be dropped");
+            tracing::warn!(%error, "cannot raise sysctl {name} to {least}: under load, packets will be dropped");
         }
     }
 }

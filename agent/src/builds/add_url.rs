@@ -113,7 +113,7 @@ impl Build {
         let actual = hasher.finish().to_string();
         match checksum {
             Some(wanted) if wanted != actual => Err(io::Error::other(format!(
-                "digest mismatch: the download has {actual}, expected {wanted}"
+                "digest mismatch: the download has {actual}, but ADD --checksum expects {wanted}"
             ))),
             _ => Ok(()),
         }

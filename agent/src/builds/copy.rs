@@ -71,7 +71,10 @@ impl Search<'_> {
         (self.proceed)()?;
         let Some((part, rest)) = parts.split_first() else {
             if self.found.len() >= MATCHES_LIMIT {
-                return Err(format!("the source patterns match more than {MATCHES_LIMIT} paths").into());
+                return Err(format!(
+                    "too many files to copy: the source patterns match more than {MATCHES_LIMIT} paths"
+                )
+                .into());
             }
             if open(self.root, &path, OFlags::PATH).is_ok() {
                 self.found.insert(path);

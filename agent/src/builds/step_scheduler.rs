@@ -73,8 +73,9 @@ impl Build {
         let finished = catch_unwind(AssertUnwindSafe(|| self.step(number, step, done)));
         // Whatever it failed with, that was why.
         self.proceed().map_err(|_| BuildError::Cancelled)?;
-        let finished = finished
-            .unwrap_or_else(|_| Err("internal builder error; see the swarmd log on the build node".into()));
+        let finished = finished.unwrap_or_else(|_| {
+            Err("internal error: the build step crashed; see the swarmd log on the build node".into())
+        });
         let finished = finished.map_err(|Failed { reason, output }| BuildError::Step {
             line: step.line,
             step: step.name.clone(),

@@ -81,7 +81,8 @@ pub(super) fn check_epochs(assignment: &Assignment, volumes: &KnownVolumes) -> R
     })?;
     for (name, epoch) in &assignment.volume_epochs {
         if let Err(error) = volumes.note_mounted(name, *epoch) {
-            tracing::warn!(volume = name, %error, "cannot save the record that this node holds the volume's current data");
+            tracing::warn!(volume = name, %error, "cannot record on disk that this node holds the volume's current data; starting the task \
+                 anyway");
         }
     }
     Ok(())

@@ -88,7 +88,10 @@ impl Store {
             };
             self.fetch_blobs(missing, &meter).await?;
         }
-        Err(Cause::stays(format!("manifest {} has too many levels of nested references", target.digest)))
+        Err(Cause::stays(format!(
+            "invalid image: manifest {} has too many levels of nested manifest lists",
+            target.digest
+        )))
     }
 }
 
@@ -116,7 +119,7 @@ async fn read_document(channel: Channel, digest: Digest) -> Result<Vec<u8>, Stat
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk.data);
         if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
-            return Err(Status::data_loss(format!("{digest} exceeds the size limit for manifests")));
+            return Err(Status::data_loss(format!("image manifest {digest} exceeds the size limit")));
         }
     }
     match Digest::of(&bytes) {

@@ -100,7 +100,7 @@ impl Store {
                 self.layers.remove_unused(&layers).map_err(|error| chain(&error))?;
             }
             Err(error) => {
-                tracing::warn!(%error, "skipping layer cleanup: cannot determine which layers a container uses");
+                tracing::warn!(%error, "unused image layers were not removed: cannot determine which layers a container uses");
             }
         }
         for (digest, _) in self.content.list().map_err(|error| chain(&error))? {

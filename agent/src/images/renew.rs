@@ -74,7 +74,8 @@ impl Store {
             match self.renew_layer(layer, &earlier, room).await {
                 Ok(Some(renewal)) => {
                     let fetched: u64 = renewal.fetched.values().map(|bytes| bytes.len() as u64).sum();
-                    tracing::info!(layer = %layer.digest, bytes = layer.size, fetched, "pulled a layer incrementally, reusing its earlier version");
+                    tracing::info!(layer = %layer.digest, bytes = layer.size, fetched, "pulled only the changed parts of an image layer, reusing an older version on \
+                         this node");
                     room -= fetched;
                     renewals.insert(layer.digest, Arc::new(renewal));
                 }
@@ -152,7 +153,8 @@ impl Store {
         for renewal in renewals.into_values() {
             let (content, layer) = (self.content.clone(), renewal.blob.digest);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || renewal.assemble(&content)).await {
-                tracing::warn!(%layer, error = chain(&error), "cannot reconstruct the image layer from its earlier version");
+                tracing::warn!(%layer, error = chain(&error), "cannot store a pulled image layer: combining its changed parts with the older \
+                     version on this node failed");
             }
         }
     }

@@ -94,7 +94,7 @@ impl Backlog {
 /// Deletes a directory that has no usable route.
 pub(super) fn delete(directory: &Path) {
     if let Err(error) = swarm_remove::remove_tree(directory) {
-        tracing::warn!(path = %directory.display(), %error, "cannot remove a log forwarder's files");
+        tracing::warn!(path = %directory.display(), %error, "cannot remove a task's leftover log forwarding files");
     }
 }
 

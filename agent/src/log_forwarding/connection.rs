@@ -104,7 +104,8 @@ async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
 /// Prefers IPv4, because UDP cannot detect which of a host's addresses works.
 async fn udp(host: &str, port: u16) -> io::Result<UdpSocket> {
     let address = lookup_host((host, port)).await?.min_by_key(|address| address.is_ipv6());
-    let address = address.ok_or_else(|| io::Error::other("the host name has no address"))?;
+    let address = address
+        .ok_or_else(|| io::Error::other("the log receiver's host name does not resolve to an IP address"))?;
     let any: IpAddr =
         if address.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;

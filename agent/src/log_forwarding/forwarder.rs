@@ -55,7 +55,8 @@ pub(super) struct Forwarder {
 impl Forwarder {
     pub fn new(Route { mut driver, origin }: Route, backlog: Backlog, phase: Phase) -> io::Result<Self> {
         let receiver = driver.receiver().map_err(io::Error::other)?;
-        let receiver = receiver.ok_or_else(|| io::Error::other("the logging driver has no receiver"))?;
+        let receiver =
+            receiver.ok_or_else(|| io::Error::other("the logging driver has no log receiver address"))?;
         Ok(Self {
             backlog: Arc::new(backlog),
             task: origin.task,
@@ -88,11 +89,11 @@ impl Forwarder {
         tokio::select! {
             () = self.forward() => {}
             () = self.expire(&retention) => {
-                tracing::warn!(task.id = %self.task, receiver = self.destination, "dropping the undelivered logs of a removed task");
+                tracing::warn!(task.id = %self.task, receiver = self.destination, "discarding a removed task's logs that could not be forwarded to the log receiver");
             }
         }
         if let Err(error) = self.on_disk(Backlog::delete).await {
-            tracing::warn!(task.id = %self.task, %error, "cannot remove a log forwarder's files");
+            tracing::warn!(task.id = %self.task, %error, "cannot remove a task's leftover log forwarding files");
         }
     }
 
@@ -142,7 +143,7 @@ impl Forwarder {
                 sending.await?;
             }
             if batch.follows_gap {
-                tracing::warn!(task.id = %self.task, "log rotation deleted output before it was forwarded");
+                tracing::warn!(task.id = %self.task, "some of the task's logs were not forwarded: log rotation deleted them first");
             }
             if let Err(error) = self.on_disk(move |backlog| backlog.advance(batch.next)).await {
                 // The disk check reports a full disk.

@@ -53,7 +53,7 @@ async fn within_limits<T>(
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
     tokio::select! {
-        () = given_up.cancelled() => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the transfer was cancelled")),
+        () = given_up.cancelled() => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the volume transfer was cancelled")),
         done = tokio::time::timeout(SILENCE_LIMIT, work) => {
             done.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the other node")))
         }

@@ -113,7 +113,11 @@ async fn receive(
             }
             Some(Heard::InputEnd(_)) => input = None,
             Some(Heard::Taken(pieces)) => window.give(pieces),
-            _ => return Err(Status::invalid_argument("port-forward protocol error: unexpected message")),
+            _ => {
+                return Err(Status::invalid_argument(
+                    "protocol error: the client sent an unexpected message during port forwarding",
+                ));
+            }
         }
     }
     Ok(())

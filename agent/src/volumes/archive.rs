@@ -160,7 +160,9 @@ pub(crate) struct Rationed<'a, R> {
 impl<R: Read> Read for Rationed<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         if self.left.get() == 0 {
-            return Err(io::Error::other("an archive entry's name and attributes exceed the size limit"));
+            return Err(io::Error::other(
+                "invalid archive: a file's name and attributes exceed the size limit",
+            ));
         }
         let most = usize::try_from(self.left.get()).unwrap_or(usize::MAX).min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;

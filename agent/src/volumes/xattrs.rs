@@ -73,7 +73,7 @@ impl<'a, R: Read> WithoutAttributes<'a, R> {
         let mut rest = Vec::new();
         while !records.is_empty() {
             let (key, value, more) = swarm_image::pax_record(records)
-                .ok_or_else(|| io::Error::other("an extended header of the archive is corrupt"))?;
+                .ok_or_else(|| io::Error::other("invalid archive: an extended (pax) header is corrupt"))?;
             if let Some(name) = key.strip_prefix(PREFIX.as_bytes()) {
                 self.found.borrow_mut().push((name.to_vec(), value.to_vec()));
             } else {

@@ -114,7 +114,7 @@ async fn encrypt(outside: File) -> anyhow::Result<()> {
     }
     // Who waits for the devices waits for the end of this.
     nix::unistd::dup2_stderr(File::options().write(true).open("/dev/null")?)?;
-    Ok(served.join_next().await.context("no WireGuard interfaces are configured")??)
+    Ok(served.join_next().await.context("internal error: no WireGuard interfaces are configured")??)
 }
 
 async fn serve(mut tunnel: Tunnel, listener: UnixListener) {

@@ -81,7 +81,10 @@ impl AgentCore {
     pub(super) fn departure_due(&mut self, now: Timestamp) {
         match &mut self.going {
             Some(going) if going.stops => {
-                tracing::warn!("timed out waiting for containers to stop");
+                tracing::warn!(
+                    "timed out waiting for containers to stop before this node shuts down or leaves the \
+                     cluster; continuing anyway"
+                );
                 going.is_over = true;
             }
             Some(_) | None => self.stop_what_is_left(now),

@@ -52,7 +52,7 @@ impl AgentCore {
                 }
             }
             Err(error) => {
-                tracing::error!(error, "cannot configure overlay networks");
+                tracing::error!(error, "cannot configure overlay networks on this node; retrying");
                 self.networks.kernel.failed();
                 self.timers.set(Timer::Mesh, now + NETWORK_RETRY);
             }

@@ -254,7 +254,8 @@ impl AgentCore {
             if self.awaits_primary(task) {
                 self.block(
                     task,
-                    "waiting for the task whose network this sidecar shares to restart".to_owned(),
+                    "waiting for this sidecar's primary task to restart; the sidecar shares its network"
+                        .to_owned(),
                 );
                 continue;
             }

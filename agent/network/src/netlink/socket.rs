@@ -35,13 +35,13 @@ pub enum Subsystem {
 /// A request to the kernel that did not succeed.
 #[derive(Debug, Error)]
 pub enum NetlinkError {
-    #[error("cannot open a netlink socket for {subsystem:?}")]
+    #[error("cannot open a netlink socket to the kernel (type {subsystem:?})")]
     Open { subsystem: Subsystem, source: io::Error },
     #[error("cannot {action}: netlink I/O failed")]
     Talk { action: String, source: io::Error },
     #[error("the kernel refused to {action}{}", hint(.detail))]
     Refused { action: String, intent: Intent, detail: Option<String>, source: io::Error },
-    #[error("cannot {action}: concurrent changes repeatedly interrupted the netlink dump")]
+    #[error("cannot {action}: the kernel's list kept changing while it was being read")]
     Unsettled { action: String },
 }
 

@@ -38,7 +38,10 @@ impl Programs {
     pub fn look(&mut self, host_ips: &HostIps) -> BTreeMap<Port, Listener> {
         self.listeners.look(host_ips).unwrap_or_else(|error| {
             let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot list the host's listening ports");
+            tracing::warn!(
+                error,
+                "cannot list the host's listening ports; conflicts with published ports may go undetected"
+            );
             BTreeMap::new()
         })
     }

@@ -131,7 +131,7 @@ impl State {
         if let Err(error) = transaction.commit(&mut self.netfilter) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "cannot update the nftables tables incrementally; reloading them"
+                "cannot apply a change to swarmd's nftables rules; reloading all of them instead"
             );
             return self.reload();
         }

@@ -215,7 +215,11 @@ impl State {
 
 pub fn warn_of_captives(error: &NetlinkError) {
     let error = error as &dyn std::error::Error;
-    tracing::warn!(error, "cannot delete conntrack entries for tasks that no longer serve a published port");
+    tracing::warn!(
+        error,
+        "cannot delete the conntrack entries of tasks that no longer serve a published port; open \
+         connections to them may hang"
+    );
 }
 
 /// Notes the change of a port's backends; `None`: it was not published.

@@ -171,7 +171,11 @@ fn look_at_overlays(overlays: &Mutex<Overlays>) {
     match repaired {
         Ok(0) => {}
         Ok(tasks) => {
-            tracing::warn!(tasks, "restored missing forwarding entries for tasks on an overlay network")
+            tracing::warn!(
+                tasks,
+                "repaired an overlay network: restored the missing forwarding (FDB) entries for tasks on \
+                 other nodes"
+            )
         }
         Err(error) => {
             let error = &error as &dyn std::error::Error;

@@ -61,7 +61,8 @@ impl NodeNetwork {
         {
             tracing::warn!(
                 task = name,
-                "cannot move the task's default route to its overlay network: the kernel lacks {option}"
+                "cannot make the overlay network the task's default route, so the task keeps its current \
+                 one: the kernel lacks {option}"
             );
             return Ok(());
         }

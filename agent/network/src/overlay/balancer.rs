@@ -200,7 +200,7 @@ impl Balancer {
 pub fn warn_of_captives(error: &(dyn std::error::Error + 'static)) {
     tracing::warn!(
         error,
-        "cannot delete a task's conntrack entries for tasks that were removed from load balancing"
+        "cannot delete the conntrack entries of removed tasks; open connections to them may hang"
     );
 }
 

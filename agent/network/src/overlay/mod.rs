@@ -88,13 +88,13 @@ pub enum OverlayError {
     Unknown { number: u16 },
     #[error(transparent)]
     Task(#[from] TaskError),
-    #[error("cannot use the network namespace of a task or overlay network")]
+    #[error("cannot access the network namespace of a task or overlay network")]
     Namespace(#[source] io::Error),
     #[error("an interface of the overlay network is missing")]
     Vanished,
-    #[error("WireGuard tunnels are not set up on this node")]
+    #[error("the network is encrypted, but this node's WireGuard tunnels are not set up")]
     NoTunnels,
-    #[error("cannot configure the network")]
+    #[error("cannot configure the overlay network")]
     Netlink(#[from] NetlinkError),
 }
 
@@ -278,7 +278,8 @@ impl Overlays {
                     tracing::warn!(
                         task,
                         error,
-                        "cannot update the task's nftables rules for service virtual IPs"
+                        "cannot update the task's load-balancing rules (nftables); its connections to \
+                         services may fail"
                     );
                 }
                 Err(_) => {}
@@ -383,14 +384,15 @@ impl Overlays {
             if member.balancer.mend().is_ok_and(|was_changed| was_changed) {
                 tracing::warn!(
                     task,
-                    "restored the nftables rules for service virtual IPs after the task modified them"
+                    "a task changed the load-balancing rules (nftables) in its network namespace; swarmd \
+                     restored them"
                 );
             }
             if member.repair_primary().is_ok_and(|was_changed| was_changed) {
                 tracing::warn!(
                     task,
-                    "restored the nftables rules and routes for a task's external traffic after \
-                     they were modified"
+                    "a task's routes or nftables rules for traffic outside the cluster were changed; \
+                     swarmd restored them"
                 );
             }
             if Instant::now() >= end {

@@ -42,7 +42,7 @@ impl Overlays {
         let mut member = None;
         for one in self.members.values_mut().filter(|it| it.ports.contains_key(&number)) {
             if !one.balancer.is_whole()? {
-                differences.push("a task's nftables rules for service virtual IPs were modified".to_owned());
+                differences.push("a task's load-balancing rules (nftables) were changed".to_owned());
             }
             one.balancer.add_counts(&mut counted)?;
             if member.is_none() {

@@ -62,9 +62,9 @@ const SETTINGS: [(&str, &str); 4] = [
 /// Opening encrypted tunnels, or changing them.
 #[derive(Debug, Error)]
 pub enum TunnelError {
-    #[error("cannot use the network namespace of the WireGuard tunnels")]
+    #[error("cannot access the network namespace of the WireGuard tunnels")]
     Namespace(#[source] io::Error),
-    #[error("an interface of the WireGuard tunnels is missing")]
+    #[error("a WireGuard interface for encrypted networks is missing on this node")]
     Vanished,
     #[error("the userspace WireGuard process is not responding")]
     Process(#[source] io::Error),

@@ -195,7 +195,7 @@ pub(super) async fn watch(node: Arc<Local>, task: TaskId, container: Arc<Contain
         () = node.stopping.cancelled() => return,
         // The shim ends right after the container.
         ended = ended(container.shim_pidfd()) => if let Err(error) = ended {
-            tracing::error!(task.id = %task, %error, "cannot wait for the container to exit");
+            tracing::error!(task.id = %task, %error, "cannot monitor the container; swarmd may not notice when it exits");
             return;
         }
     }
@@ -302,7 +302,8 @@ pub(super) fn renew_files(node: Arc<Local>, assignment: Arc<Assignment>, files: 
             match signal.parse::<Signal>() {
                 Ok(signal) => send(&node, task, |container| container.signal(signal)),
                 Err(error) => {
-                    tracing::error!(task.id = %task, %error, "cannot signal the task that its secrets changed")
+                    tracing::error!(task.id = %task, %error, "cannot send the signal that tells the task its secrets changed; it may keep \
+                         using the old values")
                 }
             }
         }

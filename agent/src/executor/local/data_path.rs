@@ -262,7 +262,10 @@ fn adopt_all(node: &Local, network: &NodeNetwork) -> bool {
     let stored = match node.state.load() {
         Ok(stored) => stored,
         Err(error) => {
-            tracing::error!(error = chain(&error), "cannot recover the network state of running tasks");
+            tracing::error!(
+                error = chain(&error),
+                "cannot resume managing the networks of running tasks; they may be unreachable"
+            );
             return false;
         }
     };
@@ -274,7 +277,7 @@ fn adopt_all(node: &Local, network: &NodeNetwork) -> bool {
             Ok(()) => all,
             Err(error) => {
                 let task = record.assignment.task;
-                tracing::error!(task.id = %task, error, "cannot recover the network state of a running task");
+                tracing::error!(task.id = %task, error, "cannot resume managing a running task's network; the task may be unreachable");
                 false
             }
         }
@@ -291,7 +294,8 @@ fn adopt(node: &Local, network: &NodeNetwork, assignment: &Assignment) -> Result
     adopted.map_err(|error| chain(&error))?;
     networks::adopt(node, network, assignment, &container)?;
     if let Err(error) = start_relays(&container, assignment) {
-        tracing::error!(task.id = %assignment.task, error, "cannot start the process that adds PROXY protocol headers; a port of the running task is unreachable");
+        tracing::error!(task.id = %assignment.task, error, "a running task's PROXY protocol port is unreachable: cannot start the process that adds the \
+             PROXY headers");
     }
     publish(network, assignment)
 }
@@ -314,7 +318,7 @@ pub(super) fn take_over(node: Arc<Local>, assignment: Arc<Assignment>) {
             Err(error) => Err(error),
         };
         if let Err(error) = adopted {
-            tracing::error!(task.id = %task, error, "cannot recover the network state of a running task");
+            tracing::error!(task.id = %task, error, "cannot resume managing a running task's network; the task may be unreachable");
         }
     });
 }

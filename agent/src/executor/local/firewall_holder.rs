@@ -35,9 +35,8 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         Err(error) => {
             tracing::warn!(
                 %error,
-                "cannot start the firewall helper process, which protects swarmd's nftables rules: \
-                 while swarmd is stopped, `nft flush ruleset` may leave containers without a \
-                 firewall"
+                "cannot start the firewall helper process that protects swarmd's nftables rules; if `nft flush \
+                 ruleset` is run while swarmd is stopped, containers may be left without a firewall"
             );
             Ok(socket)
         }

@@ -8,7 +8,11 @@ use crate::error_text::chain;
 /// The agent has ended, its containers go on.
 pub(super) fn hand_over(node: &Local) {
     if let Err(error) = leave(node) {
-        tracing::error!(error, "cannot prepare the nftables tables to stay active after swarmd exits");
+        tracing::error!(
+            error,
+            "cannot prepare this node's network for swarmd's exit; running containers may lose \
+             connectivity or firewall rules until swarmd starts again"
+        );
     }
 }
 

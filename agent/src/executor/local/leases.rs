@@ -120,8 +120,8 @@ pub(super) async fn keep(node: Arc<Local>) {
         };
         if end.replace(until).is_none() {
             tracing::info!(
-                "tasks may write to their storage again: the managers renewed their time-limited \
-                 permission"
+                "tasks can write to their shared storage or replicated volumes: the managers renewed the \
+                 write leases (time-limited permissions to write)"
             );
         }
         let renewed = fenced.into_iter().filter(|(task, _)| granted.contains(task));
@@ -129,7 +129,8 @@ pub(super) async fn keep(node: Arc<Local>) {
             // Not waited for: a shim that hangs must not cost others their leases.
             node.work.spawn_blocking(move || {
                 if let Err(error) = container.renew_lease(until) {
-                    tracing::warn!(task.id = %task, error = chain(&error), "cannot renew the task's lease (its time-limited permission to write to storage)");
+                    tracing::warn!(task.id = %task, error = chain(&error), "cannot renew the task's lease (its time-limited permission to write to storage); \
+                         the task is frozen if the lease expires");
                 }
             });
         }

@@ -155,8 +155,8 @@ fn copy(
         tracing::warn!(
             volume = key.volume,
             reason,
-            "cannot track file changes while moving the volume, so all its data is reread to find \
-             them; its tasks will be down longer"
+            "moving the volume will stop its tasks for longer: file changes cannot be tracked, so all of \
+             its data must be read again"
         );
     }
     let (mut rounds, mut round) = (Vec::new(), 0);

@@ -286,8 +286,11 @@ pub(super) fn adopt(
         .into_iter()
         .filter(|file| !docker_socket::is_listener(file));
     let (Some(udp), Some(tcp)) = (kept.next(), kept.next()) else {
-        return Err("cannot recover the task's network state: its supervisor process (shim) has none saved"
-            .to_owned());
+        return Err(
+            "cannot recover the task's network state: its supervisor process (shim) does not hold the \
+             task's DNS sockets"
+                .to_owned(),
+        );
     };
     for namespace in kept {
         network.adopt_overlay(namespace).map_err(|error| chain(&error))?;

@@ -90,7 +90,8 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
 
 fn adopt_docker_socket(node: &Local, task: TaskId, container: &Container) -> Option<DropGuard> {
     node.docker_sockets.adopt(task, container).unwrap_or_else(|error| {
-        tracing::error!(task.id = %task, %error, "cannot recover the task's Docker socket; replace the task");
+        tracing::error!(task.id = %task, %error, "cannot reopen the Docker socket mounted in the task, so the task cannot use the Docker API; \
+             recreate it with swarmctl service update --force");
         None
     })
 }

@@ -78,5 +78,8 @@ fn write_all(node: &Arc<Local>) {
 }
 
 fn failed(error: StateError) {
-    tracing::error!(error = chain(&error), "cannot write the agent's state to disk");
+    tracing::error!(
+        error = chain(&error),
+        "cannot save this node's task state to disk; recent changes may be lost if swarmd restarts"
+    );
 }

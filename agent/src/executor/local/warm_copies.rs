@@ -208,8 +208,8 @@ impl Follower {
 
 fn too_much() -> String {
     format!(
-        "cannot update the volume's standby copy: reading the latest changes would pause its tasks \
-         for more than {} s; the tasks write too much, or the file system is neither ext4 nor XFS",
+        "cannot update the volume's standby copy without pausing its tasks for more than {} s: the tasks \
+         write too much, or the file system is neither ext4 nor XFS",
         PAUSE_LIMIT.as_secs()
     )
 }

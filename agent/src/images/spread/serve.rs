@@ -68,7 +68,9 @@ impl Spread {
     async fn give_piece(&self, call: &mut Arrived, image: &SharedImage, parts: &Parts) -> io::Result<()> {
         let length = usize::from(within(call.read_u16()).await?);
         if length > Pieces::MAX_BYTES {
-            return Err(io::Error::other("protocol error: another node requested too many image chunks"));
+            return Err(io::Error::other(
+                "protocol error: another node requested too many parts of an image at once",
+            ));
         }
         let wanted = Pieces(read(call, length).await?);
         let until = Instant::now() + WAIT;

@@ -148,7 +148,7 @@ fn a_sidecar_restarts_after_its_primary_task() {
         > prepared b
         > pass 100
         prepare a
-        send b=starting(waiting for the task whose network this sidecar shares to restart)
+        send b=starting(waiting for this sidecar's primary task to restart; the sidecar shares its network)
         > prepared a
         start a
         > started a
