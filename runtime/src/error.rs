@@ -39,7 +39,7 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot set up the cgroup device filter")]
+    #[error("cannot set up the cgroup rules that restrict container access to devices")]
     Devices(#[source] io::Error),
 }
 
@@ -135,7 +135,7 @@ pub enum SessionError {
 
 /// Why the containers of a directory cannot be found again.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot read the containers in {path}", path = path.display())]
+#[error("cannot list this node's existing containers in {path}", path = path.display())]
 pub struct AdoptError {
     pub(crate) path: PathBuf,
     #[source]

@@ -197,7 +197,7 @@ impl Opening {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!(
-                        "protocol error: unexpected response {answer:?} from the container's \
+                        "internal error: unexpected response {answer:?} from the container's \
                          supervisor process"
                     ),
                 ),
@@ -316,7 +316,7 @@ impl Session {
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "protocol error: unexpected message from the container's supervisor process: \
+                    "internal error: unexpected message from the container's supervisor process: \
                      {other:?}"
                 ),
             )),

@@ -123,6 +123,7 @@ pub fn receive_document<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Op
 
 fn too_large() -> String {
     format!(
-        "the message to or from the container's supervisor process exceeds the limit of {DOCUMENT_LIMIT_BYTES} bytes"
+        "the request or response is too large for the container's supervisor process; \
+         the limit is {DOCUMENT_LIMIT_BYTES} bytes"
     )
 }

@@ -171,7 +171,7 @@ impl Runtime {
         if started.is_err()
             && let Err(error) = clean_up(self, &id)
         {
-            tracing::warn!(container.id = id, %error, "cannot clean up a container that failed to start");
+            tracing::warn!(container.id = id, %error, "cannot clean up a container that failed to start; its files or cgroup may remain");
         }
         started
     }
@@ -256,7 +256,7 @@ impl Runtime {
                 continue;
             };
             let state = self.find(id).unwrap_or_else(|error| {
-                tracing::warn!(container.id = id, %error, "cannot read the container's state files");
+                tracing::warn!(container.id = id, %error, "cannot read the container's state files; treating the container as no longer running");
                 FoundState::Lost
             });
             found.push(Found { id: id.to_owned(), state });

@@ -29,7 +29,8 @@ impl SharedDirectories {
         let known = match atomic_files::read_bounded(&file, FILE_LIMIT_BYTES) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
                 // Nothing that runs may end because of it.
-                tracing::warn!(%error, file = %file.display(), "ignoring the corrupt list of host directories that containers can write to");
+                tracing::warn!(%error, file = %file.display(), "ignoring the corrupt list of host directories that containers can write to; new bind mounts \
+                    may follow symbolic links that earlier containers created there");
                 BTreeSet::new()
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),

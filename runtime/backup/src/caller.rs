@@ -41,7 +41,7 @@ impl Worker {
             .current_dir("/")
             .kill_on_drop(true)
             .spawn()?;
-        let piped = || io::Error::other("cannot open the pipes to the backup process");
+        let piped = || io::Error::other("internal error: cannot open the pipes to the backup process");
         let hears = process.stdin.take().ok_or_else(piped)?;
         let says = process.stdout.take().ok_or_else(piped)?;
         let mut worker = Self { _process: process, hears, says, begun: Bytes::new() };

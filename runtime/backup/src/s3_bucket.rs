@@ -125,7 +125,10 @@ impl Store for Bucket {
                 return Ok(found);
             }
         }
-        Err(io::Error::other(format!("the S3 listing of {} has more than {MAX_PAGES} pages", self.prefix)))
+        Err(io::Error::other(format!(
+            "cannot list backups: too many S3 objects under {} (more than {MAX_PAGES} pages of results)",
+            self.prefix
+        )))
     }
 
     fn read(&self, file: &str) -> io::Result<Box<dyn Read + '_>> {

@@ -99,7 +99,9 @@ fn read_back(
             return Ok(());
         }
         if length == 0 || total > expected {
-            return Err(Failure::Corrupt(format!("read {total} bytes of the archive instead of {expected}")));
+            return Err(Failure::Corrupt(format!(
+                "reading it back returned {total} bytes of archive data instead of {expected}"
+            )));
         }
         if Instant::now() >= next_report {
             report().map_err(unverified)?;

@@ -53,7 +53,8 @@ fn work(hears: &mut impl Read, says: &mut impl Write) -> io::Result<()> {
     match task {
         Task::Put { at_micros, keep, .. } => {
             let at = i64::try_from(at_micros).ok().and_then(|at| Timestamp::from_microsecond(at).ok());
-            let at = at.ok_or_else(|| io::Error::other("the backup timestamp is out of range"))?;
+            let at = at
+                .ok_or_else(|| io::Error::other("cannot create the backup: its timestamp is out of range"))?;
             put(&*store, Backup::new(at, keep.is_some()), keep, (hears, says))
         }
         Task::Get { backup } => get(&*store, &name, backup, says),

@@ -143,7 +143,7 @@ pub enum ImportError {
         source: ManifestError,
     },
     /// The store failed.
-    #[error("cannot store the archive's content")]
+    #[error("cannot write the archive's images to the image store")]
     Store {
         /// Why.
         #[source]

@@ -136,7 +136,9 @@ pub enum LayerError {
         source: io::Error,
     },
     /// The content is not what the image's configuration states.
-    #[error("layer {layer} has diff ID {actual}, but the image configuration expects {expected}")]
+    #[error(
+        "image layer {layer} is corrupt: its uncompressed content has digest {actual}, but the image configuration expects {expected}"
+    )]
     WrongDigest {
         /// The layer's blob.
         layer: Digest,

@@ -151,7 +151,9 @@ impl ContentStore {
         let size = self.size(&digest)?;
         if size != descriptor.size || size > limit {
             let expected = descriptor.size;
-            return Err(damaged(format!("size is {size} bytes, expected {expected} (limit {limit})")));
+            return Err(damaged(format!(
+                "its size is {size} bytes, but must be {expected} and at most {limit}"
+            )));
         }
         let mut bytes = Vec::new();
         let read = self.open_blob(&digest)?.take(size + 1).read_to_end(&mut bytes);

@@ -57,7 +57,7 @@ impl DeviceProgram {
                     [] => attach(program, path),
                     given => load(given).and_then(|program| attach(&program, path)),
                 };
-                attached.map_err(|e| CgroupError::new("attach the device filter to", path, e))
+                attached.map_err(|e| CgroupError::new("restrict device access for cgroup", path, e))
             }
             (Self::Legacy, None, _) | (Self::Unified(_), _, None) => {
                 unreachable!("the form was chosen for this host")

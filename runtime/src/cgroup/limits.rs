@@ -131,7 +131,8 @@ fn weigh_disks(place: &Place<'_>, weight: u32) -> Result<(), CgroupError> {
         }
         Some(file) => write_file(&file, &weight.to_string()),
         None => {
-            let missing = "no I/O scheduler on this host supports weights; use BFQ";
+            let missing =
+                "no I/O scheduler on this host supports weights; switch the disk to the BFQ scheduler";
             Err(CgroupError::new("set the block I/O weight of", path, io::Error::other(missing)))
         }
     }

@@ -120,9 +120,7 @@ fn explain(error: Errno) -> String {
 }
 
 fn c_strings(strings: Vec<String>) -> Result<Vec<CString>, Failure> {
-    strings
-        .into_iter()
-        .map(CString::new)
-        .collect::<Result<_, _>>()
-        .map_err(|error| Failure::setup("pass arguments and environment", &error))
+    strings.into_iter().map(CString::new).collect::<Result<_, _>>().map_err(|error| {
+        Failure::setup("pass the arguments and environment variables to the command", &error)
+    })
 }

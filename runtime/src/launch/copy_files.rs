@@ -34,11 +34,11 @@ pub fn run(launch: &Launch, copy: &CopySpec, mut parts: Parts, report: OwnedFd) 
         refuse(&report, failure);
     }
     if let Err(error) = exec::become_harmless().and_then(|()| filter.install()) {
-        refuse(&report, Failure::setup("drop host privileges", &error));
+        refuse(&report, Failure::setup("drop privileges before copying files", &error));
     }
     // Who copies is hung up on as a command is: with its process group.
     if let Err(error) = begin_session(false) {
-        refuse(&report, Failure::setup("create a process session", &error));
+        refuse(&report, Failure::setup("start the command in a new session (setsid)", &error));
     }
     exec::wait_for_word(&report);
     // Its end says that the copying has begun.

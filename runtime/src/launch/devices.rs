@@ -76,7 +76,11 @@ fn add(root: &RootFs, node: &Node, users: Option<&UserNamespace>) -> io::Result<
 /// The null device, and nothing that an image has put in its place.
 pub fn open_null(root: &RootFs) -> io::Result<OwnedFd> {
     let null = root.resolve(Path::new("/dev/null"), OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
-    if is_null(&null)? { Ok(null) } else { Err(io::Error::other("/dev/null is not the null device")) }
+    if is_null(&null)? {
+        Ok(null)
+    } else {
+        Err(io::Error::other("/dev/null in the container has been replaced by another file"))
+    }
 }
 
 pub fn is_null(file: &OwnedFd) -> Result<bool, Errno> {

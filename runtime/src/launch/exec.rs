@@ -73,7 +73,9 @@ pub fn run(cgroup: &Cgroup, process: &Process, parts: Parts, report: OwnedFd) ->
                 |()| if reaps_orphans { subreaper::continue_in_child(report.as_raw_fd()) } else { Ok(()) };
             match begin_session(process.terminal).and(filter).and_then(reap) {
                 Ok(()) => refuse(&report, command.execute()),
-                Err(error) => refuse(&report, Failure::setup("create a process session", &error)),
+                Err(error) => {
+                    refuse(&report, Failure::setup("start the command in a new session (setsid)", &error))
+                }
             }
         }
         Err(error) => refuse(&report, fork_failure(&error)),
@@ -111,7 +113,9 @@ fn prepare(cgroup: &Cgroup, process: &Process, parts: Parts, report: &OwnedFd) -
 
 /// Joins the container's cgroup and all of its namespaces but that of users; that of processes is for children only.
 pub fn enter(cgroup: &Cgroup, init: OwnedFd) -> Result<(), Failure> {
-    cgroup.join_legacy().map_err(|error| Failure::setup("join the cgroup", &error))?;
+    cgroup
+        .join_legacy()
+        .map_err(|error| Failure::setup("move the process into the container's cgroup", &error))?;
     let all = [libc::CLONE_NEWCGROUP, libc::CLONE_NEWNET, sys::CONTAINER_NAMESPACES];
     let all = all.into_iter().fold(0, |all, one| all | one);
     let all = ThreadNameSpaceType::from_bits_retain(all.cast_unsigned());

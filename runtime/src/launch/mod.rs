@@ -91,13 +91,13 @@ impl Report {
 
 /// Ties this process to its parent, the shim: whoever kills the shim kills it too.
 fn die_with(shim: BorrowedFd<'_>) -> Result<(), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::setup("set the parent-death signal", error);
+    let failed = |error: &dyn std::error::Error| Failure::setup("start the container process", error);
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|error| failed(&error))?;
     // It may have died before the tie was made.
     match ended(shim) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(failed(&io::Error::other("the container's supervisor process has exited"))),
+        Ok(true) => Err(failed(&io::Error::other("its supervisor process (shim) exited unexpectedly"))),
         Err(error) => Err(failed(&error)),
     }
 }
@@ -174,7 +174,7 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     mounts.set(&blueprint.sysctls)?;
     mounts
         .protect(&root, &blueprint.read_only, &blueprint.masked, &null)
-        .map_err(|error| Failure::setup("hide or write-protect sensitive paths", &error))?;
+        .map_err(|error| Failure::setup("set up the container's masked and read-only paths", &error))?;
     let standard = StandardFiles::open(standard, null, &root, report)?;
     standard.mount_console(&root)?;
     given_files::mount(&root, &blueprint.given_files, &directory, users)?;
@@ -191,7 +191,7 @@ fn make(blueprint: Blueprint, parts: Parts<'_>, report: &OwnedFd) -> Result<Read
     standard
         .install()
         .and_then(|()| sys::hand_over_standard_files_and(process.further_files))
-        .map_err(|error| Failure::setup("connect the container's output", &error))?;
+        .map_err(|error| Failure::setup("connect the container's stdout and stderr", &error))?;
     // From here on only what every filter of system calls lets through.
     privileges::take_on(&process, &user, &standard, users)?;
     Ok(Ready { command, process, shim, held, errands })
@@ -205,7 +205,7 @@ fn begin(process: &Process, shim: Option<&OwnedFd>, report: &OwnedFd) -> Result<
         die_with(shim.as_fd())?;
     }
     sys::reset_signals().map_err(|error| Failure::setup("reset signals", &error))?;
-    let failed = |error| Failure::setup("create a process session", &error);
+    let failed = |error| Failure::setup("start the command in a new session (setsid)", &error);
     begin_session(process.terminal && !process.init).map_err(failed)?;
     if process.init {
         reaper::continue_in_child(report.as_raw_fd())
@@ -219,7 +219,7 @@ fn begin(process: &Process, shim: Option<&OwnedFd>, report: &OwnedFd) -> Result<
 fn set_oom_score(process: &Process) -> Result<(), Failure> {
     let Some(score) = process.oom_score_adj else { return Ok(()) };
     fs::write("/proc/self/oom_score_adj", score.to_string())
-        .map_err(|error| Failure::setup("set the OOM score", &error))
+        .map_err(|error| Failure::setup("set the container's OOM score adjustment", &error))
 }
 
 /// Joins what the fork could not give: version 1 cgroups, a namespace for them, those that are there already.
@@ -228,8 +228,12 @@ fn enter_namespaces(
     namespaces: Vec<(ThreadNameSpaceType, OwnedFd)>,
     own_cgroup_view: bool,
 ) -> Result<(), Failure> {
-    cgroup.join_legacy().map_err(|error| Failure::setup("join the cgroup", &error))?;
-    let failed = |error: rustix::io::Errno| Failure::setup("enter the namespaces", &io::Error::from(error));
+    cgroup
+        .join_legacy()
+        .map_err(|error| Failure::setup("move the process into the container's cgroup", &error))?;
+    let failed = |error: rustix::io::Errno| {
+        Failure::setup("set up the container's namespaces", &io::Error::from(error))
+    };
     if own_cgroup_view {
         // SAFETY: the process has one thread and shares no file table with another.
         unsafe { unshare_unsafe(UnshareFlags::NEWCGROUP) }.map_err(failed)?;

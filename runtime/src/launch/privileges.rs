@@ -31,7 +31,7 @@ pub fn take_on(
     files: &StandardFiles,
     users: Option<&UserNamespace>,
 ) -> Result<(), Failure> {
-    limit(&process.limits).map_err(|error| Failure::setup("set the resource limits", &error))?;
+    limit(&process.limits).map_err(|error| Failure::setup("set the container's ulimits", &error))?;
     let failed = |error: io::Error| Failure::setup("switch to the container's user", &error);
     let (owner, _) = owner_outside(users, (user.uid, user.gid)).map_err(failed)?;
     files.allow_reopening();
@@ -84,7 +84,7 @@ pub fn keep_only_files(users: Option<&UserNamespace>) -> Result<(), Failure> {
     set_no_new_privs(true)
         .and_then(|()| users.map_or(Ok(()), UserNamespace::enter))
         .and_then(|()| become_ids((0, 0), &[], Capabilities::of_root(files, files)))
-        .map_err(|error| Failure::setup("drop host privileges", &io::Error::from(error)))
+        .map_err(|error| Failure::setup("drop the container process's privileges", &io::Error::from(error)))
 }
 
 fn limit(given: &[Ulimit]) -> io::Result<()> {

@@ -70,7 +70,7 @@ pub fn blueprint(launch: &Launch, confidential: Confidential) -> Result<Blueprin
 /// The container's own command, and what others in it are as well.
 pub fn process(spec: &ContainerSpec) -> Result<Process, Failure> {
     let held = capabilities::of(spec)
-        .map_err(|error| Failure::setup("resolve the container's capabilities", &error))?;
+        .map_err(|error| Failure::setup("determine the container's Linux capabilities", &error))?;
     Ok(Process {
         args: spec.args.clone(),
         env: spec.env.clone(),

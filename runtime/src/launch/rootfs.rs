@@ -262,8 +262,9 @@ impl RootFs {
 
     /// That of the container which this process has entered.
     pub fn of_this_process() -> Result<Self, Failure> {
-        Self::open(Path::new("/"))
-            .map_err(|error| Failure::setup("open the root directory", &std::io::Error::from(error)))
+        Self::open(Path::new("/")).map_err(|error| {
+            Failure::setup("open the container's root directory", &std::io::Error::from(error))
+        })
     }
 
     /// Opens a path of the image; links are followed as if the root were the container's.
@@ -315,7 +316,7 @@ impl RootFs {
     pub fn make_workdir(&self, path: &str) -> Result<OwnedFd, Failure> {
         let refused = |reason: String| Failure::Workdir { path: path.to_owned(), reason };
         if path.len() > WORKDIR_LIMIT {
-            return Err(refused(format!("longer than {WORKDIR_LIMIT} bytes")));
+            return Err(refused(format!("the path is longer than {WORKDIR_LIMIT} bytes")));
         }
         let path = if path.is_empty() { "/" } else { path };
         let directory = self.make_directory(Path::new(path)).map_err(|error| refused(reason(error)))?;

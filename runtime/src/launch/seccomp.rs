@@ -38,7 +38,7 @@ pub fn program(spec: &ContainerSpec) -> Result<Program, Failure> {
         return Ok(Program::default());
     }
     let held = capabilities::of(spec)
-        .map_err(|error| Failure::setup("resolve the container's capabilities", &error))?;
+        .map_err(|error| Failure::setup("determine the container's Linux capabilities", &error))?;
     let mut allowed: Vec<libc::c_long> = syscalls::ALWAYS.to_vec();
     for (capability, calls) in syscalls::WITH_CAPABILITY {
         if held.contains(*capability) {

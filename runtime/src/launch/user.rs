@@ -156,7 +156,7 @@ fn find(passwd: &str, group: &str, user: &str, additional: &[String]) -> Result<
     all.sort_unstable();
     all.dedup();
     if all.len() > GROUPS_LIMIT {
-        return Err(format!("is in more than {GROUPS_LIMIT} groups"));
+        return Err(format!("the user is in more than {GROUPS_LIMIT} groups"));
     }
     let home = account.map_or("/", |account| account.home);
     let home = if home.is_empty() { "/" } else { home };

@@ -26,8 +26,12 @@ impl Held {
         loop {
             let connection = match accept_with(&self.0, SocketFlags::CLOEXEC) {
                 Err(Errno::INTR) => continue,
-                other => other
-                    .map_err(|error| Failure::setup("wait for the start request", &io::Error::from(error)))?,
+                other => other.map_err(|error| {
+                    Failure::setup(
+                        "keep the created container waiting for the start command",
+                        &io::Error::from(error),
+                    )
+                })?,
             };
             // One that is gone has not started anything.
             if fd_passing::receive(&connection, &mut [0; 1]).is_ok_and(|word| word.length > 0) {

@@ -77,7 +77,7 @@ impl Containers {
         if made.is_err()
             && let Err(error) = self.clean_up(id, &record)
         {
-            tracing::warn!(container.id = id, %error, "cannot clean up after a failed container creation");
+            tracing::warn!(container.id = id, %error, "cannot clean up a container that could not be created; its files or cgroup may remain");
         }
         made
     }
@@ -152,8 +152,8 @@ impl Containers {
         cgroup.create_with(&resources::settings(limits))?;
         cgroup.write_unified(&limits.unified)?;
         let devices = resources::devices(&limits.devices).map_err(invalid)?;
-        let program =
-            DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
+        let program = DeviceProgram::prepare(&self.layout)
+            .map_err(Error::io("set up the cgroup rules that restrict container access to devices"))?;
         Ok(program.restrict(cgroup, &devices)?)
     }
 }
@@ -184,8 +184,7 @@ pub fn await_made(
     report: &OwnedFd,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<OwnedFd>, Failure> {
-    let failed =
-        |error: io::Error| Failure::setup("read the startup status of the container's PID 1", &error);
+    let failed = |error: io::Error| Failure::setup("check whether the container's PID 1 started", &error);
     let (mut made, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) = receive_document(report).map_err(failed)? {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {

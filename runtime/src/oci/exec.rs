@@ -85,7 +85,7 @@ impl Containers {
 }
 
 fn await_running(report: &OwnedFd) -> Result<(Pid, Option<OwnedFd>), Failure> {
-    let failed = |error: io::Error| Failure::setup("read the startup status of the command", &error);
+    let failed = |error: io::Error| Failure::setup("check whether the command started", &error);
     let (mut process, mut terminal) = (None, None);
     while let Some(Document { content, files, sender }) = receive_document(report).map_err(failed)? {
         match content.map_err(|reason| failed(io::Error::other(reason)))? {

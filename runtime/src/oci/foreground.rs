@@ -79,8 +79,8 @@ impl Containers {
         launch.cgroup.create(&launch.spec.resources)?;
         if !launch.spec.privileged {
             let rules: Vec<_> = launch.devices.iter().map(DeviceRule::from).collect();
-            let program =
-                DeviceProgram::prepare(&self.layout).map_err(Error::io("set up the cgroup device filter"))?;
+            let program = DeviceProgram::prepare(&self.layout)
+                .map_err(Error::io("set up the cgroup rules that restrict container access to devices"))?;
             program.restrict(&launch.cgroup, &rules)?;
         }
         let sources = mount_sources::open(&Bind::all(&launch.spec.mounts), &[])?;

@@ -280,7 +280,7 @@ impl Containers {
         // As the specification asks: each is run, whatever the others do.
         for hook in hooks.unwrap_or_default() {
             if let Err(failure) = hooks::run(&[hook], &json(&record.state(id, Status::Stopped))) {
-                tracing::warn!(%failure, "a poststop hook failed");
+                tracing::warn!(%failure, "a poststop hook failed; the container was deleted anyway");
             }
         }
         Ok(())

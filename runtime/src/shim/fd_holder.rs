@@ -83,8 +83,8 @@ impl Holder {
         // A file that the next daemon could not take back would be worse than none.
         let lost = || match complaint.trim() {
             "" => io::Error::other(
-                "swarmd's helper process for the firewall or encrypted tunnels was not found after \
-                 it was started",
+                "cannot start the helper process that keeps the firewall or encrypted tunnels active \
+                 while swarmd restarts: the process was not found after launch",
             ),
             complaint => io::Error::other(complaint),
         };

@@ -68,7 +68,7 @@ pub fn until_exit(mut started: Started, directory: &Directory, limits: LogLimits
 /// Without output and reaping there is nothing left to do: the runtime sees a lost container, and the kernel ends it with its
 /// parent.
 fn give_up(error: &io::Error) -> ! {
-    note!("cannot monitor the container: {error}");
+    note!("the container is killed because its supervisor process (shim) cannot monitor it: {error}");
     sys::exit_now(super::NOT_STARTED)
 }
 
@@ -78,13 +78,15 @@ fn clean_up(directory: &Directory) -> bool {
     let launch = match Launch::read(directory) {
         Ok(launch) => launch,
         Err(error) => {
-            note!("cannot read the container's launch configuration: {error}");
+            note!(
+                "cannot remove the exited container's cgroup: cannot read the container's configuration: {error}"
+            );
             return false;
         }
     };
     let oom = launch.cgroup.oom_kills().unwrap_or(0) > 0;
     if let Err(error) = launch.cgroup.destroy() {
-        note!("cannot remove the cgroup: {error}");
+        note!("cannot remove the exited container's cgroup: {error}");
     }
     oom
 }

@@ -105,7 +105,7 @@ fn open_all(binds: &[Bind<'_>], rules: &Rules<'_>) -> Result<Vec<Source>, Failur
     if binds.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |error: io::Error| Failure::setup("open the mount sources", &error);
+    let failed = |error: io::Error| Failure::setup("open the container's volumes and bind mounts", &error);
     let flags = SocketFlags::CLOEXEC;
     let (socket, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
         .map_err(|error| failed(error.into()))?;
@@ -230,7 +230,7 @@ fn is_empty_directory(found: &OwnedFd) -> io::Result<bool> {
 /// The shim: waits for the next answer.
 fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) -> Result<Source, Failure> {
     let Bind { source, target, .. } = *bind;
-    let failed = |error: io::Error| Failure::setup("open the mount sources", &error);
+    let failed = |error: io::Error| Failure::setup("open the container's volumes and bind mounts", &error);
     let mut answered = [PollFd::new(socket, PollFlags::IN)];
     if poll(&mut answered, Some(&ANSWER_WAIT)).map_err(|error| failed(error.into()))? == 0 {
         let waiting = ProcessId::of(opener).map_err(failed)?;
@@ -250,7 +250,8 @@ fn receive(socket: &OwnedFd, opener: i32, bind: &Bind<'_>, rules: &Rules<'_>) ->
     };
     if let Some((_, history)) = rules.of(source) {
         let recorded = history.record(source, &answer[..length] == MOUNT_POINT);
-        recorded.map_err(|error| Failure::setup("record the source of a bind mount", &error))?;
+        recorded
+            .map_err(|error| Failure::setup("save this node's list of bind-mounted host paths", &error))?;
     }
     let missing = || failed(io::Error::other("internal error: opening a mount source returned no file"));
     Ok(Source { mount: files.into_iter().next().ok_or_else(missing)?, kind })

@@ -37,8 +37,8 @@ impl Program {
     pub fn open(path: &Path, directory: &Path) -> io::Result<Self> {
         let copy = copy(path, directory).unwrap_or_else(|error| {
             // A full disk must not keep the daemon from starting.
-            tracing::warn!(%error, "cannot copy the swarmd binary for the container supervisor processes; they use the \
-                 original, which cannot be overwritten while they run");
+            tracing::warn!(%error, "cannot copy the swarmd binary; container supervisor processes run from the original file, \
+                so it cannot be overwritten in place while containers run");
             path.to_owned()
         });
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;

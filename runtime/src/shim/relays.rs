@@ -53,7 +53,9 @@ impl Relays {
             return if is_there { Ok(()) } else { relay.start() };
         }
         if self.0.len() == MAX_RELAYS {
-            return Err(io::Error::other("the container has too many ports that use the PROXY protocol"));
+            return Err(io::Error::other(format!(
+                "a container can have at most {MAX_RELAYS} ports that use the PROXY protocol"
+            )));
         }
         let netns = File::open(format!("/proc/{}/ns/net", init.as_raw_pid()))?;
         let own = File::open("/proc/thread-self/ns/net")?;
@@ -88,7 +90,7 @@ impl Relays {
             };
             if let Err(error) = started {
                 note!(
-                    "cannot restart the PROXY protocol relay for port {}; killing the container: \
+                    "cannot restart the process that adds PROXY protocol headers for port {}; killing the container: \
                      {error}",
                     relay.ports.to
                 );
@@ -119,7 +121,10 @@ impl Relay {
                 // Nothing of the shim is dropped here: it has other files by now.
                 let run = std::panic::AssertUnwindSafe(|| self.run(ended));
                 if let Ok(Err(error)) = std::panic::catch_unwind(run) {
-                    note!("the PROXY protocol relay for port {} failed: {error}", self.ports.to);
+                    note!(
+                        "the process that adds PROXY protocol headers for port {} failed: {error}",
+                        self.ports.to
+                    );
                 }
                 exit_now(0)
             }

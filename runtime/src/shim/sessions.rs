@@ -229,7 +229,10 @@ impl Subject {
             }
             Request::Relay(ports) => {
                 let listens = self.relays.ensure(self.init, ports);
-                let failure = format!("the PROXY protocol relay cannot listen on port {}", ports.from);
+                let failure = format!(
+                    "the process that adds PROXY protocol headers cannot listen on port {}",
+                    ports.from
+                );
                 self.answer(client, listens, &failure, sessions)
             }
             Request::Exec(ExecSpec { cares: true, .. }) if sessions > SESSIONS_LIMIT => crowded(&client),
@@ -248,7 +251,7 @@ impl Subject {
                 }
             },
             Request::Signal(_) | Request::Resize(_) | Request::Detach => {
-                client.refuse("protocol error: received a signal, resize or detach request outside an exec or attach session".to_owned());
+                client.refuse("internal error: the container received a signal, resize or detach request outside an exec or attach session".to_owned());
                 Session::Over
             }
         }

@@ -153,7 +153,9 @@ pub fn serve(arguments: impl Iterator<Item = OsString>) -> io::Result<Arguments>
     for directory in &cgroups {
         // A shim elsewhere is better than none.
         if let Err(error) = cgroup::join(directory) {
-            note!("cannot move the container supervisor processes out of swarmd's cgroup: {error}");
+            note!(
+                "cannot move the container supervisor processes out of swarmd's cgroup, so their resource usage counts as swarmd's: {error}"
+            );
         }
     }
     allow_huge_pages();

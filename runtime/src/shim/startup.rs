@@ -141,7 +141,7 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
             drop((outer, report, files.cgroup, files.kept));
             let confidential = files.confidential.as_ref().map(Confidential::receive).transpose();
             let blueprint = confidential
-                .map_err(|error| Failure::setup("receive secrets and configs", &error))
+                .map_err(|error| Failure::setup("pass secrets and configs to the container", &error))
                 .and_then(|confidential| profile::blueprint(&launch, confidential.unwrap_or_default()));
             let parts = Parts {
                 directory: directory.clone(),
@@ -173,14 +173,15 @@ fn launch(directory: &Directory, mut files: start_protocol::Files) -> Result<(Pr
             })?;
             let streams =
                 outer.or(terminal).ok_or_else(|| failed(io::Error::other("no terminal was allocated")))?;
-            let control = control_protocol::listen(directory)
-                .map_err(|error| Failure::setup("create the container's control socket", &error))?;
+            let control = control_protocol::listen(directory).map_err(|error| {
+                Failure::setup("create the container's socket for exec and attach", &error)
+            })?;
             let own = ProcessId::of(getpid().as_raw_nonzero().get()).map_err(failed)?;
             State { shim: own, init: identity }.write(directory).map_err(failed)?;
             // Not the daemon does it: it may be killed before, and the cgroup of a short command is gone when the daemon
             // hears of its start.
             let limited = launch.cgroup.limit_cpu(&launch.spec.resources);
-            limited.map_err(|error| Failure::setup("limit CPU time", &error))?;
+            limited.map_err(|error| Failure::setup("set the container's CPU limit", &error))?;
             let confidential = confidential.map(without_files).transpose().map_err(failed)?.flatten();
             let (awaits_client, lease) = (launch.spec.stdin, launch.spec.lease);
             let storage = sources.and_then(|sources| Storage::of(init, &binds, sources));
@@ -229,8 +230,7 @@ fn await_command(
     init: Pid,
     hooks: impl Fn() -> Result<(), Failure>,
 ) -> Result<Option<ContainerStreams>, Failure> {
-    let failed =
-        |error: &dyn Error| Failure::setup("read the startup status of the container's PID 1", error);
+    let failed = |error: &dyn Error| Failure::setup("check whether the container's PID 1 started", error);
     let (mut executing, mut terminal) = (false, None);
     while let Some(Document { content, files, .. }) =
         receive_document(report).map_err(|error| failed(&error))?

@@ -116,7 +116,7 @@ fn what_cannot_run_is_refused_with_a_shells_exit_code() {
         large
             .unwrap_err()
             .to_string()
-            .contains("args and env: the message to or from the container's supervisor process exceeds the limit of 131072 bytes")
+            .contains("args and env: the request or response is too large for the container's supervisor process; the limit is 131072 bytes")
     );
     host.runtime.remove("refused").unwrap();
 }

@@ -66,7 +66,7 @@ pub fn unplaced(file: BorrowedFd<'_>) -> io::Result<Vec<Extent>> {
 fn limit(extents: &[Extent]) -> io::Result<()> {
     if extents.len() > PIECES_LIMIT {
         return Err(io::Error::other(format!(
-            "the file is too fragmented: more than {PIECES_LIMIT} extents"
+            "the file is too fragmented to transfer: it has more than {PIECES_LIMIT} extents"
         )));
     }
     Ok(())

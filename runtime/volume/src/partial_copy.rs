@@ -91,7 +91,10 @@ fn lock(directory: &OwnedFd) -> io::Result<()> {
 impl Incoming {
     pub fn create(to: Destination<'_>) -> Result<Self, String> {
         if [to.name, to.id].iter().any(|part| part.is_empty() || part.contains('/')) {
-            return Err("invalid volume name or transfer ID: cannot be empty or contain a slash".to_owned());
+            return Err(
+                "cannot receive the volume: its name or the transfer's ID is empty or contains a slash"
+                    .to_owned(),
+            );
         }
         let name = incoming_name(to.name, to.id);
         Self::begin(to, &name).map_err(|error| format!("cannot create {name}: {error}"))
@@ -204,7 +207,7 @@ impl Incoming {
     pub fn commit(&mut self) -> Result<(), String> {
         if !self.synced {
             return Err(
-                "protocol error: the source node ended the volume transfer before it was synced to disk"
+                "volume transfer protocol error: the source node ended the transfer before the data was synced to disk"
                     .to_owned(),
             );
         }
@@ -308,7 +311,9 @@ impl Incoming {
 
     fn opened(&self) -> io::Result<&File> {
         self.file.as_ref().ok_or_else(|| {
-            io::Error::other("protocol error: the source node sent volume data without naming a file")
+            io::Error::other(
+                "volume transfer protocol error: the source node sent volume data without naming a file",
+            )
         })
     }
 
@@ -346,7 +351,8 @@ pub fn hash_parts(
     let (size, unit) = (file.metadata()?.len(), hashing.unit_bytes);
     if !file.metadata()?.is_file() || !(1..=PART_LIMIT_BYTES).contains(&unit) {
         return Err(io::Error::other(
-            "cannot compute checksums for the volume transfer: the path is not a regular file, or the block size is invalid",
+            "volume transfer failed: the source node asked for checksums of a path that is not a regular \
+             file, or with an invalid block size",
         ));
     }
     let (mut hashes, mut buffer) = (Vec::new(), vec![0; unit as usize]);

@@ -176,7 +176,7 @@ impl<S: Read + Write> Wire<S> {
         if length > MESSAGE_LIMIT_BYTES {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a volume transfer message exceeds the size limit",
+                "volume transfer failed: the other node sent a message that exceeds the size limit",
             ));
         }
         let mut message = vec![0; length];

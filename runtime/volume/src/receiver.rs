@@ -63,7 +63,9 @@ fn receive_into(
         let answer = failure.clone().map_or(Answer::Done, Answer::Failed);
         if commit && failure.is_none() {
             // The copy has its name, whether the other side hears of it or not. What is left of its way is removed first.
-            *incoming = Err("protocol error: data arrived after the volume transfer ended".to_owned());
+            *incoming =
+                Err("protocol error: the source node sent more data after the volume transfer ended"
+                    .to_owned());
             let _ = wire.send(&answer, &[]).and_then(|()| wire.flush());
             return Ok(());
         }
@@ -118,12 +120,16 @@ pub fn take(copy: &mut Incoming, say: Say, data: &[u8]) -> Result<(), String> {
         Say::Begin { version: VERSION, bytes } => return copy.check_room(*bytes),
         Say::Begin { version, .. } => {
             return Err(format!(
-                "volume transfer protocol mismatch: the destination uses version {VERSION}, the \
-                 source version {version}"
+                "volume transfer protocol mismatch: the destination node uses version {VERSION}, \
+                     the source node version {version}"
             ));
         }
         Say::Check => return copy.check_room(0),
-        Say::EndRound => return copy.sync().map_err(|error| format!("cannot write to the disk: {error}")),
+        Say::EndRound => {
+            return copy
+                .sync()
+                .map_err(|error| format!("cannot sync the received volume data to disk: {error}"));
+        }
         Say::Commit => return copy.commit(),
         Say::EndInterval { .. } => {
             return Err("protocol error: received an update for a standby copy during a one-time volume \

@@ -88,7 +88,7 @@ pub enum SendError {
     },
     #[error("the volume's directory was replaced or removed during the transfer")]
     Replaced,
-    #[error("a process is still writing to {path:?}")]
+    #[error("cannot finish copying the volume: a process is still writing to {path:?}")]
     StillWritten { path: String },
     #[error("the connection to the destination node failed")]
     Connection {

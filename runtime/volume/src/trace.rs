@@ -127,7 +127,7 @@ impl Trace {
         let pieces = extents::flushed(&file)?;
         let place = pieces.first().and_then(|piece| piece.place);
         let place = place.ok_or_else(|| {
-            io::Error::other("the file system does not report the disk location of files (FIEMAP)")
+            io::Error::other("cannot track volume writes: the file system does not report the disk location of files (FIEMAP)")
         })?;
         let mut state = lock(&self.state);
         state.drain();
@@ -207,9 +207,11 @@ impl Disk {
         let field = |name: &str| fs::read_to_string(format!("{directory}/{name}"));
         let parse = |text: &str| text.trim().parse::<u64>().map_err(io::Error::other);
         let disk = field("../dev")?;
-        let (major, minor) = disk
-            .split_once(':')
-            .ok_or_else(|| io::Error::other("cannot parse the device number of the volume's disk"))?;
+        let (major, minor) = disk.split_once(':').ok_or_else(|| {
+            io::Error::other(
+                "cannot track volume writes: cannot parse the device number of the volume's disk",
+            )
+        })?;
         Ok(Self { number: number(parse(major)?, parse(minor)?), first_sector: parse(&field("start")?)? })
     }
 }

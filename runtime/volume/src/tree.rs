@@ -142,7 +142,8 @@ fn read_directory(
         };
         let path = join(path, name);
         if !tree.share.add(NAME_BYTES + path.len() as u64) {
-            let text = "the volume transfers in progress have reached their combined memory limit";
+            let text = "too many files: the file lists of the volumes that this node is copying have \
+                    reached their combined memory limit";
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, text));
         }
         if tree.share.bytes > tree.limit_bytes {

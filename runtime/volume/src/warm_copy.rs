@@ -221,8 +221,8 @@ impl<'a> Held<'a> {
             (Stage::First(Some(copy)), say) => take(copy, say, data)?,
             (Stage::Follows { .. }, Say::Begin { version, .. }) if version != VERSION => {
                 return Err(format!(
-                    "volume transfer protocol mismatch: the destination uses version {VERSION}, the \
-                     source version {version}"
+                    "volume transfer protocol mismatch: the destination node uses version {VERSION}, \
+                     the source node version {version}"
                 ));
             }
             (Stage::Follows { .. }, Say::Commit) => {

@@ -37,7 +37,9 @@ impl<'a> Multipart<'a> {
     fn send_part(&mut self) -> io::Result<()> {
         self.await_part()?;
         if self.etags.len() as u64 >= MAX_PARTS {
-            return Err(io::Error::other("the backup has too many parts for an S3 multipart upload"));
+            return Err(io::Error::other(
+                "the backup is too large: it needs more parts than an S3 multipart upload allows",
+            ));
         }
         let body = std::mem::replace(&mut self.part, Vec::with_capacity(self.store.part_bytes));
         let number = (self.etags.len() + 1).to_string();
@@ -57,7 +59,11 @@ impl<'a> Multipart<'a> {
 
 fn etag(headers: &HeaderMap) -> io::Result<String> {
     let etag = headers.get(ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
-    etag.ok_or_else(|| io::Error::other("the S3 endpoint returned no ETag for an uploaded part"))
+    etag.ok_or_else(|| {
+        io::Error::other(
+            "cannot upload the backup: the S3 endpoint did not confirm a part (no ETag in its response)",
+        )
+    })
 }
 
 impl Write for Multipart<'_> {

@@ -304,9 +304,10 @@ impl Documents for Files {
         let mut bytes = Vec::new();
         match content.read_to_end(&mut bytes) {
             Ok(_) => Ok(Some(bytes)),
-            Err(error) => {
-                Err(crate::manifest::refused(&blob.digest, format!("cannot read the blob: {error}")))
-            }
+            Err(error) => Err(crate::manifest::refused(
+                &blob.digest,
+                format!("cannot read it from the archive: {error}"),
+            )),
         }
     }
 }

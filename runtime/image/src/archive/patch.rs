@@ -87,7 +87,7 @@ pub(super) fn next_frame(
     }
     let frame = Digest::from(<[u8; 32]>::try_from(bytes).expect("so many were read"));
     let (blob, offset) = known.place(&frame).ok_or_else(|| {
-        io::Error::other(format!("the upload reuses data ({frame}) from an earlier image, but that data was not found in the image store"))
+        io::Error::other(format!("the upload omits data ({frame}) shared with an earlier image, but the image store does not have that data"))
     })?;
     let bytes = store.read_part(&blob, offset, length).map_err(io::Error::other)?;
     if Digest::of(&bytes) != frame {

@@ -14,7 +14,7 @@ use crate::{ContentStore, ImageManifest, ManifestError, Parts, Reference, StoreE
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
     /// An image is not whole.
-    #[error("cannot read an image")]
+    #[error("cannot read the manifest or configuration of an image to save")]
     Image(#[from] ManifestError),
     /// The store failed.
     #[error("cannot read image data from the image store")]

@@ -136,7 +136,7 @@ impl<'a, W: Write> Framed<'a, W> {
 }
 
 fn has_failed() -> io::Error {
-    io::Error::other("cannot continue writing the layer after an earlier error")
+    io::Error::other("cannot continue writing the image layer after an earlier error")
 }
 
 impl<W: Write> Write for Framed<'_, W> {

@@ -60,7 +60,10 @@ impl<'a> Meaning<'a> {
         match name.strip_prefix(WHITEOUT_PREFIX) {
             None => Ok(Self::Ordinary),
             Some(_) if name == OPAQUE => Ok(Self::Opaque),
-            Some(b"" | b"." | b"..") => Err("is a whiteout without a valid file name".into()),
+            Some(b"" | b"." | b"..") => Err(
+                "is a whiteout without a valid file name after `.wh.` (the prefix that marks a deleted file)"
+                    .into(),
+            ),
             Some(hidden) => Ok(Self::Whiteout(hidden)),
         }
     }

@@ -225,7 +225,9 @@ impl<R: Read> Unpacker<R> {
             return Ok(Place::Done);
         }
         if path.is_below_whiteout() {
-            return Err(Failure::Refused("has a whiteout as a parent directory".into()));
+            return Err(Failure::Refused(
+                "has a whiteout as a parent directory (a `.wh.` name, which marks a deleted file)".into(),
+            ));
         }
         let Some((parent, name)) = path.split() else {
             return match entry.kind {

@@ -133,7 +133,7 @@ fn realm_url(
     service: Option<String>,
     scopes: Vec<String>,
 ) -> Result<Url, HttpError> {
-    let bad = |problem: &str| HttpError::Bad(format!("the token service {problem}"));
+    let bad = |problem: &str| HttpError::Bad(format!("the registry's token service {problem}"));
     let mut url = Url::parse(realm).map_err(|_| bad("has an invalid URL"))?;
     if registry.scheme() == "https" && url.scheme() != "https" {
         return Err(bad("does not use TLS"));
@@ -162,15 +162,20 @@ async fn token(http: &Http, realm: Url, credentials: Option<&Credentials>) -> Re
     }
     let status = response.status();
     if status.is_client_error() {
-        return Err(AuthError::Denied(format!("the token service returned HTTP status {}", status.as_u16())));
+        return Err(AuthError::Denied(format!(
+            "the registry's token service returned HTTP status {}",
+            status.as_u16()
+        )));
     }
     if !status.is_success() {
-        return Err(
-            HttpError::Bad(format!("the token service returned HTTP status {}", status.as_u16())).into()
-        );
+        return Err(HttpError::Bad(format!(
+            "the registry's token service returned HTTP status {}",
+            status.as_u16()
+        ))
+        .into());
     }
     let body = http::body(response, MAX_TOKEN_ANSWER_BYTES, http.timeouts()).await?;
-    let malformed = || HttpError::Bad("the token service returned no valid token".into());
+    let malformed = || HttpError::Bad("the registry's token service returned no valid token".into());
     let answer: Answer = serde_json::from_slice(&body).map_err(|_| malformed())?;
     let token = answer.token.or(answer.access_token).ok_or_else(malformed)?;
     let header = sensitive(&format!("Bearer {token}")).ok_or_else(malformed)?;

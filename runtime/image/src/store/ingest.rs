@@ -24,7 +24,9 @@ pub enum Ingested {
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
     /// The descriptor claims more than any blob may have.
-    #[error("blob {digest} has a declared size of {size} bytes, which exceeds the limit of {MAX_BLOB_BYTES}")]
+    #[error(
+        "image blob {digest} has a declared size of {size} bytes, which exceeds the limit of {MAX_BLOB_BYTES}"
+    )]
     TooLarge {
         /// The blob.
         digest: Digest,
@@ -58,7 +60,7 @@ pub enum IngestError {
         actual: Digest,
     },
     /// The source failed.
-    #[error("cannot read blob {digest} from its source")]
+    #[error("cannot receive image blob {digest}")]
     Read {
         /// The blob.
         digest: Digest,

@@ -82,20 +82,20 @@ fn number(field: &[u8]) -> Result<u64, &'static str> {
     let digits = text(field).trim_ascii();
     digits.iter().try_fold(0u64, |value, digit| match digit {
         b'0'..=b'7' => {
-            let shifted = value.checked_mul(8).ok_or("a numeric field overflows in a tar header")?;
+            let shifted = value.checked_mul(8).ok_or("a number in a file's tar header is too large")?;
             Ok(shifted + u64::from(digit - b'0'))
         }
-        _ => Err("a numeric field is not octal in a tar header"),
+        _ => Err("a number in a file's tar header is not octal"),
     })
 }
 
 fn base_256(field: &[u8]) -> Result<u64, &'static str> {
     let first = field[0];
     if first & 0x40 != 0 {
-        return Err("a numeric field is negative in a tar header");
+        return Err("a number in a file's tar header is negative");
     }
     field[1..].iter().try_fold(u64::from(first & 0x3f), |value, byte| {
-        let shifted = value.checked_mul(256).ok_or("a numeric field overflows in a tar header")?;
+        let shifted = value.checked_mul(256).ok_or("a number in a file's tar header is too large")?;
         Ok(shifted + u64::from(*byte))
     })
 }

@@ -20,7 +20,7 @@ impl Overrides {
     pub(super) fn read(&mut self, mut records: &[u8]) -> Result<(), String> {
         while !records.is_empty() {
             let (key, value, rest) =
-                pax_record(records).ok_or("a PAX record is malformed in a tar header")?;
+                pax_record(records).ok_or("a file's extended (PAX) tar header is malformed")?;
             self.apply(key, value)?;
             records = rest;
         }
@@ -73,7 +73,8 @@ pub fn pax_record(records: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 
 fn decimal(digits: &[u8]) -> Result<u64, String> {
     let text = std::str::from_utf8(digits).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| "a number in a PAX tar header is malformed".into())
+    text.and_then(|text| text.parse().ok())
+        .ok_or_else(|| "a number in a file's extended (PAX) tar header is malformed".into())
 }
 
 /// Seconds with an optional fraction; times before 1970 are 1970.

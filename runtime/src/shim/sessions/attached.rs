@@ -99,7 +99,7 @@ impl Attached {
                 | Request::Resume
                 | Request::Relay(_),
             ) => {
-                self.client.refuse("protocol error: invalid request in an attach session".to_owned());
+                self.client.refuse("internal error: the container's supervisor process received an invalid request in an attach session".to_owned());
             }
         }
         Some(self)

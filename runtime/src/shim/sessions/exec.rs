@@ -157,7 +157,7 @@ impl Exec {
                 | Request::Resume
                 | Request::Relay(_),
             ) => {
-                client.refuse("protocol error: invalid request in an exec session".to_owned());
+                client.refuse("internal error: the container's supervisor process received an invalid request in an exec session".to_owned());
                 Some(self)
             }
         }

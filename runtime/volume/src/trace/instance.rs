@@ -97,7 +97,7 @@ impl Cpu {
             Ok(lost)
         } else {
             Err(io::Error::other(
-                "cannot track volume writes: the kernel does not report the number of lost trace events",
+                "cannot track volume writes: kernel tracing does not report whether it missed any writes",
             ))
         }
     }
