@@ -66,9 +66,9 @@ pub enum SalvageError {
     },
     #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },
-    #[error("cannot recover: this manager's stored state contains no cluster")]
+    #[error("cannot recover the cluster: this manager's saved data contains no cluster state")]
     NoCluster,
-    #[error("cannot recover the cluster on node {0}: it is not a manager in the stored state")]
+    #[error("cannot recover the cluster on node {0}: the saved cluster state does not list it as a manager")]
     NotAManager(NodeId),
     #[error("the cluster has reached its maximum number of nodes")]
     Full,

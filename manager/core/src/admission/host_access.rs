@@ -27,8 +27,8 @@ impl Admission<'_> {
         match record.and_then(|record| record.service.task_spec(task.revision)) {
             Some(spec) => self.refuse_host_access(&spec.container, "anyone with access to such a container"),
             None => Err(ApiError::FailedPrecondition(
-                "cannot check permissions for the task: its service revision is no longer \
-                 stored; use a newer task"
+                "cannot check permissions for the task: the service definition that it was started from \
+                 is no longer stored; use a newer task of the service"
                     .to_owned(),
             )),
         }
@@ -50,7 +50,7 @@ impl Admission<'_> {
         let what = match container.host_access(allowed) {
             None => return Ok(()),
             Some(HostAccess::Option(option)) => {
-                format!("{option} requires the admin role: {who} gains privileges beyond the container")
+                format!("{option} requires the admin role: {who} gains privileges on the host")
             }
             Some(HostAccess::Bind(source)) if !source.starts_with('/') => format!(
                 "mounting NFS export {source} requires the admin role, because the NFS server may \

@@ -173,8 +173,8 @@ impl Admission<'_> {
             (Vec::from_iter(volumes.iter().cloned()).join(", "), self.hostname(owner), &to.engine.hostname);
         let refusal = if let Some(name) = volumes.iter().find(|name| !self.is_kept_on(name, to.id)) {
             format!(
-                "cannot adopt volume {names} on {here}: that node has no copy of {name}, or has not \
-                 reported one yet; see: swarmctl volume inspect {name}"
+                "cannot switch to the copy of volume {names} on {here} (--adopt): that node has no copy \
+                 of {name}, or has not reported one yet; see: swarmctl volume inspect {name}"
             )
         } else if self.store.format() < 11 {
             format!(
@@ -189,8 +189,8 @@ impl Admission<'_> {
             )
         } else if volumes.iter().any(|name| self.store.may_be_mounted_on(owner, name)) {
             format!(
-                "a task that mounts volume {names} is running or starting on {there}; scale its \
-                 service to 0, then retry"
+                "cannot use --adopt while a task that mounts volume {names} is running or starting on \
+                 {there}; scale its service to 0, then retry"
             )
         } else {
             return Ok(());

@@ -114,7 +114,7 @@ impl Command for RemoveNetwork {
         }
         if admission.claims.writes_with_network(name) > 0 {
             return Err(ApiError::Unavailable(format!(
-                "another request is attaching a service to network {name}; nothing was changed"
+                "cannot remove network {name}: another request is attaching a service to it"
             )));
         }
         let actions = vec![Action::RemoveNetwork { network: network.id }];

@@ -98,8 +98,8 @@ impl Admission<'_> {
         match (self.node_state)(node.id) {
             NodeState::Down => Ok(()),
             NodeState::Unknown => Err(ApiError::FailedPrecondition(format!(
-                "the data of {name}.{slot} is on node {hostname}, whose state is not known yet; \
-                 retry shortly"
+                "cannot relocate {name}.{slot} yet: it is not known whether node {hostname}, which has \
+                 its data, is up or down; retry shortly"
             ))),
             NodeState::Ready => Err(ApiError::FailedPrecondition(format!(
                 "cannot relocate {name}.{slot}: node {hostname}, which has its data, is up; to \

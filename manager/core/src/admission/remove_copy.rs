@@ -31,7 +31,10 @@ impl Command for RemoveCopy {
                  node has current data"
             )
         } else if volume.owner.node == Some(node.id) {
-            format!("{hostname} has the current data of volume {name}, not an old copy")
+            format!(
+                "cannot remove the copy of volume {name} on {hostname}: it is the current data, not \
+            an old copy"
+            )
         } else if !volume.nodes.contains(&node.id) {
             format!("{hostname} has no old copy of volume {name}")
         } else if volume.leftovers.contains(&node.id) {
@@ -46,8 +49,8 @@ impl Command for RemoveCopy {
             format!("volume {name} is being moved; retry when the move has finished")
         } else if volume.copies.contains_key(&node.id) {
             format!(
-                "{hostname} also has a warm copy of volume {name}, a standby for failover, which \
-                 would be deleted too; pause that node until the warm copy has moved, or first run: \
+                "cannot remove the old copy of volume {name} on {hostname}: the warm (standby) copy on \
+                 that node would be deleted too; pause the node until the warm copy has moved, or first run: \
                  swarmctl volume update --warm-copy 0 {name}"
             )
         } else {

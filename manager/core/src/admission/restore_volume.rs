@@ -106,8 +106,8 @@ impl FinishRestore {
         };
         match self.restored.iter().find(|name| !is_reported(name)) {
             Some(name) => Err(ApiError::FailedPrecondition(format!(
-                "cannot finish the restore: node {hostname} has not reported volume {name} to \
-                     the managers"
+                "cannot finish the restore: node {hostname} has not confirmed that it has the restored \
+                 volume {name}"
             ))),
             None => Ok(()),
         }

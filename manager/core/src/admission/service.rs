@@ -42,14 +42,16 @@ impl Command for CreateService {
                 Ok(Decision::AlreadyDone(Subject::Service(id)))
             } else {
                 Err(ApiError::FailedPrecondition(format!(
-                    "request ID {id} was already used for service {:?}; use a new ID",
+                    "cannot create the service: request ID {id} was already used for service {:?}; use \
+                     a new ID",
                     known.service.spec.name
                 )))
             };
         }
         if admission.store.was_service(id) {
             return Err(ApiError::FailedPrecondition(format!(
-                "request ID {id} was already used for a service that has been removed; use a new ID"
+                "cannot create the service: request ID {id} was already used for a service that has \
+                 been removed; use a new ID"
             )));
         }
         if let Some(holder) = admission.store.service_called(&spec.name) {

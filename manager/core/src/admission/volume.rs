@@ -156,8 +156,9 @@ impl Command for RemoveVolume {
         }
         if admission.store.volume(&name).is_some_and(|volume| admission.volumes.may_be_outdated(volume)) {
             return Err(ApiError::FailedPrecondition(format!(
-                "cannot remove volume {name}: since the cluster restore, another node has or may have newer data, which would be \
-                 deleted too. Choose the current data first; see swarmctl status"
+                "cannot remove volume {name}: the cluster was restored from a backup, and another node \
+                 has or may have newer data, which would be deleted too. First choose which copy to \
+                 use; see swarmctl status"
             )));
         }
         let users = admission.store.users_of(&name);
@@ -216,7 +217,9 @@ impl Command for VisitVolume {
         };
         if !allowed {
             let node = admission.hostname(node);
-            return Err(ApiError::FailedPrecondition(format!("volume {volume} is not on {node}")));
+            return Err(ApiError::FailedPrecondition(format!(
+                "volume {volume} is not stored on node {node}"
+            )));
         }
         if fills && known.moving.is_some() {
             return Err(ApiError::FailedPrecondition(format!(

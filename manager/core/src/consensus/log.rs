@@ -23,7 +23,10 @@ pub enum RecoverError {
         #[source]
         source: prost011::DecodeError,
     },
-    #[error("Raft log entry {index} has an unknown type or a mismatched index (stored index: {says})")]
+    #[error(
+        "the Raft log is corrupt: entry {index} has an unknown type or a mismatched index (stored \
+    index: {says})"
+    )]
     BadEntry { index: u64, says: u64 },
     #[error("Raft log entries are missing between index {last} and index {found}")]
     Gap { last: u64, found: u64 },

@@ -21,11 +21,14 @@ pub(crate) enum MessageError {
     Decode(#[source] prost011::DecodeError),
     #[error("protocol error: Raft message has unknown type {0}")]
     UnknownType(i32),
-    #[error("protocol error: received local-only Raft message type {0:?} from a peer")]
+    #[error(
+        "protocol error: another manager sent Raft message type {0:?}, which is never valid between \
+    managers"
+    )]
     Local(MessageType),
     #[error(
-        "protocol error: Raft read index request has no context (request ID); this is a bug or a \
-         version mismatch between managers"
+        "protocol error: another manager sent a Raft read request without a request ID; this is a bug \
+         or a version mismatch"
     )]
     NoContext,
     #[error("protocol error: Raft message contains an entry of unknown type {0}")]
@@ -37,7 +40,7 @@ pub(crate) enum MessageError {
          metadata"
     )]
     NoState,
-    #[error("Raft message from Raft ID {from} to Raft ID {to} is not addressed to this manager")]
+    #[error("received a Raft message meant for another manager (from Raft ID {from} to Raft ID {to})")]
     Misrouted { from: u64, to: u64 },
     #[error("Raft rejected the message from another manager")]
     Refused(#[source] raft::Error),
@@ -98,9 +101,9 @@ mod tests {
         };
         assert!(decode(&good.encode_to_vec(), Bytes::new(), 1).is_ok());
         check(&|m| m.msg_type = 99, "unknown type 99");
-        check(&|m| m.msg_type = MessageType::MsgHup as i32, "local-only");
-        check(&|m| m.msg_type = MessageType::MsgPropose as i32, "local-only");
-        check(&|m| m.msg_type = MessageType::MsgReadIndex as i32, "has no context");
+        check(&|m| m.msg_type = MessageType::MsgHup as i32, "never valid between managers");
+        check(&|m| m.msg_type = MessageType::MsgPropose as i32, "never valid between managers");
+        check(&|m| m.msg_type = MessageType::MsgReadIndex as i32, "without a request ID");
         check(
             &|m| m.entries = vec![raft::eraftpb::Entry { entry_type: 7, ..Default::default() }],
             "unknown type 7",
@@ -112,7 +115,7 @@ mod tests {
         };
         check(&|m| snapshot(m, damaged.clone()), "corrupt snapshot");
         check(&|m| snapshot(m, raft::eraftpb::Snapshot::default()), "without snapshot data");
-        check(&|m| m.to = 3, "not addressed to this manager");
+        check(&|m| m.to = 3, "meant for another manager");
         assert!(decode(b"\xff\xff\xff", Bytes::new(), 1).is_err());
     }
 }

@@ -85,8 +85,8 @@ impl Leader {
         let leaves_data = said == Some(Departure::Leave) && data_on(node, store).next().is_some();
         let departure = said.filter(|_| !leaves_data);
         if self.observed.fleet.note_departure(node, departure, now) {
-            tracing::info!(node.id = %node, ?departure, "a node's planned absence (swarmd restart, host shutdown or leaving the cluster) was \
-                 announced or cleared");
+            tracing::info!(node.id = %node, ?departure, "a node announced that it will go offline \
+            (swarmd restart, host shutdown or leaving the cluster), or withdrew that announcement");
             self.departures.moved.insert(node);
             self.node_changed_state(node, store, watch);
         }

@@ -24,7 +24,8 @@ impl Leader {
         if away > super::GAP {
             tracing::warn!(
                 away.ms = away.as_millis(),
-                "this manager was stalled or suspended; resetting the heartbeat timeouts of all nodes"
+                "this manager was stalled or suspended; restarting all heartbeat timeouts so that no \
+                 node is wrongly marked down"
             );
             self.observed.fleet.begin_anew(now, return_time(store.nodes().len()));
         }
@@ -43,7 +44,8 @@ impl Leader {
             self.silence_changed(node, store, watch);
         }
         for node in found.overdue {
-            tracing::warn!(node.id = %node, "timed out waiting for node to return after its shutdown");
+            tracing::warn!(node.id = %node, "node is still offline after its planned shutdown and did \
+            not return in the expected time");
             self.recheck_absence(node);
             watch.changed(node);
         }

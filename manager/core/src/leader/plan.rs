@@ -138,7 +138,8 @@ impl Leader {
             self.plan.under_way = None;
         } else {
             // Nothing may come between. Should it, all is looked at again.
-            tracing::warn!(errors = errors.len(), first = %errors[0].1, "some scheduling decisions were outdated and could not be applied; rescheduling");
+            tracing::warn!(errors = errors.len(), first = %errors[0].1, "some task changes could not be \
+            applied because the cluster state changed in the meantime; scheduling them again");
             self.plan_lost(store);
         }
     }

@@ -281,7 +281,7 @@ impl Leader {
         let (state, error) = if task.desired > DesiredState::Running {
             (TaskState::Shutdown, "")
         } else if self.observed.tasks.state(task.id) >= Some(TaskState::Accepted) {
-            (TaskState::Failed, "the node no longer has a record of this task")
+            (TaskState::Failed, "the task was lost: its node no longer reports it")
         } else {
             return None;
         };

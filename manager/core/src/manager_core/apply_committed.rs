@@ -43,11 +43,11 @@ impl ManagerCore {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "cannot read the leader's snapshot"
+                    "cannot read the cluster state (Raft snapshot) sent by the leader"
                 );
                 return self.stop(
-                    "cannot read the leader's snapshot: this manager is older than the leader; \
-                         upgrade swarmd",
+                    "cannot read the cluster state (Raft snapshot) sent by the leader: this manager is \
+                     older than the leader; upgrade swarmd",
                     effects,
                 );
             }

@@ -26,7 +26,7 @@ impl ManagerCore {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "cannot create the first Raft log entry"
+                    "internal error: cannot create the new cluster's first Raft log entry"
                 );
                 return false;
             }

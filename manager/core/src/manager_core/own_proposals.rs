@@ -40,7 +40,7 @@ impl ManagerCore {
         };
         match situation.next_step() {
             Some(Step::Change(change)) => {
-                tracing::info!(?change, "changing Raft membership");
+                tracing::info!(?change, "changing the set of managers (Raft membership)");
                 self.consensus.change_members(change);
             }
             Some(Step::HandOver { to }) => {

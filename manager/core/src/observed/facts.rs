@@ -85,7 +85,7 @@ impl ObservedState {
         }
         let cluster = store.cluster().filter(|it| it.encryption == ClusterEncryption::Starting)?;
         let Some(in_clear) = report.and_then(|report| report.in_clear.as_ref()) else {
-            return Some("the node has not started encrypting yet".to_owned());
+            return Some("the node has not started encrypting its traffic to other nodes yet".to_owned());
         };
         let others = in_clear.iter().filter_map(|index| names.get(index).copied());
         let others: Vec<&str> = others.take(MAX_OTHERS).collect();

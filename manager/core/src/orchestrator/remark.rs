@@ -53,8 +53,8 @@ pub enum Remark {
     CreationContinues { slots: u32 },
 }
 
-const NO_ROOM_BESIDE_DATA: &str =
-    "old task keeps running: the node that holds its data currently cannot fit the replacement task";
+const NO_ROOM_BESIDE_DATA: &str = "old task keeps running: its replacement must run on the node that holds its data, which cannot \
+     accept it now";
 
 impl Remark {
     /// The slot that it is about; `None`: the service.

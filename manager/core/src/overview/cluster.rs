@@ -149,7 +149,7 @@ fn unknown(view: &LeaderView<'_>) -> Option<Problem> {
     let names: Vec<String> = nodes.map(|node| wording::node_name(node)).collect();
     let is_one = names.len() == 1;
     let cause = format!(
-        "{} {} not reported to the new leader yet",
+        "{} {} not reported to the newly elected leader yet, so this status may be incomplete",
         wording::list(&names, names.len()),
         if is_one { "has" } else { "have" }
     );
@@ -171,8 +171,9 @@ fn managers(view: &LeaderView<'_>, now: Timestamp) -> Option<Problem> {
         || "swarmctl cluster join-token manager".to_owned(),
         |node| format!("swarmctl node promote {}", wording::node_name(node)),
     );
-    let cause =
-        "losing either manager loses quorum, which blocks all changes; add a third manager".to_owned();
+    let cause = "if either manager fails, the cluster loses quorum and accepts no changes; add a third \
+         manager"
+        .to_owned();
     (managers == 2).then(|| Problem {
         remedies: vec![Remedy::anywhere(third)],
         ..warning("cluster managers", whole(view), "two managers", now, cause)

@@ -212,7 +212,10 @@ impl<'a> Destinations<'a> {
             let taken = load.generic_resources.get(kind).map_or(0, |taken| taken.of(supply));
             let (free, need) = (supply.saturating_sub(taken), demand.of(supply));
             if free < need {
-                return Err(format!("{hostname} has {free} {kind} free, and {need} are needed"));
+                return Err(format!(
+                    "{hostname} has too little of generic resource {kind}: {free} free, \
+                {need} needed"
+                ));
             }
         }
         if !services.is_empty()
@@ -227,7 +230,7 @@ impl<'a> Destinations<'a> {
         if let Some(free) = free.filter(|free| *free < needs.disk_bytes) {
             let mib = |bytes: u64| bytes >> 20;
             return Err(format!(
-                "{hostname} has {} MiB free for volumes, and {} MiB are needed",
+                "{hostname} has only {} MiB of disk space free for volumes, but {} MiB are needed",
                 mib(free),
                 mib(needs.disk_bytes)
             ));
@@ -244,8 +247,8 @@ impl<'a> Destinations<'a> {
         };
         match self.known(volumes).find(is_old).map(|volume| &volume.name) {
             Some(name) => Err(format!(
-                "{hostname} still has its own copy of volume {name}, from before that copy was \
-                 abandoned or the cluster was restored; to save the copy: swarmctl volume export \
+                "{hostname} already has a copy of volume {name}, which was abandoned or predates a \
+                 cluster restore; to save the copy: swarmctl volume export \
                  {name} --node {hostname}; to use it, move the volume with --adopt; to delete it, \
                  move the volume with --force"
             )),
@@ -417,8 +420,8 @@ impl<'a> Destinations<'a> {
                 services: vec![format!("{}.{slot}", service.spec.name)],
                 bytes: 0,
                 prospect: Prospect::Stays(format!(
-                    "the data at {target} cannot move: only named volumes that exist once in the \
-                     cluster (scope single) can be moved"
+                    "the data at {target} cannot move: only named volumes can be moved, and not \
+                     per-node or per-replica ones"
                 )),
             })
         })

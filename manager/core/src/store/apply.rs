@@ -68,7 +68,7 @@ pub(crate) enum ApplyError {
     NoCluster,
     #[error("{0} with this ID already exists")]
     IdTaken(&'static str),
-    #[error("another node took the internal index {0} that was chosen for the new node")]
+    #[error("another node joined at the same time and was assigned the same node number ({0})")]
     NodeIndexTaken(u16),
     #[error("{0} no longer exists")]
     Gone(&'static str),
@@ -95,7 +95,8 @@ pub(crate) enum ApplyError {
     #[error("node is the last manager")]
     LastManager,
     #[error(
-        "cannot add the node to the Raft members: it does not have the manager role or is already a member"
+        "cannot add the node to the managers' Raft group: it does not have the manager role or is \
+         already in the group"
     )]
     NotSeatable,
     #[error("address {0} is already in use")]

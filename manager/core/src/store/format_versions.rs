@@ -516,7 +516,7 @@ structs! {
         #[since(13, "a name that Docker Swarm does not accept", is_new_name)] name,
         labels, subnet, gateway, mtu, internal, attachable,
         #[since(9, "network create --ipv6")] ipv6,
-        #[since(9, "an IPv6 subnet of a network")] ipv6_subnet,
+        #[since(9, "IPv6 networks")] ipv6_subnet,
         #[since(10, "network create --opt encrypted")] encrypted
     }
     TunnelKey { place, key }

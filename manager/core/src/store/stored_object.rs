@@ -20,14 +20,17 @@ pub struct StoredObject {
 /// A stored object that this version cannot read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("stored object {0:02x?} belongs to an unknown table: a newer manager wrote it; upgrade swarmd")]
+    #[error(
+        "the saved cluster state contains an object of an unknown type (key {0:02x?}): a newer \
+    manager wrote it; upgrade swarmd"
+    )]
     Table(Vec<u8>),
     #[error(
         "the cluster state has storage format version {0}, but this swarmd supports up to \
          {STATE_FORMAT}: a newer manager wrote it; upgrade swarmd"
     )]
     Format(u32),
-    #[error("cannot decode stored object {key:02x?} of the cluster state")]
+    #[error("cannot decode an object in the saved cluster state (key {key:02x?})")]
     Value {
         key: Vec<u8>,
         #[source]

@@ -47,7 +47,7 @@ fn a_wrong_clock_is_a_warning() {
         &mut world,
         "One node will soon need attention. No services yet. All 3 nodes are ready.",
         &[
-            "soon host-2: clock is wrong\nthe clock is two hours ahead of the leader's (host-0)\n$ host-2: timedatectl set-ntp true",
+            "soon host-2: clock is wrong\nthe node's clock is two hours ahead of the clock of the leader (host-0)\n$ host-2: timedatectl set-ntp true",
         ],
     );
 }

@@ -293,7 +293,7 @@ fn a_limit_of_replicas_that_a_node_with_their_data_is_beyond_is_told_too() {
     spec.task.placement.max_replicas_per_node = Some(1);
     update(&mut world, "db", Arc::new(spec));
     world.run_for(Duration::from_secs(10));
-    let soon = "soon db: would not start again\ndb.1: its data is on host-0, where 2 replicas exceed the limit of 1 per node: \
+    let soon = "soon db: would not start again\ndb.1: its data is on host-0, which has 2 replicas, more than --replicas-max-per-node 1 allows: \
                 the task keeps running, but cannot be updated or restarted\n$ swarmctl service update --replicas-max-per-node 2 db";
     check(
         &mut world,
@@ -395,7 +395,7 @@ fn what_will_go_wrong_is_told_before() {
         &mut world,
         "One node and the cluster will soon need attention. No services yet. All 3 nodes are ready, all 2 managers are reachable.",
         &[
-            "soon the cluster: two managers\nlosing either manager loses quorum, which blocks all changes; add a third manager\n\
+            "soon the cluster: two managers\nif either manager fails, the cluster loses quorum and accepts no changes; add a third manager\n\
              $ swarmctl node promote host-2",
             "soon host-2: certificate ends\nthe node's certificate expires in four days and has not been renewed\n\
              $ host-2: swarmctl cluster renew",

@@ -214,7 +214,7 @@ fn what_belongs_to_others_is_left_alone() {
     let mut theirs = shop();
     theirs.name = "theirs".to_owned();
     let refused = world.command(asked(&theirs)).expect_err("it is the shop's").to_string();
-    assert!(refused.starts_with("network shop_net is already in use by stack shop;"), "{refused}");
+    assert!(refused.starts_with("the network name shop_net is already in use by stack shop;"), "{refused}");
 }
 
 #[test]

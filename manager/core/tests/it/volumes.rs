@@ -392,7 +392,7 @@ fn what_a_node_brings_along_is_named_before_older_copies() {
     };
     let (db, kv) = (said("db"), said("kv"));
     let [new, old] = ["host-3", "host-1"].map(|host| db.find(&format!("swarmctl volume move data {host}")));
-    assert!(new.is_some() && new < old && db.contains("may differ in age"), "{db}");
+    assert!(new.is_some() && new < old && db.contains("some may be outdated"), "{db}");
     assert!(kv.contains("a possibly outdated copy of volume kv-1 is on host-3"), "{kv}");
     assert!(kv.contains("swarmctl volume move --adopt kv-1 host-3"), "{kv}");
     let (volume, node) = ("kv-1".to_owned(), "host-3".to_owned());
@@ -685,7 +685,7 @@ fn an_update_that_finds_no_room_beside_the_data_stops_nothing() {
     world.run_for(Duration::from_secs(60));
     let now = world.running("db").remove(0);
     assert_eq!(now.task.id, before.task.id, "it goes on");
-    assert!(now.status.message.contains("currently cannot fit the replacement"), "{:?}", now.status);
+    assert!(now.status.message.contains("its data, which cannot accept it now"), "{:?}", now.status);
     // All of it, which is free once the old task has left.
     large.task.reservations.memory_bytes -= 1;
     update(&mut world, "db", Arc::new(large.clone()));

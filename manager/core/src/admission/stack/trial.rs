@@ -207,7 +207,7 @@ impl<'a, 'b> Trial<'a, 'b> {
                  the object first",
             ),
         };
-        Err(ApiError::AlreadyExists { what: format!("{kind} {name}"), holder, advice })
+        Err(ApiError::AlreadyExists { what: format!("the {kind} name {name}"), holder, advice })
     }
 
     /// Those that are not wanted any more, and those that cannot become what is wanted: these are made anew.

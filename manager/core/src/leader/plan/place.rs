@@ -195,8 +195,11 @@ fn volumes_moving(store: &Store, spec: &ServiceSpec) -> Reason {
                 Reason::of(format!("volume {name} is failing over to its warm (standby) copy on {hostname}"))
                     .passing()
             }
-            false => Reason::of(format!("the remaining data of volume {name} is being copied to {hostname}"))
-                .passing(),
+            false => Reason::of(format!(
+                "volume {name} is moving to {hostname}; the task starts once \
+            the remaining data is copied"
+            ))
+            .passing(),
         })
     });
     way.unwrap_or_default()

@@ -154,12 +154,13 @@ impl Fleet {
             }
             (Silence::AgentOverdue, ..) => format!(
                 "swarmd is not responding on at least half of the nodes, including this one, but \
-                 the host is reachable; its tasks keep running and are replaced after {} min",
+                 the host is reachable; its tasks keep running, but are replaced if swarmd stays \
+                 unresponsive for {} min",
                 MANY_AGENTS.as_secs() / 60
             ),
             (Silence::Agent, ..) => format!(
-                "swarmd is not responding, but the host is reachable; its tasks keep running and \
-                 are replaced after {} s",
+                "swarmd is not responding, but the host is reachable; its tasks keep running, but are \
+                 replaced if swarmd stays unresponsive for {} s",
                 self.loss.agent.as_secs()
             ),
             (Silence::Host, ..) => "the host is unreachable; no new connections are routed to it".to_owned(),

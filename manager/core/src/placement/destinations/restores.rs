@@ -117,7 +117,10 @@ impl<'a> Destinations<'a> {
         } else {
             let eligible = self.store.nodes().filter(|node| check(node, &lost).is_ok());
             eligible.min_by_key(|node| (slots_on(node), node.id)).ok_or_else(|| {
-                format!("found no eligible node for {name}.{slot} without a copy of its volumes; name one with --node")
+                format!(
+                    "cannot choose a node to restore {name}.{slot} to: every node is ineligible or \
+                already has a copy of its volumes; specify one with --node"
+                )
             })?
         };
         let is_restored = |mount: &Mount| matches!(&mount.kind, MountKind::Volume { name, .. } if name.contains(".Task.Slot") && !name.contains(".Node"));
@@ -131,8 +134,7 @@ impl<'a> Destinations<'a> {
     fn lost_hostname(&self, node: NodeId) -> Result<Option<String>, String> {
         match self.store.node(node).map(|node| node.engine.hostname.clone()) {
             Some(hostname) if (self.node_state)(node) != NodeState::Down => Err(format!(
-                "cannot restore to another node: the volume stays on {hostname}, because that \
-                 node is not down"
+                "cannot restore the volume to another node: its data is on {hostname}, which is not down"
             )),
             hostname => Ok(hostname),
         }
@@ -184,8 +186,8 @@ impl<'a> Destinations<'a> {
         let found = self.emptiest(volumes, &self.needs(volumes, from), nodes, &mut BTreeMap::new(), true);
         found.and_then(|id| self.store.node(id).ok_or_else(String::new)).map_err(|reason| {
             format!(
-                "found no eligible node without a copy of the volume: {reason}. To overwrite a node's copy, add --node NODE \
-                 --force"
+                "cannot choose a node to restore to; it must be eligible and have no copy of the \
+                 volume: {reason}. To overwrite a node's copy, add --node NODE --force"
             )
         })
     }

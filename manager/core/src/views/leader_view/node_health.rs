@@ -21,7 +21,7 @@ impl LeaderView<'_> {
             (
                 NodeCheck::Clock,
                 FaultScope::Node,
-                format!("the clock is {skew} {direction} the leader's ({leader})"),
+                format!("the node's clock is {skew} {direction} the clock of the leader ({leader})"),
             )
         });
         let derived = disk.into_iter().chain(clock);

@@ -133,7 +133,7 @@ impl LeaderView<'_> {
         };
         if hosts.len() > 1 {
             let hosts = wording::list(&hosts, hosts.len());
-            reason.why += &format!("; copies of {volume} on {hosts} may differ in age");
+            reason.why += &format!("; {hosts} have copies of {volume}, and some may be outdated");
         }
         hosts.iter().take(MAX_COPIES).fold(reason, |reason, host| {
             reason.or_at_a_loss(
@@ -164,8 +164,8 @@ impl LeaderView<'_> {
                 self.store.tasks_on_node(node.id).filter(|it| it.service == service.id && it.is_live());
             let slots = there.map(|it| it.slot).collect::<BTreeSet<_>>().len();
             let why = format!(
-                "its data is on {hostname}, where {slots} replicas exceed the limit of {most} per \
-                 node: {end}"
+                "its data is on {hostname}, which has {slots} replicas, more than \
+                 --replicas-max-per-node {most} allows: {end}"
             );
             let raise = format!("swarmctl service update --replicas-max-per-node {slots} {name}");
             return (slots > most as usize).then(|| Reason::of(why).or(TO_STAY, raise));
