@@ -102,7 +102,7 @@ impl Sender<'_> {
                     receiver = webhook::origin(self.url),
                     error,
                     ?backoff,
-                    "cannot deliver an alert; retrying"
+                    "cannot deliver an alert to the webhook; retrying"
                 );
                 self.failures = self.failures.saturating_add(1);
                 self.retry_at = Instant::now() + backoff;
@@ -114,7 +114,7 @@ impl Sender<'_> {
         }
         // Continuing without the record would repeat the message. The loss of leadership ends this loop.
         while let Err(error) = self.engine.command(Principal::Manager, note.clone()).await {
-            warn!(%error, "cannot record an alert delivery; retrying");
+            warn!(%error, "cannot record that an alert was sent, so it may be sent again; retrying");
             sleep(POLL).await;
         }
     }

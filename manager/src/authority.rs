@@ -87,13 +87,13 @@ pub enum AdmissionError {
          manager` to get the manager token"
     )]
     TokenOfWorker,
-    #[error("this node was demoted but is still a Raft member; retry in a few seconds")]
+    #[error("this node was demoted but has not been removed from the managers yet; retry in a few seconds")]
     Leaving,
     #[error("invalid {what} {value:?}")]
     Description { what: &'static str, value: String },
     #[error("cannot issue a certificate: the certificate signing request was rejected")]
     Request(#[source] AuthorityError),
-    #[error("the cluster's certificate authority failed")]
+    #[error("the cluster's certificate authority cannot issue a certificate")]
     Authority(#[source] AuthorityError),
     #[error("cannot read the cluster's stored join tokens")]
     Stored,

@@ -124,7 +124,7 @@ enum LostError {
 /// Why there is no connection to the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum NoLeaderError {
-    #[error("the address of manager {0} is not known yet")]
+    #[error("the address of the leader (Raft ID {0}) is not known yet")]
     Unknown(u64),
     #[error(transparent)]
     Dial(#[from] DialError),

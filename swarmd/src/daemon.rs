@@ -40,9 +40,7 @@ pub async fn run(args: NodeArgs) -> anyhow::Result<()> {
         tokio::spawn(serve_metrics(address, managers.clone()));
     }
     let node = Arc::new(
-        Node::open(config, managers.clone())
-            .await
-            .context("cannot restore this node's cluster membership")?,
+        Node::open(config, managers.clone()).await.context("cannot start this node from its saved state")?,
     );
 
     let local = LocalDoor {

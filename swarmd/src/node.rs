@@ -160,9 +160,9 @@ impl Node {
     pub async fn failed(&self) -> anyhow::Error {
         let mut failure = self.failure.subscribe();
         let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        anyhow::anyhow!(
-            reason.unwrap_or_else(|| "internal error: the node failed without reporting a cause".to_owned())
-        )
+        anyhow::anyhow!(reason.unwrap_or_else(|| {
+            "internal error: swarmd is stopping after a failure with no recorded cause".to_owned()
+        }))
     }
 
     /// Stops in good order; containers go on, unless the node is ephemeral.
@@ -182,7 +182,7 @@ impl Node {
             while let Err(error) = self.obey_news().await {
                 warn!(
                     error = format!("{error:#}"),
-                    "cannot apply a role or certificate change from the managers; retrying"
+                    "cannot change this node's role or certificate as the managers requested; retrying"
                 );
                 tokio::time::sleep(NEWS_RETRY).await;
             }

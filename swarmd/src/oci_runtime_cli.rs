@@ -256,7 +256,7 @@ fn run_container(containers: &Containers, detach: bool, create: &Create) -> anyh
     let attended = || {
         ensure!(
             !detach || terminal.is_none(),
-            "a container with a terminal needs --console-socket to be detached"
+            "--detach requires --console-socket when the container has a terminal"
         );
         let pid = containers.state(&create.id)?.pid;
         containers.start(&create.id)?;

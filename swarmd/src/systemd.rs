@@ -71,6 +71,6 @@ fn notify(state: &str) {
     };
     let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {
-        tracing::warn!(%error, "cannot send the notification {state} to systemd");
+        tracing::warn!(%error, "cannot report swarmd's state ({state}) to systemd; the unit's status may be out of date");
     }
 }

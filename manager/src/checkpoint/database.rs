@@ -89,7 +89,8 @@ impl Database {
         // sled panics on some of what it does not understand.
         let opened = catch_unwind(AssertUnwindSafe(|| Self::try_open(directory, segment_bytes, key)));
         opened.unwrap_or_else(|_| {
-            let what = "the sled database library cannot read it (see the panic above)".to_owned();
+            let what = "the database library (sled) crashed while opening it; see the panic in the log above"
+                .to_owned();
             Err(CheckpointError::Damaged { path: directory.to_owned(), what })
         })
     }

@@ -43,7 +43,7 @@ fn plausible(wall: Duration, last: Option<Timestamp>) -> Duration {
     let last = last.map_or(BEFORE, |last| last.since(Timestamp::ZERO).max(BEFORE));
     tracing::warn!(
         clock.seconds = wall.as_secs(),
-        "the system clock is wrong; the manager continues from its last known time. Set the clock: \
+        "the system clock is wrong; the manager counts time from the last timestamp it saved. Set the clock: \
          systemctl enable --now systemd-timesyncd"
     );
     last

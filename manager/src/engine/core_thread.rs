@@ -139,7 +139,7 @@ impl Outlet {
                     took.ms = took.as_millis(),
                     events,
                     effects = effects.len(),
-                    "the manager was slow to process a batch of events; requests and Raft \
+                    "the manager is running slowly; requests and Raft \
                      heartbeats may be delayed"
                 );
             }

@@ -65,7 +65,7 @@ pub enum ImageError {
     SeveralNames { id: String, names: Vec<String> },
     #[error("image {id} has several names; specify which one to push: {}", .names.join(", "))]
     SeveralToPush { id: String, names: Vec<String> },
-    #[error("digest mismatch: {name} has digest {digest} in the cluster's image store")]
+    #[error("the requested digest does not match: {name} has digest {digest} in the cluster's image store")]
     OtherDigest { name: String, digest: String },
     #[error("an entry in the image store has an invalid digest")]
     Digest(#[source] DigestError),
@@ -99,7 +99,7 @@ pub enum ImageError {
         source: Box<RegistryError>,
     },
     #[error(
-        "the image reached only {stored} of {managers} managers, which is not a majority ({}); \
+        "the image was copied to only {stored} of {managers} managers, which is not a majority ({}); \
          check `swarmctl status` and retry", .failures.join("; ")
     )]
     NoMajority { stored: usize, managers: usize, failures: Vec<String> },

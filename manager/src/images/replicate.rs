@@ -32,14 +32,14 @@ const PATIENCE: u32 = 30;
 enum FetchError {
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("cannot download blob {digest} from manager {node}")]
+    #[error("cannot download image blob {digest} from manager {node}")]
     Refused {
         node: NodeId,
         digest: Digest,
         #[source]
         status: tonic::Status,
     },
-    #[error("cannot store blob {digest} from manager {node}")]
+    #[error("cannot store image blob {digest} from manager {node}")]
     Ingest {
         node: NodeId,
         digest: Digest,

@@ -51,7 +51,7 @@ pub enum ManagerError {
     Key(#[from] KeyError),
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
-    #[error("this node has a worker certificate, not a manager certificate")]
+    #[error("cannot start the manager: this node has only a worker certificate")]
     NotAManager,
     #[error("cannot start the manager")]
     Engine(#[source] EngineError),

@@ -19,10 +19,14 @@ type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
 
 const RAFT: &[Gauge<Scrape>] = &[
     ("is_leader", "1 if this manager is the leader.", |it| Some(it.is_leader.into())),
-    ("has_leader", "1 if this manager knows a leader.", |it| Some(it.raft.leader.is_some().into())),
+    ("has_leader", "1 if this manager knows which manager is the leader.", |it| {
+        Some(it.raft.leader.is_some().into())
+    }),
     ("term", "Current Raft term.", |it| Some(it.raft.term as f64)),
-    ("applied_index", "Index of the last applied log entry.", |it| Some(it.raft.capture.index() as f64)),
-    ("uncommitted_entries", "Log entries not known to be committed.", |it| Some(it.raft.uncommitted as f64)),
+    ("applied_index", "Index of the last applied Raft log entry.", |it| Some(it.raft.capture.index() as f64)),
+    ("uncommitted_entries", "Raft log entries not known to be committed.", |it| {
+        Some(it.raft.uncommitted as f64)
+    }),
     ("voters", "Number of voting managers in Raft.", |it| Some(it.raft.voters.len() as f64)),
 ];
 
@@ -33,7 +37,7 @@ const NODE: &[Gauge<NodeView>] = &[
     ("active", "1 if the node is neither paused nor drained.", |it| {
         Some((it.node.spec.availability == Availability::Active).into())
     }),
-    ("manager_reachable", "1 if the manager votes and responds to the leader.", |it| {
+    ("manager_reachable", "1 if the manager is a Raft voter and responds to the leader.", |it| {
         Some(matches!(it.manager?, ManagerStatus::Leader | ManagerStatus::Reachable).into())
     }),
     ("tasks", "Tasks assigned to the node.", |it| Some(it.tasks.into())),
@@ -97,7 +101,7 @@ impl Collector for Scrape {
 }
 
 fn problems(out: &mut DescriptorEncoder, cluster: &ClusterMetrics) -> fmt::Result {
-    let help = "Problems that swarmctl status shows.";
+    let help = "Number of problems that swarmctl status shows.";
     let mut family = out.encode_descriptor("swarm_problems", help, None, MetricType::Gauge)?;
     for (severity, is_warning) in [("critical", false), ("warning", true)] {
         let count = cluster.overview.problems.iter().filter(|it| it.is_warning == is_warning).count();

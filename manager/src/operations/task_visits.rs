@@ -85,7 +85,10 @@ impl Operations {
         if self.engine.reach_node(node.id, call).await {
             return Ok(hostname.clone());
         }
-        Err(ApiError::FailedPrecondition(format!("{hostname} is not connected: see swarmctl node ls")).into())
+        Err(ApiError::FailedPrecondition(format!(
+            "node {hostname} is not connected to the managers: see swarmctl node ls"
+        ))
+        .into())
     }
 
     async fn find_running(&self, called: &str, choose: Choice) -> Result<TaskView, OperationError> {

@@ -135,8 +135,7 @@ pub async fn find_base(
     let digest = image.digest.as_deref().and_then(|digest| digest.parse().ok());
     if !operations.task_streams.allow_base(build, Base { digest, registry }) {
         return Err(Status::resource_exhausted(
-            "cannot fetch a base image: the build has already ended, or exceeds the limit on the number \
-             of base images",
+            "cannot fetch a base image: the build has already ended, or uses too many base images",
         ));
     }
     Ok(Response::new((&image).into()))

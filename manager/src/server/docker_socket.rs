@@ -45,7 +45,10 @@ impl DockerSocket for DockerSocketCalls {
         let first =
             tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, incoming.message()).await.unwrap_or(Ok(None))?;
         let task: TaskId = first.and_then(|message| message.task_id.parse().ok()).ok_or_else(|| {
-            Status::invalid_argument("protocol error: a Docker socket connection must start with a task ID")
+            Status::invalid_argument(
+                "protocol error: a node forwarded a container's Docker API connection \
+                 without its task ID",
+            )
         })?;
         let (access, actor) = operations.docker_access(node, task).await?;
         let serve =

@@ -150,7 +150,7 @@ impl Images for ImageCalls {
         self.check_use(node, role, digest).await?;
         let images = &self.operations.images;
         if !own_only && images.bring(digest).await.is_none() {
-            return Err(Status::not_found(format!("blob {digest} not found on any manager")));
+            return Err(Status::not_found(format!("image blob {digest} not found on any manager")));
         }
         let room = Arc::clone(&self.blobs).acquire_owned().await.expect("the semaphore is never closed");
         let content = images.content().clone();
@@ -179,8 +179,8 @@ impl Images for ImageCalls {
         let digest: Digest = digest.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         self.check_use(node, role, digest).await?;
         let frames = self.operations.images.frames(digest).await;
-        let frames =
-            frames.ok_or_else(|| Status::not_found(format!("blob {digest} not found on any manager")))?;
+        let frames = frames
+            .ok_or_else(|| Status::not_found(format!("image blob {digest} not found on any manager")))?;
         Ok(Response::new(v1::ListFramesResponse { frames }))
     }
 

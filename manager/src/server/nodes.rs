@@ -32,7 +32,8 @@ impl Nodes for Operations {
 
     async fn update(&self, request: Request<v1::UpdateNodeRequest>) -> Reply<v1::Node> {
         let (by, v1::UpdateNodeRequest { node_id: node, version, spec }) = asked(request)?;
-        let spec = spec.ok_or_else(|| Status::invalid_argument("the request has no spec for the node"))?;
+        let spec = spec
+            .ok_or_else(|| Status::invalid_argument("invalid request: the node specification is missing"))?;
         let spec = spec.try_into().map_err(from_convert)?;
         let node = self.command(by, UpdateNode { node, version, spec }).await?;
         Ok(Response::new(views::node(&node)))

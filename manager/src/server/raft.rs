@@ -69,7 +69,9 @@ impl Pieces {
             return Ok(Some((next.message, Bytes::new())));
         }
         if self.message.len() + self.state.len() + next.message.len() + next.state.len() > MAX_RAFT_BYTES {
-            return Err(Status::resource_exhausted("the Raft message exceeds the maximum snapshot size"));
+            return Err(Status::resource_exhausted(
+                "the cluster state snapshot or Raft message from another manager exceeds the size limit",
+            ));
         }
         self.message.extend_from_slice(&next.message);
         self.state.extend_from_slice(&next.state);

@@ -73,7 +73,8 @@ impl Services for Operations {
 
 /// The spec, and whether its image is to be looked for.
 pub(super) fn wanted(spec: Option<v1::ServiceSpec>) -> Result<(ServiceSpec, AskRegistry), Status> {
-    let wire = spec.ok_or_else(|| Status::invalid_argument("the request has no spec for the service"))?;
+    let wire = spec
+        .ok_or_else(|| Status::invalid_argument("invalid request: the service specification is missing"))?;
     let container = wire.task.as_ref().and_then(|task| task.container.as_ref());
     let image = container.and_then(|container| container.image.as_ref());
     let ask = if image.is_some_and(|image| image.no_resolve) { AskRegistry::No } else { AskRegistry::Yes };

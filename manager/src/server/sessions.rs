@@ -48,9 +48,8 @@ impl Sessions for SessionCalls {
     async fn open(&self, request: Request<Streaming<v1::AgentMessage>>) -> Reply<Self::OpenStream> {
         let node = calling_node(&request)?;
         let room = Arc::clone(&self.room).try_acquire_owned();
-        let room = room.map_err(|_| {
-            Status::resource_exhausted("this manager has too many agent sessions (connections from nodes)")
-        })?;
+        let room =
+            room.map_err(|_| Status::resource_exhausted("this manager has too many connections from nodes"))?;
         let mut inbound = request.into_inner();
         let registration = registration(&mut inbound).await?;
         let Operations { engine, peers, stopping, .. } = &self.operations;

@@ -19,8 +19,9 @@ use crate::operations::Operations;
 impl Stacks for Operations {
     async fn deploy(&self, request: Request<v1::DeployStackRequest>) -> Reply<v1::DeployStackResponse> {
         let (by, request) = asked(request)?;
-        let wire =
-            request.spec.ok_or_else(|| Status::invalid_argument("the request has no spec for the stack"))?;
+        let wire = request
+            .spec
+            .ok_or_else(|| Status::invalid_argument("invalid request: the stack specification is missing"))?;
         let v1::StackSpec { name, services, networks, volumes, files } = wire;
         let mut specs = Vec::with_capacity(services.len());
         for service in services {

@@ -55,7 +55,7 @@ impl Listing {
             walk(directory.canonicalize()?, name.clone(), choose, |found| {
                 if all.len() >= FILES_LIMIT {
                     return Err(io::Error::other(format!(
-                        "the number of files exceeds the limit of {FILES_LIMIT}"
+                        "the directory to copy exceeds the limit of {FILES_LIMIT} files"
                     )));
                 }
                 let is_sent =

@@ -52,7 +52,7 @@ impl BackupPlace {
             return match [endpoint, region, secret] {
                 ["", "", ""] => Ok(Self::Directory { path: to.to_owned() }),
                 _ => Err(format!(
-                    "{to} is a directory; endpoint, region and secret apply only to s3:// locations"
+                    "{to} is a directory; --endpoint, --region and --secret apply only to s3:// locations"
                 )),
             };
         };

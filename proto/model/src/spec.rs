@@ -304,6 +304,6 @@ pub enum SpecError {
     TooMany { field: &'static str, count: usize, limit: usize },
     #[error("{field} is {bytes} bytes long, at most {limit} are allowed")]
     TooLong { field: &'static str, bytes: usize, limit: usize },
-    #[error("{0} is not supported by this version")]
+    #[error("{0} is not supported by this swarmd version")]
     NotSupported(&'static str),
 }

@@ -258,7 +258,7 @@ pub enum FormerError {
     Unknown(#[source] rustls::Error),
     #[error("the certificate's public key differs from the key in the certificate signing request")]
     OtherKey,
-    #[error("the certificate has no valid node identity")]
+    #[error("the certificate does not contain a valid node ID, role and cluster ID")]
     Identity(#[source] crate::identity::IdentityError),
 }
 

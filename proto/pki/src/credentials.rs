@@ -56,7 +56,7 @@ pub enum CredentialsError {
     NoCertificate(#[source] rustls::pki_types::pem::Error),
     #[error("found {0} root CA certificates; expected one, or two during a CA rotation")]
     Roots(usize),
-    #[error("the certificate has no valid cluster identity")]
+    #[error("the certificate is not a valid node or operator certificate")]
     Identity(#[source] IdentityError),
 }
 

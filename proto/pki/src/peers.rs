@@ -77,7 +77,7 @@ impl Peers {
     pub async fn connect(&self, node: NodeId, address: SocketAddr) -> io::Result<PeerStream> {
         let mut refused = io::Error::other(
             "internal error: cannot connect to another node because no valid TLS server name can be \
-             derived from its ID (this is a bug)",
+             derived from its ID",
         );
         // A certificate names its node's role, which may have changed just now.
         for name in names_of(node) {

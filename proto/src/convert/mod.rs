@@ -24,11 +24,11 @@ pub use session::FromAgent;
 /// A message that no honest peer of this version sends, or a spec that was refused. The text goes to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
-    #[error("missing required field: {0}")]
+    #[error("incomplete API message (a client bug or a version mismatch): missing required field: {0}")]
     Missing(&'static str),
     #[error("invalid {field} {value:?}")]
     Invalid { field: &'static str, value: String },
-    #[error("the {what} is {size}, which exceeds the limit of {limit}")]
+    #[error("invalid message between a node and a manager: the {what} is {size}; the limit is {limit}")]
     TooLarge { what: &'static str, size: usize, limit: usize },
     #[error(transparent)]
     Spec(#[from] SpecError),

@@ -59,7 +59,7 @@ pub(super) fn dependencies(
             };
         let dependency = model::Dependency { condition, restart, required };
         if dependencies.insert(service.clone(), dependency).is_some() {
-            return Err(invalid("duplicate depends-on entry", service));
+            return Err(invalid("depends-on: duplicate service", service));
         }
     }
     Ok(dependencies)

@@ -112,7 +112,7 @@ impl From<&model::EngineDescription> for wire::EngineDescription {
 
 fn devices(names: Vec<String>) -> Result<BTreeSet<String>, ConvertError> {
     if names.len() > model::MAX_DEVICE_NAMES {
-        return Err(too_large("number of devices", names.len(), model::MAX_DEVICE_NAMES));
+        return Err(too_large("number of CDI devices on the node", names.len(), model::MAX_DEVICE_NAMES));
     }
     match names.iter().find(|name| model::device_name(name).is_none()) {
         Some(wrong) => Err(invalid("device name", wrong)),
@@ -126,12 +126,20 @@ fn generic_supplies(
 ) -> Result<BTreeMap<String, model::GenericSupply>, ConvertError> {
     let entries = list.iter().map(|resource| resource.names.len().max(1)).sum::<usize>();
     if entries > model::GenericSupply::MAX_ENTRIES {
-        return Err(too_large("number of generic resources", entries, model::GenericSupply::MAX_ENTRIES));
+        return Err(too_large(
+            "number of generic resources on the node",
+            entries,
+            model::GenericSupply::MAX_ENTRIES,
+        ));
     }
     let texts = list.iter().flat_map(|resource| resource.names.iter().chain([&resource.kind]));
     let longest = texts.map(String::len).max().unwrap_or(0);
     if longest > model::GenericSupply::MAX_BYTES {
-        return Err(too_large("generic resource name length", longest, model::GenericSupply::MAX_BYTES));
+        return Err(too_large(
+            "length in bytes of a generic resource's name",
+            longest,
+            model::GenericSupply::MAX_BYTES,
+        ));
     }
     let supply = |wire::GenericResource { kind, amount, names }| match names.is_empty() {
         true => (kind, model::GenericSupply::Count(amount)),

@@ -44,7 +44,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
 
     fn try_from(message: wire::AgentMessage) -> Result<Self, ConvertError> {
         use wire::agent_message::Message;
-        Ok(match required("agent message", message.message)? {
+        Ok(match required("content of the node's message", message.message)? {
             Message::Registration(registration) => Self::Registration(model::Registration {
                 engine: required("engine", registration.engine)?.try_into()?,
                 statuses: statuses(registration.statuses)?,
@@ -73,7 +73,11 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::Heartbeat(beat) => Self::Message(match beat.listening {
                 Some(listening) => model::AgentMessage::Listening(programs(listening)?),
                 None if beat.disk_shortage.len() > MAX_SHORTAGE_BYTES => {
-                    return Err(too_large("message length", beat.disk_shortage.len(), MAX_SHORTAGE_BYTES));
+                    return Err(too_large(
+                        "length in bytes of the low disk space warning",
+                        beat.disk_shortage.len(),
+                        MAX_SHORTAGE_BYTES,
+                    ));
                 }
                 None => model::AgentMessage::Heartbeat {
                     disk_shortage: nonempty(beat.disk_shortage),
@@ -94,7 +98,11 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
             Message::Certified(certified) => {
                 if certified.root_digest.len() > MAX_DIGEST_BYTES {
-                    return Err(too_large("CA digest length", certified.root_digest.len(), MAX_DIGEST_BYTES));
+                    return Err(too_large(
+                        "length in bytes of the root CA certificate's digest",
+                        certified.root_digest.len(),
+                        MAX_DIGEST_BYTES,
+                    ));
                 }
                 Self::Message(model::AgentMessage::Certified(model::Certificate {
                     root: certified.root_digest,
@@ -119,7 +127,7 @@ fn node_ids(ids: &[String]) -> Result<Vec<model::NodeId>, ConvertError> {
 
 fn check_volume_count(count: usize) -> Result<(), ConvertError> {
     if count > model::AgentMessage::MAX_VOLUMES {
-        Err(too_large("number of volumes", count, model::AgentMessage::MAX_VOLUMES))
+        Err(too_large("number of volumes on the node", count, model::AgentMessage::MAX_VOLUMES))
     } else {
         Ok(())
     }
@@ -252,14 +260,18 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
 fn programs(listening: wire::ListeningPrograms) -> Result<BTreeMap<model::HostPort, String>, ConvertError> {
     if listening.programs.len() > model::AgentMessage::MAX_PROGRAMS {
         return Err(too_large(
-            "number of listening programs",
+            "number of host processes listening on ports",
             listening.programs.len(),
             model::AgentMessage::MAX_PROGRAMS,
         ));
     }
     let program = |program: wire::ListeningProgram| {
         if program.name.len() > MAX_PROGRAM_BYTES {
-            return Err(too_large("program name length", program.name.len(), MAX_PROGRAM_BYTES));
+            return Err(too_large(
+                "length in bytes of the name of a process listening on a port",
+                program.name.len(),
+                MAX_PROGRAM_BYTES,
+            ));
         }
         let number = model::HostPort {
             protocol: protocol(program.protocol)?,

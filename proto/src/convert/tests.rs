@@ -151,7 +151,7 @@ fn health_checks_and_hooks_survive_a_round_trip_or_are_refused_by_name() {
     two.ports.push(wire::PortSpec { target: 81, published: 8081, ..Default::default() });
     check(
         refusal(|spec| *spec = two),
-        "a port is required unless the service publishes exactly one TCP port, e.g. 8080/",
+        "a port is required unless the service publishes exactly one TCP port; write e.g. 8080/",
     );
 }
 

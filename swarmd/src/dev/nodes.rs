@@ -126,7 +126,7 @@ impl Nodes {
         if killed.is_empty() {
             Ok(())
         } else {
-            bail!("nodes {killed:?} timed out while shutting down and were killed")
+            bail!("dev cluster nodes {killed:?} timed out while shutting down and were killed")
         }
     }
 }

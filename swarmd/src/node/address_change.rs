@@ -59,7 +59,11 @@ impl Node {
         if next != record
             && let Err(error) = DataDir::new(&self.config).note(&next)
         {
-            warn!(error = format!("{error:#}"), "cannot save the node's addresses");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot save the node's new IP addresses to disk; swarmd detects them \
+                 again at its next start"
+            );
         }
         next
     }

@@ -306,7 +306,11 @@ impl Membership {
         if !remove_containers {
             self.agent.stop().await;
         } else if let Err(left) = self.agent.leave().await {
-            warn!(reason = left, "cannot clean up all cluster resources on this node");
+            warn!(
+                reason = left,
+                "cannot clean up after leaving the cluster; some containers or network \
+                 settings may remain on this node"
+            );
         }
         if let Some(manager) = self.manager {
             manager.stop().await;
@@ -364,10 +368,12 @@ pub async fn abandon(
     identity: &NodeIdentity,
 ) -> anyhow::Result<()> {
     let agent = start_agent(config, record, engine, identity, &no_managers(), None)?;
-    agent
-        .leave()
-        .await
-        .map_err(|left| anyhow::anyhow!("cannot clean up all cluster resources on this node: {left}"))
+    agent.leave().await.map_err(|left| {
+        anyhow::anyhow!(
+            "cannot remove all of the cluster's containers and network settings \
+             from this node: {left}"
+        )
+    })
 }
 
 /// Before the host of such a node goes down: each with its own signal and grace.

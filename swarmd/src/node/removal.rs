@@ -40,7 +40,8 @@ impl Node {
             while let Err(error) = self.accept_removal().await {
                 warn!(
                     error = format!("{error:#}"),
-                    "cannot complete this node's removal from the cluster; retrying"
+                    "this node was removed from the cluster, but applying the removal \
+                     locally failed; retrying"
                 );
                 tokio::time::sleep(RETRY).await;
             }

@@ -22,8 +22,10 @@ pub(super) fn check_port(spec: &ServiceSpec) -> Result<(), SpecError> {
     if let Some(HealthTest::Http { port: None, path }) = test
         && only_tcp_port(&spec.ports).is_none()
     {
-        let reason =
-            format!("a port is required unless the service publishes exactly one TCP port, e.g. 8080{path}");
+        let reason = format!(
+            "a port is required unless the service publishes exactly one TCP port; \
+                 write e.g. 8080{path}"
+        );
         return Err(invalid("health-http", reason));
     }
     Ok(())

@@ -32,13 +32,17 @@ pub(super) fn encryption_report(
     let wire::EncryptionReport { failure, is_starting, in_clear } = report;
     if failure.len() > model::EncryptionReport::MAX_REASON_BYTES {
         return Err(too_large(
-            "error message length",
+            "length in bytes of the node's network encryption error",
             failure.len(),
             model::EncryptionReport::MAX_REASON_BYTES,
         ));
     }
     if in_clear.len() > model::EncryptionReport::MAX_NODES {
-        return Err(too_large("number of nodes", in_clear.len(), model::EncryptionReport::MAX_NODES));
+        return Err(too_large(
+            "number of nodes reported as using unencrypted traffic",
+            in_clear.len(),
+            model::EncryptionReport::MAX_NODES,
+        ));
     }
     let in_clear: BTreeSet<u16> =
         in_clear.into_iter().map(|index| port("internal node number", index)).collect::<Result<_, _>>()?;

@@ -95,7 +95,11 @@ pub(super) fn reports(report: wire::MovesReport) -> Result<BTreeMap<MoveKey, Mov
             }),
             State::Sent(Empty {}) => MoveState::Sent,
             State::Failed(reason) if reason.len() > AgentMessage::MAX_REASON_BYTES => {
-                return Err(too_large("error message length", reason.len(), AgentMessage::MAX_REASON_BYTES));
+                return Err(too_large(
+                    "length in bytes of a volume move's error",
+                    reason.len(),
+                    AgentMessage::MAX_REASON_BYTES,
+                ));
             }
             State::Failed(reason) => MoveState::Failed(reason),
             State::Holds(Holds { epoch: 0, at: 0 }) => MoveState::Holds(None),
@@ -103,7 +107,11 @@ pub(super) fn reports(report: wire::MovesReport) -> Result<BTreeMap<MoveKey, Mov
                 MoveState::Holds(Some(CopyMoment { epoch, at: Timestamp::from_micros(at) }))
             }
             State::Refreshes(Refreshes { problem, .. }) if problem.len() > AgentMessage::MAX_REASON_BYTES => {
-                return Err(too_large("error message length", problem.len(), AgentMessage::MAX_REASON_BYTES));
+                return Err(too_large(
+                    "length in bytes of a volume copy's error",
+                    problem.len(),
+                    AgentMessage::MAX_REASON_BYTES,
+                ));
             }
             State::Refreshes(Refreshes { pause_micros, problem }) => {
                 MoveState::Refreshes(Refresh { pause: Duration::from_micros(pause_micros), problem })

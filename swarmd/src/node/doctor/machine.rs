@@ -217,7 +217,11 @@ pub fn firewall_before_joining() -> Vec<Finding> {
     let advice =
         format!("check that other nodes can reach TCP {MANAGER_PORT}, UDP {vxlan} and UDP {wireguard}");
     let closed = |chain: String| {
-        Finding::warning("firewall", format!("chain {chain} denies incoming packets by default"), &advice)
+        Finding::warning(
+            "firewall",
+            format!("nftables chain {chain} denies incoming packets by default"),
+            &advice,
+        )
     };
     forwarding(&dropping).into_iter().chain(inputs.into_iter().map(closed)).collect()
 }
