@@ -3,7 +3,7 @@
 /// What somebody looks for who types a command of Docker's that is another one here.
 pub fn of_docker(command: &str) -> Option<&'static str> {
     Some(match command {
-        "load" | "rmi" => "swarmctl image load or rm",
+        "load" | "rmi" => "swarmctl image load, or swarmctl image rm",
         "push" | "save" | "tag" | "history" => "swarmctl image push, save, tag or history",
         "info" | "swarm" => "swarmctl cluster --help",
         "create" | "rm" | "scale" | "update" => "swarmctl service --help",

@@ -296,7 +296,9 @@ pub fn docker_api(text: &str) -> Result<v1::DockerApiAccess, String> {
         "deployer" => Ok(v1::DockerApiAccess::Deployer),
         "admin" => Ok(v1::DockerApiAccess::Admin),
         "host" => Ok(v1::DockerApiAccess::Host),
-        _ => Err(format!("invalid access {text:?}: must be restricted, read-only, deployer, admin or host")),
+        _ => Err(format!(
+            "invalid Docker API access level {text:?}: must be restricted, read-only, deployer, admin or host"
+        )),
     }
 }
 

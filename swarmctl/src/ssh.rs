@@ -47,8 +47,10 @@ async fn arguments(host: &Destination, new_key: NewHostKey, command: &[&str]) ->
     if !std::io::stderr().is_terminal() {
         options.push("BatchMode=yes");
     }
-    let remote = shlex::try_join(["sh", "-c", AS_ROOT, "sh"].iter().chain(command).copied())
-        .map_err(|error| Failure::failed(format!("cannot quote the command to run over SSH: {error}")))?;
+    let remote =
+        shlex::try_join(["sh", "-c", AS_ROOT, "sh"].iter().chain(command).copied()).map_err(|error| {
+            Failure::failed(format!("cannot run the command over SSH: invalid argument: {error}"))
+        })?;
     let options = options.iter().map(|option| format!("-o{option}"));
     Ok(options.chain(["-Tax".to_owned()]).chain(host.arguments()).chain([remote]).collect())
 }
@@ -100,7 +102,7 @@ async fn text(pipe: Option<impl AsyncRead + Unpin>) -> String {
 }
 
 fn timed_out(host: &Destination, limit: Duration) -> Failure {
-    Failure::new(Code::Timeout, format!("{host}: timed out after {} s", limit.as_secs()))
+    Failure::new(Code::Timeout, format!("{host}: SSH timed out after {} s", limit.as_secs()))
 }
 
 /// `ssh` and `sudo` report their causes only as text, which selects the hint and nothing else.

@@ -109,7 +109,7 @@ async fn reconnect(
     if !status.connected {
         let tried = status.managers.join(", ");
         return Err(Failure::failed(format!(
-            "this node has not found a leader yet; still trying the managers at {tried}"
+            "this node has not reached the leader manager yet; still trying {tried}"
         ))
         .next("check the addresses, and that a majority of the managers is running"));
     }

@@ -74,7 +74,10 @@ async fn serve_context(host: &str, cluster: &str, make_current: bool, mut ending
     match &previous {
         Ok(_) if make_current => println!("The current Docker context is now {name}."),
         Ok(_) => println!("Created the Docker context {name}. Select it with: docker --context {name}"),
-        Err(failure) => eprintln!("warning: cannot set the Docker context: {}", failure.in_a_line()),
+        Err(failure) => eprintln!(
+            "warning: cannot set the Docker context, so use DOCKER_HOST instead: {}",
+            failure.in_a_line()
+        ),
     }
     println!("Serving the Docker API at DOCKER_HOST={host}\nPress Ctrl-C to stop.");
     ending.wait().await;

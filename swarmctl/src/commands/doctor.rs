@@ -102,7 +102,9 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
     versions.dedup();
     findings.push(match &versions[..] {
         [_] | [] => finding("versions", Fine, &format!("all nodes run swarmd {}", versions.concat()), ""),
-        _ => finding("versions", Warning, &versions.join(", "), "finish the upgrade of all nodes"),
+        _ => {
+            finding("versions", Warning, &versions.join(", "), "upgrade all nodes to the same swarmd version")
+        }
     });
     let volumes = client.volumes().list(v1::ListVolumesRequest {}).await;
     let volumes = volumes.map(|answer| answer.into_inner().volumes).unwrap_or_default();

@@ -37,7 +37,7 @@ pub async fn set(client: &Client, encrypt: bool) -> Result<()> {
             Starting if Instant::now() < end => tokio::time::sleep(LOOK).await,
             Starting => {
                 let waits = cluster.unencrypted.iter().map(|it| format!("{}: {}", it.hostname, it.reason));
-                let next = "fix these nodes, and encryption setup resumes automatically; to see the \
+                let next = "fix the problems on these nodes; encryption setup then resumes automatically. To see the \
                      progress: swarmctl cluster doctor";
                 return Err(Failure::failed("traffic between some nodes is still unencrypted")
                     .why(waits.collect::<Vec<_>>().join("; "))
@@ -65,7 +65,7 @@ pub fn findings(cluster: &v1::Cluster) -> Vec<v1::Finding> {
         Starting => (Warning, "container traffic to and from this node may be unencrypted"),
         Off | On => (Failed, "encrypted traffic cannot reach this node"),
     };
-    let advice = "fix the reported cause, and encryption setup resumes automatically; see docs/operating.md, \
+    let advice = "fix this problem; encryption setup then resumes automatically; see docs/operating.md, \
          Encryption";
     let problem = |node: &v1::root_rotation::Waiting| {
         let found = format!("{}: {}; {meanwhile}", node.hostname, node.reason);

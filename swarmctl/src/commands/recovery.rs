@@ -90,7 +90,7 @@ fn image_summary(images: Option<&v1::BackupImages>) -> String {
     if incomplete.is_empty() {
         return included;
     }
-    format!("{included}; MISSING, because no manager had them: {}", incomplete.join(", "))
+    format!("{included}; these are MISSING, because no manager had their data: {}", incomplete.join(", "))
 }
 
 /// A key has about 50 characters.
@@ -231,7 +231,9 @@ async fn remove_other_nodes(client: &Client, own_id: &str) -> Result<()> {
     for node in nodes.into_iter().filter(|node| node.id != own_id) {
         client.nodes().remove(v1::RemoveNodeRequest { node_id: node.id, force: true }).await?;
     }
-    println!("The workers are removed. Services with data wait until their volumes are restored.");
+    println!(
+        "The workers were removed. Services that had volumes on them will not start until those volumes are restored."
+    );
     println!(
         "Next: swarmctl cluster join-token worker; after the new nodes have joined: swarmctl volume restore --all"
     );

@@ -97,7 +97,7 @@ async fn joined(
     let task = loop {
         tokio::select! {
             event = events.next() => {
-                let event = event.ok_or_else(|| Failure::new(Code::Unreachable, "the manager closed the connection"))??;
+                let event = event.ok_or_else(|| Failure::new(Code::Unreachable, "cannot follow the container's status: the manager closed the connection"))??;
                 let Some(v1::watch_event::Event::Task(task)) = event.event else { continue };
                 task_reason(&task).clone_into(&mut reason);
                 match task.status.as_ref().map_or(v1::TaskState::New, v1::TaskStatus::state) {
@@ -184,7 +184,7 @@ async fn attached(
     loop {
         tokio::select! {
             event = events.next() => {
-                let event = event.ok_or_else(|| Failure::new(Code::Unreachable, "the manager closed the connection"))??;
+                let event = event.ok_or_else(|| Failure::new(Code::Unreachable, "cannot follow the container's status: the manager closed the connection"))??;
                 let Some(v1::watch_event::Event::Task(task)) = event.event else { continue };
                 task_reason(&task).clone_into(&mut reason);
                 let status = task.status.unwrap_or_default();
@@ -214,8 +214,9 @@ async fn drain(logs: &mut tonic::Streaming<v1::LogEntry>) -> Result<()> {
             Ok(Some(entry)) => print(&entry?)?,
             Ok(None) => return Ok(()),
             Err(_) => {
-                return Err(Failure::failed("the container exited, but its output is incomplete")
-                    .why(format!("no output was received for {} seconds", DRAIN.as_secs())));
+                return Err(Failure::failed("the container exited, but its output is incomplete").why(
+                    format!("timed out after {} seconds waiting for the remaining output", DRAIN.as_secs()),
+                ));
             }
         }
     }

@@ -247,7 +247,7 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
         && before != now
     {
         eprintln!(
-            "warning: {name} now follows the image tag {now} instead of {before} for automatic updates"
+            "warning: automatic updates of service {name} now follow the image tag {now} instead of {before}"
         );
     }
     if goal == Goal::Running && now == before.as_ref() && !wait.quiet {

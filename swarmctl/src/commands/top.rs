@@ -141,7 +141,7 @@ async fn revisions(client: &Client, service: String) -> Bottom {
                     let typed = last.to_string();
                     Bottom::Input { question: Question::Revision { service, revisions }, typed }
                 }
-                None => Bottom::Notice(format!("{service} has no earlier revision")),
+                None => Bottom::Notice(format!("cannot roll back {service}: it has no earlier revision")),
             }
         }
         Ok(Err(status)) => Bottom::Notice(status.message().to_owned()),

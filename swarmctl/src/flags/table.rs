@@ -82,7 +82,7 @@ static DEFINITIONS: &[Definition] = &[
         |spec, text| take(&mut placement(spec).preferences, |old| old == text)),
     value("placement-group", "NAME", "Placement group name; services in the same group run on the same node; '' for none",
         |spec, text| { text.clone_into(&mut placement(spec).group); Ok(()) }),
-    list("generic-resource", ("KIND=NUMBER|all", "KIND"), "Reserve a resource of the node, e.g. gpu=1; the task finds it in DOCKER_RESOURCE_GPU",
+    list("generic-resource", ("KIND=NUMBER|all", "KIND"), "Reserve a resource of the node, e.g. gpu=1; the environment variable DOCKER_RESOURCE_GPU tells the task what was reserved",
         |spec, text| { let (kind, amount) = parse::generic_resource(text)?; container(spec).generic_resources.insert(kind, amount); Ok(()) },
         |spec, kind| container(spec).generic_resources.remove(kind).is_some()),
     value("gpus", "NUMBER|all", "Number of the node's GPUs to reserve for each task; 0 for none",

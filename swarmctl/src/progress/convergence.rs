@@ -339,7 +339,9 @@ impl Picture {
                     matches!(kind, v1::RemarkKind::Dependency | v1::RemarkKind::RestartDelay)
                 });
                 let turn = || {
-                    format!("{of} is queued for its update while earlier tasks are monitored for failures")
+                    format!(
+                        "{of} is waiting to be updated: the tasks updated before it are still monitored for failures"
+                    )
                 };
                 said.map_or_else(turn, |(_, text)| text.to_owned())
             }

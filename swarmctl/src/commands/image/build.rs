@@ -283,7 +283,7 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
             SecretSource::File(path) => std::fs::File::open(&path)
                 .and_then(|file| read_bytes(file, MAX_SECRET_BYTES))
                 .map_err(|error| {
-                    Failure::failed(format!("secret {id}: cannot read {}", path.display()))
+                    Failure::failed(format!("build secret {id}: cannot read {}", path.display()))
                         .why(error.to_string())
                 })?,
             SecretSource::Text(text) => text.into_bytes(),
@@ -291,14 +291,14 @@ fn secrets(secrets: Vec<BuildSecret>) -> Result<BTreeMap<String, Bytes>> {
                 Some(value) => value.into_encoded_bytes(),
                 None => {
                     return Err(Failure::failed(format!(
-                        "secret {id}: environment variable {name} is not set"
+                        "build secret {id}: environment variable {name} is not set"
                     )));
                 }
             },
         };
         if value.len() > MAX_SECRET_BYTES {
             return Err(Failure::failed(format!(
-                "secret {id} ({} KiB) exceeds the limit of {} KiB",
+                "build secret {id} ({} KiB) exceeds the limit of {} KiB",
                 value.len() >> 10,
                 MAX_SECRET_BYTES >> 10
             )));

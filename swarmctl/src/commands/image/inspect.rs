@@ -23,7 +23,8 @@ async fn documents(client: &Client, name: String) -> Result<Documents> {
     let found = client.images().inspect(v1::InspectImageRequest { name }).await?.into_inner();
     let read = |document: &[u8]| {
         let malformed = |error: serde_json::Error| {
-            Failure::failed("the image metadata is malformed").why(error.to_string())
+            Failure::failed("cannot inspect the image: its manifest or config is invalid")
+                .why(error.to_string())
         };
         serde_json::from_slice(document).map_err(malformed)
     };

@@ -43,6 +43,6 @@ async fn ask_one(client: &Client, wanted: v1::ExamineNetworks) -> Answer {
     match hears.message().await.map_err(told)?.and_then(|message| message.message) {
         Some(Said::Networks(networks)) => Ok(networks),
         Some(Said::Refused(refused)) => Err(refused.reason),
-        _ => Err("the node's response was incomplete".to_owned()),
+        _ => Err("the node did not return its network status".to_owned()),
     }
 }

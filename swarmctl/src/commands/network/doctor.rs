@@ -116,7 +116,7 @@ impl Report {
         let report = match answer {
             Ok(report) => report,
             Err(reason) => {
-                let advice = "swarmctl node ls; on that node: swarmctl cluster doctor";
+                let advice = "check the node with swarmctl node ls, and run swarmctl cluster doctor on it";
                 return self.add(
                     host,
                     (Unspecified, "nodes"),

@@ -99,7 +99,10 @@ async fn check(daemon: &Daemon, manager: &Client, goal: Goal) -> Result<()> {
         return Err(Failure::failed("the manager is locked; run swarmctl cluster unlock"));
     }
     if !status.connected {
-        return Err(Failure::failed(format!("the node is not connected to a leader. {}", status.notice)));
+        return Err(Failure::failed(format!(
+            "the node is not connected to the leader manager. {}",
+            status.notice
+        )));
     }
     // A leader of an earlier release knows no node conditions.
     if goal == Goal::Healthy {

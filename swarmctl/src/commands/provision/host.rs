@@ -64,7 +64,8 @@ impl Host {
             let output =
                 ssh::run(destination, new_key, &command(&["probe"]), Stdio::null(), LOGIN_TIMEOUT).await?;
             let invalid = || {
-                Failure::failed(format!("{destination}: unexpected output from the host")).why(output.trim())
+                Failure::failed(format!("{destination}: cannot check the host: unexpected output over SSH"))
+                    .why(output.trim())
             };
             hosts.push(Self::from_probe(destination, &output).ok_or_else(invalid)?);
         }

@@ -173,8 +173,9 @@ async fn settle(
             State::Done => break,
             State::Deploying | State::RollingBack => {
                 if let Some(reason) = watching.unhealthy() {
-                    let what =
-                        format!("{name} is not healthy; the deployment continues if the health check passes");
+                    let what = format!(
+                        "stack {name} is not healthy; its deployment continues if the failing health check passes later"
+                    );
                     return Err(Failure::failed(what)
                         .why(reason)
                         .next(format!("swarmctl stack logs {name}")));

@@ -140,7 +140,8 @@ pub async fn check_content_stays(client: &Client, stack: &cluster::Stack, there:
         {
             let path = shown(&path);
             return Err(Failure::failed(format!(
-                "{path} can no longer be uploaded with each deployment, and would become a volume \
+                "cannot deploy: the mounted directory {path} can no longer be uploaded with each \
+                 deployment, and would become a volume \
                  instead of a read-only mount"
             ))
             .why(why)
@@ -172,7 +173,10 @@ pub fn beginnings(stack: &cluster::Stack, spec: &v1::StackSpec, there: &Volumes)
             if survey.files == 0 {
                 continue;
             }
-            let what = format!("cannot copy {} to all nodes", shown(&path));
+            let what = format!(
+                "cannot initialize a volume from {}: copying files to every node is not supported",
+                shown(&path)
+            );
             return Err(Failure::failed(what)
                 .why("only global services mount this path, so each node gets a separate volume")
                 .next(

@@ -27,7 +27,7 @@ pub async fn run(client: &Client, args: BackupArgs) -> Result<()> {
     let volume = get_any(client, &name).await?;
     if volume.unregistered && (every.is_some() || stop_schedule) {
         return Err(Failure::usage(format!(
-            "volume {name} cannot have a schedule for backups: it is tracked only by its node, not \
+            "cannot schedule backups of volume {name}: the volume is tracked only by its node, not \
              by the managers"
         ))
         .next(format!("run swarmctl volume backup {name} --to DIRECTORY from cron or a systemd timer")));
@@ -110,7 +110,7 @@ async fn make(client: &Client, wanted: v1::BackUpVolume, place: &v1::BackupPlace
     let name = wanted.name.clone();
     let made = follow(client, What::BackUpVolume(wanted), "backed up").await?;
     let made = made.first().ok_or_else(broke_off)?;
-    println!("volume {name} is backed up: {} ({}) in {}", made.name, size(made.bytes), place.to);
+    println!("volume {name} was backed up as {} ({}) in {}", made.name, size(made.bytes), place.to);
     Ok(())
 }
 

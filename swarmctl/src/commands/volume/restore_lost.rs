@@ -69,7 +69,7 @@ pub async fn run_all(
         };
         if let Some(owner) = volume.copies.iter().find(is_unknown).filter(|_| !is_lost(volume)) {
             eprintln!(
-                "volume {}: the state of node {} is not known yet; retry shortly",
+                "cannot restore volume {} yet: the managers do not know whether its node {} is down; retry shortly",
                 volume.name, owner.node_hostname
             );
             failed.push(&volume.name);
@@ -77,7 +77,7 @@ pub async fn run_all(
     }
     if !failed.is_empty() {
         return Err(Failure::failed(format!("volumes that were not restored: {}", failed.join(", ")))
-            .next("fix the causes above and repeat the command; their services keep waiting"));
+            .next("fix the errors above and repeat the command; services that use these volumes cannot start until then"));
     }
     if lost.is_empty() {
         println!(

@@ -98,7 +98,7 @@ pub async fn find(
 }
 
 fn warn_not_copied(directory: &str, volume: &str, reason: &str) {
-    eprintln!("warning: edits of {} are not copied to volume {volume}: {reason}", shown(directory));
+    eprintln!("warning: local changes in {} are not copied to volume {volume}: {reason}", shown(directory));
 }
 
 async fn last_upload(client: &Client, volume: &v1::Volume) -> Result<(Option<u64>, Option<Uploaded>)> {
@@ -127,7 +127,7 @@ async fn compare(
 ) -> Result<Edits> {
     let refusal = |cause: String, fix: &str| {
         let (directory, name) = (shown(directory), &volume.name);
-        Failure::failed(format!("cannot copy the edits of {directory} to volume {name}")).why(cause).next(format!(
+        Failure::failed(format!("cannot copy local changes in {directory} to volume {name}")).why(cause).next(format!(
             "{fix}To keep the volume as it is, empty {directory}. To discard the volume's data: swarmctl down && \
              swarmctl volume rm {name} && swarmctl up"
         ))
@@ -140,7 +140,7 @@ async fn compare(
     }
     if is_being_removed(client, volume).await? {
         let cause = "the stack is being removed, and its tasks may still write to the volume".to_owned();
-        return Err(refusal(cause, "wait for `swarmctl down`, then run `swarmctl up` again. "));
+        return Err(refusal(cause, "wait for `swarmctl down` to finish, then run `swarmctl up` again. "));
     }
     let archive = export(client, &volume.name).await.map_err(|failure| refusal(failure.to_string(), ""))?;
     let stored = Snapshot::of_archive(BufReader::new(&archive))?;
