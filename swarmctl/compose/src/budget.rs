@@ -41,8 +41,12 @@ impl Budget {
     }
 
     pub fn text(&self, bytes: usize) -> Result<(), Error> {
-        spend(&self.text, bytes)
-            .ok_or_else(|| Error::new("exceeds the size limit after variables are expanded"))
+        spend(&self.text, bytes).ok_or_else(|| {
+            Error::new(format!(
+                "exceeds the limit of {} MiB of text per project after variables are expanded",
+                MAX_TEXT >> 20
+            ))
+        })
     }
 }
 

@@ -216,7 +216,7 @@ impl Stack {
             for (step, job) in pre_start::steps(name, node, &mut member) {
                 if project.entries("services").any(|(other, _)| *other == step) {
                     let error = node
-                        .error(format!("has a pre_start job whose name conflicts with the service {step}"));
+                        .error(format!("has a pre_start step that would run as the job {step}, but a service already has that name"));
                     return Err(within(error.advice("rename the conflicting service")));
                 }
                 stack.services.insert(step, job);

@@ -67,7 +67,9 @@ fn build(service: &Node) -> Result<(), Error> {
         return Ok(());
     }
     Err(build
-        .error(format!("is not built for the service's platform {platform}"))
+        .error(format!(
+            "has a `build.platforms` list that does not include the service's platform {platform}"
+        ))
         .advice(format!("add {platform} to `build.platforms`")))
 }
 

@@ -107,7 +107,7 @@ fn value(text: &str) -> Result<(String, bool, &str), Error> {
             _ => value.push(character),
         }
     }
-    Err(Error::new(format!("has a quoted value with no closing {quote}"))
+    Err(Error::new(format!("a quoted value has no closing quote ({quote})"))
         .advice("add the closing quote, or remove the opening quote"))
 }
 
@@ -167,6 +167,6 @@ mod tests {
     #[test]
     fn what_is_no_variable_is_refused_with_its_line() {
         check("A=1\n\nB C=2", "f:3:1: \"B C\" is not a valid variable name");
-        check("A=1\nB=\"x", "f:2:1: has a quoted value with no closing \"");
+        check("A=1\nB=\"x", "f:2:1: a quoted value has no closing quote (\")");
     }
 }

@@ -176,8 +176,12 @@ impl<'a> Loader<'a> {
         chain: &mut Vec<(String, String)>,
     ) -> Result<Node, Error> {
         let node = source.services.get(name).cloned();
-        let node =
-            node.ok_or_else(|| Error::new(format!("{} has no service {name:?}", self.shown(source.path))))?;
+        let node = node.ok_or_else(|| {
+            Error::new(format!(
+                "has an `extends` key that refers to the service {name:?}, which is not defined in {}",
+                self.shown(source.path)
+            ))
+        })?;
         let within = |error: Error| error.within(name);
         let mut service = SERVICE.read(node, source.scope).map_err(within)?;
         let Some(extends) = service.map_mut().and_then(|map| map.remove("extends")) else {
@@ -215,8 +219,12 @@ impl<'a> Loader<'a> {
         let scope = Scope { directory: paths::parent(&path).to_owned(), ..source.scope.clone() };
         let documents = self.documents(&self.read(&path)?, &scope)?;
         let services = documents.iter().find_map(|document| document.get("services")?.map());
-        let services =
-            services.ok_or_else(|| Error::new(format!("{} has no services", self.shown(&path))))?;
+        let services = services.ok_or_else(|| {
+            Error::new(format!(
+                "has an `extends` key that refers to {}, which defines no services",
+                self.shown(&path)
+            ))
+        })?;
         self.service(&Source { path: &path, services, scope: &scope }, name, chain)
     }
 

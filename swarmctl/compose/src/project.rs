@@ -226,7 +226,7 @@ fn name(
     let named = named.and_then(|name| name.shown());
     let name = plain_name(named.as_deref().unwrap_or_else(|| paths::name(&scope.directory)));
     if name.is_empty() {
-        return Err(Error::new("the project has no name")
+        return Err(Error::new("cannot derive a valid project name from the Compose file or its directory")
             .advice("set `name:` in the Compose file, or pass --project-name NAME"));
     }
     Ok((name, named.is_some()))

@@ -24,7 +24,8 @@ fn resources(project: &Project, service: &Node) -> Result<(), Error> {
     let secrets = secrets.map(|(name, node)| ("secrets", name, node));
     for (kind, name, node) in networks.chain(models).chain(volumes).chain(configs).chain(secrets) {
         if project.application.get(kind).and_then(|known| known.get(name)).is_none() {
-            let error = node.error(format!("uses {name:?}, which is not defined in the top-level {kind}"));
+            let error =
+                node.error(format!("uses {name:?}, which is not defined under the top-level `{kind}` key"));
             return Err(error.advice(format!("add `{name}:` under the top-level `{kind}:` key")));
         }
     }
@@ -59,8 +60,8 @@ fn others(project: &Project, service: &Node) -> Result<(), Error> {
         };
         if known(target).is_none_or(|target| target.get("build").is_none()) {
             return Err(context.error(format!(
-                "uses {target:?} as the build context {name:?}, but no service with that name \
-                     has a `build` key"
+                "uses the service {target:?} as the build context {name:?}, but that service is \
+                     not defined or has no `build` key"
             )));
         }
     }

@@ -120,7 +120,10 @@ fn collect(
     encoding: &str,
 ) -> io::Result<String> {
     let invalid = |before: &str| {
-        error_after(before, &format!("is not valid {encoding}, which the file's byte order mark declares"))
+        error_after(
+            before,
+            &format!("is not valid {encoding}, although the file starts with a {encoding} byte order mark"),
+        )
     };
     let mut text = String::new();
     for character in characters {

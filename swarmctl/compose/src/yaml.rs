@@ -18,7 +18,7 @@ const BYTES_OF_NODE: usize = 64;
 
 pub fn documents(text: &str, file: &Arc<str>, budget: &Budget) -> Result<Vec<Node>, Error> {
     if text.len() > MAX_FILE {
-        return Err(Error::new(format!("{file} exceeds the limit of {MAX_FILE} bytes")));
+        return Err(Error::new(format!("{file} exceeds the size limit of {MAX_FILE} bytes")));
     }
     let text = separate_comments(text, budget);
     let mut reader = Reader { events: parser(&text), text: &text, file, budget, anchors: BTreeMap::new() };

@@ -66,7 +66,9 @@ impl Runner {
             Err(why) => return format!("cannot run: {why}"),
         };
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return format!("cannot run: the dashboard is already running its limit of {AT_ONCE} commands");
+            return format!(
+                "cannot run: the dashboard runs at most {AT_ONCE} commands at a time; wait for one to finish"
+            );
         };
         let mut command = Command::new(&self.program);
         command.args(&self.target).args(arguments).env_remove("SWARM_HOST").env_remove("SWARMCTL_CONTEXT");

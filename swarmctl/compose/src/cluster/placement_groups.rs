@@ -56,7 +56,7 @@ pub fn find(
             let names: BTreeSet<&str> = members.iter().map(|member| member.name).collect();
             let text = format!(
                 "the services {} have different placement constraints, so they may run on different \
-                 nodes, each with its own host paths",
+                 nodes, where their bind mounts would not share data",
                 names.into_iter().collect::<Vec<_>>().join(", ")
             );
             notes.push(Note {

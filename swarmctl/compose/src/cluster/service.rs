@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::yaml_node::{Node, Value};
 
 const WINDOWS: &str = "this option applies only to Windows containers";
-const DISKS: &str = "block devices differ between nodes";
+const DISKS: &str = "it names a block device, and block devices differ between nodes";
 const LEAVE_OUT: &str = "remove this key";
 
 #[rustfmt::skip]
@@ -41,7 +41,7 @@ pub static LINES: &[Line<Draft>] = &[
     near("annotations", "applied as container labels", |it, node| { it.container().labels.extend(pairs(node)); Ok(true) }),
     refused("provider", "provider plugins cannot run on a cluster", "run the dependency as a regular service"),
     refused("models", "nodes have no built-in model runner", "run a model server as a service"),
-    refused("use_api_socket", "registry credentials are not passed to containers", "mount /var/run/docker.sock instead"),
+    refused("use_api_socket", "it would pass your registry credentials to the container", "mount /var/run/docker.sock instead"),
     refused("credential_spec", WINDOWS, LEAVE_OUT),
     // From its start to its end.
     honoured("depends_on", |it, node| {
@@ -93,7 +93,7 @@ pub static LINES: &[Line<Draft>] = &[
         Ok(())
     }),
     refused("mem_swappiness", "cgroup v2 has no per-container swappiness", LEAVE_OUT),
-    refused("oom_kill_disable", "a node could hang when it runs out of memory", "reserve memory for the service instead"),
+    refused("oom_kill_disable", "without the OOM killer, a node could hang when it runs out of memory", "reserve memory for the service instead"),
     honoured("oom_score_adj", |it, node| { it.container().oom_score_adj = i32::try_from(node.int().unwrap_or(0)).unwrap_or(0); Ok(()) }),
     honoured("pids_limit", |it, node| {
         it.task().limits.pids = if node.int() == Some(-1) { None } else { Some(number(node)?).filter(|pids| *pids > 0) };
@@ -103,7 +103,7 @@ pub static LINES: &[Line<Draft>] = &[
     near("storage_opt", "size is not a filesystem quota; disk usage is monitored, and a task that exceeds the size \
          is stopped", |it, node| {
         let size = crate::units::size(node.text_of("size")).and_then(|bytes| u64::try_from(bytes).ok());
-        it.task().limits.disk_bytes = Some(size.ok_or_else(|| node.error("has no valid size").advice("set a size, e.g. `size: 1g`"))?);
+        it.task().limits.disk_bytes = Some(size.ok_or_else(|| node.error("has a missing or invalid `size`").advice("set a size, e.g. `size: 1g`"))?);
         Ok(true)
     }),
     honoured("blkio_config.weight", |it, node| { it.container().blkio_weight = Some(number(node)?).filter(|weight| *weight > 0); Ok(()) }),
@@ -116,7 +116,7 @@ pub static LINES: &[Line<Draft>] = &[
     honoured("sysctls", |it, node| { it.container().sysctls = pairs(node); Ok(()) }),
     honoured("gpus", gpus),
     honoured("devices", |it, node| { node.list().iter().for_each(|device| add_device(it, device)); Ok(()) }),
-    refused("device_cgroup_rules", "access can be granted only to specific devices", "list the devices under `devices`"),
+    refused("device_cgroup_rules", "devices must be listed individually, not matched by a rule", "list the devices under `devices`"),
     // Its rights.
     honoured("cap_add", |it, node| { it.container().cap_add = texts(node); Ok(()) }),
     honoured("cap_drop", |it, node| { it.container().cap_drop = texts(node); Ok(()) }),
@@ -166,7 +166,7 @@ pub static LINES: &[Line<Draft>] = &[
     refused("mac_address", "the cluster assigns MAC and link-local addresses automatically", LEAVE_OUT),
     near("links", "link names become network aliases of the linked service, visible to all services on its \
          networks", |_, _| Ok(true)),
-    refused("external_links", "containers outside the cluster cannot join its networks", "run the container as a service, or add its address to `extra_hosts`"),
+    refused("external_links", "containers outside the cluster cannot join the cluster's networks", "run the container as a service, or add its address to `extra_hosts`"),
     nothing_to_do("expose"),
     honoured("ports", ports::publish),
     near("ports.*", "with `network_mode: host`, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
@@ -259,7 +259,7 @@ fn platform(node: &Node) -> Result<Platform, Error> {
             Ok(Platform { os: os.to_owned(), arch: Platform::canonical_arch(arch).to_owned() })
         }
         _ => Err(node
-            .error(format!("{platform:?} is not a valid platform"))
+            .error(format!("has the invalid value {platform:?}"))
             .advice("use OS/ARCH, e.g. linux/amd64")),
     }
 }
@@ -389,7 +389,7 @@ fn security(it: &mut Draft, node: &Node) -> Result<(), Error> {
         "apparmor=unconfined" | "label=disable" | "systempaths=unconfined" => {}
         other => {
             let advice = "supported options: no-new-privileges, seccomp=unconfined";
-            return Err(node.error(format!("{other:?} is not supported")).advice(advice));
+            return Err(node.error(format!("has the unsupported option {other:?}")).advice(advice));
         }
     }
     Ok(())

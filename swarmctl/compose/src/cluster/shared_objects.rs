@@ -167,7 +167,7 @@ fn address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Result<Option<T
         "" => Ok(None),
         given => given.parse().map(Some).map_err(|_| {
             let error = pool
-                .error(format!("{given:?} is not a valid {key}"))
+                .error(format!("has the invalid value {given:?}"))
                 .advice(format!("use a value such as {example}"));
             error.within(key)
         }),

@@ -269,7 +269,7 @@ fn container_name(name: &str) -> Result<(), String> {
     if has_name {
         Ok(())
     } else {
-        Err(format!("{name:?} is not a valid container name: must match [a-zA-Z0-9][a-zA-Z0-9_.-]+"))
+        Err(format!("has the invalid value {name:?}: must match [a-zA-Z0-9][a-zA-Z0-9_.-]+"))
     }
 }
 
@@ -279,5 +279,5 @@ fn pull_policy(policy: &str) -> Result<(), String> {
     if POLICIES.iter().any(|known| policy.contains(known)) {
         return Ok(());
     }
-    Err(format!("{policy:?} is invalid: must be one of {}12h", POLICIES.join(", ")))
+    Err(format!("has the invalid value {policy:?}: must be one of {}12h", POLICIES.join(", ")))
 }

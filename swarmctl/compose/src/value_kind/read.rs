@@ -185,7 +185,7 @@ fn table(kind: &Kind, map: Map, scope: &Scope<'_>) -> Result<Map, Error> {
     for (name, node) in map {
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_part) {
-            let error = node.error(format!("{name:?} is not a valid name"));
+            let error = node.error(format!("has the invalid name {name:?}"));
             return Err(error.advice("use only letters, digits, dots, dashes and underscores"));
         }
         let node = kind.read(node, scope).map_err(|error| error.within(&name))?;

@@ -214,7 +214,9 @@ pub fn ssh(node: Node, scope: &Scope<'_>) -> Read {
     let keys = keys?.into_iter().map(|(id, path)| match path.text() {
         Some(file) => Ok(path.with(text(format!("{id}: {}", scope.path(file))))),
         None if id == "default" || node.map().is_some() => Ok(path.with(text(id))),
-        None => Err(path.error(format!("{id:?} has no path")).advice(format!("use the format {id}=PATH"))),
+        None => Err(path
+            .error(format!("has no path for the SSH key {id:?}"))
+            .advice(format!("use the format {id}=PATH"))),
     });
     Ok(node.with(Value::List(keys.collect::<Result<_, _>>()?)))
 }
@@ -229,7 +231,7 @@ pub fn contexts(node: Node, scope: &Scope<'_>) -> Read {
     let contexts = contexts?.into_iter().map(|(name, context)| {
         let Some(path) = context.text() else {
             return Err(context
-                .error(format!("{name:?} has no build context path"))
+                .error(format!("has no path for the build context {name:?}"))
                 .advice(format!("use the format {name}=PATH")));
         };
         let path = Path::Context.read(path, scope);

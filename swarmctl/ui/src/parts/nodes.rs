@@ -51,7 +51,7 @@ pub fn summed(look: &Look<'_>) -> Markup {
     html! {
         p.soft {
             (reserved.strip_suffix(unit).unwrap_or(&reserved)) " of " (total) " are reserved. "
-            @if free > 0 { "Most free capacity on a single node: " (amount(free, by)) ". " }
+            @if free > 0 { "Largest unreserved amount on one node: " (amount(free, by)) ". " }
             "Showing " (shown) ". View " a href=(look.view.by_other()) { "by " (other) } "."
         }
     }
@@ -177,7 +177,7 @@ fn cell(look: &Look<'_>, node: &NodeSummary, is_stop: bool) -> Markup {
         title = format!("{}: {}", node.hostname, state(node));
     }
     if node.of_service > 0 {
-        title = format!("{title}, including {} of service {}", node.of_service, look.view.spread);
+        title = format!("{title}; tasks of service {1}: {0}", node.of_service, look.view.spread);
     }
     html! {
         a href=[link(ObjectKind::Node, &node.hostname)] class=[class] tabindex=[(!is_stop).then_some("-1")] data-here=[here]

@@ -43,7 +43,7 @@ fn answer(look: &Look<'_>, mark: Mark, unwell: usize) -> Markup {
         let (tasks, here, most) = spread(look.overview);
         let answer = format!("{service} runs on {} of {}", count(here), counted(nodes, "node"));
         let detail = html! {
-            (counted(tasks, "task")) "; the highest task count on one node is " (most) ". " a href="/nodes" { "Show all tasks" }
+            (counted(tasks, "task")) ", at most " (most) " per node. " a href="/nodes" { "Show all tasks" }
         };
         return verdict(None, &answer, &detail);
     }
@@ -83,7 +83,7 @@ fn where_to_look(look: &Look<'_>) -> Markup {
     services.sort_by_key(|it| (it.name != look.view.spread, std::cmp::Reverse(it.running)));
     html! {
         section #where hidden[services.is_empty()] {
-            h2 { "Show nodes by service" }
+            h2 { "Show where a service runs" }
             ul.plain.counts {
                 @for service in services.iter().take(OFFERED) {
                     li {

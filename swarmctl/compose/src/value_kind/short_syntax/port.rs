@@ -49,7 +49,7 @@ fn long(mut node: Node) -> Result<Node, Error> {
         && address.text().is_some_and(|address| address.parse::<IpAddr>().is_err())
     {
         return Err(address
-            .error(format!("{} is not a valid IP address", address.is_what()))
+            .error(format!("has the invalid host IP {}", address.is_what()))
             .advice("use an IP address, e.g. 127.0.0.1"));
     }
     if let Some(map) = node.map_mut() {
