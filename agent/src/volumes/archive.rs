@@ -301,7 +301,7 @@ impl Unpacker<'_> {
         let held_bytes: usize = held.map(|(name, value)| name.len() + value.len()).sum();
         match held_bytes as u64 > HEADERS_LIMIT {
             true => Err(io::Error::other(
-                "invalid archive: the extended attributes of the parent directories exceed the size limit",
+                "invalid archive: the directories along one of its paths have more extended attributes (xattrs) than the size limit allows",
             )),
             false => Ok(()),
         }

@@ -111,8 +111,7 @@ impl Managers {
         let mut slowest = 0;
         for number in self.with_joined() {
             let log = std::fs::read_to_string(self.cluster.log(number))?;
-            let slow =
-                log.lines().filter(|line| line.contains("the manager was slow to process a batch of events"));
+            let slow = log.lines().filter(|line| line.contains("the manager is running slowly"));
             let took = slow.filter_map(|line| line.split_once("took.ms=")?.1.split(' ').next()?.parse().ok());
             slowest = took.fold(slowest, u64::max);
         }

@@ -20,7 +20,7 @@ fn a_load_succeeds_only_when_a_majority_of_managers_has_the_image() {
     // Node 2 still votes, but cannot store blobs.
     let store = cluster.data(2).join("manager/images/blobs/sha256");
     fs::remove_dir(&store).unwrap();
-    cluster.ctl_fails(&["image", "load", "-i", &image], 1, "reached only 1 of 3 managers");
+    cluster.ctl_fails(&["image", "load", "-i", &image], 1, "was copied to only 1 of 3 managers");
     assert_eq!(cluster.ctl_ok(&["image", "ls", "-q"]), "");
 
     fs::create_dir(&store).unwrap();

@@ -158,7 +158,7 @@ fn nodes_fetch_what_changed_in_a_layer() {
     cluster.ctl_ok(&["image", "build", "-q", "--deploy", "web", &path]);
     for number in 1..=3 {
         let log = std::fs::read_to_string(cluster.log(number)).expect("a log");
-        let line = log.lines().find(|line| line.contains("pulled a layer incrementally"));
+        let line = log.lines().find(|line| line.contains("pulled only the changed parts of an image layer"));
         let figure = |name: &str| -> u64 {
             let text = line.and_then(|line| line.split(name).nth(1)).expect("a figure");
             text.split(' ').next().and_then(|figure| figure.parse().ok()).expect("a number")

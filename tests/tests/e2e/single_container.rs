@@ -113,7 +113,7 @@ fn a_one_off_container_touches_neither_the_data_nor_the_tasks_of_its_service() {
     let run = ["compose", "-f", &file, "run", "db", "ls", "/data"];
     assert_eq!(cluster.ctl_ok(&run), "");
     fs::write(directory.join("db.conf"), "two").expect("the file is written");
-    cluster.ctl_fails(&run, 1, "would update the service app_db");
+    cluster.ctl_fails(&run, 1, "would also update the service app_db");
     assert_eq!(cluster.tasks("app_db"), before);
     cluster.finish();
 }

@@ -54,7 +54,7 @@ fn per_slot_volumes_are_listed_backed_up_restored_and_removed() {
     cluster.ctl_fails(
         &["volume", "backup", "kv-1", "--to", &nas, "--every", "1h"],
         64,
-        "cannot have a schedule",
+        "cannot schedule backups of volume kv-1",
     );
     cluster.ctl_fails(&["volume", "rm", "kv-1"], 1, "is used by kv");
 
@@ -106,7 +106,7 @@ fn old_copies_and_copies_set_aside_are_listed_read_and_removed() {
     relocate("node-2", "node-1");
     write("second");
     wait_for_list(&cluster, "{{.Name}} {{.Node}} {{.OldCopies}}", "data node-1 node-2\n");
-    cluster.ctl_fails(&["volume", "rm", "--yes", "--node", "node-1", "data"], 1, "has the current data");
+    cluster.ctl_fails(&["volume", "rm", "--yes", "--node", "node-1", "data"], 1, "it is the current data");
 
     // A failover to node 2 sets its old copy aside.
     run(&cluster, "node update --availability active node-2");
@@ -117,7 +117,11 @@ fn old_copies_and_copies_set_aside_are_listed_read_and_removed() {
         let parsed: serde_json::Value = serde_json::from_str(&copies).unwrap();
         if parsed[0]["AgeSeconds"].is_number() { Ok(()) } else { Err(copies) }
     });
-    cluster.ctl_fails(&["volume", "rm", "--yes", "--node", "node-2", "data"], 1, "also has a warm copy");
+    cluster.ctl_fails(
+        &["volume", "rm", "--yes", "--node", "node-2", "data"],
+        1,
+        "the warm (standby) copy on that node",
+    );
     relocate("node-1", "node-2");
     wait_for_file(&cluster, "db", "second\n");
     let aside = eventually("the copy is listed", || {

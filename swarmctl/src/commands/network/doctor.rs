@@ -278,7 +278,7 @@ mod tests {
         let expect = [
             "nodes: node-1: not checked: it is away",
             "tables: node-2: the node's configuration of published ports is outdated: version 4 is applied, but the latest is 6",
-            "tunnel: node-2, node-3, node-4, node-5, node-6 and 3 more: tunnel traffic does not reach node-1",
+            "tunnel: node-2, node-3, node-4, node-5, node-6 and 3 more: tunnel traffic does not reach node-1, so containers cannot connect to that node",
         ];
         assert_eq!(shown, expect);
     }
