@@ -263,7 +263,7 @@ pub struct PartArgs {
     /// Print only the variables available for interpolation
     #[arg(long)]
     pub environment: bool,
-    /// Only validate the files and print errors
+    /// Only check the Compose syntax and print errors; `up --dry-run` also checks that the cluster supports the values
     #[arg(short, long)]
     pub quiet: bool,
 }
