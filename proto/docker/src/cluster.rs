@@ -180,7 +180,7 @@ impl Cluster {
         while self.list_nodes().await?.iter().any(is_awaited) {
             if Instant::now() > deadline {
                 return Err(Error::unavailable(
-                    "a node has not reported its tasks to the new leader yet; retry",
+                    "the cluster's leader changed, and a node has not reported its containers yet; retry in a few seconds",
                 ));
             }
             tokio::time::sleep(REPORT_PAUSE).await;

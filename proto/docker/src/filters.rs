@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use jiff::{SignedDuration, Timestamp};
 use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
+use crate::to_docker::now;
 
 const MAX_PATTERN_BYTES: usize = 64 << 10;
 const MAX_VALUES: usize = 1_000;
@@ -89,6 +91,20 @@ impl Filters {
         self.labels("label", labels) && !self.values("label!").iter().any(|filter| has_label(labels, filter))
     }
 
+    /// The `until` filter of a prune request, in microseconds since the epoch. Only older objects are pruned.
+    pub fn until(&self) -> Result<u64> {
+        match self.values("until") {
+            [] => Ok(u64::MAX),
+            [text] => moment(text).ok_or_else(|| {
+                Error::invalid(format!(
+                    "invalid filter 'until={text}': must be a duration, an RFC 3339 time or a Unix timestamp, \
+                     e.g. 24h or 2025-01-31T12:00:00Z"
+                ))
+            }),
+            _ => Err(Error::invalid("filter 'until' can have only one value")),
+        }
+    }
+
     /// The values as one regular expression, which matches everything if the key is absent.
     pub fn pattern(&self, key: &str) -> Result<Regex> {
         regex(key, &self.values(key).join("|"))
@@ -101,6 +117,17 @@ impl Filters {
         };
         regex(key, &self.values(key).iter().map(translate).collect::<Vec<_>>().join("|"))
     }
+}
+
+/// Microseconds since the epoch. A duration counts back from now.
+fn moment(text: &str) -> Option<u64> {
+    if let Ok(age) = text.parse::<SignedDuration>() {
+        return Some(now().saturating_sub(u64::try_from(age.as_micros()).ok()?));
+    }
+    if let Ok(time) = text.parse::<Timestamp>() {
+        return u64::try_from(time.as_microsecond()).ok();
+    }
+    text.parse::<u64>().ok()?.checked_mul(1_000_000)
 }
 
 fn has_label(labels: &BTreeMap<String, String>, filter: &str) -> bool {

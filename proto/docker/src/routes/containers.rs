@@ -15,7 +15,7 @@ use crate::filters::Filters;
 use crate::from_docker::{map, word};
 use crate::image_defaults;
 use crate::response::{JSON, json, stream};
-use crate::to_docker::{self, familiar_name};
+use crate::to_docker::{self, BRIDGE, familiar_name};
 use crate::watch::{Change, Watch};
 
 /// For a node to send the last health checks. Traefik inspects every container, so a hung node must not delay it.
@@ -107,7 +107,13 @@ pub async fn inspect(call: Call) -> Result {
     let (image, health) = tokio::join!(image_defaults::of(cluster, &container), health(cluster, &container));
     let mut image = Arc::unwrap_or_clone(image);
     image.env.iter_mut().for_each(|env| cluster.redact_env(env));
-    json(to_docker::container::inspect(&container, &image, &to_docker::Catalog::new(networks, []), health))
+    let catalog = to_docker::Catalog::new(networks, []);
+    let mut details = serde_json::json!(to_docker::container::inspect(&container, &image, &catalog, health));
+    // API 1.52 removed this field, so Docker's types lack it.
+    let address =
+        details["NetworkSettings"]["Networks"][BRIDGE]["IPAddress"].as_str().unwrap_or_default().to_owned();
+    details["NetworkSettings"]["IPAddress"] = serde_json::Value::String(address);
+    json(details)
 }
 
 async fn health(cluster: &Cluster, container: &Container) -> Option<docker::Health> {
@@ -139,6 +145,9 @@ pub async fn wait(call: Call) -> Result {
         )));
     }
     let mut container = Container::find(call.cluster(), &call.id).await?;
+    // Holds back `--rm` until the exit code is known, because a watch can report the removal without the exit.
+    let console = call.sessions().console(container.id());
+    let mut reading = Arc::clone(&console.readers).try_read_owned().ok();
     let mut watch = Watch::open(call.cluster(), &container.service.id).await?;
     stream(JSON, |output| async move {
         let current = watch.containers.get(container.id()).cloned();
@@ -146,6 +155,7 @@ pub async fn wait(call: Call) -> Result {
         let mut is_done = current.as_ref().is_none_or(|it| condition == "not-running" && is_stopped(it));
         container = current.unwrap_or(container);
         while !is_done {
+            drop(reading.take_if(|_| container.state() == State::Exited));
             match watch.next().await? {
                 Change { before, .. } if before.as_ref().is_none_or(|it| it.id() != container.id()) => {}
                 Change { after: None, .. } => is_done = true,
@@ -155,6 +165,7 @@ pub async fn wait(call: Call) -> Result {
                 }
             }
         }
+        drop((reading, console));
         let has_code = is_stopped(&container) || container.restart_count() > 0;
         let message = Some("the container was removed before its exit code was known".to_owned());
         let error = (!has_code).then_some(docker::ContainerWaitExitError { message });

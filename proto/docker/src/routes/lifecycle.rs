@@ -54,7 +54,7 @@ pub async fn create(call: Call) -> Result {
     }
     let image = word(&body.image).to_owned();
     let runs_once = body.host_config.as_ref().is_some_and(|host| is_set(&host.auto_remove));
-    let mut spec = from_docker::standalone_service(name, body, &cluster.catalog().await?)?;
+    let mut spec = from_docker::standalone_service(name.clone(), body, &cluster.catalog().await?)?;
     remove_abandoned(cluster).await?;
     let result: Result<_> = async {
         if !runs_once {
@@ -72,8 +72,21 @@ pub async fn create(call: Call) -> Result {
         Err(error) if error.is_not_found() => {
             Err(Error::not_found(format!("No such image: {image}: {}", error.message)))
         }
+        Err(error) if error.status == StatusCode::CONFLICT => {
+            Err(name_conflict(cluster, &name).await.unwrap_or(error))
+        }
         Err(error) => Err(error),
     }
+}
+
+/// Docker's error for a name that another container has. Clients match on this text.
+async fn name_conflict(cluster: &Cluster, name: &str) -> Option<Error> {
+    let other = Container::find(cluster, name).await.ok().filter(|other| other.name() == name)?;
+    Some(Error::conflict(format!(
+        "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove that \
+         container to be able to reuse that name.",
+        other.id()
+    )))
 }
 
 /// Removes `--rm` containers that exited after the process that started them.
@@ -216,7 +229,7 @@ fn grace(call: &Call, container: &Container) -> Result<Duration> {
     // The node would kill the container earlier than the caller expects.
     if asked > own {
         return Err(Error::invalid(format!(
-            "the timeout cannot exceed the container's --stop-timeout of {} s; to give it longer, run `docker kill \
+            "the timeout cannot exceed the container's --stop-timeout of {} s; to wait longer, run `docker kill \
              --signal TERM` and `docker wait`",
             own.as_secs()
         )));
@@ -243,7 +256,8 @@ pub async fn restart(call: Call) -> Result {
     if !policy.in_place {
         if policy.condition() != v1::restart_policy::Condition::Any || policy.max_attempts != 0 {
             return Err(Error::conflict(
-                "the service's restart policy might not replace this task; use `docker service update --force`",
+                "cannot restart the container: its service's restart policy might not start a new one; use \
+                 `docker service update --force`",
             ));
         }
         return stop(call).await;
@@ -276,13 +290,14 @@ pub async fn remove(call: Call) -> Result {
     if container.state().is_up() {
         if !call.flag("force") {
             return Err(Error::conflict(format!(
-                "cannot remove container {name}: container is running; stop it or use --force"
+                "cannot remove container {name}: container is running: stop the container before removing or force remove"
             )));
         }
         terminate(call.cluster(), &container, Duration::ZERO).await?;
     } else if !container.is_standalone() {
         return Err(Error::conflict(format!(
-            "cannot remove container {name}: the cluster removes old tasks automatically"
+            "cannot remove container {name}: it belongs to a service, and the cluster removes a service's \
+             stopped containers automatically"
         )));
     }
     if container.is_standalone() {
@@ -295,12 +310,14 @@ pub async fn remove(call: Call) -> Result {
 }
 
 pub async fn prune(call: Call) -> Result {
-    let filters = call.filters(&["label", "label!"])?;
+    let filters = call.filters(&["label", "label!", "until"])?;
+    let until = filters.until()?;
     let mut deleted = Vec::new();
     for container in Container::list(call.cluster(), |state| !state.is_up()).await? {
         let is_stopped = container.service.spec.as_ref().is_some_and(|spec| spec.stopped);
         let is_finished = is_stopped || container.state() == State::Exited && !restarts(&container);
-        if container.is_standalone() && is_finished && filters.prunes(&container.labels()) {
+        let is_old = container.created_at() < until;
+        if container.is_standalone() && is_finished && is_old && filters.prunes(&container.labels()) {
             deleted.extend(
                 optional(call.cluster().remove_service(container.id()).await)?
                     .map(|()| container.id().to_owned()),

@@ -64,7 +64,10 @@ pub async fn inspect(call: Call) -> Result {
             return json(built_in(&call.id));
         }
         Ok(_) if call.text("scope").is_some_and(|scope| scope != "swarm") => {
-            return Err(Error::not_found(format!("network {} not found in this scope", call.id)));
+            return Err(Error::not_found(format!(
+                "network {} not found: it exists only in the swarm scope",
+                call.id
+            )));
         }
         network => network?,
     };
@@ -142,10 +145,12 @@ pub async fn remove(call: Call) -> Result {
 }
 
 pub async fn prune(call: Call) -> Result {
-    let filters = call.filters(&["label", "label!"])?;
+    let filters = call.filters(&["label", "label!", "until"])?;
+    let until = filters.until()?;
     let mut deleted = Vec::new();
     for network in call.cluster().list_networks().await? {
-        if network.services.is_empty() && filters.prunes(&network.labels) {
+        let is_old = network.meta.unwrap_or_default().created_at < until;
+        if is_old && network.services.is_empty() && filters.prunes(&network.labels) {
             match call.cluster().networks().remove(v1::RemoveNetworkRequest { network: network.id }).await {
                 Err(status) if status.code() == Code::FailedPrecondition => {}
                 removed => deleted.extend(optional(removed)?.map(|_| network.name)),

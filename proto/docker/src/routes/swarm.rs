@@ -183,9 +183,9 @@ pub async fn unlock(call: Call) -> Result {
 
 fn membership_error(status: Status) -> Error {
     match status.code() {
-        Code::Unimplemented => {
-            Error::denied("this command applies to a single node; run it as root on that node")
-        }
+        Code::Unimplemented => Error::denied(
+            "this command changes the local node; run it as root on the node that you want to change",
+        ),
         Code::FailedPrecondition => Error::unavailable(status.message()),
         _ => status.into(),
     }

@@ -43,10 +43,12 @@ pub async fn inspect(call: Call) -> Result {
 pub async fn create(call: Call) -> Result {
     let body: docker::VolumeCreateRequest = call.json().await?;
     refuse_compose(body.labels.as_ref())?;
-    reject(&[
-        ("a volume driver other than \"local\"", !matches!(word(&body.driver), "" | "local")),
-        ("setting driver options on a volume instead of on its mount", is_set(&body.driver_opts)),
-    ])?;
+    reject(&[("a volume driver other than \"local\"", !matches!(word(&body.driver), "" | "local"))])?;
+    if is_set(&body.driver_opts) {
+        return Err(Error::invalid(
+            "creating a volume with driver options is not supported; set them with `--mount volume-opt=KEY=VALUE`",
+        ));
+    }
     let name = body.name.filter(|name| !name.is_empty()).unwrap_or_else(random_hex_id);
     if let Some(existing) = optional(get(&call, &name).await)? {
         return created(to_docker::volume(&existing));

@@ -198,6 +198,8 @@ fn host_config(container: &Container) -> docker::HostConfig {
         cap_drop: set(&options.cap_drop),
         group_add: set(&options.groups),
         dns: set(&options.dns),
+        dns_search: set(&options.dns_search),
+        dns_options: set(&options.dns_options),
         extra_hosts: list(options.hosts.iter().map(|host| format!("{}:{}", host.name, host.address))),
         sysctls: set(&map(&options.sysctls)),
         ulimits: list(options.ulimits.iter().map(ulimit)),
@@ -219,7 +221,13 @@ fn networks(container: &Container, catalog: &Catalog) -> HashMap<String, docker:
     let options = container.options();
     let task = container.task.as_ref().filter(|_| container.state().is_up());
     let endpoint = |name: &str, address: Option<&String>, aliases: Option<Vec<String>>| {
+        let chosen = options.chosen_addresses.iter().find(|it| it.network == name);
         let settings = docker::EndpointSettings {
+            ipam_config: chosen.map(|it| docker::EndpointIpamConfig {
+                ipv4_address: set(&it.ipv4),
+                ipv6_address: set(&it.ipv6),
+                link_local_ips: None,
+            }),
             network_id: Some(catalog.network_id(name)),
             ip_address: Some(address.cloned().unwrap_or_default()),
             ip_prefix_len: catalog.prefix_length(name),
@@ -256,6 +264,7 @@ fn ports(container: &Container, image: &docker::ImageConfig) -> docker::PortMap 
 fn mount_points(container: &Container) -> Vec<docker::MountPoint> {
     let point = |mount: docker::Mount| {
         let is_volume = mount.typ == Some(docker::MountType::VOLUME);
+        let is_bind = mount.typ == Some(docker::MountType::BIND);
         docker::MountPoint {
             typ: mount.typ.map(|kind| kind.to_string()),
             name: mount.source.clone().filter(|_| is_volume),
@@ -264,7 +273,7 @@ fn mount_points(container: &Container) -> Vec<docker::MountPoint> {
             driver: is_volume.then(|| "local".to_owned()),
             mode: Some(if mount.read_only.is_some() { "ro" } else { "rw" }.to_owned()),
             rw: Some(mount.read_only.is_none()),
-            propagation: None,
+            propagation: Some(if is_bind { "rprivate" } else { "" }.to_owned()),
         }
     };
     container.options().mounts.iter().map(mount).map(point).collect()

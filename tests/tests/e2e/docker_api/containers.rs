@@ -11,6 +11,7 @@ fn docker_runs_containers() {
     foreground(&sh);
     background(&sh);
     anonymous_volumes(&sh);
+    inspect_and_prune(&sh);
     sh.ok("docker run -d --name web -p 8080:80 demo:1");
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
     sh.check(
@@ -49,6 +50,32 @@ fn anonymous_volumes(sh: &Shell) {
     sh.check(&format!("docker run --name db -v /flag -v data:/d db:1 sh -c '{script}'"), "a\nb");
     sh.check("docker start -a db", "a\na\nb\nb");
     sh.check("docker rm -v db; docker volume ls -q", "db\ndata");
+}
+
+fn inspect_and_prune(sh: &Shell) {
+    sh.ok("docker network create --subnet 10.77.0.0/24 fixed");
+    let id = sh.ok("docker create --name old --network fixed --ip 10.77.0.9 --dns-search lan --dns-option ndots:2 -v $PWD:/here busybox:1");
+    sh.check("docker inspect -f {{.NetworkSettings.Networks.fixed.IPAMConfig.IPv4Address}} old", "10.77.0.9");
+    sh.check(
+        "docker inspect -f '{{.HostConfig.DnsSearch}} {{.HostConfig.DnsOptions}} {{(index .Mounts 0).Propagation}}' old",
+        "[lan] [ndots:2] rprivate",
+    );
+    sh.fails(
+        "docker create --name old busybox:1",
+        &format!(r#"The container name "/old" is already in use by container "{id}""#),
+    );
+    sh.fails("docker container prune -f --filter until=soon", "invalid filter 'until=soon'");
+    for until in ["1h30m", "2020-01-01T00:00:00Z", "1577836800"] {
+        sh.check(
+            &format!("docker container prune -f --filter until={until} >/dev/null; docker ps -aq"),
+            &id[..12],
+        );
+    }
+    sh.check("docker container prune -f --filter until=0s >/dev/null; docker ps -aq", "");
+    for (until, left) in [("1h", "fixed"), ("0s", "")] {
+        sh.ok(&format!("docker network prune -f --filter until={until}"));
+        sh.check("docker network ls -f type=custom --format {{.Name}}", left);
+    }
 }
 
 fn background(sh: &Shell) {
