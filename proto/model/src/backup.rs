@@ -164,7 +164,7 @@ mod tests {
         };
         check(["/mnt/nas", "", "", ""], "/mnt/nas Directory");
         check(["/mnt/../etc", "", "", ""], "must be an absolute path");
-        check(["/mnt/nas", "", "", "s3"], "is a directory; endpoint");
+        check(["/mnt/nas", "", "", "s3"], "is a directory; --endpoint");
         check(
             ["s3://b/a/b/", "", "", "s3"],
             "s3://b/a/b Bucket { bucket: \"b\", prefix: \"a/b\", endpoint: None, region: \"us-east-1\"",

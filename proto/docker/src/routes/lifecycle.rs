@@ -201,9 +201,11 @@ async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) ->
     let mut watch = Watch::open(cluster, &container.service.id).await?;
     let has_exited = |it: &Container| it.has_exited_since(container);
     let stop_signal = set(&container.options().stop_signal).unwrap_or_else(|| "TERM".to_owned());
-    // Stopping the service sends the stop signal, which a plain kill must not do.
-    let is_plain_kill = grace.is_zero() && !restarts(container) && container.state() == State::Running;
-    if container.is_standalone() && !is_plain_kill {
+    // Stopping the service sends the stop signal and kills after the container's own timeout. A plain kill must not
+    // do the former, and a longer timeout must not do the latter.
+    let needs_signals = grace.is_zero() || grace > stop_timeout(container);
+    let by_signals = needs_signals && !restarts(container) && container.state() == State::Running;
+    if container.is_standalone() && !by_signals {
         edit(cluster, container.id(), |spec| spec.stopped = true).await?;
     } else if !grace.is_zero() {
         signal(cluster, container, &stop_signal).await?;
@@ -222,12 +224,16 @@ async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) ->
         .map(drop)
 }
 
-fn grace(call: &Call, container: &Container) -> Result<Duration> {
-    let own = Duration::from_micros(container.options().stop_grace_period());
+fn stop_timeout(container: &Container) -> Duration {
+    Duration::from_micros(container.options().stop_grace_period())
+}
+
+/// The caller's timeout. `is_capped`: the node stops the container, and kills it after the container's own timeout.
+fn grace(call: &Call, container: &Container, is_capped: bool) -> Result<Duration> {
+    let own = stop_timeout(container);
     let asked =
         call.number::<i64>("t")?.map_or(own, |it| it.try_into().map_or(Duration::MAX, Duration::from_secs));
-    // The node would kill the container earlier than the caller expects.
-    if asked > own {
+    if is_capped && asked > own {
         return Err(Error::invalid(format!(
             "the timeout cannot exceed the container's --stop-timeout of {} s; to wait longer, run `docker kill \
              --signal TERM` and `docker wait`",
@@ -242,7 +248,8 @@ pub async fn stop(call: Call) -> Result {
     if container.task.is_none() || container.state() == State::Exited {
         return empty(StatusCode::NOT_MODIFIED);
     }
-    terminate(call.cluster(), &container, grace(&call, &container)?).await?;
+    let grace = grace(&call, &container, container.is_standalone() && restarts(&container))?;
+    terminate(call.cluster(), &container, grace).await?;
     empty(StatusCode::NO_CONTENT)
 }
 
@@ -251,8 +258,8 @@ pub async fn restart(call: Call) -> Result {
     if !container.state().is_up() {
         return start(call).await;
     }
-    grace(&call, &container)?;
     let policy = container.spec.restart.unwrap_or_default();
+    grace(&call, &container, policy.in_place)?;
     if !policy.in_place {
         if policy.condition() != v1::restart_policy::Condition::Any || policy.max_attempts != 0 {
             return Err(Error::conflict(

@@ -12,6 +12,7 @@ fn docker_runs_containers() {
     background(&sh);
     anonymous_volumes(&sh);
     inspect_and_prune(&sh);
+    long_stop_timeout(&sh);
     sh.ok("docker run -d --name web -p 8080:80 demo:1");
     assert!(get(cluster.endpoint(1, 8080)).contains("version=1"));
     sh.check(
@@ -50,6 +51,16 @@ fn anonymous_volumes(sh: &Shell) {
     sh.check(&format!("docker run --name db -v /flag -v data:/d db:1 sh -c '{script}'"), "a\nb");
     sh.check("docker start -a db", "a\na\nb\nb");
     sh.check("docker rm -v db; docker volume ls -q", "db\ndata");
+}
+
+fn long_stop_timeout(sh: &Shell) {
+    let slow = r#"busybox:1 sh -c 'trap "sleep 2; exit 3" TERM; echo ready; sleep 1d & wait'"#;
+    sh.ok(&format!("docker run -d --name slow --stop-timeout 1 {slow}"));
+    sh.until("docker logs slow", "ready");
+    sh.check("docker stop -t 30 slow; docker inspect -f {{.State.ExitCode}} slow", "slow\n3");
+    sh.ok(&format!("docker rm slow; docker run -d --name slow --restart always --stop-timeout 1 {slow}"));
+    sh.fails("docker stop -t 30 slow", "--stop-timeout of 1 s");
+    sh.ok("docker rm -f slow");
 }
 
 fn inspect_and_prune(sh: &Shell) {
@@ -98,7 +109,7 @@ fn background(sh: &Shell) {
     sh.until("docker inspect -f {{.State.Health.Status}} box", "healthy");
     sh.ok("docker exec -d box touch /sick");
     sh.until("docker inspect -f {{.State.Health.Status}} box", "unhealthy");
-    sh.fails("docker stop -t 300 box", "--stop-timeout of 10 s");
+    sh.fails("docker restart -t 300 box", "--stop-timeout of 10 s");
     sh.fails("docker rm box", "container is running");
     sh.check(
         "docker stop box; docker inspect -f {{.State.Status}} box; docker logs -n 1 box",
