@@ -1,19 +1,33 @@
 //! What daemons cost while nothing happens: a manager with its agent, and an agent alone, each with one container.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 
 use super::Report;
 use super::figures::rounded;
-use super::process::Usage;
-use crate::e2e::{Cluster, busybox_image};
+use super::process::{Usage, anonymous_bytes};
+use crate::e2e::{self, Cluster, binary, busybox_image};
+
+const ROLES: [&str; 2] = ["manager", "agent"];
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// For how long nothing happens
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
+    /// Directory with another build of swarmd, whose memory is measured too and subtracted
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+}
+
+/// One idle daemon.
+struct Figures {
+    resident_mib: f64,
+    /// Without the program's code, of which the kernel maps more or less depending on its page cache.
+    anonymous_mib: f64,
+    cpu_percent: f64,
 }
 
 /// # Errors
@@ -22,22 +36,47 @@ pub struct Options {
 /// # Panics
 /// The cluster does not come up, or a host holds something afterwards.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
-    let cluster = Cluster::start(2);
+    let own = measure(binary("swarmd").parent().context("a directory")?, options.seconds)?;
+    let baseline = options.baseline.as_ref().map(|it| measure(it, options.seconds)).transpose()?;
+    let mut report = Report::new(&["IDLE", "FIGURE", "OF"]);
+    for (role, Figures { resident_mib, anonymous_mib, cpu_percent }) in ROLES.into_iter().zip(&own) {
+        let memory = format!("{resident_mib} MiB, {anonymous_mib} MiB anonymous");
+        report.row(&format!("{role}, resident"), memory, format!("{cpu_percent} % of a core"));
+        report.figure(format!("{role}_rss_mib"), *resident_mib);
+        report.figure(format!("{role}_anonymous_mib"), *anonymous_mib);
+        report.figure(format!("{role}_cpu_percent"), *cpu_percent);
+    }
+    for ((role, own), before) in ROLES.into_iter().zip(&own).zip(baseline.iter().flatten()) {
+        let resident = rounded(own.resident_mib - before.resident_mib);
+        let anonymous = rounded(own.anonymous_mib - before.anonymous_mib);
+        let added = format!("{resident:+} MiB, {anonymous:+} MiB anonymous");
+        report.row(&format!("{role}, added"), added, format!("{} MiB in the baseline", before.resident_mib));
+        report.figure(format!("{role}_added_rss_mib"), resident);
+        report.figure(format!("{role}_added_anonymous_mib"), anonymous);
+    }
+    Ok(report)
+}
+
+/// In the order of [`ROLES`].
+fn measure(programs: &Path, seconds: u64) -> anyhow::Result<Vec<Figures>> {
+    let programs = Some(programs.to_owned());
+    let cluster = Cluster::with(e2e::Options { nodes: 2, programs, ..e2e::Options::default() });
     let archive = busybox_image("idle:1").write(cluster.directory());
     cluster.ctl_ok(&["image", "load", "-i", archive.to_str().context("a path in UTF-8")?]);
     cluster.ctl_ok(&["service", "create", "--mode", "global", "--stop-signal", "KILL", "idle:1"]);
-    let daemons = [("manager", cluster.daemon_pid(1)), ("agent", cluster.daemon_pid(2))];
-    let before = daemons.map(|(_, pid)| Usage::of(pid));
-    std::thread::sleep(Duration::from_secs(options.seconds));
-    let mut report = Report::new(&["IDLE", "FIGURE", "OF"]);
-    for ((name, pid), before) in daemons.into_iter().zip(before) {
+    let daemons = [cluster.daemon_pid(1), cluster.daemon_pid(2)];
+    let before = daemons.map(Usage::of);
+    std::thread::sleep(Duration::from_secs(seconds));
+    let mib = |bytes: u64| rounded(bytes as f64 / f64::from(1 << 20));
+    let mut figures = Vec::new();
+    for (pid, before) in daemons.into_iter().zip(before) {
         let usage = Usage::of(pid)?.since(before?);
-        let mib = rounded(usage.resident_bytes as f64 / f64::from(1 << 20));
-        let percent = rounded(usage.cpu.as_secs_f64() * 100.0 / options.seconds as f64);
-        report.row(&format!("{name}, resident"), format!("{mib} MiB"), format!("{percent} % of a core"));
-        report.figure(format!("{name}_rss_mib"), mib);
-        report.figure(format!("{name}_cpu_percent"), percent);
+        figures.push(Figures {
+            resident_mib: mib(usage.resident_bytes),
+            anonymous_mib: mib(anonymous_bytes(pid)?),
+            cpu_percent: rounded(usage.cpu.as_secs_f64() * 100.0 / seconds as f64),
+        });
     }
     cluster.finish();
-    Ok(report)
+    Ok(figures)
 }

@@ -31,6 +31,10 @@ pub fn peak_memory_bytes(pid: u32) -> anyhow::Result<u64> {
     status_bytes(pid, "VmHWM:")
 }
 
+pub fn anonymous_bytes(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "RssAnon:")
+}
+
 /// What a thread has written to files and sockets.
 #[derive(Debug, Clone, Copy)]
 pub struct Written {
