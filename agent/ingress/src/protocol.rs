@@ -1,0 +1,126 @@
+//! The messages between an agent and its node's proxy.
+//!
+//! Each message is a big-endian `u32` length and a JSON document. The two sides may be of different versions during an
+//! upgrade, so both ignore unknown fields, and a new field needs a default.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// The proxy's abstract Unix socket, in its network namespace. A new connection from root replaces the previous one.
+pub const CONTROL_SOCKET: &str = "swarm-ingress";
+/// The supervisor's abstract Unix socket. Root sends the path of an executable and closes its sending side. If that is
+/// not the running proxy's file, the supervisor replaces the proxy. It responds with an error text or nothing, and closes.
+pub const UPGRADE_SOCKET: &str = "swarm-ingress-upgrade";
+/// The upper bounds of the latency buckets. One more bucket counts slower responses.
+pub const LATENCY_BOUNDS_MS: [u32; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
+const MAX_MESSAGE_BYTES: u32 = 64 << 20;
+
+/// The proxy's whole configuration, and the only message from the agent. It contains private keys.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    /// Returned in [`Report::Applied`].
+    pub id: u64,
+    pub routes: Vec<Route>,
+    /// By host, as in [`Route::host`].
+    pub certificates: BTreeMap<String, Certificate>,
+    /// ACME HTTP-01 key authorizations, by token.
+    pub challenges: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// A lowercase DNS name. A leading `*.` matches exactly one label.
+    pub host: String,
+    /// `/`, or a prefix of whole segments without a trailing slash.
+    pub path: String,
+    /// The service's ID.
+    pub service: String,
+    /// Requests over plain HTTP are redirected to HTTPS.
+    pub https: bool,
+    pub strip_path: bool,
+    /// The backends use HTTP/2 without TLS.
+    pub h2c: bool,
+    /// The longest wait for the response headers after the last byte of the request.
+    pub timeout_ms: u64,
+    pub max_body_bytes: Option<u64>,
+    pub backends: Vec<Backend>,
+    pub canary: Option<Canary>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    pub address: SocketAddrV4,
+    pub revision: u64,
+}
+
+/// The backends of `revision` get `percent` of the clients, and the other backends get the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Canary {
+    pub revision: u64,
+    pub percent: u8,
+}
+
+/// Both are PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    pub chain: String,
+    pub key: String,
+}
+
+/// A message from the proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Report {
+    /// New requests use this table. `draining` has the backends that are in no route of the table and still have a
+    /// request in flight. Upgraded connections do not count. Sent again whenever `draining` changes.
+    Applied { table: u64, draining: BTreeSet<Ipv4Addr> },
+    /// Sent every second, also if empty. Each request is counted in one report.
+    Traffic(Vec<Traffic>),
+}
+
+/// The requests of one route and revision since the previous report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    pub service: String,
+    pub host: String,
+    pub path: String,
+    /// 0 for requests that reached no backend.
+    pub revision: u64,
+    /// By status class, from 1xx to 5xx. A gRPC server error counts as 5xx.
+    pub responses: [u64; 5],
+    /// By the time until the response headers: see [`LATENCY_BOUNDS_MS`]. Not cumulative.
+    pub latency: [u64; 12],
+    pub latency_sum_micros: u64,
+    /// The mean number of requests in flight or waiting for a backend, in thousandths. Open streams count.
+    pub concurrency_millis: u64,
+}
+
+/// # Errors
+/// The message is too large, or the connection failed.
+pub async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let json = serde_json::to_vec(message)?;
+    let length = u32::try_from(json.len()).ok().filter(|it| *it <= MAX_MESSAGE_BYTES).ok_or_else(too_large)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &json].concat()).await
+}
+
+/// Not cancel-safe.
+///
+/// # Errors
+/// The message is invalid or too large, or the connection is closed.
+pub async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let length = stream.read_u32().await?;
+    if length > MAX_MESSAGE_BYTES {
+        return Err(too_large());
+    }
+    let mut json = vec![0; length as usize];
+    stream.read_exact(&mut json).await?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+fn too_large() -> io::Error {
+    io::Error::other(format!("a message between swarmd and the HTTP proxy exceeds {MAX_MESSAGE_BYTES} bytes"))
+}
