@@ -61,10 +61,12 @@ leave() {
 }
 
 if [ "$app" = yes ]; then
-  say "Deploying the example shop: proxy, web, worker, migration, database, cache (the first image build takes a few minutes)"
-  (cd deploy/examples/shop && HTTPS_PORT=8443 run swarmctl up)
+  say "Deploying the example shop: web, worker, migration, database, cache (the first image build takes a few minutes)"
+  (cd deploy/examples/shop && SHOP_HOST=shop.localhost run swarmctl up)
   run swarmctl stack ps shop
-  say "Open https://127.0.0.1:8443 (self-signed certificate), log in with any name, and place an order"
+  run swarmctl route ls
+  say "Open https://shop.localhost, log in with any name, and place an order"
+  echo "The browser shows a warning unless it trusts the cluster's local CA. To print that CA: swarmctl route ca"
   leave "cd deploy/examples/shop; swarmctl stack logs shop; swarmctl stack plan; swarmctl down"
 fi
 

@@ -48,6 +48,10 @@ pub struct Managers {
     /// Of encrypted tunnels, the oldest first; `None`: not known yet.
     tunnel_keys: Arc<watch::Sender<Option<Vec<TunnelKey>>>>,
     encryption: Arc<watch::Sender<Option<EncryptionReport>>>,
+    /// `None`: no leader has sent routes.
+    routes_applied: Arc<watch::Sender<Option<swarm_model::RoutesApplied>>>,
+    /// The proxy's last report.
+    traffic: Arc<watch::Sender<Vec<swarm_model::RouteTraffic>>>,
     /// The results of the last health checks; `None`: not known yet.
     faults: Arc<watch::Sender<Option<Vec<swarm_model::NodeFault>>>>,
     /// `None`: not measured yet.
@@ -80,6 +84,8 @@ impl Managers {
             listening: Arc::default(),
             tunnel_keys: Arc::default(),
             encryption: Arc::default(),
+            routes_applied: Arc::default(),
+            traffic: Arc::default(),
             faults: Arc::default(),
             usage: Arc::default(),
             volumes: Arc::default(),
@@ -199,6 +205,22 @@ impl Managers {
             *told = Some(report);
             news
         });
+    }
+
+    pub(crate) fn set_routes_applied(&self, applied: swarm_model::RoutesApplied) {
+        self.routes_applied.send_replace(Some(applied));
+    }
+
+    pub(crate) fn routes_applied(&self) -> watch::Receiver<Option<swarm_model::RoutesApplied>> {
+        self.routes_applied.subscribe()
+    }
+
+    pub(crate) fn set_traffic(&self, routes: Vec<swarm_model::RouteTraffic>) {
+        self.traffic.send_replace(routes);
+    }
+
+    pub(crate) fn traffic(&self) -> watch::Receiver<Vec<swarm_model::RouteTraffic>> {
+        self.traffic.subscribe()
     }
 
     pub(crate) fn encryption(&self) -> watch::Receiver<Option<EncryptionReport>> {

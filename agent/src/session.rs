@@ -143,6 +143,8 @@ async fn run(
         () = report(managers.volumes(), AgentMessage::Volumes, &outbound) => Ok(()),
         () = report(managers.tunnel_keys(), AgentMessage::TunnelKeys, &outbound) => Ok(()),
         () = report(managers.encryption(), AgentMessage::Encryption, &outbound) => Ok(()),
+        () = report(managers.routes_applied(), AgentMessage::RoutesApplied, &outbound) => Ok(()),
+        () = report_traffic(managers, &outbound) => Ok(()),
     };
     match ended {
         Ok(()) => Closed::Failed(format!("manager {manager} closed the connection")),
@@ -188,6 +190,17 @@ async fn report<T: Clone>(
             return;
         }
         if known.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Sends only new reports, because an earlier session may have sent the last one.
+async fn report_traffic(managers: &Managers, outbound: &mpsc::Sender<wire::AgentMessage>) {
+    let mut reports = managers.traffic();
+    while reports.changed().await.is_ok() {
+        let message = AgentMessage::Traffic(reports.borrow_and_update().clone());
+        if outbound.send((&message).into()).await.is_err() {
             return;
         }
     }
@@ -251,6 +264,7 @@ async fn receive(
             | ManagerMessage::Mesh(_)
             | ManagerMessage::Networks(_)
             | ManagerMessage::Files(_)
+            | ManagerMessage::Routes(_)
             | ManagerMessage::Volumes(_)
             | ManagerMessage::Departure(_)
             | ManagerMessage::Heartbeat { .. }) => {

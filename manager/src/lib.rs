@@ -4,6 +4,7 @@
 mod manager;
 
 mod alerts;
+mod certificates;
 pub mod metrics;
 mod server;
 

@@ -240,6 +240,7 @@ impl Manager {
             tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),
             tokio::spawn(operations.usage.clone().record_history(engine.clock())),
             tokio::spawn(crate::alerts::run(engine.clone())),
+            tokio::spawn(crate::certificates::run(engine.clone())),
             tokio::spawn(peers.follow(engine, losses)),
             tokio::spawn(operations.clone().keep_backups()),
             tokio::spawn(operations.clone().follow_tags()),

@@ -22,6 +22,7 @@ mod operators;
 mod overview;
 mod raft;
 mod registries;
+mod routes;
 mod services;
 mod sessions;
 mod stacks;
@@ -120,6 +121,7 @@ impl Operations {
             registries_server::RegistriesServer(self.clone());
             volumes_server::VolumesServer(self.clone());
             networks_server::NetworksServer(self.clone());
+            routes_server::RoutesServer(self.clone());
             stacks_server::StacksServer(self.clone());
             operators_server::OperatorsServer(self.clone());
             events_server::EventsServer(self.clone());

@@ -419,16 +419,24 @@ impl Runtime {
     }
 
     /// Has a process of its own hold a copy of this file from now on, in the place of what it held: the file stays open when
-    /// this process ends, however that happens. `part`: the first argument with which the program does more than that, with the file
+    /// this process ends, however that happens. `part`: the arguments with which the program does more than that, with the file
     /// as its standard input; it has begun once it lets go of its error output.
     ///
     /// # Errors
     /// There is no such process, or this process could not take the file back from it.
-    pub fn hold(&self, held: Held, file: BorrowedFd<'_>, part: Option<&str>) -> io::Result<Holder> {
+    pub fn hold(&self, held: Held, file: BorrowedFd<'_>, part: &[&OsStr]) -> io::Result<Holder> {
         if let Some(before) = self.holder(held) {
             before.end()?;
         }
         Holder::start(&self.spawner, held, file, part)
+    }
+
+    /// A path at which other root processes find the program that shims run, while this process lives.
+    #[must_use]
+    pub fn program_path(&self) -> PathBuf {
+        let own = self.spawner.program().path();
+        Path::new(&format!("/proc/{}", std::process::id()))
+            .join(own.strip_prefix("/proc/self").unwrap_or(&own))
     }
 
     /// The process that holds it for this daemon, or for the one before it.

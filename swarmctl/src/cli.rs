@@ -15,6 +15,7 @@ mod network;
 mod node;
 mod provision;
 mod registry;
+mod route;
 mod run;
 mod service;
 mod stack;
@@ -46,6 +47,7 @@ pub use network::{CreateNetworkArgs, NetworkCommand, NetworkOption};
 pub use node::{Availability, NodeChange, NodeCommand, Role};
 pub use provision::{AddNodeArgs, CreateClusterArgs, InstallArgs, NewHostsArgs, UpgradeClusterArgs};
 pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
+pub use route::{AcmeArgs, RouteCommand};
 pub use run::RunArgs;
 pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
@@ -133,6 +135,9 @@ pub enum Command {
     /// Manage networks, on which services reach each other by name
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// List HTTP routes and manage their certificates
+    #[command(subcommand)]
+    Route(RouteCommand),
     /// Manage volumes and their backups
     #[command(subcommand)]
     Volume(VolumeCommand),

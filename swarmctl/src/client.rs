@@ -187,6 +187,10 @@ impl Client {
         v1::networks_client::NetworksClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
+    pub fn routes(&self) -> v1::routes_client::RoutesClient<Channel> {
+        v1::routes_client::RoutesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
     pub fn volumes(&self) -> v1::volumes_client::VolumesClient<Channel> {
         v1::volumes_client::VolumesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }

@@ -25,6 +25,7 @@ mod recovery;
 mod registry;
 mod relocate;
 mod restart;
+mod route;
 mod run;
 mod service;
 mod short_names;
@@ -129,6 +130,7 @@ async fn connected(client: &Client, mut command: Command, place: &Place) -> Resu
         Command::Secret(command) => file::run(client, v1::FileKind::Secret, command).await?,
         Command::Config(command) => file::run(client, v1::FileKind::Config, command).await?,
         Command::Network(command) => network::run(client, command).await?,
+        Command::Route(command) => route::run(client, command).await?,
         Command::Volume(command) => volume::run(client, command).await?,
         Command::Events(args) => events::run(client, args).await?,
         Command::Exec(args) => return exec::exec(client, args).await,

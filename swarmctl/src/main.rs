@@ -23,6 +23,7 @@ mod parse;
 mod progress;
 mod prompt;
 mod published_ports;
+mod routes;
 mod ssh;
 mod whole_file;
 

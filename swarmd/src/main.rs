@@ -2,7 +2,7 @@
 //! and from then on runs the node's agent and, on managers, the manager.
 //!
 //! The same binary is the shim of each container (`swarmd shim`), keeps backups (`swarmd backup-worker`) and encrypts where the kernel cannot
-//! (`swarmd wireguard`), `swarmd dev` runs a throw-away cluster, and under the name
+//! (`swarmd wireguard`), is the HTTP proxy (`swarmd ingress`), `swarmd dev` runs a throw-away cluster, and under the name
 //! `swarm-runtime` it runs containers for other programs.
 #![forbid(unsafe_code)]
 
@@ -48,6 +48,9 @@ fn main() -> ExitCode {
     }
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_wireguard::ARGUMENT) {
         return swarm_wireguard::main();
+    }
+    if std::env::args_os().nth(1).is_some_and(|first| first == swarm_ingress::ARGUMENT) {
+        return swarm_ingress::main();
     }
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_agent::mount_probe::ARGUMENT) {
         return swarm_agent::mount_probe::main();

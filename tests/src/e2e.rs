@@ -12,6 +12,7 @@ mod image;
 mod leaks;
 mod process;
 mod registry;
+mod routes;
 mod wait;
 
 pub use browser::Browser;
@@ -23,4 +24,5 @@ pub use image::{Archive, append, busybox_image, demo_image};
 pub use leaks::cgroups_of;
 pub use process::{binary, kill, require_root, signal};
 pub use registry::{Registry, USER};
+pub use routes::{RouteClient, RouteLoad, RouteResponse, proxy_pids};
 pub use wait::eventually;

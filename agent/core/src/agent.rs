@@ -33,6 +33,7 @@ use crate::networks_follower::NetworksFollower;
 use crate::operation_queue::Lane;
 use crate::probes::Probes;
 use crate::readiness::CheckResult;
+use crate::routes_follower::RoutesFollower;
 use crate::status_outbox::Outbox;
 use crate::table_version::Table;
 use crate::task::{Entry, Phase};
@@ -92,6 +93,7 @@ pub struct AgentCore {
     network: Network,
     mesh: MeshFollower,
     networks: NetworksFollower,
+    routes: RoutesFollower,
     hosts: Hosts,
     backends: Backends,
     /// As the executor was told last.
@@ -144,6 +146,7 @@ impl AgentCore {
             network: Network::Closed,
             mesh: MeshFollower::default(),
             networks: NetworksFollower::recovered(recovered.networks.clone()),
+            routes: RoutesFollower::default(),
             hosts: Hosts::default(),
             backends: Backends::default(),
             balancers: BalancerPort::default(),

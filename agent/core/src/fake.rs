@@ -127,6 +127,7 @@ impl FakeNode {
             | Operation::DiscardFiles(_)
             | Operation::RenewFiles(..)
             | Operation::AnswerBalancers(_)
+            | Operation::ServeRoutes(_)
             | Operation::PublishDownBackends(_)
             | Operation::CollectGarbage { .. } => {}
         }
@@ -234,5 +235,6 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         networks: [].into(),
         network_of: None,
         earlier_restarts: 0,
+        route_ports: Default::default(),
     }
 }

@@ -3,6 +3,7 @@
 //! Each [`Operation`] but [`Operation::Stop`], [`Operation::Kill`], [`Operation::SetPorts`], [`Operation::Adopt`],
 //! [`Operation::CancelPrepare`], [`Operation::EndProbe`], [`Operation::RenewFiles`], [`Operation::FinishSending`],
 //! [`Operation::EndMove`], [`Operation::DiscardFiles`], [`Operation::PublishDownBackends`],
+//! [`Operation::ServeRoutes`],
 //! [`Operation::AnswerBalancers`] and [`Operation::CollectGarbage`] is answered by exactly one event of its own; whoever does
 //! operations never retries one, because when to try again is decided here.
 
@@ -22,7 +23,7 @@ use swarm_model::{
 use crate::readiness::{Check, Occasion, Probe, ProbeResult, Readiness};
 use crate::restarts::Restarts;
 use crate::task_files::TaskFile;
-use crate::{DownBackends, Mesh, Networks};
+use crate::{DownBackends, Mesh, Networks, RouteTable};
 
 /// What a core is told once, when it is made.
 #[derive(Debug, Clone)]
@@ -373,6 +374,8 @@ pub enum Operation {
     /// Make the kernel's networks between services, and the names that tasks are answered, equal to these. The next ones come
     /// only after the answer.
     ProgramNetworks(Networks),
+    /// Give the HTTP proxy this table, and start or stop the proxy as needed. The executor reports to the leader itself.
+    ServeRoutes(Arc<RouteTable>),
     /// Answer load balancers from now on.
     AnswerBalancers(BalancerPort),
     /// See which hosts answer within [`HOST_ANSWER_LIMIT`], at any of their addresses; by node number.

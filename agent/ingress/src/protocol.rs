@@ -103,7 +103,8 @@ pub struct Traffic {
 /// The message is too large, or the connection failed.
 pub async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;
-    let length = u32::try_from(json.len()).ok().filter(|it| *it <= MAX_MESSAGE_BYTES).ok_or_else(too_large)?;
+    let length =
+        u32::try_from(json.len()).ok().filter(|it| *it <= MAX_MESSAGE_BYTES).ok_or_else(too_large)?;
     stream.write_all(&[&length.to_be_bytes()[..], &json].concat()).await
 }
 

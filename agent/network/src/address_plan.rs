@@ -99,15 +99,21 @@ impl AddressPlan {
         (self.pool.network().to_bits() + 1).into()
     }
 
+    /// The address of the node's HTTP proxy: the one before the first task's.
+    pub fn proxy_address(self, index: u16) -> Ipv4Addr {
+        (self.tunnel_address(index).to_bits() + u32::from(Cluster::FIRST_TASK_OFFSET) - 1).into()
+    }
+
     /// For what runs on the node without being reached by anybody: the rest of the addresses that no task gets.
     pub fn outbound_addresses(self, index: u16) -> impl Iterator<Item = Ipv4Addr> {
         let node = self.tunnel_address(index).to_bits();
-        (2..u32::from(Cluster::FIRST_TASK_OFFSET)).map(move |offset| (node + offset).into())
+        (2..u32::from(Cluster::FIRST_TASK_OFFSET) - 1).map(move |offset| (node + offset).into())
     }
 
     /// Whether something on this node can have that address: a task, the node's service, or who only reaches out.
     pub fn is_attachable(self, index: u16, address: Ipv4Addr) -> bool {
         address == self.service_address(index)
+            || address == self.proxy_address(index)
             || self.is_task_address(index, address)
             || self.outbound_addresses(index).any(|own| own == address)
     }
@@ -167,6 +173,7 @@ mod tests {
         let plan = plan("10.192.0.0/10").unwrap();
         assert!(plan.is_task_address(1, Ipv4Addr::new(10, 192, 4, 11)));
         assert!(!plan.is_task_address(1, Ipv4Addr::new(10, 192, 4, 10)));
+        assert!(plan.outbound_addresses(1).all(|address| address != plan.proxy_address(1)));
         assert!(!plan.is_task_address(1, plan.service_address(1)));
         assert!(plan.is_attachable(1, plan.service_address(1)));
         assert!(!plan.is_attachable(1, plan.service_address(2)));

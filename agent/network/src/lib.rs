@@ -39,7 +39,7 @@ pub use host_checks::{Examined, addresses, closed_inputs, examine, firewalls, ho
 pub use listeners::{HostIps, ListeningPrograms, tcp_listeners_within};
 pub use mesh::{Counted, HostPort, Mesh, PortFigures, Target};
 pub use netlink::NetlinkError;
-pub use netns::{datagrams_within, socket_within};
+pub use netns::{connect_within, datagrams_within, socket_within};
 pub use node::foreign_firewalls::DroppingChain;
 pub use node::kernel_probe::{KernelSupport, probe_kernel};
 pub use node::{FirewallSocket, NodeNetwork, loopback_alone};

@@ -6,10 +6,22 @@
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+
+/// Connects to an abstract Unix socket of a namespace. Does not block, and neither does the stream.
+///
+/// # Errors
+/// The namespace cannot be entered, or nothing accepts connections under that name.
+pub fn connect_within(netns: BorrowedFd<'_>, name: &str) -> io::Result<UnixStream> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let stream = within(netns, || socket(AddressFamily::Unix, SockType::Stream, flags, None))??;
+    connect(stream.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
+    Ok(stream.into())
+}
 
 /// The calling thread's namespace.
 pub fn current() -> io::Result<OwnedFd> {

@@ -6,6 +6,7 @@
 //! DIR/containers/   a directory per container: the runtime's
 //! DIR/sockets/      the tasks' Docker sockets
 //! DIR/forwarding/   the state of log forwarders
+//! DIR/proxy/        the HTTP proxy's logs
 //! DIR/builds/       what builds of images have left for later ones
 //! ```
 //!
@@ -27,6 +28,7 @@ mod network_report;
 mod networks;
 mod prepare;
 mod probe;
+mod proxy;
 mod recover;
 mod state_writer;
 mod volumes;
@@ -151,6 +153,7 @@ struct Local {
     holder_watch: HolderWatch,
     host_state: Mutex<HostState>,
     encryption: Encryption,
+    wanted_routes: proxy::WantedRoutes,
     moves: Option<Moves>,
     leases: Leases,
     /// Of volumes that are under way.
@@ -275,6 +278,7 @@ impl LocalExecutor {
             holder_watch: HolderWatch::default(),
             host_state: Mutex::default(),
             encryption: Encryption::default(),
+            wanted_routes: proxy::WantedRoutes::default(),
             leases: Leases::new(managers.clone()),
             ways: Mutex::default(),
             exclusive_uses: ExclusiveUses::default(),
@@ -291,6 +295,7 @@ impl LocalExecutor {
         let recovered = recover::recover(&node)?;
         node.work.spawn(data_path::report_programs(Arc::clone(&node), managers.clone()));
         node.work.spawn(encryption::tend(Arc::clone(&node), managers.clone()));
+        node.work.spawn(proxy::run(Arc::clone(&node), managers.clone()));
         node.work.spawn(leases::keep(Arc::clone(&node)));
         node.work.spawn(state_writer::write(Arc::clone(&node)));
         node.work.spawn(volumes::report_sizes(Arc::clone(&node), managers));
@@ -315,6 +320,7 @@ impl Executor for LocalExecutor {
             Operation::OpenNetwork(place) => data_path::open(node, place),
             Operation::ProgramMesh(mesh) => data_path::program_mesh(node, mesh),
             Operation::ProgramNetworks(tables) => networks::program(node, tables),
+            Operation::ServeRoutes(table) => drop(node.wanted_routes.send_replace(Some(table))),
             Operation::AnswerBalancers(wanted) => health_port::answer(&node, wanted),
             Operation::AskHosts { addresses, port } => data_path::ask_hosts(&node, addresses, port),
             Operation::PublishDownBackends(report) => node.down_backends.publish(report),

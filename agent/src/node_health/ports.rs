@@ -28,7 +28,9 @@ pub(super) struct Check {
 impl Check {
     pub async fn run(&mut self, tasks: &[Running]) -> Vec<NodeFault> {
         let before = std::mem::take(&mut self.failures);
-        let published = tasks.iter().filter(|(task, _)| task.has_own_network() && !task.ports.is_empty());
+        let published = tasks.iter().filter(|(task, _)| {
+            task.has_own_network() && !(task.ports.is_empty() && task.route_ports.is_empty())
+        });
         let published: Vec<&Running> = published.collect();
         let chosen = self.rotation.choose(&published, |(task, pid)| before.contains(&(task.task, *pid)));
         let found = join_all(chosen.iter().map(|running| closed_port(running))).await;
@@ -53,12 +55,13 @@ async fn closed_port((task, pid): &Running) -> Option<String> {
     let netns = format!("/proc/{pid}/ns/net");
     let read = move || swarm_network::tcp_listeners_within(File::open(netns)?.as_fd());
     let listeners = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
-    let expected = expected_ports(&task.ports);
+    let ports = task.reachable_ports();
+    let expected = expected_ports(&ports);
     let is_closed = |port: &&PortSpec| {
         let is_open = listeners.get(&port.target).is_some_and(|external| *external || port.proxy_protocol);
         port.protocol == swarm_model::Protocol::Tcp && expected.contains(&port.target) && !is_open
     };
-    for port in task.ports.iter().filter(is_closed).take(MAX_CONNECTS) {
+    for port in ports.iter().filter(is_closed).take(MAX_CONNECTS) {
         // A container with NET_ADMIN can redirect a port without listening on it.
         let connect = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect((task.address, port.target)));
         if !matches!(connect.await, Ok(Ok(_))) {

@@ -1,4 +1,6 @@
 //! The server, over TCP (HTTP) and UDP: one thread per connection, bounded; ends on SIGTERM after the requests in flight.
+//!
+//! For tests, `/sleep/MS` delays its response, and `FAIL_PERCENT` makes that share of requests fail, except `/health`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -8,11 +10,13 @@ use std::time::{Duration, Instant};
 const MAX_CONNECTIONS: usize = 512;
 const MAX_HEAD_BYTES: u64 = 16 << 10;
 const IDLE: Duration = Duration::from_secs(10);
+const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// How long requests in flight may take after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(3);
 
 static STOPPING: AtomicBool = AtomicBool::new(false);
 static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
+static REQUESTS: AtomicUsize = AtomicUsize::new(0);
 
 pub fn run(port: u16) -> Result<(), String> {
     catch_signals();
@@ -97,6 +101,10 @@ fn converse(stream: &TcpStream) -> std::io::Result<()> {
                 break;
             }
         }
+        if let Some(millis) = path.strip_prefix("/sleep/").and_then(|millis| millis.parse().ok()) {
+            std::thread::sleep(Duration::from_millis(millis).min(MAX_SLEEP));
+        }
+        let status = if path != "/health" && is_failure() { "500 Internal Server Error" } else { "200 OK" };
         let close = wants_close || STOPPING.load(Ordering::Relaxed);
         let body = if path == "/health" {
             "ok\n".to_owned()
@@ -104,15 +112,22 @@ fn converse(stream: &TcpStream) -> std::io::Result<()> {
             format!("{} client={}\n", identity(), peer.ip().to_canonical())
         };
         let connection = if close { "close" } else { "keep-alive" };
-        write!(
-            writer,
-            "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n{body}",
+        // One write, so that the response is one packet.
+        let response = format!(
+            "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n{body}",
             body.len()
-        )?;
+        );
+        writer.write_all(response.as_bytes())?;
         if close {
             return Ok(());
         }
     }
+}
+
+/// Spreads the failures evenly over the requests.
+fn is_failure() -> bool {
+    let percent: usize = std::env::var("FAIL_PERCENT").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    REQUESTS.fetch_add(1, Ordering::Relaxed) % 100 * percent % 100 < percent
 }
 
 /// `host=… version=… node=…`, from the environment that the service's spec gives.

@@ -1,16 +1,7 @@
-# A shop: log in, order, and a worker ships. `swarmctl up` in this directory runs it on a cluster, `docker compose up` on one machine.
+# A shop: log in, order, and a worker ships. `swarmctl up` in this directory runs it on a cluster.
 name: shop
 
 services:
-  proxy:
-    build: proxy
-    ports: ["${HTTPS_PORT:-443}:443"]
-    volumes:
-      - ./proxy/Caddyfile:/etc/caddy/Caddyfile:ro
-    depends_on:
-      web: {condition: service_healthy}
-    deploy: {replicas: 2}
-
   web:
     build: &app web
     image: shop/app
@@ -24,6 +15,10 @@ services:
     healthcheck:
       test: [CMD, python3, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8000/health')"]
     deploy: {replicas: 3}
+    # Every node serves this host over HTTPS. The cluster obtains and renews the certificate.
+    x-swarm:
+      routes:
+        - {host: "${SHOP_HOST:-shop.localhost}", port: 8000}
 
   worker:
     build: *app

@@ -5,6 +5,7 @@
 
 mod any;
 pub(crate) mod backup;
+pub(crate) mod certificates;
 mod claims;
 pub(crate) mod cluster;
 mod dependencies;
@@ -22,6 +23,7 @@ pub(crate) mod relocate;
 pub(crate) mod remove_copy;
 pub(crate) mod restore_volume;
 pub(crate) mod rollback;
+mod routes;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod task_visits;

@@ -5,8 +5,9 @@
 
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
-    backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    backup::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*,
+    operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
+    task_visits::*, volume::*,
 };
 pub use crate::observed::node_health::Evidence;
 pub use crate::observed::raft_membership::ManagerStatus;

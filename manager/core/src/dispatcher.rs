@@ -9,6 +9,8 @@ mod drain_gates;
 mod files;
 mod mesh;
 mod networks;
+mod request_drains;
+mod routes;
 #[cfg(test)]
 mod tests;
 mod versioned_table;
@@ -18,3 +20,5 @@ pub(crate) use drain_gates::Gates;
 pub(crate) use files::{Files, Need};
 pub(crate) use mesh::Mesh;
 pub(crate) use networks::{FORMAT as NETWORKS_FORMAT, Networks};
+pub(crate) use request_drains::DRAIN_LIMIT;
+pub(crate) use routes::{FORMAT as ROUTES_FORMAT, Routes};

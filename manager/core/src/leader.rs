@@ -20,6 +20,7 @@ mod networks;
 mod outdated_volumes;
 mod plan;
 mod registrations;
+mod routes;
 mod serving;
 mod sessions;
 mod stacks;
@@ -35,7 +36,7 @@ use swarm_model::{
     EngineDescription, NodeId, NodeState, Registration, ServiceId, Task, TaskId, Timestamp, TunnelKey,
 };
 
-use crate::dispatcher::{Assignments, Files, Gates, Mesh, Need, Networks};
+use crate::dispatcher::{Assignments, Files, Gates, Mesh, Need, Networks, Routes};
 use crate::interface::{Config, Effect, SessionId};
 use crate::observed::fleet::{heartbeat_interval, return_time};
 use crate::observed::raft_membership::RaftStatus;
@@ -66,6 +67,7 @@ pub(crate) struct Leader {
     files: Files,
     mesh: Mesh,
     networks: Networks,
+    routes: Routes,
     gates: Gates,
     pub(crate) plan: PlanState,
     /// Tasks that get no lease, and since when.
@@ -112,6 +114,7 @@ impl Leader {
             files: Files::new(term),
             mesh: Mesh::new(term),
             networks: Networks::new(term),
+            routes: Routes::new(term, store),
             gates: Gates::default(),
             plan: PlanState::default(),
             // The leader before may have taken them away a moment ago.
@@ -155,6 +158,7 @@ impl Leader {
             leader.networks.set_task(task, task.outcome.is_none());
         }
         leader.presume_running(store, now);
+        leader.resume_drains(store, now);
         leader.timers.set(Timer::Sweep, Some(now + config.sweep));
         leader.timers.set(Timer::Spread, Some(now + FIRST_SPREAD));
         leader.timers.set(Timer::Look, Some(now + LOOK));
@@ -267,6 +271,7 @@ impl Leader {
         self.mesh.flush(now, effects);
         if self.mesh.is_open() {
             self.flush_networks(store, now, effects);
+            self.flush_routes(store, now, effects);
             let acknowledged = [self.mesh.acknowledged_by_all(), self.networks.acknowledged_by_all()];
             for task in self.gates.open(acknowledged, now) {
                 self.mark_assignment(task, store);
@@ -283,8 +288,9 @@ impl Leader {
     fn arm_timers(&mut self) {
         self.timers.set(Timer::Fleet, self.observed.fleet.next_deadline());
         self.timers.set(Timer::Gates, self.gates.next_deadline().filter(|_| self.mesh.is_open()));
-        let networks = self.networks.next_flush().filter(|_| self.mesh.is_open());
-        self.timers.set(Timer::Mesh, self.mesh.next_flush().into_iter().chain(networks).min());
+        let others = self.networks.next_flush().into_iter().chain(self.routes.next_flush());
+        let others = others.filter(|_| self.mesh.is_open());
+        self.timers.set(Timer::Mesh, self.mesh.next_flush().into_iter().chain(others).min());
     }
 
     /// Every node that has tasks has reported them, or is past its grace period.

@@ -10,6 +10,7 @@
 //! Nothing is kept unless somebody looks. While somebody does, a service is looked at again when something about it changed, or its
 //! time has come: so an open view costs next to nothing, however many tasks there are.
 
+mod certificates;
 mod cluster;
 mod explain;
 mod faults;

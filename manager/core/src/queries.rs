@@ -21,6 +21,7 @@ mod any;
 mod image_use;
 mod monitoring;
 mod overview;
+mod routes;
 mod stacks;
 
 pub use any::{AnyAnswer, AnyQuery};
@@ -29,6 +30,7 @@ pub use monitoring::{
     BackupAge, ClusterMetrics, GetMetrics, ListNodeServices, ListScrapeTargets, ScrapeTarget,
 };
 pub use overview::{Explain, GetOverview};
+pub use routes::{CertificateView, ListCertificates, ListRoutes, RouteView};
 pub(crate) use stacks::stack_view;
 pub use stacks::{GetStack, ListStacks};
 
@@ -463,7 +465,10 @@ impl Query for GetFile {
 
 pub(crate) fn file_view(store: &Store, file: &Arc<FileObject>) -> FileView {
     let users = store.services_with_file(file.kind, &file.name);
-    let users = users.filter(|service| uses_file(&service.spec, file.kind, &file.name));
+    let users = users.filter(|service| {
+        uses_file(&service.spec, file.kind, &file.name)
+            || lookup::is_tls_secret(&service.spec, file.kind, &file.name)
+    });
     FileView { file: Arc::clone(file), used_by: users.map(|service| service.spec.name.clone()).collect() }
 }
 

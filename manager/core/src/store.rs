@@ -14,6 +14,7 @@ mod indexes;
 mod networks;
 mod operators;
 mod placement_groups;
+mod routes;
 mod service_record;
 mod stacks;
 mod stored_object;

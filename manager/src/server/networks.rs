@@ -63,7 +63,7 @@ fn parse<T: std::str::FromStr>(field: &str, text: &str) -> Result<Option<T>, Sta
     parsed.map_err(|_| Status::invalid_argument(format!("invalid {field} {text:?}")))
 }
 
-fn tables(&TablesView { node, ports, networks }: &TablesView) -> v1::NodeTables {
+fn tables(&TablesView { node, ports, networks, .. }: &TablesView) -> v1::NodeTables {
     let networks = networks.unwrap_or_default();
     v1::NodeTables {
         node_id: node.to_string(),

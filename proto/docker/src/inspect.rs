@@ -6,6 +6,7 @@
 mod container_spec;
 mod object;
 mod resources;
+mod route;
 mod service;
 mod task;
 

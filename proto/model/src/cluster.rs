@@ -68,6 +68,8 @@ pub struct Cluster {
     /// The error, while deliveries to the webhook keep failing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub alert_failure: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub issuers: crate::Issuers,
 }
 
 /// A problem as the alert webhook last received it.

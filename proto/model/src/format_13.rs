@@ -50,6 +50,7 @@ impl ServiceSpec {
         known.task.container.no_new_privileges = self.task.container.no_new_privileges;
         known != *self
             || self.stopped
+            || !self.routes.is_empty()
             || self.task.container.docker_api.is_some()
             || self.ports.iter().any(|port| !port.host_ips.is_empty())
     }

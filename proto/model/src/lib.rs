@@ -6,6 +6,7 @@
 
 mod absence;
 mod backup;
+mod certificate;
 mod cluster;
 mod data;
 mod dependency;
@@ -33,6 +34,7 @@ mod placement;
 mod policy;
 mod port;
 mod resources;
+mod route;
 mod service;
 mod session;
 mod spec;
@@ -41,11 +43,16 @@ mod task;
 mod task_state;
 mod template;
 mod time;
+mod traffic;
 mod validate;
 mod volume;
 
 pub use absence::{Absence, AbsenceCause, Departure, DepartureAnswer};
 pub use backup::{BackupCommand, BackupFailure, BackupPlace, BackupSchedule};
+pub use certificate::{
+    AcmeOrder, AcmeSettings, CertificateFailure, CertificateSource, HostCertificate, IssuedCertificate,
+    Issuers,
+};
 pub use cluster::{
     AnnouncedProblem, Autolock, Cluster, JoinSecrets, NodeLoss, PrivilegeProfile, RootRotation, STATE_FORMAT,
     Secret,
@@ -88,6 +95,7 @@ pub use port::{
     PortRange, PortSpec, Protocol, SessionAffinity, Traffic,
 };
 pub use resources::{Limits, Resources};
+pub use route::{HostKeys, Route, RouteBackend, RouteTls, RoutedService, RoutesApplied, RoutesDelta};
 pub use service::{Service, ServiceSpec, UpdateState, UpdateStatus};
 pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, Certificate, FilesDelta, HostQuestion, LogSubscription,
@@ -99,6 +107,7 @@ pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};
 pub use task_state::{DesiredState, StateOwner, TaskState};
 pub use template::{Lookup, TaskFacts, Template, TemplateError};
 pub use time::Timestamp;
+pub use traffic::{Requests, RouteTraffic};
 pub use volume::{
     CopyMoment, CopyProgress, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
     TakeOver, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss, PortSpec, Schedule, ServiceId, ServiceMode,
-    SessionAffinity, TaskSpec, Timestamp, UpdatePolicy,
+    DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss, PortSpec, Route, Schedule, ServiceId,
+    ServiceMode, SessionAffinity, TaskSpec, Timestamp, UpdatePolicy,
 };
 
 /// What the operator asked for. Never changed by the system.
@@ -42,6 +42,8 @@ pub struct ServiceSpec {
     /// The service runs no tasks, and keeps its mode, replica count and data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<Route>,
 }
 
 impl ServiceSpec {

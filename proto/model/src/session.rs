@@ -4,7 +4,7 @@
 //! one applies nothing and asks for everything; a version of an older epoch than one already seen is dropped, so an
 //! instruction of a deposed leader is never obeyed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
@@ -56,6 +56,10 @@ pub enum AgentMessage {
     MeshApplied(TableVersion),
     /// The networks of this version are programmed in the kernel, and their names are known.
     NetworksApplied(TableVersion),
+    /// Only after a [`ManagerMessage::Routes`]; again whenever it changes.
+    RoutesApplied(crate::RoutesApplied),
+    /// Every second while the node's proxy runs.
+    Traffic(Vec<crate::RouteTraffic>),
     /// The agent has this version of its secrets and configs.
     FilesReceived(TableVersion),
     /// A difference did not start from what the agent has: send all tables in full.
@@ -126,6 +130,8 @@ pub enum ManagerMessage {
     Networks(NetworksDelta),
     /// Only to nodes that know what these are.
     Files(FilesDelta),
+    /// Only to nodes that know what these are, and only if routes are in use.
+    Routes(crate::RoutesDelta),
     /// Open a log stream call for this subscription.
     SubscribeLogs(LogSubscription),
     CancelLogs(u64),
@@ -255,6 +261,9 @@ pub struct Assignment {
     /// the container without a manager.
     #[serde(default, skip_serializing_if = "is_default")]
     pub earlier_restarts: u32,
+    /// The container ports that the proxies connect to.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub route_ports: BTreeSet<u16>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -271,10 +280,25 @@ impl Assignment {
         self.spec.container.has_gateway() && self.network_of.is_none()
     }
 
+    /// `ports`, and the routes' ports as if they were in the routing mesh without a published number.
+    pub fn reachable_ports(&self) -> Vec<PortSpec> {
+        let of_route = |target: &u16| PortSpec {
+            protocol: Protocol::Tcp,
+            mode: PortMode::Ingress,
+            target: *target,
+            published: None,
+            traffic: crate::Traffic::Cluster,
+            proxy_protocol: false,
+            host_ips: Vec::new(),
+            published_range: None,
+        };
+        self.ports.iter().cloned().chain(self.route_ports.iter().map(of_route)).collect()
+    }
+
     /// Whether both cannot run on one node at a time: they have the same address, a port of the node, a resource, or the same
     /// data.
     pub fn excludes(&self, other: &Self) -> bool {
-        let ports = |ports: &[PortSpec]| -> std::collections::BTreeSet<_> {
+        let ports = |ports: &[PortSpec]| -> BTreeSet<_> {
             let host = ports.iter().filter(|port| port.mode == PortMode::Host);
             host.map(|port| (port.protocol, port.published)).collect()
         };

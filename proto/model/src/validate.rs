@@ -4,6 +4,7 @@ mod container;
 mod guest;
 mod health;
 mod mode;
+mod route;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -43,6 +44,7 @@ impl ServiceSpec {
         self.check_templates()?;
         self.check_log_driver()?;
         guest::check(self)?;
+        route::check(self)?;
         container::check_network(self)?;
         health::check_port(self)
     }

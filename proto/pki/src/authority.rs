@@ -279,7 +279,7 @@ pub(crate) fn made_at(from: SystemTime, to: SystemTime) -> SystemTime {
     from + BACKDATED.min(whole / 2)
 }
 
-fn set_life(params: &mut CertificateParams, now: SystemTime, life: Duration) {
+pub(crate) fn set_life(params: &mut CertificateParams, now: SystemTime, life: Duration) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     // A clock before 1971 has no better answer than a certificate from the epoch on.
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().max(DAY);

@@ -13,6 +13,7 @@ mod coalesced_writes;
 mod credentials;
 mod dial;
 mod expelled;
+pub mod host_certificate;
 mod identity;
 mod join;
 mod manager_address;

@@ -8,6 +8,7 @@ mod mode;
 mod network;
 mod node;
 mod object;
+mod route;
 mod session;
 mod spec;
 

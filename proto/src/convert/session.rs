@@ -8,6 +8,7 @@ use swarm_model as model;
 use super::network::{task_networks, wire_task_networks};
 use super::node::wire_given_names;
 use super::object::{desired, wire_desired};
+use super::route::{traffic_report, wire_traffic_report};
 use super::spec::{
     protocol, session_affinity, shared, traffic, wire_protocol, wire_session_affinity, wire_traffic,
 };
@@ -95,6 +96,8 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::FilesReceived(version) => {
                 Self::Message(model::AgentMessage::FilesReceived(version.into()))
             }
+            Message::RoutesApplied(it) => Self::Message(model::AgentMessage::RoutesApplied(it.try_into()?)),
+            Message::Traffic(report) => Self::Message(model::AgentMessage::Traffic(traffic_report(report)?)),
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
             Message::Certified(certified) => {
                 if certified.root_digest.len() > MAX_DIGEST_BYTES {
@@ -237,6 +240,8 @@ impl From<&model::AgentMessage> for wire::AgentMessage {
             model::AgentMessage::MeshApplied(version) => Message::MeshApplied((*version).into()),
             model::AgentMessage::NetworksApplied(version) => Message::NetworksApplied((*version).into()),
             model::AgentMessage::FilesReceived(version) => Message::FilesReceived((*version).into()),
+            model::AgentMessage::RoutesApplied(applied) => Message::RoutesApplied(applied.into()),
+            model::AgentMessage::Traffic(routes) => Message::Traffic(wire_traffic_report(routes)),
             model::AgentMessage::NeedFull => Message::NeedFull(NeedFull {}),
             model::AgentMessage::Certified(certificate) => Message::Certified(Certified {
                 root_digest: certificate.root.clone(),
@@ -345,6 +350,7 @@ impl TryFrom<wire::ManagerMessage> for model::ManagerMessage {
             Message::Mesh(delta) => Self::Mesh(delta.try_into()?),
             Message::Networks(delta) => Self::Networks(delta.try_into()?),
             Message::Files(delta) => Self::Files(delta.try_into()?),
+            Message::Routes(delta) => Self::Routes(delta.try_into()?),
             Message::SubscribeLogs(logs) => Self::SubscribeLogs(model::LogSubscription {
                 id: logs.id,
                 tasks: logs.task_ids.iter().map(|id| parse("task id", id)).collect::<Result<_, _>>()?,
@@ -416,6 +422,7 @@ impl From<&model::ManagerMessage> for wire::ManagerMessage {
             model::ManagerMessage::Mesh(delta) => Message::Mesh(delta.into()),
             model::ManagerMessage::Networks(delta) => Message::Networks(delta.into()),
             model::ManagerMessage::Files(delta) => Message::Files(delta.into()),
+            model::ManagerMessage::Routes(delta) => Message::Routes(delta.into()),
             model::ManagerMessage::SubscribeLogs(logs) => Message::SubscribeLogs(wire::LogSubscription {
                 id: logs.id,
                 task_ids: logs.tasks.iter().map(ToString::to_string).collect(),
@@ -502,6 +509,11 @@ fn assignment(
         keeps_data: assignment.keeps_data,
         is_fenced: assignment.is_fenced,
         earlier_restarts: assignment.earlier_restarts,
+        route_ports: assignment
+            .route_ports
+            .iter()
+            .map(|it| port("route port", *it))
+            .collect::<Result<_, _>>()?,
         bind_paths: assignment.bind_paths,
         volume_epochs: assignment.volume_epochs,
         given_names: assignment
@@ -538,6 +550,7 @@ impl From<&model::AssignmentsDelta> for wire::AssignmentsDelta {
                 keeps_data: assignment.keeps_data,
                 is_fenced: assignment.is_fenced,
                 earlier_restarts: assignment.earlier_restarts,
+                route_ports: assignment.route_ports.iter().copied().map(u32::from).collect(),
                 bind_paths: assignment.bind_paths.clone(),
                 volume_epochs: assignment.volume_epochs.clone(),
                 privileges: wire::PrivilegeProfile::from(assignment.privileges) as i32,

@@ -44,6 +44,7 @@ impl TryFrom<wire::ServiceSpec> for model::ServiceSpec {
             session_affinity: session_affinity(spec.session_affinity)?,
             depends_on: mode::dependencies(spec.depends_on)?,
             schedule: spec.schedule.map(TryInto::try_into).transpose()?,
+            routes: spec.routes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         };
         spec.validate()?;
         Ok(spec)
@@ -70,6 +71,7 @@ impl From<&model::ServiceSpec> for wire::ServiceSpec {
             session_affinity: wire_session_affinity(spec.session_affinity),
             depends_on: mode::wire_dependencies(&spec.depends_on),
             schedule: spec.schedule.as_ref().map(Into::into),
+            routes: spec.routes.iter().map(Into::into).collect(),
         }
     }
 }

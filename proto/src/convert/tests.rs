@@ -171,6 +171,7 @@ fn assignments_share_specs_on_the_wire() {
         keeps_data: true,
         is_fenced: true,
         earlier_restarts: 3,
+        route_ports: [8080].into(),
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),
         privileges: model::PrivilegeProfile::Docker,

@@ -6,7 +6,7 @@
 //! process that forks them has let go of it before it hears of the next.
 
 use std::convert::Infallible;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -30,10 +30,12 @@ pub enum Held {
     Firewall,
     /// The network namespace of encrypted tunnels.
     Tunnels,
+    /// The network namespace of the HTTP proxy.
+    Proxy,
 }
 
 impl Held {
-    const ALL: [Self; 2] = [Self::Firewall, Self::Tunnels];
+    const ALL: [Self; 3] = [Self::Firewall, Self::Tunnels, Self::Proxy];
 
     /// What the list of processes shows after the program's name, so that an operator knows what ending it does. The next
     /// daemon, maybe of another version, finds it by this.
@@ -41,6 +43,7 @@ impl Held {
         match self {
             Self::Firewall => "(keeps the firewall's tables)",
             Self::Tunnels => "(keeps the encrypted tunnels)",
+            Self::Proxy => "(supervises the HTTP proxy)",
         }
     }
 }
@@ -70,10 +73,10 @@ impl Holder {
         spawner: &Spawner,
         held: Held,
         file: BorrowedFd<'_>,
-        part: Option<&str>,
+        part: &[&OsStr],
     ) -> io::Result<Self> {
         let (begun, until_begun) = pipe_with(PipeFlags::CLOEXEC)?;
-        let arguments: Vec<OsString> = [held.title()].into_iter().chain(part).map(Into::into).collect();
+        let arguments: Vec<OsString> = [held.title().as_ref()].iter().chain(part).map(Into::into).collect();
         let (process, _) = spawner.fork(&arguments, file, &until_begun)?;
         drop(until_begun);
         let mut complaint = String::new();
@@ -83,7 +86,7 @@ impl Holder {
         // A file that the next daemon could not take back would be worse than none.
         let lost = || match complaint.trim() {
             "" => io::Error::other(
-                "cannot start the helper process that keeps the firewall or encrypted tunnels active \
+                "cannot start the helper process that keeps the firewall, encrypted tunnels or routes active \
                  while swarmd restarts: the process was not found after launch",
             ),
             complaint => io::Error::other(complaint),
@@ -127,10 +130,12 @@ pub fn is_wanted(arguments: &[OsString]) -> bool {
 pub fn hold(arguments: &[OsString]) -> io::Result<Infallible> {
     // Where the daemon lacks the right, protection is not worth failing for.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
-    if let [title, part] = arguments {
+    if let [title, part @ ..] = arguments
+        && !part.is_empty()
+    {
         let mut name = OsString::from("swarm-shim ");
         name.push(title);
-        return Err(Command::new("/proc/self/exe").arg0(name).arg(part).exec());
+        return Err(Command::new("/proc/self/exe").arg0(name).args(part).exec());
     }
     let _ = rustix::thread::set_name(c"swarm-shim");
     // With the others goes the end of a pipe for which the daemon waits.

@@ -37,7 +37,7 @@ fn a_held_file_outlives_the_daemon_and_is_taken_back() {
     let (path, held) = file(&host, "held");
     let daemon = fork_child(|| {
         let runtime = Runtime::open(host.config()).unwrap();
-        runtime.hold(Held::Firewall, held.as_fd(), None).unwrap();
+        runtime.hold(Held::Firewall, held.as_fd(), &[]).unwrap();
         let own = Pid::from_raw(i32::try_from(std::process::id()).unwrap()).unwrap();
         kill_process(own, Signal::KILL).unwrap();
     });
@@ -48,7 +48,7 @@ fn a_held_file_outlives_the_daemon_and_is_taken_back() {
 
     // Another file takes its place.
     let (_, next) = file(&host, "next");
-    let holder = host.runtime.hold(Held::Firewall, next.as_fd(), None).unwrap();
+    let holder = host.runtime.hold(Held::Firewall, next.as_fd(), &[]).unwrap();
     assert_eq!(content(&host.runtime.holder(Held::Firewall).unwrap()), "next");
     holder.end().unwrap();
     assert!(host.runtime.holder(Held::Firewall).is_none());
@@ -60,7 +60,7 @@ fn neither_a_container_nor_its_shim_has_the_held_file() {
     let host = Host::new();
     let (path, held) = file(&host, "held");
     let before = host.runtime.start(host.shell("before", "sleep 600")).unwrap();
-    let holder = host.runtime.hold(Held::Firewall, held.as_fd(), None).unwrap();
+    let holder = host.runtime.hold(Held::Firewall, held.as_fd(), &[]).unwrap();
     let after = host.runtime.start(host.shell("after", "sleep 600")).unwrap();
     for container in [&before, &after] {
         let (init, shim) = (container.init_pid(), parent(container.init_pid()));
@@ -79,7 +79,7 @@ fn the_holder_has_nothing_but_the_file_and_hardly_any_memory() {
     const PRIVATE_LIMIT_KIB: u64 = 1536;
     let host = Host::new();
     let (path, held) = file(&host, "held");
-    let holder = host.runtime.hold(Held::Firewall, held.as_fd(), None).unwrap();
+    let holder = host.runtime.hold(Held::Firewall, held.as_fd(), &[]).unwrap();
     let pid = pid_of(&holder);
     assert_eq!(open_files(pid), [path]);
     assert_eq!(fs::read_dir(format!("/proc/{pid}/task")).unwrap().count(), 1);

@@ -14,6 +14,7 @@ mod placement_groups;
 mod ports;
 mod pre_start;
 mod reference_page;
+mod routes;
 mod service;
 mod shared_objects;
 mod single_container;
@@ -204,7 +205,7 @@ impl Stack {
                 draft.member.build = Some(build.map_err(|error| within(error.within("build")))?);
             }
             if let Some(ours) = node.get("x-swarm") {
-                x_swarm::apply(ours, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
+                x_swarm::apply(ours, node, &mut draft).map_err(|error| within(error.within("x-swarm")))?;
             }
             draft.task().placement.group = groups.get(name).cloned();
             let uploaded = local_files::mount(&mut draft, &mut stack, project, &tree);
@@ -249,8 +250,10 @@ impl Stack {
     /// Secrets that only builds use are none of the cluster's.
     fn drop_unused_files(&mut self) {
         let containers = self.services.values().map(|member| &member.spec.task.container);
+        let mounted = containers.flat_map(|it| &it.files).map(|it| (it.file.kind, it.file.name.clone()));
+        let certificates = self.services.values().flat_map(|member| member.spec.tls_secrets());
         let used: BTreeSet<_> =
-            containers.flat_map(|it| &it.files).map(|it| (it.file.kind, it.file.name.clone())).collect();
+            mounted.chain(certificates.map(|name| (FileKind::Secret, name.clone()))).collect();
         self.files.retain(|key, _| used.contains(key));
     }
 }

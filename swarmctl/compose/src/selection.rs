@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::Error;
 use crate::project::Project;
+use crate::route_syntax;
 use crate::yaml_node::{Map, Node};
 
 impl Project {
@@ -70,6 +71,7 @@ impl Project {
             mounted(service).for_each(|(name, _)| add("volumes", name));
             files(service, "configs").for_each(|(name, _)| add("configs", name));
             files(service, "secrets").for_each(|(name, _)| add("secrets", name));
+            tls_secrets(service).for_each(|name| add("secrets", name));
             service
                 .get("build")
                 .into_iter()
@@ -107,6 +109,15 @@ pub fn mounted(service: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let named =
         volumes.filter(|volume| volume.text_of("type") == "volume" && !volume.text_of("source").is_empty());
     named.map(|volume| (volume.text_of("source"), volume))
+}
+
+/// The secrets with the certificates of a service's routes. No container mounts them.
+fn tls_secrets(service: &Node) -> impl Iterator<Item = &str> {
+    let routes = service.get("x-swarm").and_then(|ours| ours.get("routes")).map_or(&[][..], Node::list);
+    routes.iter().filter_map(|route| match route.text() {
+        Some(text) => route_syntax::tls_secret(text),
+        None => route.get("tls")?.get("secret")?.text(),
+    })
 }
 
 /// Secrets or configs that a service or a build uses.

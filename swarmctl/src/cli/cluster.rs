@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs};
+use super::{AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs};
 use crate::output::Format;
 use crate::parse;
 use crate::ssh::Destination;
@@ -173,6 +173,8 @@ pub enum ClusterCommand {
         autolock: Option<bool>,
         #[command(flatten)]
         silence: SilenceArgs,
+        #[command(flatten)]
+        acme: AcmeArgs,
     },
     /// Print or rotate the root CA certificate
     Ca {

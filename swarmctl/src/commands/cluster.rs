@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_proto::v1;
 
-use super::{autolock, encryption, recovery};
+use super::{autolock, encryption, recovery, route};
 use crate::cli::{Availability, ClusterCommand, InitArgs, Privileges, Role, SilenceArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -28,7 +28,9 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
             encrypt_networks,
             renew_network_keys,
             silence,
+            acme,
         } => {
+            route::set_acme(client, acme).await?;
             set_health_port(client, health_port).await?;
             if renew_network_keys {
                 client.clusters().renew_tunnel_keys(v1::RenewTunnelKeysRequest {}).await?;

@@ -103,6 +103,7 @@ fn needs_terminal(command: &Command) -> bool {
         | Command::Secret(_)
         | Command::Config(_)
         | Command::Network(_)
+        | Command::Route(_)
         | Command::Volume(_)
         | Command::Cp(_)
         | Command::Version(_)

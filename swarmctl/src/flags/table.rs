@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use swarm_proto::v1;
 
 use super::task::micros;
-use crate::parse;
+use crate::{parse, routes};
 
 type Spec = v1::ServiceSpec;
 
@@ -74,6 +74,9 @@ static DEFINITIONS: &[Definition] = &[
     list("publish", ("PORT", "PORT"), "Publish a port, e.g. 8080:80, 8080:80/udp, 127.0.0.1:8080:80 or published=8080,target=80,mode=host; traffic=prefer-local|local-only prefers or requires tasks on the node that receives the connection; proxy-protocol=v2 sends the PROXY protocol header",
         |spec, text| parse::add_ports(&mut spec.ports, text),
         |spec, wanted| parse::remove_ports(&mut spec.ports, wanted)).short('p'),
+    list("route", ("HOST[/PATH]:PORT", "HOST[/PATH]"), "Forward HTTPS requests for a host and path prefix to a container port, e.g. shop.example.com:8080, with an automatic certificate; options follow after commas: tls=off for plain HTTP, tls-secret=NAME for a secret with the PEM chain and key, strip-path to remove the prefix, protocol=h2c for gRPC, timeout=60s for the response headers, max-body=10M to limit request bodies",
+        |spec, text| routes::add(&mut spec.routes, text),
+        |spec, address| routes::remove(&mut spec.routes, address)),
     list("constraint", ("KEY==VALUE", "KEY==VALUE"), "Placement constraint, e.g. node.labels.ssd==true",
         |spec, text| { put(&mut placement(spec).constraints, text.to_owned(), |a, b| squeezed(a) == squeezed(b)); Ok(()) },
         |spec, text| take(&mut placement(spec).constraints, |old| squeezed(old) == squeezed(text))),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal};
+use swarm_model::AcmeSettings;
 use swarm_network::DevNetwork;
 use swarm_proto::v1;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -86,7 +87,8 @@ impl Nodes {
             while let Some(joined) = joins.join_next().await {
                 joined??;
             }
-            all_ready(first, usize::from(network.nodes())).await
+            all_ready(first.clone(), usize::from(network.nodes())).await?;
+            use_local_ca(first).await
         };
         tokio::select! {
             formed = tokio::time::timeout(START, formed) => formed.context("timed out waiting for the nodes to form a cluster")?,
@@ -176,6 +178,14 @@ async fn all_ready(manager: Channel, nodes: usize) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// No public CA can reach a dev cluster to validate a host.
+async fn use_local_ca(manager: Channel) -> anyhow::Result<()> {
+    let request =
+        v1::SetAcmeRequest { directory: Some(AcmeSettings::LOCAL.to_owned()), ..Default::default() };
+    let set = v1::routes_client::RoutesClient::new(manager).set_acme(request).await;
+    set.map(drop).map_err(told).context("cannot select the local CA for the certificates of routes")
 }
 
 /// Connects as soon as the node listens; the caller bounds the wait.

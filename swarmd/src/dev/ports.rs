@@ -1,11 +1,11 @@
-//! Published ports of the dev cluster on this machine's own loopback.
+//! Forwards published ports and the ports of routes from this machine's loopback to the dev cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use swarm_model::{PortMode, PortSpec, Protocol};
+use swarm_model::{PortMode, PortSpec, Protocol, Route};
 use swarm_network::DevNetwork;
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
@@ -36,16 +36,23 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
     let mut client = v1::watch_client::WatchClient::new(connect(socket).await);
     let mut events = client.watch(request).await?.into_inner();
     let mut services: BTreeMap<String, Vec<PortSpec>> = BTreeMap::new();
+    let mut with_routes: BTreeSet<String> = BTreeSet::new();
     let mut nodes: BTreeMap<String, v1::Node> = BTreeMap::new();
     let mut synced = false;
     while let Some(event) = events.next().await {
         match event?.event {
             Some(Event::Service(service)) => {
+                if service.spec.as_ref().is_some_and(|spec| !spec.routes.is_empty()) {
+                    with_routes.insert(service.id.clone());
+                } else {
+                    with_routes.remove(&service.id);
+                }
                 let ports = service.ports.into_iter().filter_map(|port| port.try_into().ok());
                 services.insert(service.id, ports.collect());
             }
             Some(Event::RemovedServiceId(id)) => {
                 services.remove(&id);
+                with_routes.remove(&id);
             }
             Some(Event::Node(node)) => drop(nodes.insert(node.id.clone(), node)),
             Some(Event::RemovedNodeId(id)) => drop(nodes.remove(&id)),
@@ -53,7 +60,10 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
             Some(Event::Task(_) | Event::RemovedTaskId(_)) | None => continue,
         }
         if synced {
-            let ports = services.values().flatten().filter_map(ingress).collect();
+            let mut ports: BTreeSet<_> = services.values().flatten().filter_map(ingress).collect();
+            if !with_routes.is_empty() {
+                ports.extend(Route::PORTS.map(|port| (port.protocol, port.published)));
+            }
             let up = nodes.values().filter(|node| node.state() != v1::NodeState::Down);
             let members: BTreeSet<Ipv4Addr> = up.filter_map(data_address).collect();
             let all = (1..=network.nodes()).map(|number| network.address(number));

@@ -285,6 +285,7 @@ impl Runtime {
             | Operation::EndProbe { .. }
             | Operation::AnswerBalancers(_)
             | Operation::CancelPrepare(_)
+            | Operation::ServeRoutes(_)
             | Operation::SetPorts(_)
             | Operation::Adopt(_)
             | Operation::CollectGarbage { .. } => Vec::new(),

@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let source = cluster.directory().join("shop");
     let mut shop = Shop { cluster, source, report: Report::new(&["SHOP", "FIGURE", "OF"]) };
     shop.deploy()?;
-    let customers = Customers::start(&shop.cluster, NODES)?;
+    let customers = Customers::start(&shop.cluster, NODES);
     shop.update(&customers, options.deployments)?;
     (1..=NODES).for_each(|node| shop.kill(&customers, node));
     shop.move_database(&customers);
@@ -116,8 +116,7 @@ impl Shop {
     fn kill(&mut self, customers: &Customers, node: u16) {
         let had =
             |service| self.cluster.running(service).iter().any(|task| task.node == format!("node-{node}"));
-        let had: Vec<&str> =
-            ["shop_db", "shop_cache", "shop_proxy"].into_iter().filter(|it| had(it)).collect();
+        let had: Vec<&str> = ["shop_db", "shop_cache"].into_iter().filter(|it| had(it)).collect();
         let mut since = Instant::now();
         self.cluster.cut_power(node);
         std::thread::sleep(AFTERMATH);
@@ -159,8 +158,7 @@ impl Shop {
         eventually("all is well, and all replicas run", || {
             let status = self.cluster.ctl(&["status"]);
             let services = self.cluster.ctl(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]).stdout;
-            let is_whole =
-                ["shop_web 3/3", "shop_proxy 2/2", "shop_db 1/1"].iter().all(|it| services.contains(it));
+            let is_whole = ["shop_web 3/3", "shop_db 1/1"].iter().all(|it| services.contains(it));
             if next_word <= Instant::now() {
                 next_word += PATIENCE;
                 eprintln!("{}{}{services}", status.stdout, status.stderr);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use ipnet::Ipv6Net;
 use swarm_model::{
     AgentMessage, Assignment, AssignmentsDelta, EngineDescription, ManagerMessage, MeshDelta, Registration,
-    STATE_FORMAT, Timestamp, Welcome,
+    RoutesDelta, STATE_FORMAT, Timestamp, Welcome,
 };
 
 use super::{AgentCore, GARBAGE_INTERVAL, Network};
 use crate::dialer::Link;
-use crate::interface::{Change, Closed, Effect, Place, SessionId};
+use crate::interface::{Change, Closed, Effect, Operation, Place, SessionId};
 use crate::table_version::Verdict;
 use crate::task_files::Files;
 use crate::timers::Timer;
@@ -113,6 +113,7 @@ impl AgentCore {
             | ManagerMessage::Mesh(_)
             | ManagerMessage::Networks(_)
             | ManagerMessage::Files(_)
+            | ManagerMessage::Routes(_)
             | ManagerMessage::Volumes(_)
                 if !welcomed =>
             {
@@ -128,6 +129,7 @@ impl AgentCore {
             ManagerMessage::Mesh(delta) => self.receive_mesh(now, session, delta, effects),
             ManagerMessage::Networks(delta) => self.receive_networks(now, session, delta, effects),
             ManagerMessage::Files(delta) => self.receive_files(now, session, delta, effects),
+            ManagerMessage::Routes(delta) => self.receive_routes(now, session, delta, effects),
             ManagerMessage::Volumes(orders) => self.receive_volumes(now, session, orders, effects),
             // Streams of logs and of tasks are calls of their own: whoever drives the core answers them.
             ManagerMessage::SubscribeLogs(_)
@@ -172,6 +174,7 @@ impl AgentCore {
         self.assignments.session_changed();
         self.mesh.table.session_changed();
         self.networks.table.session_changed();
+        self.routes.table.session_changed();
         self.files = Files::default();
         self.volumes.session_changed();
         self.limit_departure(now);
@@ -277,6 +280,21 @@ impl AgentCore {
             if let Some(version) = self.mesh.acknowledged() {
                 effects.push(Effect::Send { session, message: AgentMessage::MeshApplied(version) });
             }
+        }
+    }
+
+    fn receive_routes(
+        &mut self,
+        now: Timestamp,
+        session: SessionId,
+        delta: RoutesDelta,
+        effects: &mut Vec<Effect>,
+    ) {
+        let epoch = delta.version.epoch;
+        let verdict = self.routes.receive(self.node.epoch, delta);
+        if self.obey(now, session, verdict, epoch, effects) {
+            self.node.epoch = epoch;
+            self.operations.push(Operation::ServeRoutes(self.routes.routes.clone()));
         }
     }
 

@@ -79,7 +79,8 @@ impl AgentCore {
             self.tasks.insert(task, Entry::new(Arc::new(assignment), now));
             return self.changed(task);
         };
-        let ports_changed = entry.assignment.ports != assignment.ports;
+        let ports_changed = (&entry.assignment.ports, &entry.assignment.route_ports)
+            != (&assignment.ports, &assignment.route_ports);
         if entry.order(assignment) {
             entry.has_other_ports |= ports_changed && entry.phase == Phase::Starting;
             if ports_changed && entry.phase == Phase::Running {

@@ -353,7 +353,7 @@ impl NodeNetwork {
         Ok((netns, address))
     }
 
-    /// Makes a network namespace that reaches what tasks reach, and that nobody reaches. There is room for nine at a time.
+    /// Makes a network namespace that reaches what tasks reach, and that nobody reaches. There is room for eight at a time.
     pub fn attach_outbound(&self, name: &str) -> Result<OwnedFd, TaskError> {
         // Build steps expect `eth0`, as in Docker.
         let prepared = self.create_namespace(name, "eth0")?;
@@ -369,6 +369,12 @@ impl NodeNetwork {
     pub fn tunnel_address(&self) -> Ipv4Addr {
         let parameters = self.state.lock().tunnel.parameters;
         parameters.plan.tunnel_address(parameters.index)
+    }
+
+    /// The only address on this node that may connect to the targets of tasks without a published port in between.
+    pub fn proxy_address(&self) -> Ipv4Addr {
+        let parameters = self.state.lock().tunnel.parameters;
+        parameters.plan.proxy_address(parameters.index)
     }
 
     /// Where another node serves: see [`Self::attach_service`].

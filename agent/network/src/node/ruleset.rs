@@ -379,6 +379,7 @@ fn no_router(name: &str, family: RuleBuilder) -> Chain {
 fn forward(parameters: &Parameters) -> Chain {
     let vxlan_port = parameters.vxlan_port;
     let new = || rule().ipv4().iif_group(Equal, TASK_GROUP).state(&[State::New]);
+    let proxy = || new().source(parameters.plan.proxy_address(parameters.index).into());
     let mut rules = vec![
         // A container's packets leave with the node's address, which the other nodes trust on the tunnel port: those of other
         // container engines too.
@@ -402,6 +403,9 @@ fn forward(parameters: &Parameters) -> Chain {
         rule().iif(Equal, TUNNEL).oif_group(Equal, TASK_GROUP).endpoint_in(TARGETS).accept(),
         rule().iif(Equal, TUNNEL).drop(),
         rule().oif(Equal, TUNNEL).translated().accept(),
+        // The HTTP proxy connects to tasks directly. Another node checks its own targets.
+        proxy().oif(Equal, TUNNEL).accept(),
+        proxy().oif_group(Equal, TASK_GROUP).endpoint_in(TARGETS).accept(),
         rule().oif(Equal, TUNNEL).drop(),
         rule().oif_group(Equal, TASK_GROUP).translated().accept(),
         rule().oif_group(Equal, TASK_GROUP).drop(),

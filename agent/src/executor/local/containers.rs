@@ -44,8 +44,9 @@ pub(super) fn start(node: Arc<Local>, assignment: Arc<Assignment>, files: Vec<Ta
         let started = result.as_ref().ok().cloned();
         let mut is_over = false;
         if let Some(container) = started.as_ref().filter(|_| !is_checked) {
+            let ports = assignment.reachable_ports();
             is_over = tokio::select! {
-                () = listening(container.init_pid(), &assignment.ports) => false,
+                () = listening(container.init_pid(), &ports) => false,
                 _ = ended(container.shim_pidfd()) => true,
                 () = node.stopping.cancelled() => false,
             };

@@ -19,7 +19,7 @@ use swarm_network::{HostPort, ListeningPrograms, NodeNetwork, NodeNetworkConfig,
 use swarm_runtime::{Container, Held};
 use tokio::sync::watch;
 
-use super::{Local, answer_blocking, down_backends, encryption, firewall_holder, name, networks};
+use super::{Local, answer_blocking, down_backends, encryption, firewall_holder, name, networks, proxy};
 use crate::error_text::chain;
 use crate::manager_connections::Managers;
 use crate::node_to_node::NODE_PORT;
@@ -98,6 +98,12 @@ impl NetworkSlot {
                 Err("the node's network is not initialized".to_owned())
             }
         }
+    }
+
+    /// As [`Self::ready`], but also waits for the first attempt to open it.
+    pub async fn opened(&self) -> Result<Arc<NodeNetwork>, String> {
+        drop(self.state.subscribe().wait_for(|state| !matches!(state, State::Closed)).await);
+        self.ready().await
     }
 
     pub fn open_now(&self) -> Option<Arc<NodeNetwork>> {
@@ -185,6 +191,7 @@ fn open_at(node: &Arc<Local>, place: Place) -> Result<Arc<NodeNetwork>, String> 
     let network = NodeNetwork::open(config, firewall_holder::socket(node)?).map_err(|error| chain(&error))?;
     node.networks.begin_anew();
     encryption::begin_anew(node);
+    proxy::adopt(node, &network);
     if adopt_all(node, &network) {
         match network.sweep() {
             Ok(0) => {}
@@ -240,6 +247,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     };
     network.map_or(Ok(()), NodeNetwork::teardown).map_err(|error| chain(&error))?;
     encryption::end(node)?;
+    proxy::end(node)?;
     firewall_holder::end(node.runtime.holder(Held::Firewall))
 }
 
@@ -329,7 +337,7 @@ pub(super) fn publish(network: &NodeNetwork, assignment: &Assignment) -> Result<
         return Ok(());
     }
     let (mut targets, mut host_ports) = (Vec::new(), Vec::new());
-    for port in &assignment.ports {
+    for port in &assignment.reachable_ports() {
         match (port.mode, port.published) {
             (PortMode::Ingress, _) => {
                 targets.push(Target { protocol: port.protocol, target_port: port.backend_port() });

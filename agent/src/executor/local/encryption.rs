@@ -118,8 +118,8 @@ fn open_in(network: &NodeNetwork, netns: &OwnedFd) -> Result<bool, String> {
 }
 
 fn hold(node: &Local, netns: &OwnedFd, encrypts: bool) -> io::Result<Holder> {
-    let part = encrypts.then_some(swarm_wireguard::ARGUMENT);
-    node.runtime.hold(Held::Tunnels, netns.as_fd(), part)
+    let part = encrypts.then_some(swarm_wireguard::ARGUMENT.as_ref());
+    node.runtime.hold(Held::Tunnels, netns.as_fd(), part.as_slice())
 }
 
 /// The node's data path is another one, which has no tunnels yet.

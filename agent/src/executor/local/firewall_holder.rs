@@ -30,7 +30,7 @@ pub(super) fn socket(node: &Arc<Local>) -> Result<FirewallSocket, String> {
         }
     }
     let socket = FirewallSocket::open().map_err(|error| chain(&error))?;
-    match node.runtime.hold(Held::Firewall, socket.as_fd(), None) {
+    match node.runtime.hold(Held::Firewall, socket.as_fd(), &[]) {
         Ok(holder) => keep_held(node, holder, socket.held()),
         Err(error) => {
             tracing::warn!(
@@ -85,7 +85,7 @@ async fn watch(node: Arc<Local>, mut holder: Holder, socket: OwnedFd) {
 
 async fn hold_again(node: &Arc<Local>, socket: &OwnedFd) -> io::Result<Holder> {
     let (node, socket) = (Arc::clone(node), socket.try_clone()?);
-    tokio::task::spawn_blocking(move || node.runtime.hold(Held::Firewall, socket.as_fd(), None)).await?
+    tokio::task::spawn_blocking(move || node.runtime.hold(Held::Firewall, socket.as_fd(), &[])).await?
 }
 
 /// Ends the holder when nothing needs it any more.

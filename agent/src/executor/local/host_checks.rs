@@ -22,6 +22,7 @@ pub(super) struct HostState {
     is_runtime_suspect: bool,
     pub open_error: Option<String>,
     pub mesh_error: Option<String>,
+    pub proxy_error: Option<String>,
 }
 
 impl HostState {
@@ -45,9 +46,9 @@ fn may_be_host_fault(error: &StartError) -> bool {
 
 /// Blocks.
 pub(super) fn check(node: &Local) -> Vec<NodeFault> {
-    let (open_error, mesh_error) = {
+    let (open_error, mesh_error, proxy_error) = {
         let state = node.host_state.lock();
-        (state.open_error.clone(), state.mesh_error.clone())
+        (state.open_error.clone(), state.mesh_error.clone(), state.proxy_error.clone())
     };
     let fault = |check, scope, text: &'static str| {
         move |detail| NodeFault { check, scope, detail: format!("{text}{detail}") }
@@ -68,6 +69,7 @@ pub(super) fn check(node: &Local) -> Vec<NodeFault> {
         FaultScope::Node,
         "cannot update the load balancer: ",
     )));
+    faults.extend(proxy_error.map(fault(NodeCheck::Network, FaultScope::Node, "cannot serve HTTP routes: ")));
     let firewalls = swarm_network::firewalls().unwrap_or_default();
     faults.extend(firewalls.iter().map(ToString::to_string).map(fault(
         NodeCheck::Network,

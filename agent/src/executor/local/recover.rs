@@ -139,7 +139,7 @@ pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
     node.tasks.lock().clear();
     failures.extend(data_path::clear(node).err());
     node.runtime.remove_cgroup_parent();
-    for name in ["state", "images", "containers", "builds", "sockets", "forwarding"] {
+    for name in ["state", "images", "containers", "builds", "sockets", "forwarding", "proxy"] {
         let path = node.config.directory.join(name);
         if let Err(error) = remove_tree(&path) {
             failures.push(format!("cannot remove {}: {error}", path.display()));

@@ -5,4 +5,5 @@ RUN apt-get update && apt-get install -y --no-install-recommends \
 WORKDIR /app
 COPY . .
 USER nobody
-CMD ["gunicorn", "--bind", "0.0.0.0:8000", "--threads", "8", "--access-logfile", "-", "web:app"]
+# The cluster's proxy must close an idle connection first. Otherwise it may send an order just as gunicorn closes the connection.
+CMD ["gunicorn", "--bind", "0.0.0.0:8000", "--threads", "8", "--keep-alive", "75", "--access-logfile", "-", "web:app"]

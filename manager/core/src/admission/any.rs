@@ -4,8 +4,9 @@ use derive_more::From;
 
 use super::{Admission, Command, Decision};
 use super::{
-    backup::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*, operator::*, relocate::*,
-    remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*, task_visits::*, volume::*,
+    backup::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*,
+    operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
+    task_visits::*, volume::*,
 };
 use crate::views::ApiError;
 
@@ -21,6 +22,9 @@ pub enum AnyCommand {
     SetPrivileges(SetPrivileges),
     SetAlertWebhook(SetAlertWebhook),
     NoteAlertDelivery(NoteAlertDelivery),
+    SetAcme(SetAcme),
+    RenewCertificate(RenewCertificate),
+    NoteCertificate(NoteCertificate),
     RenewTunnelKeys(RenewTunnelKeys),
     SetEncryption(SetEncryption),
     SetAutolock(SetAutolock),
@@ -74,6 +78,9 @@ impl AnyCommand {
             Self::SetPrivileges(it) => it.admit(admission),
             Self::SetAlertWebhook(it) => it.admit(admission),
             Self::NoteAlertDelivery(it) => it.admit(admission),
+            Self::SetAcme(it) => it.admit(admission),
+            Self::RenewCertificate(it) => it.admit(admission),
+            Self::NoteCertificate(it) => it.admit(admission),
             Self::RenewTunnelKeys(it) => it.admit(admission),
             Self::SetEncryption(it) => it.admit(admission),
             Self::SetAutolock(it) => it.admit(admission),

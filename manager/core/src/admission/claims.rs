@@ -18,6 +18,8 @@ pub(crate) struct Claims {
     pub used_files: Vec<(FileKind, String)>,
     /// Networks that its service is on.
     pub networks: Vec<String>,
+    /// Hosts of the routes that it adds or changes.
+    pub hosts: Vec<String>,
     /// Volumes that it makes.
     pub new_volumes: Vec<(String, VolumeScope)>,
     /// Whether a node is removed.
@@ -38,20 +40,32 @@ pub(crate) struct PendingClaims {
     /// The same.
     networks: BTreeMap<String, usize>,
     /// The same.
+    hosts: BTreeMap<String, usize>,
+    /// The same.
     new_volumes: BTreeMap<(String, VolumeScope), usize>,
 }
 
 impl Claims {
     /// What belongs to the same write.
     pub fn add(&mut self, others: Self) {
-        let Self { ports, node_index, services, files, used_files, networks, new_volumes, removes_node } =
-            others;
+        let Self {
+            ports,
+            node_index,
+            services,
+            files,
+            used_files,
+            networks,
+            hosts,
+            new_volumes,
+            removes_node,
+        } = others;
         self.ports.extend(ports);
         self.node_index = self.node_index.or(node_index);
         self.services.extend(services);
         self.files.extend(files);
         self.used_files.extend(used_files);
         self.networks.extend(networks);
+        self.hosts.extend(hosts);
         self.new_volumes.extend(new_volumes);
         self.removes_node |= removes_node;
     }
@@ -70,6 +84,9 @@ impl PendingClaims {
         }
         for network in &claims.networks {
             *self.networks.entry(network.clone()).or_default() += 1;
+        }
+        for host in &claims.hosts {
+            *self.hosts.entry(host.clone()).or_default() += 1;
         }
         for volume in &claims.new_volumes {
             *self.new_volumes.entry(volume.clone()).or_default() += 1;
@@ -96,6 +113,9 @@ impl PendingClaims {
         for network in &claims.networks {
             count_down(&mut self.networks, network);
         }
+        for host in &claims.hosts {
+            count_down(&mut self.hosts, host);
+        }
         for volume in &claims.new_volumes {
             count_down(&mut self.new_volumes, volume);
         }
@@ -104,6 +124,14 @@ impl PendingClaims {
 
     pub fn has_port(&self, port: HostPort) -> bool {
         self.ports.contains(&port)
+    }
+
+    pub fn routes_host(&self, host: &str) -> bool {
+        self.hosts.contains_key(host)
+    }
+
+    pub fn has_routes(&self) -> bool {
+        !self.hosts.is_empty()
     }
 
     /// Whether the service is about to be another one.

@@ -90,6 +90,7 @@ impl Command for Box<CreateCluster> {
             alert_webhook: None,
             announced_problems: [].into(),
             alert_failure: None,
+            issuers: swarm_model::Issuers::default(),
             data_port: create.data_port,
             tunnel_keys_since: None,
             privileges: PrivilegeProfile::Docker,
@@ -248,6 +249,12 @@ impl Command for SetHealthPort {
     fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
         let Self(port) = self;
         let has_it = |held: &PortSpec| held.protocol == Protocol::Tcp && held.published == Some(port);
+        super::routes::check_port(
+            admission.store,
+            admission.claims,
+            HostPort { protocol: Protocol::Tcp, published: port },
+            None,
+        )?;
         if let Some(holder) = admission.store.services().find(|service| service.ports.iter().any(has_it)) {
             return Err(ApiError::AlreadyExists {
                 what: format!("port {port}/tcp"),
@@ -354,7 +361,7 @@ impl Admission<'_> {
         }
     }
 
-    fn change_cluster(&self, action: Action) -> Result<Decision, ApiError> {
+    pub(super) fn change_cluster(&self, action: Action) -> Result<Decision, ApiError> {
         self.need_cluster()?;
         Ok(Decision::one(action, Subject::Cluster))
     }

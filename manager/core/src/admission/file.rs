@@ -364,7 +364,9 @@ fn signal_name(given: &str) -> Result<String, ApiError> {
 
 /// Whether a service has it now, or may return to having it by itself.
 fn needs(service: &Service, kind: FileKind, name: &str) -> bool {
-    service.specs_in_force().any(|spec| lookup::uses_file(spec, kind, name))
+    service
+        .specs_in_force()
+        .any(|spec| lookup::uses_file(spec, kind, name) || lookup::is_tls_secret(spec, kind, name))
 }
 
 pub(crate) fn not_found(store: &Store, kind: FileKind, query: &str) -> ApiError {

@@ -74,8 +74,9 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         task,
         // Templates expand labels into the container.
         labels,
-        // A published port leads into the container.
+        // A published port or a route leads into the container.
         ports,
+        routes,
         // Whoever moves a followed tag chooses the image.
         follow_tag,
         // Admission refuses a new name.
@@ -103,5 +104,6 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         force_update: _,
     } = task;
     (container, labels, ports) == (&current.task.container, &current.labels, &current.ports)
+        && *routes == current.routes
         && (current.follow_tag || !follow_tag)
 }

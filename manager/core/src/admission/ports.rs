@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use swarm_model::{HostPort, MAX_BACKENDS, PortMode, PortSpec, Protocol, Service, TunnelKey};
 
-use super::PendingClaims;
+use super::{PendingClaims, routes};
 use crate::store::Store;
 use crate::views::ApiError;
 
@@ -68,6 +68,7 @@ impl Ports<'_> {
         for port in wanted {
             let Some(published) = port.published else { continue };
             let number = HostPort { protocol: port.protocol, published };
+            routes::check_port(self.store, self.claims, number, self.current)?;
             self.check_free(number, port)?;
             if port.mode == PortMode::Ingress {
                 self.check_no_host_port(number)?;
@@ -147,6 +148,7 @@ impl Ports<'_> {
         let free = |published: &u16| {
             let port = number(*published);
             !self.of_nodes.contains_key(&port)
+                && routes::check_port(self.store, self.claims, port, self.current).is_ok()
                 && !self.of_tasks.contains_key(&port)
                 && self.store.port_holder(port).is_none()
                 && !self.claims.has_port(port)

@@ -6,7 +6,7 @@ use swarm_model::{PortSpec, Service, ServiceSpec, UpdateState, UpdateStatus};
 
 use super::ports::publish;
 use super::service::{check_version, propose_update};
-use super::{Admission, Command, Decision, PendingClaims};
+use super::{Admission, Command, Decision, PendingClaims, routes};
 use crate::store::{ServiceUpdate, Store};
 use crate::views::{ApiError, ServiceView, lookup};
 
@@ -32,6 +32,7 @@ impl Command for RollbackService {
             admission.check_networks(spec, Some(service))?;
             admission.check_circle(spec, Some(&service.spec))?;
             admission.check_company(spec, Some(&service.spec))?;
+            routes::check(admission.store, admission.claims, spec, Some(service))?;
         }
         let ports = service.revisions.get(&to).map_or(&[][..], |spec| &spec.ports);
         let ports = publish(admission.store, admission.claims, admission.program_on, ports, Some(service))?;
@@ -140,8 +141,8 @@ fn restored_spec(service: &Service, old: &Arc<ServiceSpec>) -> Arc<ServiceSpec> 
     Arc::new(ServiceSpec { mode, stopped, ..(**old).clone() })
 }
 
-/// A rollback that the update's failure action asks for. If another service took a port of that revision meanwhile, the
-/// ports stay as they are: getting back what worked matters more.
+/// A rollback that the update's failure action asks for. If another service took a port or route of that revision meanwhile,
+/// those stay as they are: getting back what worked matters more.
 pub(crate) fn automatic_rollback(
     store: &Store,
     claims: &PendingClaims,
@@ -155,6 +156,9 @@ pub(crate) fn automatic_rollback(
     let mut update = rollback_update(service, to, ports.unwrap_or_else(|_| service.ports.clone()), status)?;
     if kept {
         Arc::make_mut(&mut update.spec).ports = service.spec.ports.clone();
+    }
+    if routes::check(store, claims, &update.spec, Some(service)).is_err() {
+        Arc::make_mut(&mut update.spec).routes.clone_from(&service.spec.routes);
     }
     Some(update)
 }

@@ -13,7 +13,7 @@ use super::guests::check_has_no_guests;
 use super::ports::{check_backends, publish};
 use super::{
     Admission, Admitted, Claims, Command, Decision, MAX_SERVICES, MAX_SPEC_BYTES, MAX_TASKS, Subject,
-    name_taken,
+    name_taken, routes,
 };
 use crate::orchestrator::{self, cron};
 use crate::store::{Action, ServiceUpdate, volumes_of_slot};
@@ -73,11 +73,13 @@ impl Command for CreateService {
         admission.check_networks(&spec, None)?;
         admission.check_circle(&spec, None)?;
         admission.check_company(&spec, None)?;
+        routes::check(admission.store, admission.claims, &spec, None)?;
         let ports = publish(admission.store, admission.claims, admission.program_on, &spec.ports, None)?;
         let claims = Claims {
             ports: ingress(&ports),
             used_files: used_files(&spec),
             networks: networks(&spec),
+            hosts: routes::claimed_hosts(&spec, None),
             new_volumes: admission.new_volumes(&spec),
             ..Claims::default()
         };
@@ -148,6 +150,7 @@ impl Command for UpdateService {
         admission.check_networks(&spec, Some(service))?;
         admission.check_circle(&spec, Some(&service.spec))?;
         admission.check_company(&spec, Some(&service.spec))?;
+        routes::check(admission.store, admission.claims, &spec, Some(service))?;
         let ports =
             publish(admission.store, admission.claims, admission.program_on, &spec.ports, Some(service))?;
         let replaces = replaces_tasks(service, &spec, &ports);
@@ -214,11 +217,15 @@ impl Admission<'_> {
             });
         }
         let backends = |spec: &ServiceSpec| {
-            let is_balanced = spec.ports.iter().any(|port| port.mode == PortMode::Ingress);
+            let is_balanced =
+                !spec.routes.is_empty() || spec.ports.iter().any(|port| port.mode == PortMode::Ingress);
             if is_balanced { self.tasks_at_once(spec) } else { 0 }
         };
         if backends(spec) > current.map_or(0, backends) {
-            check_backends("the number of tasks of a service with a published port", backends(spec))?;
+            check_backends(
+                "the number of tasks of a service with a published port or route",
+                backends(spec),
+            )?;
         }
         let (replicas, replicas_before) =
             (self.slots_of(spec), current.map_or(0, |spec| self.slots_of(spec)));
@@ -358,6 +365,7 @@ pub(super) fn propose_update(
             services: vec![service.id],
             used_files: used_files(&update.spec),
             networks: networks(&update.spec),
+            hosts: routes::claimed_hosts(&update.spec, Some(service)),
             new_volumes: admission.new_volumes(&update.spec),
             ..Claims::default()
         },
@@ -370,7 +378,14 @@ fn networks(spec: &ServiceSpec) -> Vec<String> {
 }
 
 fn used_files(spec: &ServiceSpec) -> Vec<(FileKind, String)> {
-    spec.task.container.files.iter().map(|usage| (usage.file.kind, usage.file.name.clone())).collect()
+    let tls = spec.tls_secrets().map(|name| (FileKind::Secret, name.clone()));
+    spec.task
+        .container
+        .files
+        .iter()
+        .map(|usage| (usage.file.kind, usage.file.name.clone()))
+        .chain(tls)
+        .collect()
 }
 
 /// Whether the change reaches into tasks: what they run, or the ports of their node that they hold.

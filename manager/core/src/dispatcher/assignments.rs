@@ -142,6 +142,7 @@ impl Assignments {
             networks: networks(store, reached),
             network_of: task.network_of,
             earlier_restarts: task.restarts,
+            route_ports: super::routes::ports_of_task(service, task),
         })
     }
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use swarm_model::{TaskId, Timestamp};
 
+use super::request_drains::Drains;
+
 /// Longest time that a stop waits.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
@@ -20,6 +22,8 @@ pub(crate) struct Gates {
     /// What is not acknowledged yet.
     by_version: [BTreeSet<(u64, TaskId)>; 2],
     by_deadline: BTreeSet<(Timestamp, TaskId)>,
+    /// Tasks with routes are also held until their requests have finished.
+    pub requests: Drains,
 }
 
 impl Gates {
@@ -37,7 +41,7 @@ impl Gates {
     }
 
     pub fn is_held(&self, task: TaskId) -> bool {
-        self.tasks.contains_key(&task)
+        self.tasks.contains_key(&task) || self.requests.is_held(task)
     }
 
     /// Tasks that may stop now.
@@ -49,7 +53,7 @@ impl Gates {
             {
                 self.by_version[at].pop_first();
                 if !self.waits(task) {
-                    self.release(task);
+                    self.forget(task);
                     opened.push(task);
                 }
             }
@@ -57,7 +61,7 @@ impl Gates {
         while let Some(&(deadline, task)) = self.by_deadline.first()
             && deadline <= now
         {
-            self.release(task);
+            self.forget(task);
             opened.push(task);
         }
         opened
@@ -77,6 +81,11 @@ impl Gates {
 
     /// The task ended by itself.
     pub fn release(&mut self, task: TaskId) {
+        self.forget(task);
+        self.requests.release(task);
+    }
+
+    fn forget(&mut self, task: TaskId) {
         if let Some((versions, deadline)) = self.tasks.remove(&task) {
             for (waiting, version) in self.by_version.iter_mut().zip(versions) {
                 waiting.remove(&(version, task));
@@ -86,6 +95,11 @@ impl Gates {
     }
 
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
+        self.by_deadline
+            .first()
+            .map(|(deadline, _)| *deadline)
+            .into_iter()
+            .chain(self.requests.next_deadline())
+            .min()
     }
 }

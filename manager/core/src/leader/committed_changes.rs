@@ -43,6 +43,7 @@ impl Leader {
             }
             Changed::ServiceRemoved(service) => {
                 self.mesh.remove_service(service.id);
+                self.routes.mark_service(service);
                 self.service_in_networks(service, store);
                 self.dirty_slots.forget(service.id);
                 self.dirty.insert(service.id);
@@ -67,6 +68,7 @@ impl Leader {
                 }
             }
             Changed::FileRemoved => {}
+            Changed::Certificate(host) => self.routes.mark_host(host),
             Changed::Volumes(names) => self.volumes_changed(names, store),
             Changed::Image(name) => watch.changed(name.clone()),
             Changed::ImageRemoved(name) => watch.removed(Change::ImageRemoved(name.clone())),
@@ -155,7 +157,14 @@ impl Leader {
             let addresses: Vec<_> = serving.filter_map(|task| task.address).collect();
             self.mesh.set_service(id, &service.ports, service.spec.session_affinity, &addresses);
         }
-        if before.is_some_and(|b| b.ports != service.ports || b.spec.labels != service.spec.labels) {
+        before.into_iter().chain([&**service]).for_each(|it| self.routes.mark_service(it));
+        let reaches_tasks = |before: &Service| {
+            let has_routes = !before.spec.routes.is_empty() || !service.spec.routes.is_empty();
+            before.ports != service.ports
+                || before.spec.labels != service.spec.labels
+                || has_routes && before.spec != service.spec
+        };
+        if before.is_some_and(reaches_tasks) {
             for task in store.tasks_of_service(id) {
                 self.mark_assignment(task.id, store);
             }
@@ -219,6 +228,9 @@ impl Leader {
         if served && stops && (publishes(task, store) || !task.networks.is_empty()) {
             let versions = [self.mesh.version_of_changes(), self.networks.version_of_changes()];
             self.gates.hold(task.id, versions, now);
+        }
+        if served && stops {
+            self.drain_requests(task, store);
         }
         if task.outcome.is_some() {
             self.observed.tasks.forget(task.id);

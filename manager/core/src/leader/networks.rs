@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use swarm_model::{MAX_BACKENDS, NodeId, Service, Task, Timestamp};
 
 use super::Leader;
-use crate::dispatcher::NETWORKS_FORMAT;
+use crate::dispatcher::{NETWORKS_FORMAT, ROUTES_FORMAT};
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
 use crate::views::TablesView;
@@ -17,16 +17,25 @@ impl Leader {
         if self.observed.reads_format(node) >= Some(NETWORKS_FORMAT) {
             self.networks.connect(node, session);
         }
+        if self.observed.reads_format(node) >= Some(ROUTES_FORMAT) {
+            self.routes.connect(node, session);
+        }
     }
 
     pub(super) fn disconnect_tables(&mut self, node: NodeId) {
         self.mesh.disconnect(node);
         self.networks.disconnect(node);
+        self.routes.disconnect(node);
     }
 
     /// `None`: it is not connected.
     pub fn tables(&self, node: NodeId) -> Option<TablesView> {
-        Some(TablesView { node, ports: self.mesh.progress(node)?, networks: self.networks.progress(node) })
+        Some(TablesView {
+            node,
+            ports: self.mesh.progress(node)?,
+            networks: self.networks.progress(node),
+            routes: self.routes.progress(node),
+        })
     }
 
     pub(super) fn flush_networks(&mut self, store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
@@ -61,6 +70,7 @@ impl Leader {
     pub(super) fn note_all_in_networks(&mut self, node: NodeId, store: &Store) {
         for task in store.tasks_on_node(node).filter(|task| task.outcome.is_none()) {
             self.note_in_networks(task);
+            self.note_in_routes(task, store);
         }
     }
 

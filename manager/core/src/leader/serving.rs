@@ -52,6 +52,7 @@ impl Leader {
         }
         if let Some(task) = store.task(id).filter(|_| changed) {
             self.note_in_networks(task);
+            self.note_in_routes(task, store);
             self.wake_waiting(task.service, store);
         } else if let Some(task) = store.task(id).filter(|task| keeps_unhealthy(task, store)) {
             // Peers may reach it before it serves.

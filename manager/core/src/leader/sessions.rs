@@ -140,11 +140,14 @@ impl Leader {
             AgentMessage::FilesReceived(version) => self.files.acknowledge(node, version),
             AgentMessage::MeshApplied(version) => self.mesh.acknowledge(node, version),
             AgentMessage::NetworksApplied(version) => self.networks.acknowledge(node, version),
+            AgentMessage::RoutesApplied(applied) => self.routes.acknowledge(node, applied),
+            AgentMessage::Traffic(_) => self.routes.start(),
             AgentMessage::NeedFull => {
                 self.assignments.send_all_again(node);
                 self.files.send_all_again(node, store);
                 self.mesh.send_all_again(node);
                 self.networks.send_all_again(node);
+                self.routes.send_all_again(node);
             }
         }
     }

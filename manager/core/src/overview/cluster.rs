@@ -48,6 +48,7 @@ pub(super) fn problems(view: &LeaderView<'_>, now: Timestamp) -> Vec<Problem> {
         .flatten()
         .chain(outdated_slots(view))
         .chain(subnets(view))
+        .chain(super::certificates::problems(view, now))
         .chain(shared_ports(view, now))
         .chain(excluded(view, now))
         .chain(view.store.services().filter_map(|service| metrics_labels(service)))

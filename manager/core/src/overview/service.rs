@@ -260,13 +260,13 @@ fn summary(view: &LeaderView<'_>, service: &Service, counts: &mut Counts) -> Ser
         desired: counts.wanted,
         slots,
         needs: spec.depends_on.keys().cloned().collect(),
-        answers_on: answers_on(&service.ports),
+        answers_on: answers_on(&service.ports, &spec.routes),
         is_stopped: spec.stopped,
         job: if spec.mode.is_job() && !spec.stopped { job(view, service, counts) } else { String::new() },
     }
 }
 
-fn answers_on(ports: &[PortSpec]) -> String {
+fn answers_on(ports: &[PortSpec], routes: &[swarm_model::Route]) -> String {
     let of = |mode: PortMode, place: &str| {
         let ports =
             PortRange::group(ports).into_iter().filter(|range| range.first.mode == mode).flat_map(|range| {
@@ -278,7 +278,12 @@ fn answers_on(ports: &[PortSpec]) -> String {
     };
     let places =
         [of(PortMode::Ingress, "every node"), of(PortMode::Host, "each node that runs one of its tasks")];
-    places.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    routes
+        .iter()
+        .map(swarm_model::Route::url)
+        .chain(places.into_iter().flatten())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn job(view: &LeaderView<'_>, service: &Service, counts: &Counts) -> String {

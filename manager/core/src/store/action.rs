@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use swarm_model::{
-    AbsenceCause, Actor, AnnouncedProblem, BackupSchedule, Cluster, ClusterEncryption, Content, DesiredState,
-    EngineDescription, Enrolment, FileId, FileObject, Image, Network, NetworkId, Node, NodeId, NodeLoss,
-    NodeRole, NodeSpec, OperatorAccount, OperatorId, Outcome, PortSpec, PrivilegeProfile, RootRotation,
-    STATE_FORMAT, Secret, Service, ServiceId, ServiceSpec, StackRevision, StackStatus, TaskId, Timestamp,
-    TunnelKey, UpdateStatus, Volume,
+    AbsenceCause, AcmeSettings, Actor, AnnouncedProblem, BackupSchedule, Cluster, ClusterEncryption, Content,
+    DesiredState, EngineDescription, Enrolment, FileId, FileObject, HostCertificate, Image, Network,
+    NetworkId, Node, NodeId, NodeLoss, NodeRole, NodeSpec, OperatorAccount, OperatorId, Outcome, PortSpec,
+    PrivilegeProfile, RootRotation, STATE_FORMAT, Secret, Service, ServiceId, ServiceSpec, StackRevision,
+    StackStatus, TaskId, Timestamp, TunnelKey, UpdateStatus, Volume,
 };
 
 /// First byte of every payload.
@@ -62,6 +62,27 @@ pub(crate) enum Action {
         firing: BTreeMap<String, AnnouncedProblem>,
         resolved: Vec<String>,
         failure: Option<String>,
+    },
+    /// Other settings need another account.
+    SetAcme {
+        settings: AcmeSettings,
+    },
+    /// Has no effect if the settings have changed.
+    NoteAcmeAccount {
+        settings: AcmeSettings,
+        account: Option<Secret>,
+    },
+    /// Has no effect if the cluster has a local CA.
+    CreateLocalCa {
+        certificate: String,
+        key: Secret,
+    },
+    PutCertificate(Box<HostCertificate>),
+    RequestCertificate {
+        host: String,
+    },
+    RemoveCertificate {
+        host: String,
     },
     /// Made from the cluster at version `base`; takes the place of one that is under way.
     BeginRootRotation {

@@ -1,6 +1,7 @@
 //! Applies committed actions: deterministic, never panicking, each action alone. An action that does not fit the state is
 //! a no-op with an error for its proposer.
 
+mod certificates;
 mod clock;
 mod cluster;
 mod data;
@@ -48,6 +49,8 @@ pub(crate) enum Changed {
     ImageRemoved(String),
     File(FileId),
     FileRemoved,
+    /// By host.
+    Certificate(String),
     Operator(OperatorId),
     /// By name.
     Volumes(Vec<String>),
@@ -177,6 +180,19 @@ impl Store {
             Action::SetAlertWebhook { url } => self.set_alert_webhook(stamp, url),
             Action::NoteAlertDelivery { url, firing, resolved, failure } => {
                 self.note_alert_delivery(&url, firing, &resolved, failure)
+            }
+            Action::SetAcme { settings } => self.set_acme(stamp, settings),
+            Action::NoteAcmeAccount { settings, account } => {
+                self.note_acme_account(stamp, &settings, account)
+            }
+            Action::CreateLocalCa { certificate, key } => self.set_in_cluster(stamp, |cluster| {
+                cluster.issuers.local_ca.get_or_insert((certificate, key));
+            }),
+            Action::PutCertificate(record) => Ok(self.put_certificate(*record)),
+            Action::RequestCertificate { host } => Ok(self.request_certificate(host)),
+            Action::RemoveCertificate { host } => {
+                self.tables.certificates.take(&host);
+                Ok(Changed::Certificate(host))
             }
             Action::RenewTunnelKeys => {
                 self.set_in_cluster(stamp, |cluster| cluster.tunnel_keys_since = Some(stamp.at))

@@ -36,7 +36,7 @@
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
 //!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers;
-//!   the alert webhook.
+//!   the alert webhook; routes and their certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -45,20 +45,21 @@ use std::time::Duration;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{
-    Absence, AbsenceCause, Actor, AnnouncedProblem, Autolock, Availability, BackupCommand, BackupFailure,
-    BackupPlace, BackupSchedule, ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition,
-    Constraint, ConstraintKey, ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency,
-    DesiredState, Device, DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId,
-    FileKey, FileKind, FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest,
-    Hook, Image, ImageRef, Invitation, JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network,
-    NetworkId, NetworkSpec, Node, NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator,
-    OperatorAccount, OperatorId, OperatorRole, Outcome, Overlap, Placement, Platform, PortMode, PortSpec,
-    PrivilegeProfile, Protocol, PullSource, RemovedNode, RemovedOperator, Resources, RestartCondition,
-    RestartPolicy, RootRotation, Schedule, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
-    SessionAffinity, SpreadBy, Stack, StackRevision, StackState, StackStatus, TakeOver, Task, TaskId,
-    TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit, UpdateOrder, UpdatePolicy, UpdateState,
-    UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec, WarmCopy, is_swarm_file_name,
-    is_swarm_service_name,
+    Absence, AbsenceCause, AcmeOrder, AcmeSettings, Actor, AnnouncedProblem, Autolock, Availability,
+    BackupCommand, BackupFailure, BackupPlace, BackupSchedule, CertificateFailure, CertificateSource,
+    ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition, Constraint, ConstraintKey,
+    ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency, DesiredState, Device,
+    DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId, FileKey, FileKind,
+    FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook,
+    HostCertificate, Image, ImageRef, Invitation, IssuedCertificate, Issuers, JoinSecrets, Limits, LogDriver,
+    Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node, NodeId, NodeLoss, NodeRole, NodeSpec,
+    OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole, Outcome, Overlap, Placement, Platform,
+    PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource, RemovedNode, RemovedOperator, Resources,
+    RestartCondition, RestartPolicy, RootRotation, Route, RouteTls, Schedule, Secret, Service, ServiceId,
+    ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision, StackState, StackStatus,
+    TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit, UpdateOrder,
+    UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec, WarmCopy,
+    is_swarm_file_name, is_swarm_service_name,
 };
 
 use crate::store::{
@@ -206,6 +207,12 @@ enums! {
         #[since(13, "cluster update --privileges")] SetPrivileges { profile },
         #[since(13, "cluster update --alert-webhook")] SetAlertWebhook { url },
         #[since(13, "cluster update --alert-webhook")] NoteAlertDelivery { url, firing, resolved, failure },
+        #[since(13, "cluster update --acme-directory")] SetAcme { settings },
+        #[since(13, "--route")] NoteAcmeAccount { settings, account },
+        #[since(13, "--route")] CreateLocalCa { certificate, key },
+        #[since(13, "--route")] PutCertificate(record),
+        #[since(13, "--route")] RequestCertificate { host },
+        #[since(13, "--route")] RemoveCertificate { host },
         #[since(10, "cluster update --renew-network-keys")] RenewTunnelKeys,
         #[since(10, "cluster update --encrypt-networks")] SetEncryption { encryption },
         BeginRootRotation { base, rotation },
@@ -285,7 +292,8 @@ structs! {
         #[since(9, "--session-affinity")] session_affinity,
         #[since(9, "--depends-on")] depends_on,
         #[since(9, "--schedule")] schedule,
-        #[since(13, "swarmctl stop")] stopped
+        #[since(13, "swarmctl stop")] stopped,
+        #[since(13, "--route")] routes
     }
     Dependency { condition, restart, required }
     Schedule { cron, time_zone, overlap }
@@ -446,7 +454,8 @@ structs! {
         #[since(13, "cluster update --privileges")] privileges,
         #[since(13, "cluster update --alert-webhook")] alert_webhook,
         #[since(13, "cluster update --alert-webhook")] announced_problems,
-        #[since(13, "cluster update --alert-webhook")] alert_failure
+        #[since(13, "cluster update --alert-webhook")] alert_failure,
+        #[since(13, "--route")] issuers
     }
     AnnouncedProblem { title, is_warning }
     JoinSecrets { worker, manager }
@@ -535,6 +544,21 @@ structs! {
 }
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
+}
+
+// Routes and their certificates.
+structs! {
+    Route { host, path, port, tls, strip_path, h2c, timeout, max_body_bytes }
+    Issuers { acme, account, local_ca }
+    AcmeSettings { directory, email, roots }
+    HostCertificate { host, issued, order, failure, is_requested }
+    IssuedCertificate { source, chain, key, valid_from, valid_until }
+    AcmeOrder { account, url, key, challenge }
+    CertificateFailure { source, reason, count, retry_at }
+}
+enums! {
+    RouteTls { Auto, Off, Secret(name) }
+    CertificateSource { Acme { directory }, Local, Secret { name, version } }
 }
 
 // Secrets and configs.

@@ -24,6 +24,8 @@ pub(super) struct Indexes {
     services_by_name: OrdMap<String, ServiceId>,
     /// Ingress ports only; host ports are the scheduler's matter.
     published: OrdMap<HostPort, ServiceId>,
+    /// By the hosts of their current routes.
+    pub services_by_host: OrdMap<String, OrdSet<ServiceId>>,
     /// By what any of their revisions mounts.
     services_by_volume: OrdMap<String, OrdSet<ServiceId>>,
     /// By the networks that any of their revisions names.
@@ -107,6 +109,9 @@ impl Indexes {
         self.services_by_name.insert(service.spec.name.clone(), service.id);
         self.published.extend(ingress(&service.ports).map(|port| (port, service.id)));
         self.file_users.extend(files_of(service));
+        for route in &service.spec.routes {
+            self.services_by_host.entry(route.host.clone()).or_default().insert(service.id);
+        }
         for volume in volumes(service) {
             self.services_by_volume.entry(volume.to_owned()).or_default().insert(service.id);
         }
@@ -126,6 +131,9 @@ impl Indexes {
     pub fn remove_service(&mut self, service: &Service) {
         self.services_by_name.remove(&service.spec.name);
         self.free_ports(service, &[]);
+        for route in &service.spec.routes {
+            remove_from(&mut self.services_by_host, route.host.clone(), &service.id);
+        }
         for user in files_of(service) {
             self.file_users.remove(&user);
         }
@@ -347,7 +355,12 @@ impl Indexes {
 
 fn files_of(service: &Service) -> impl Iterator<Item = (FileKind, String, ServiceId)> {
     let files = service.revisions.values().flat_map(|spec| &spec.task.container.files);
-    files.map(|usage| (usage.file.kind, usage.file.name.clone(), service.id))
+    let tls =
+        service.revisions.values().flat_map(|spec| spec.tls_secrets()).map(|name| (FileKind::Secret, name));
+    files
+        .map(|usage| (usage.file.kind, &usage.file.name))
+        .chain(tls)
+        .map(|(kind, name)| (kind, name.clone(), service.id))
 }
 
 fn chosen_addresses(service: &Service) -> impl Iterator<Item = (String, Ipv4Addr, ServiceId)> {

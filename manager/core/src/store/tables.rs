@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_model::{
-    Cluster, FileId, FileObject, Image, Network, NetworkId, Node, NodeId, NodeRole, OperatorAccount,
-    OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume,
+    Cluster, FileId, FileObject, HostCertificate, Image, Network, NetworkId, Node, NodeId, NodeRole,
+    OperatorAccount, OperatorId, ServiceId, ServiceSpec, Stack, Task, TaskId, Timestamp, Volume,
 };
 
 use super::ServiceRecord;
@@ -41,6 +41,7 @@ pub(super) struct Tables {
     /// Number of the network that was made last: the next one gets a higher one, so that those of networks that are gone rest.
     pub last_network: Table<u32>,
     pub stacks: Table<Arc<Stack>>,
+    pub certificates: Table<Arc<HostCertificate>>,
 }
 
 pub(super) const CLOCK: u8 = 0;
@@ -49,7 +50,7 @@ pub(super) const FORMAT: u8 = 13;
 impl Tables {
     /// Each with its number, which begins its keys and never changes, and with the first format of the state that has it:
     /// earlier versions refuse a table that they do not know. In the order of an export.
-    fn list(&mut self) -> [(u8, u32, &mut dyn Saved); 19] {
+    fn list(&mut self) -> [(u8, u32, &mut dyn Saved); 20] {
         [
             (CLOCK, 0, &mut self.clock),
             (1, 0, &mut self.cluster),
@@ -70,6 +71,7 @@ impl Tables {
             (16, 8, &mut self.networks),
             (17, 8, &mut self.last_network),
             (18, 9, &mut self.stacks),
+            (19, 13, &mut self.certificates),
         ]
     }
 
@@ -184,6 +186,14 @@ impl Row for Arc<Image> {
 
     fn id(&self) -> &String {
         &self.name
+    }
+}
+
+impl Row for Arc<HostCertificate> {
+    type Id = String;
+
+    fn id(&self) -> &String {
+        &self.host
     }
 }
 

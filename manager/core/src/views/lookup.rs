@@ -228,3 +228,8 @@ pub(crate) fn image_not_found(store: &Store, name: &str) -> ApiError {
 pub(crate) fn uses_file(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
     spec.task.container.files.iter().any(|usage| usage.file.kind == kind && usage.file.name == name)
 }
+
+/// Whether a route of the spec has its certificate in this file.
+pub(crate) fn is_tls_secret(spec: &ServiceSpec, kind: FileKind, name: &str) -> bool {
+    kind == FileKind::Secret && spec.tls_secrets().any(|secret| secret == name)
+}

@@ -127,6 +127,8 @@ pub struct TablesView {
     pub ports: (u64, u64),
     /// Of networks; `None`: it knows none.
     pub networks: Option<(u64, u64)>,
+    /// Of routes; `None`: it gets none.
+    pub routes: Option<(u64, u64)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -89,6 +89,7 @@ fn spec() -> v1::ServiceSpec {
         ports: vec![v1::PortSpec { protocol: 1, mode: 1, target: 80, published: 0, traffic: 2, proxy_protocol: true, host_ips: texts(&["127.0.0.1"]), published_range }],
         on_node_loss: 3, follow_tag: true, endpoint_mode: 1, session_affinity: 1, stopped: true,
         depends_on: vec![v1::Dependency::default()], schedule: Some(v1::Schedule::default()),
+        routes: vec![v1::Route { host: "a.test".into(), port: 80, ..Default::default() }],
         task: Some(v1::TaskSpec {
             container: Some(container()), force_update: 7,
             limits: Some(v1::Limits { cpu_nanos: 1, memory_bytes: 2, pids: 3, disk_bytes: 4 }),

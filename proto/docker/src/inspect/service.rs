@@ -5,6 +5,7 @@ use serde_json::Value;
 use swarm_proto::v1;
 
 use super::object::Object;
+use super::route::route;
 use super::task::task_spec;
 use crate::to_docker::{self, Catalog};
 
@@ -38,6 +39,7 @@ fn spec(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> Object {
         .set("RollbackConfig", spec.rollback.map(|it| policy(&it, docker.rollback_config)))
         .list("EndpointSpec.Ports", spec.ports.iter().map(port))
         .set("EndpointSpec.SessionAffinity", session_affinity(spec))
+        .list("Routes", spec.routes.iter().map(route))
         .list("DependsOn", spec.depends_on.iter().map(dependency))
         .set("Schedule", spec.schedule.as_ref().map(schedule))
         .set("OnNodeLoss", on_node_loss(spec.on_node_loss()))

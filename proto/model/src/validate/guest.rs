@@ -21,6 +21,7 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
             "--network-add NAME",
         ),
         ("publish", !spec.ports.is_empty(), "--publish-add PORT"),
+        ("route", !spec.routes.is_empty(), "--route-add HOST:PORT"),
         ("hostname", container.hostname.is_some(), "--hostname NAME"),
         ("dns", !container.dns.is_empty(), "--dns-add ADDRESS"),
         ("dns-search", !container.dns_search.is_empty(), "--dns-search-add DOMAIN"),

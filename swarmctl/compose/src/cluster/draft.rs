@@ -67,6 +67,7 @@ impl Draft {
             session_affinity: swarm_model::SessionAffinity::None,
             depends_on: BTreeMap::new(),
             schedule: None,
+            routes: Vec::new(),
         };
         let member = Member { spec, build: None, prepares: None };
         let names = [name.to_owned()].into();

@@ -53,6 +53,7 @@ fn step(name: &str, node: &Node, member: &Member) -> Member {
         mode: ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 0 },
         task,
         ports: Vec::new(),
+        routes: Vec::new(),
         on_node_loss: None,
         schedule: None,
         ..service.clone()

@@ -33,6 +33,18 @@ x-swarm:
   # Options for published ports, by container port and protocol. Same as `--publish …,traffic=…,proxy-protocol=…`.
   ports:
     80/tcp: {traffic: local-only, proxy_protocol: v2}
+  # HTTP routes. Every node serves them on ports 80 and 443. A later entry replaces one with the same host and path.
+  routes:
+    - host: shop.example.com
+      path: /api       # a prefix of whole segments; default: /
+      port: 8080       # the container's port; optional if `expose` and `ports` name exactly one TCP port
+      tls: auto        # auto (default), off, or {secret: NAME}: a top-level secret with the PEM chain and key
+      strip_path: true # remove the path prefix before forwarding; default: false
+      protocol: h2c    # http (default), or h2c if the container uses HTTP/2 without TLS, e.g. for gRPC
+      timeout: 30s     # the longest wait for the response headers; default: 60s
+      max_body: 10M    # the size limit of a request body; default: no limit
+    # Short form. Same as `--route`.
+    - admin.example.com:8081,tls=off
   # Send all connections from one client address to the same task.
   session_affinity: client-ip
   # Report a failing health check instead of replacing the task.

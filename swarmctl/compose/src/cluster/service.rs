@@ -167,7 +167,7 @@ pub static LINES: &[Line<Draft>] = &[
     near("links", "link names become network aliases of the linked service, visible to all services on its \
          networks", |_, _| Ok(true)),
     refused("external_links", "containers outside the cluster cannot join the cluster's networks", "run the container as a service, or add its address to `extra_hosts`"),
-    nothing_to_do("expose"),
+    but("a single TCP port is the default port of `x-swarm.routes`", nothing_to_do("expose")),
     honoured("ports", ports::publish),
     near("ports.*", "with `network_mode: host`, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
     but("`host-gateway` is the node that runs the task, and requires the admin role", honoured("extra_hosts", |it, node| { it.container().hosts = network::hosts(node)?; Ok(()) })),
@@ -192,7 +192,7 @@ pub static LINES: &[Line<Draft>] = &[
         Ok(())
     }),
     values("deploy.update_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.member.spec.update.failure_action = action(node); Ok(()) }),
-    but("without `order`, a new task starts before the old one stops, unless the service has a writable volume or bind mount, host ports, or one replica and no published port", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
+    but("without `order`, a new task starts before the old one stops, unless the service has a writable volume or bind mount, host ports, or one replica and no published port or route", honoured("deploy.update_config", |it, node| update(&mut it.member.spec.update, node))),
     values("deploy.rollback_config.failure_action", &["pause", "continue"], |it, node| { it.member.spec.rollback.failure_action = action(node); Ok(()) }),
     honoured("deploy.rollback_config", |it, node| update(&mut it.member.spec.rollback, node)),
     values("deploy.restart_policy.condition", &["any", "on-failure", "none"], |it, node| {

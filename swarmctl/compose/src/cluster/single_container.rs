@@ -69,8 +69,8 @@ fn apply(node: &Node, spec: &mut ServiceSpec) {
     if !is_set("keep_unhealthy") {
         spec.task.container.keep_unhealthy = !is_swarm_service;
     }
-    // A scheduler or queue worker must not run twice. A published port needs the overlap to keep answering.
-    if spec.ports.is_empty() && spec.carrier().is_none() {
+    // A scheduler or queue worker must not run twice. A published port or route needs the overlap to keep answering.
+    if spec.ports.is_empty() && spec.routes.is_empty() && spec.carrier().is_none() {
         spec.update.order.get_or_insert(UpdateOrder::StopFirst);
         spec.rollback.order.get_or_insert(UpdateOrder::StopFirst);
     }

@@ -3,10 +3,12 @@
 use swarm_model::{DockerApiAccess, OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
 
 use super::draft::Draft;
+use super::routes;
 use crate::error::Error;
 use crate::yaml_node::{Node, Value};
 
-pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
+/// `ours` is the `x-swarm` key of `service`.
+pub fn apply(ours: &Node, service: &Node, draft: &mut Draft) -> Result<(), Error> {
     let Value::Map(keys) = &ours.value else {
         return Err(ours
             .error("must be a mapping")
@@ -16,6 +18,7 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
         let set = match key.as_str() {
             "schedule" => schedule(node).map(|schedule| draft.member.spec.schedule = Some(schedule)),
             "ports" => ports(node, &mut draft.member.spec.ports),
+            "routes" => routes::apply(node, service, draft),
             "session_affinity" => {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
                 one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
@@ -36,7 +39,7 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node.error("is an unknown key").advice(
-                "valid keys: schedule, ports, session_affinity, on_node_loss, keep_unhealthy, \
+                "valid keys: schedule, ports, routes, session_affinity, on_node_loss, keep_unhealthy, \
                      restart_in_place, docker_api",
             )),
         };
@@ -45,7 +48,7 @@ pub fn apply(ours: &Node, draft: &mut Draft) -> Result<(), Error> {
     Ok(())
 }
 
-fn switch(node: &Node) -> Result<bool, Error> {
+pub fn switch(node: &Node) -> Result<bool, Error> {
     match node.value {
         Value::Bool(value) => Ok(value),
         _ => one_of(node, &[("true", true), ("false", false)]),

@@ -5,6 +5,7 @@
 mod cases;
 mod cluster;
 mod peer;
+mod routes;
 
 use std::io;
 use std::path::Path;

@@ -97,6 +97,7 @@ fn reached(service: &v1::Service, spec: &v1::ServiceSpec, container: Option<&v1:
     };
     let ports = crate::published_ports::from_wire(&service.ports);
     line("Ports", &swarm_model::PortRange::group(&ports).iter().map(port).collect::<Vec<_>>().join(", "));
+    crate::routes::of(service).iter().for_each(|route| line("Route", &route.to_string()));
     if spec.session_affinity() != v1::SessionAffinity::None {
         println!("Affinity:       {}", session_affinity(spec));
     }

@@ -8,6 +8,7 @@ use swarm_proto::v1::stack::State;
 use tonic::Code as Status;
 
 use super::failure_logs;
+use super::print_changes::short;
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
@@ -269,10 +270,15 @@ pub async fn until_removed(
     }
 }
 
-/// Of each service that publishes ports: what to open.
+/// Prints the URLs of the services' routes and published ports.
 async fn show_addresses(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
     let name =
         |service: &v1::Service| service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    for service in services {
+        for route in crate::routes::of(service) {
+            println!("{}  {}", short(&stack.name, &name(service)), route.url());
+        }
+    }
     let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();
     if published.is_empty() {
         return Ok(());

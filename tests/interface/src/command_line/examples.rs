@@ -32,6 +32,10 @@ const SPECIAL_VALUES: &[(&str, &str)] = &[
          target=80,mode=ingress,traffic=cluster,proxy-protocol=none target=80,traffic=prefer-local \
          target=80,traffic=local-only,proxy-protocol=v2",
     ),
+    (
+        "route",
+        "a.test:80 a.test/api:80,tls=off,strip-path a.test:80,tls-secret=a,protocol=h2c,timeout=30s,max-body=10M",
+    ),
     ("config", "source=a,target=/b,uid=1,gid=1,mode=0400"),
     ("secret", "source=a,target=b,uid=1,gid=1,mode=0400 src=a,dst=b source=a,env=B id=a,src=b id=a,env=B"),
     ("security-opt", "no-new-privileges no-new-privileges=false seccomp=unconfined seccomp=default"),

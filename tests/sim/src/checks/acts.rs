@@ -27,6 +27,7 @@ impl World {
             | Operation::ProgramMesh(_)
             | Operation::ProgramNetworks(_)
             | Operation::AskHosts { .. }
+            | Operation::ServeRoutes(_)
             | Operation::PublishDownBackends(_)
             | Operation::PollDownBackends(_)
             | Operation::AnswerBalancers(_)

@@ -9,10 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use parking_lot::Mutex;
 
-use crate::e2e::Cluster;
+use crate::e2e::{Cluster, eventually};
 
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -35,14 +34,13 @@ struct Order {
 }
 
 impl Customers {
-    pub fn start(cluster: &Cluster, nodes: u16) -> anyhow::Result<Self> {
+    pub fn start(cluster: &Cluster, nodes: u16) -> Self {
         let (shared, mut threads) = (Arc::new(Shared::default()), Vec::new());
         for node in 1..=nodes {
             let (address, cookies) =
                 (cluster.address(node), cluster.directory().join(format!("cookies-{node}")));
-            post(address, &cookies, "login", "name=ada")
-                .map_err(anyhow::Error::msg)
-                .context("a customer logs in")?;
+            // The certificate may reach the node after `up` has returned.
+            eventually("a customer logs in", || post(address, &cookies, "login", "name=ada"));
             let shared = Arc::clone(&shared);
             let order = move |shared: &Shared, number: u32| {
                 let article = format!("{node}-{number}");
@@ -59,7 +57,7 @@ impl Customers {
                 });
             }));
         }
-        Ok(Self { shared, threads })
+        Self { shared, threads }
     }
 
     /// Orders since then, and why some of them failed.

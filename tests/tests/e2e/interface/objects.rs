@@ -60,7 +60,7 @@ const SETUP: &[&str] = &[
      --mount source=data,target=/data --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
     "service create -d --name web --constraint node.hostname==node-1 --label a=b --network front \
      --publish 8080:80 --publish 5353:53/udp --generic-resource licence=1 --gpus 1 --stop-signal KILL \
-     --mount source=archived,target=/archived --update-monitor 1s \
+     --mount source=archived,target=/archived --update-monitor 1s --route web.localhost:80 \
      --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
     "service create -d --name job --mode replicated-job --constraint node.hostname==node-1 busybox:1 true",
     "service create -d --name updating --constraint node.hostname==node-1 --stop-signal KILL busybox:1",

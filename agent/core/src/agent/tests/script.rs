@@ -254,6 +254,8 @@ impl World {
                 AgentMessage::FilesReceived(version) => {
                     format!("send files-received {}.{}", version.epoch, version.number)
                 }
+                AgentMessage::RoutesApplied(applied) => format!("send {applied:?}"),
+                AgentMessage::Traffic(entries) => format!("send {} traffic entries", entries.len()),
                 AgentMessage::NeedFull => "send need-full".to_owned(),
                 AgentMessage::Certified(it) => format!("send certified {}", it.root),
                 AgentMessage::Listening(programs) => format!("send listening {programs:?}"),
@@ -632,6 +634,7 @@ fn show_operation(operation: &Operation) -> String {
             format!("program mesh{}", ports.collect::<String>())
         }
         Operation::ProgramNetworks(networks) => show_networks(networks),
+        Operation::ServeRoutes(routes) => format!("serve {routes:?}"),
         Operation::PublishDownBackends(report) => format!("publish {report:?}"),
         Operation::PollDownBackends(nodes) => format!("poll {nodes:?}"),
         Operation::AnswerBalancers(BalancerPort { port, goes }) => {

@@ -154,6 +154,9 @@ impl Fields {
         let labels = spec.labels.iter().filter(|(key, _)| *key != Stack::LABEL);
         labels.for_each(|(key, value)| fields.put(&format!("label.{key}"), quoted(value)));
         fields.put("publish", list(PortRange::group(&spec.ports).iter().map(port)));
+        spec.routes
+            .iter()
+            .for_each(|route| fields.put(&format!("route.{}", route.address()), route.to_string()));
         fields.policy("update", &spec.update);
         fields.policy("rollback", &spec.rollback);
         fields.debug("on-node-loss", &spec.on_node_loss);

@@ -28,6 +28,7 @@ pub fn plain(name: &str) -> ServiceSpec {
         on_node_loss: None,
         follow_tag: false,
         stopped: false,
+        routes: Vec::new(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use swarm_model::legacy_text::audit;
 use swarm_model::{
-    Actor, ChangeRecord, ClusterEncryption, ContainerSpec, EngineDescription, FileKind, FileObject,
-    Happening, NodeId, NodeRecord, NodeSpec, ObjectKind, OperatorId, Outcome, PortRange, PortSpec, Service,
-    ServiceId, ServiceMode, ServiceSpec, StackState, Task, TaskId, TaskRecord, TaskStep, UpdateState,
+    AcmeSettings, Actor, ChangeRecord, ClusterEncryption, ContainerSpec, EngineDescription, FileKind,
+    FileObject, Happening, HostCertificate, NodeId, NodeRecord, NodeSpec, ObjectKind, OperatorId, Outcome,
+    PortRange, PortSpec, Service, ServiceId, ServiceMode, ServiceSpec, StackState, Task, TaskId, TaskRecord,
+    TaskStep, UpdateState,
 };
 
 use crate::store::{Action, NewContent, NewTask, ServiceUpdate, Store, VolumeVisit};
@@ -50,6 +51,8 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         | Action::SetManagerAddress { .. }
         | Action::SetTunnelKeys { .. }
         | Action::NoteAlertDelivery { .. }
+        | Action::NoteAcmeAccount { .. }
+        | Action::RemoveCertificate { .. }
         | Action::RenewOperator { .. } => return None,
         Action::CreateCluster(cluster) => {
             (ObjectKind::Cluster, "create", cluster.id.to_string(), String::new(), String::new())
@@ -74,6 +77,15 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         Action::SetAlertWebhook { url } => {
             let what = if url.is_some() { "alert webhook set" } else { "alert webhook removed" };
             return cluster(store, by, what.to_owned());
+        }
+        Action::SetAcme { settings } => {
+            let directory = settings.directory.as_deref().unwrap_or(AcmeSettings::LETS_ENCRYPT);
+            return cluster(store, by, format!("ACME settings changed; the directory is {directory}"));
+        }
+        Action::CreateLocalCa { .. } => return cluster(store, by, "local CA for routes created".to_owned()),
+        Action::PutCertificate(record) => return cluster(store, by, of_certificate(store, record)?),
+        Action::RequestCertificate { host } => {
+            return cluster(store, by, format!("new certificate for {host} requested"));
         }
         Action::RenewTunnelKeys => {
             return cluster(store, by, "keys of encrypted networks renewed".to_owned());
@@ -334,6 +346,16 @@ fn cluster(store: &Store, by: Option<&Actor>, difference: String) -> Option<Happ
     Some(change(by, ObjectKind::Cluster, "update", id, String::new(), difference))
 }
 
+/// `None` for the steps of an order, and for a repeated failure.
+fn of_certificate(store: &Store, new: &HostCertificate) -> Option<String> {
+    let (host, old) = (&new.host, store.certificate(&new.host));
+    if let Some(issued) = new.issued.as_ref().filter(|_| old.is_none_or(|old| old.issued != new.issued)) {
+        return Some(format!("new certificate for {host} from {}", issued.source));
+    }
+    let failure = new.failure.as_ref().filter(|_| old.is_none_or(|old| old.failure.is_none()))?;
+    Some(format!("cannot obtain a certificate for {host}: {}", failure.reason))
+}
+
 fn created(store: &Store, new: &NewTask) -> TaskRecord {
     TaskRecord {
         task: new.id,
@@ -464,6 +486,8 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     list.map("config", &files(old, FileKind::Config), &files(new, FileKind::Config));
     list.map("label", &old.labels, &new.labels);
     list.changed("ports", &ports(&service.ports), &ports(&update.ports));
+    let routes = |spec: &ServiceSpec| spec.routes.iter().map(|it| (it.address(), it.to_string())).collect();
+    list.map("route", &routes(old), &routes(new));
     let constraints = |spec: &ServiceSpec| {
         spec.task.placement.constraints.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     };

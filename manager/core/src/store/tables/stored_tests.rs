@@ -34,6 +34,7 @@ fn rows_of_every_table_are_read_whole() {
         networks,
         last_network,
         stacks,
+        certificates,
     } = Tables::default();
     check_rows(&clock, "clock");
     check_rows(&cluster, "cluster");
@@ -52,4 +53,5 @@ fn rows_of_every_table_are_read_whole() {
     check_rows(&networks, "networks");
     check_rows(&last_network, "last-network");
     check_rows(&stacks, "stacks");
+    check_rows(&certificates, "certificates");
 }

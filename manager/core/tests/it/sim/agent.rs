@@ -1,7 +1,7 @@
 //! A host: an agent that obeys, and tasks that do as they are told unless the scenario says otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use swarm_model::{
     AgentMessage, Assignment, AssignmentsDelta, Certificate, CopyMoment, CopyProgress, Departure,
     DepartureAnswer, DesiredState, EngineDescription, FileKey, FileVersion, FilesDelta, HealthState,
     ManagerMessage, MeshDelta, MoveKey, MoveOrder, MoveState, NetworkChange, NetworkId, NetworkTable,
-    NetworksDelta, NodeId, NodeVolumes, Protocol, Refresh, Registration, SendStage, TableVersion, TaskId,
-    TaskState, TaskStatus, Timestamp, VolumeOrders, VolumeSize,
+    NetworksDelta, NodeId, NodeVolumes, Protocol, Refresh, Registration, RoutedService, RoutesApplied,
+    RoutesDelta, SendStage, ServiceId, TableVersion, TaskId, TaskState, TaskStatus, Timestamp, VolumeOrders,
+    VolumeSize,
 };
 
 /// From one state of a task to the next.
@@ -55,6 +56,11 @@ pub struct Agent {
     pub files: BTreeMap<FileKey, FileVersion>,
     networked: TableVersion,
     pub networks: BTreeMap<NetworkId, Arc<NetworkTable>>,
+    routed: TableVersion,
+    /// The proxy's table.
+    pub routes: BTreeMap<ServiceId, Arc<RoutedService>>,
+    /// The backends that the proxy has a long request to.
+    pub busy_backends: BTreeSet<Ipv4Addr>,
     /// On its disk, and whether the manager was told so.
     pub volumes: BTreeSet<String>,
     told_volumes: Option<BTreeSet<String>>,
@@ -106,6 +112,9 @@ impl Agent {
             files: BTreeMap::new(),
             networked: TableVersion::default(),
             networks: BTreeMap::new(),
+            routed: TableVersion::default(),
+            routes: BTreeMap::new(),
+            busy_backends: BTreeSet::new(),
             volumes: BTreeSet::new(),
             told_volumes: None,
             heartbeat: Duration::from_secs(1),
@@ -170,6 +179,9 @@ impl Agent {
         self.link = None;
         self.assigned = TableVersion::default();
         self.meshed = TableVersion::default();
+        self.routed = TableVersion::default();
+        self.routes.clear();
+        self.busy_backends.clear();
     }
 
     pub fn connect(&mut self, manager: usize, session: SessionId, now: Timestamp) -> Registration {
@@ -257,6 +269,7 @@ impl Agent {
             ManagerMessage::Mesh(delta) => self.program(delta),
             ManagerMessage::Files(delta) => self.take_files(delta),
             ManagerMessage::Networks(delta) => self.take_networks(delta),
+            ManagerMessage::Routes(delta) => self.take_routes(delta),
             ManagerMessage::Trust(roots) => {
                 let root = roots.lines().last().unwrap_or_default().to_owned();
                 vec![AgentMessage::Certified(Certificate { root, ..self.certificate.clone() })]
@@ -388,6 +401,32 @@ impl Agent {
             }
         }
         if self.is_deaf { Vec::new() } else { vec![AgentMessage::NetworksApplied(delta.version)] }
+    }
+
+    fn take_routes(&mut self, delta: RoutesDelta) -> Vec<AgentMessage> {
+        match delta.base {
+            Some(base) => assert_eq!(base, self.routed, "a version of the route table was lost"),
+            None => self.routes.clear(),
+        }
+        self.routed = delta.version;
+        for (id, row) in delta.services {
+            match row {
+                Some(row) => drop(self.routes.insert(id, row)),
+                None => drop(self.routes.remove(&id)),
+            }
+        }
+        if self.is_deaf { Vec::new() } else { vec![self.routes_applied()] }
+    }
+
+    /// The addresses of all backends in the proxy's table.
+    pub fn backends(&self) -> BTreeSet<Ipv4Addr> {
+        let routes = self.routes.values().flat_map(|row| &row.routes);
+        routes.flat_map(|(_, backends)| backends).map(|backend| *backend.address.ip()).collect()
+    }
+
+    pub fn routes_applied(&self) -> AgentMessage {
+        let draining = &self.busy_backends - &self.backends();
+        AgentMessage::RoutesApplied(RoutesApplied { version: self.routed, draining })
     }
 
     fn program(&mut self, delta: MeshDelta) -> Vec<AgentMessage> {

@@ -70,6 +70,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         on_node_loss: None,
         follow_tag: false,
         stopped: false,
+        routes: Vec::new(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -1,0 +1,78 @@
+//! Selects a certificate by SNI. A handshake for a name without a certificate fails.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use rustls::ServerConfig;
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio_rustls::TlsAcceptor;
+
+use crate::log::Log;
+use crate::protocol::Certificate;
+
+#[derive(Default)]
+pub struct Certificates(ArcSwap<HashMap<String, Arc<Entry>>>);
+
+struct Entry {
+    source: Certificate,
+    /// The host's last usable certificate.
+    key: Option<Arc<CertifiedKey>>,
+}
+
+impl Certificates {
+    pub fn acceptor(self: &Arc<Self>) -> Result<TlsAcceptor, rustls::Error> {
+        let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_cert_resolver(self.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.ticketer = ring::Ticketer::new()?;
+        Ok(Arc::new(config).into())
+    }
+
+    /// Parses only the certificates that changed. If one is unusable, its host keeps the previous certificate.
+    pub fn replace(&self, sources: BTreeMap<String, Certificate>, log: &Log) {
+        let previous = self.0.load();
+        let entries = sources.into_iter().map(|(host, source)| {
+            let old = previous.get(&host);
+            if let Some(old) = old.filter(|it| it.source == source) {
+                return (host, old.clone());
+            }
+            let key = parse(&source)
+                .inspect_err(|error| log.warn(format_args!("invalid certificate for {host}: {error}")))
+                .ok()
+                .or_else(|| old?.key.clone());
+            (host, Arc::new(Entry { source, key }))
+        });
+        self.0.store(Arc::new(entries.collect()));
+    }
+}
+
+fn parse(source: &Certificate) -> anyhow::Result<Arc<CertifiedKey>> {
+    let chain = CertificateDer::pem_slice_iter(source.chain.as_bytes()).collect::<Result<_, _>>()?;
+    // The parser's error may quote the key.
+    let key = PrivateKeyDer::from_pem_slice(source.key.as_bytes())
+        .map_err(|_| anyhow::anyhow!("the private key is not valid PEM"))?;
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &ring::default_provider())?))
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name()?;
+        let entries = self.0.load();
+        let find = |name: &str| entries.get(name)?.key.clone();
+        find(name).or_else(|| find(&format!("*.{}", name.split_once('.')?.1)))
+    }
+}
+
+impl fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Certificates")
+    }
+}

@@ -1,0 +1,196 @@
+//! Applies the agent's tables and sends reports.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::endpoint::Endpoint;
+use crate::protocol::{self, Report, Table, Traffic};
+use crate::proxy::Shared;
+use crate::routing::{Route, Routing};
+use crate::traffic::Meter;
+
+/// The connection is closed if the agent does not read a report for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct Control {
+    shared: Arc<Shared>,
+    table_file: File,
+    table: u64,
+    /// The backends of the table, and removed backends with requests in flight.
+    endpoints: HashMap<SocketAddrV4, Arc<Endpoint>>,
+    /// By service, host and path. A removed route stays until its last request is reported.
+    meters: HashMap<(String, String, String), Arc<Meter>>,
+    /// Notified when a request to a removed backend ends.
+    released: Arc<Notify>,
+    reported_at: Instant,
+}
+
+impl Control {
+    /// Starts with the table in `table_file`, or without routes if the file is empty or invalid.
+    pub fn restore(shared: Arc<Shared>, table_file: File) -> Self {
+        let stored = load(&table_file);
+        let mut control = Self {
+            shared,
+            table_file,
+            table: 0,
+            endpoints: HashMap::new(),
+            meters: HashMap::new(),
+            released: Arc::default(),
+            reported_at: Instant::now(),
+        };
+        match stored {
+            Ok(table) => control.apply(table),
+            Err(error) => control.shared.log.warn(format_args!("cannot load the last table: {error}")),
+        }
+        control
+    }
+
+    /// Never returns: the proxy keeps serving its last table without an agent.
+    pub async fn run(mut self, mut connections: mpsc::Receiver<UnixStream>) {
+        let mut next = connections.recv().await;
+        while let Some(stream) = next {
+            next = tokio::select! {
+                Some(stream) = connections.recv() => Some(stream),
+                error = self.serve(stream) => {
+                    if error.kind() != io::ErrorKind::UnexpectedEof {
+                        self.shared.log.warn(format_args!("the connection to swarmd failed: {error}"));
+                    }
+                    None
+                }
+            };
+            if next.is_none() {
+                next = connections.recv().await;
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn serve(&mut self, stream: UnixStream) -> io::Error {
+        let (mut reader, writer) = stream.into_split();
+        let (sender, tables) = mpsc::channel(1);
+        // Reading is not cancel-safe, so it has a loop of its own.
+        let read = async {
+            loop {
+                match protocol::read(&mut reader).await {
+                    Ok(table) => drop(sender.send(table).await),
+                    Err(error) => return error,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            error = self.respond(tables, writer) => error,
+            error = read => error,
+        }
+    }
+
+    async fn respond(&mut self, mut tables: mpsc::Receiver<Table>, mut writer: OwnedWriteHalf) -> io::Error {
+        let mut ticks = interval(self.shared.limits.tick);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.reset();
+        let released = self.released.clone();
+        let mut reported = None;
+        loop {
+            let report = tokio::select! {
+                Some(table) = tables.recv() => {
+                    if let Err(error) = store(&self.table_file, &table) {
+                        self.shared.log.warn(format_args!("cannot store table {}: {error}", table.id));
+                    }
+                    self.apply(table);
+                    reported.insert(self.applied()).clone()
+                }
+                () = released.notified(), if reported.is_some() => {
+                    let applied = self.applied();
+                    if reported.as_ref() == Some(&applied) {
+                        continue;
+                    }
+                    reported.insert(applied).clone()
+                }
+                _ = ticks.tick() => Report::Traffic(self.traffic()),
+            };
+            match timeout(WRITE_TIMEOUT, protocol::write(&mut writer, &report)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => return error,
+                Err(elapsed) => return elapsed.into(),
+            }
+        }
+    }
+
+    fn apply(&mut self, table: Table) {
+        let threads = self.shared.threads;
+        let addresses: HashSet<_> =
+            table.routes.iter().flat_map(|it| &it.backends).map(|it| it.address).collect();
+        let mut routing = Routing::default();
+        routing.challenges = table.challenges;
+        for &address in &addresses {
+            let create = || Arc::new(Endpoint::new(address, threads, self.released.clone()));
+            let endpoint = self.endpoints.entry(address).or_insert_with(create);
+            endpoint.restore();
+            routing.endpoints.push(endpoint.clone());
+        }
+        for spec in table.routes {
+            let key = (spec.service.clone(), spec.host.clone(), spec.path.clone());
+            let meter = self.meters.entry(key).or_insert_with(|| Arc::new(Meter::new(threads))).clone();
+            let endpoints = spec.backends.iter().map(|it| self.endpoints[&it.address].clone()).collect();
+            routing.insert(Route { spec, endpoints, meter });
+        }
+        self.shared.certificates.replace(table.certificates, &self.shared.log);
+        // The table is published first, so that a request that finds its backend removed also finds the new table.
+        self.shared.routing.store(Arc::new(routing));
+        for endpoint in self.endpoints.values().filter(|it| !addresses.contains(&it.address)) {
+            endpoint.remove();
+        }
+        self.shared.table_changed.notify_waiters();
+        self.table = table.id;
+    }
+
+    fn applied(&mut self) -> Report {
+        self.endpoints.retain(|_, it| !it.is_removed() || it.is_busy());
+        let (removed, current): (Vec<_>, Vec<_>) = self.endpoints.values().partition(|it| it.is_removed());
+        let mut draining: BTreeSet<Ipv4Addr> = removed.iter().map(|it| *it.address.ip()).collect();
+        for endpoint in current {
+            draining.remove(endpoint.address.ip());
+        }
+        Report::Applied { table: self.table, draining }
+    }
+
+    fn traffic(&mut self) -> Vec<Traffic> {
+        let now = Instant::now();
+        let period = now - std::mem::replace(&mut self.reported_at, now);
+        let mut report = Vec::new();
+        self.meters.retain(|(service, host, path), meter| {
+            let in_use = Arc::strong_count(meter) > 1;
+            report.extend(meter.take(now, period).into_values().map(|counts| Traffic {
+                service: service.clone(),
+                host: host.clone(),
+                path: path.clone(),
+                ..counts
+            }));
+            in_use
+        });
+        report
+    }
+}
+
+/// A torn write leaves an empty file or incomplete JSON, never a mix of two tables.
+fn store(file: &File, table: &Table) -> io::Result<()> {
+    let json = serde_json::to_vec(table)?;
+    file.set_len(0)?;
+    file.write_all_at(&json, 0)
+}
+
+fn load(file: &File) -> io::Result<Table> {
+    let mut json = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+    file.read_exact_at(&mut json, 0)?;
+    Ok(if json.is_empty() { Table::default() } else { serde_json::from_slice(&json)? })
+}

@@ -1,0 +1,239 @@
+//! One backend address: its requests in flight, its ejection and its connection pools. It outlives table changes.
+
+use std::io;
+use std::net::SocketAddrV4;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::{Duration, Instant};
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::connection::{self, MAX_BUFFER_BYTES, MAX_HEADER_BYTES};
+use crate::proxy::{Padded, shards};
+use crate::request::Upload;
+
+/// Idle HTTP/1 connections per backend and thread.
+const MAX_IDLE: usize = 256;
+/// Below the 2 s of gunicorn and the 5 s of Node.js, so that a backend rarely closes a connection just as it is reused.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Streams per HTTP/2 connection. RFC 9113 recommends that servers allow at least 100.
+const MAX_STREAMS: usize = 100;
+/// The most data that is buffered for a slow client. The connection's window fits all streams, so none blocks another.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The longest wait for an HTTP/1 connection to become reusable after its response.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct Endpoint {
+    pub address: SocketAddrV4,
+    removed: AtomicBool,
+    /// Whether `ejected_until` needs to be checked, so that requests to a healthy backend share no lock.
+    ejected: AtomicBool,
+    ejected_until: Mutex<Instant>,
+    released: Arc<Notify>,
+    shards: Box<[Padded<Shard>]>,
+}
+
+#[derive(Default)]
+struct Shard {
+    in_flight: AtomicUsize,
+    pool: Mutex<Pool>,
+}
+
+/// Each connection has the time of its last use.
+#[derive(Default)]
+struct Pool {
+    http1: Vec<(http1::SendRequest<Upload>, Instant)>,
+    http2: Vec<(Multiplexed, Instant)>,
+}
+
+#[derive(Clone)]
+struct Multiplexed {
+    sender: http2::SendRequest<Upload>,
+    /// The pool has one reference, and each stream has one.
+    streams: Arc<()>,
+}
+
+enum Sender {
+    Http1(http1::SendRequest<Upload>),
+    Http2(Multiplexed),
+}
+
+impl Endpoint {
+    pub fn new(address: SocketAddrV4, threads: usize, released: Arc<Notify>) -> Self {
+        Self {
+            address,
+            removed: AtomicBool::new(false),
+            ejected: AtomicBool::new(false),
+            ejected_until: Mutex::new(Instant::now()),
+            released,
+            shards: shards(threads),
+        }
+    }
+
+    /// Counts a request, or returns `None` if the backend was removed.
+    ///
+    /// This increments and then reads `removed`. The control task sets `removed` and then reads the counts. All four
+    /// operations are sequentially consistent, so a request either stops here or is reported as draining.
+    pub fn lease(self: &Arc<Self>, thread: usize) -> Option<Lease> {
+        self.shards[thread].0.in_flight.fetch_add(1, SeqCst);
+        let lease = Lease { endpoint: self.clone(), thread, sender: None };
+        (!self.is_removed()).then_some(lease)
+    }
+
+    /// Refuses new requests and closes idle connections.
+    pub fn remove(&self) {
+        self.removed.store(true, SeqCst);
+        for shard in &self.shards {
+            *shard.0.pool.lock() = Pool::default();
+        }
+    }
+
+    pub fn restore(&self) {
+        self.removed.store(false, SeqCst);
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(SeqCst)
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.shards.iter().any(|it| it.0.in_flight.load(SeqCst) > 0)
+    }
+
+    pub fn in_flight(&self, thread: usize) -> usize {
+        self.shards[thread].0.in_flight.load(Relaxed)
+    }
+
+    pub fn eject(&self, duration: Duration) {
+        let mut until = self.ejected_until.lock();
+        *until = Instant::now() + duration;
+        self.ejected.store(true, Relaxed);
+    }
+
+    pub fn is_usable(&self) -> bool {
+        if self.ejected.load(Relaxed) {
+            let until = self.ejected_until.lock();
+            if Instant::now() < *until {
+                return false;
+            }
+            self.ejected.store(false, Relaxed);
+        }
+        !self.is_removed()
+    }
+
+    pub fn close_expired(&self, thread: usize) {
+        let mut pool = self.shards[thread].0.pool.lock();
+        pool.http1.retain(|(_, used)| used.elapsed() < IDLE_TIMEOUT);
+        pool.http2.retain(|(it, used)| Arc::strong_count(&it.streams) > 1 || used.elapsed() < IDLE_TIMEOUT);
+    }
+
+    fn keep(&self, thread: usize, sender: Sender) {
+        let mut pool = self.shards[thread].0.pool.lock();
+        match sender {
+            _ if self.is_removed() => {}
+            Sender::Http1(_) if pool.http1.len() >= MAX_IDLE => {}
+            Sender::Http1(sender) => pool.http1.push((sender, Instant::now())),
+            Sender::Http2(shared) => pool.http2.push((shared, Instant::now())),
+        }
+    }
+}
+
+/// One request in flight to a backend. Dropping it returns the connection to the pool.
+pub struct Lease {
+    pub endpoint: Arc<Endpoint>,
+    thread: usize,
+    sender: Option<Sender>,
+}
+
+impl Lease {
+    /// Takes a connection from the pool. Returns whether there was one.
+    pub fn reuse(&mut self, h2c: bool) -> bool {
+        let mut pool = self.endpoint.shards[self.thread].0.pool.lock();
+        self.sender = if h2c {
+            pool.http2.retain(|(it, _)| !it.sender.is_closed());
+            let free = pool.http2.iter_mut().find(|(it, _)| Arc::strong_count(&it.streams) <= MAX_STREAMS);
+            free.map(|(shared, used)| {
+                *used = Instant::now();
+                Sender::Http2(shared.clone())
+            })
+        } else {
+            std::iter::from_fn(|| pool.http1.pop()).find(|it| it.0.is_ready()).map(|it| Sender::Http1(it.0))
+        };
+        self.sender.is_some()
+    }
+
+    pub async fn connect(&mut self, h2c: bool, limit: Duration) -> io::Result<()> {
+        let stream = timeout(limit, TcpStream::connect(self.endpoint.address)).await??;
+        connection::configure(&stream)?;
+        let stream = TokioIo::new(stream);
+        self.sender = Some(if h2c {
+            let handshake = http2::Builder::new(TokioExecutor::new())
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(STREAM_WINDOW_BYTES * MAX_STREAMS as u32)
+                .max_header_list_size(MAX_HEADER_BYTES as u32)
+                .max_send_buf_size(MAX_BUFFER_BYTES)
+                .handshake(stream);
+            let (sender, connection) = timeout(limit, handshake).await?.map_err(io::Error::other)?;
+            tokio::spawn(connection);
+            let shared = Multiplexed { sender, streams: Arc::default() };
+            self.endpoint.keep(self.thread, Sender::Http2(shared.clone()));
+            Sender::Http2(shared)
+        } else {
+            let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(stream);
+            let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+            tokio::spawn(connection.with_upgrades());
+            Sender::Http1(sender)
+        });
+        Ok(())
+    }
+
+    /// The error contains the request if none of it was sent.
+    pub async fn send(
+        &mut self,
+        request: Request<Upload>,
+    ) -> Result<Response<Incoming>, TrySendError<Request<Upload>>> {
+        match self.sender.as_mut().expect("the caller has reused or opened a connection") {
+            Sender::Http1(sender) => sender.try_send_request(request).await,
+            Sender::Http2(shared) => {
+                let result = shared.sender.try_send_request(request).await;
+                if result.is_err() {
+                    // The backend may have sent GOAWAY. The connection's other streams continue.
+                    let mut pool = self.endpoint.shards[self.thread].0.pool.lock();
+                    pool.http2.retain(|(it, _)| !Arc::ptr_eq(&it.streams, &shared.streams));
+                }
+                result
+            }
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let thread = self.thread;
+        if let Some(Sender::Http1(mut sender)) = self.sender.take() {
+            if sender.is_ready() {
+                self.endpoint.keep(thread, Sender::Http1(sender));
+            } else if let (false, Ok(runtime)) = (sender.is_closed(), Handle::try_current()) {
+                let endpoint = self.endpoint.clone();
+                runtime.spawn(async move {
+                    if let Ok(Ok(())) = timeout(SETTLE_TIMEOUT, sender.ready()).await {
+                        endpoint.keep(thread, Sender::Http1(sender));
+                    }
+                });
+            }
+        }
+        self.endpoint.shards[thread].0.in_flight.fetch_sub(1, SeqCst);
+        if self.endpoint.is_removed() {
+            self.endpoint.released.notify_one();
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The limits that tests shorten. Fixed limits are constants beside the code that enforces them.
+
+use std::time::Duration;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Client connections, including WebSockets. Further connections are closed at once.
+    pub connections: usize,
+    /// Connections from one IPv4 address or IPv6 /64.
+    pub connections_per_client: usize,
+    /// Requests in flight or held. Further requests get 503.
+    pub requests_per_route: usize,
+    /// Requests that wait for a usable backend. Further requests get 503.
+    pub held_per_route: usize,
+    /// The longest wait for a usable backend.
+    pub hold: Duration,
+    /// The time for the TLS handshake, and again for the headers of the first request.
+    pub handshake: Duration,
+    /// The time from the end of a response until the next request's headers are complete.
+    pub keep_alive: Duration,
+    /// The longest pause of an upload before the response starts, or of a client that reads a response.
+    pub stall: Duration,
+    pub connect: Duration,
+    /// How long a backend gets no requests after a failed connection attempt.
+    pub ejection: Duration,
+    /// How long an idle HTTP/1 connection stays open while the proxy drains.
+    pub drain_idle: Duration,
+    /// The longest time that the proxy drains.
+    pub drain: Duration,
+    /// The interval of traffic reports and of the checks for idle connections.
+    pub tick: Duration,
+}
+
+impl Limits {
+    pub const DEFAULT: Self = Self {
+        connections: 10_000,
+        // A quarter of the total, because one address may be a CDN or a NAT gateway.
+        connections_per_client: 2_500,
+        requests_per_route: 4_096,
+        held_per_route: 1_000,
+        hold: Duration::from_secs(15),
+        handshake: Duration::from_secs(10),
+        // Longer than the 60 s of common load balancers, so that they close first.
+        keep_alive: Duration::from_secs(75),
+        stall: Duration::from_secs(60),
+        connect: Duration::from_secs(2),
+        ejection: Duration::from_secs(3),
+        drain_idle: Duration::from_secs(5),
+        drain: Duration::from_secs(600),
+        tick: Duration::from_secs(1),
+    };
+}

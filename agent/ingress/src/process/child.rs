@@ -1,0 +1,70 @@
+//! The supervisor's handle of one proxy process.
+//!
+//! The proxy's stdin is a socket. The supervisor sends the descriptors, and later [`DRAIN`]. The proxy sends
+//! [`READY`], or an error text before it exits. Each side treats EOF as the other's exit.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{self, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+
+use super::sockets::Sockets;
+use super::{ARGUMENT, PROXY_NAME};
+
+pub const READY: u8 = 0;
+pub const DRAIN: u8 = 1;
+/// Below the 10 s that swarmd waits for the supervisor.
+const READY_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_ERROR_BYTES: usize = 1_024;
+
+/// Dropping it kills and reaps the process.
+pub struct Child {
+    process: process::Child,
+    pub channel: UnixStream,
+    pub started: Instant,
+}
+
+impl Child {
+    /// Returns when the proxy is ready.
+    pub fn start(executable: &File, log_directory: &Path, sockets: &Sockets) -> anyhow::Result<Self> {
+        let (channel, stdin) = UnixStream::pair().context("cannot create a socket pair")?;
+        channel.set_read_timeout(Some(READY_TIMEOUT))?;
+        sockets.send(&channel).context("cannot send the listening sockets")?;
+        let process = Command::new(format!("/proc/self/fd/{}", executable.as_raw_fd()))
+            .arg0(PROXY_NAME)
+            .arg(ARGUMENT)
+            .arg(log_directory)
+            .env_clear()
+            .stdin(OwnedFd::from(stdin))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .context("cannot run the HTTP proxy")?;
+        let mut child = Self { process, channel, started: Instant::now() };
+        let mut reply = [0; MAX_ERROR_BYTES];
+        let length = child.channel.read(&mut reply).context("the HTTP proxy did not become ready")?;
+        match &reply[..length] {
+            [READY] => Ok(child),
+            [] => bail!("the HTTP proxy exited before it was ready"),
+            text => bail!("the HTTP proxy failed to start: {}", String::from_utf8_lossy(text)),
+        }
+    }
+
+    pub fn drain(&mut self) {
+        // If this fails, the proxy has exited already.
+        let _ = self.channel.write_all(&[DRAIN]);
+    }
+}
+
+impl Drop for Child {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}

@@ -1,0 +1,158 @@
+//! Starts the worker threads, distributes connections over them and drains.
+//!
+//! A request stays on one thread. State that changes with every request has one shard per thread.
+
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::net::{TcpListener, UnixStream};
+use tokio::runtime::{self, Handle};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::certificates::Certificates;
+use crate::client::{Census, Client, Scheme};
+use crate::connection;
+use crate::control::Control;
+use crate::limits::Limits;
+use crate::log::{Log, Writer};
+use crate::routing::Routing;
+
+const MAX_THREADS: usize = 8;
+/// The pause after `accept` fails, e.g. for lack of file descriptors.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const DRAIN_POLL: Duration = Duration::from_millis(20);
+
+pub struct Config {
+    pub limits: Limits,
+    /// The number of worker threads. At most 8 are started.
+    pub threads: usize,
+    pub log_directory: PathBuf,
+    /// Holds the last table, which is loaded at start.
+    pub table_file: File,
+}
+
+pub struct Listeners {
+    pub http: TcpListener,
+    pub https: TcpListener,
+    /// Trusted connections from the agent. Each replaces the previous one.
+    pub control: mpsc::Receiver<UnixStream>,
+}
+
+/// A proxy that has loaded its last table and does not accept connections yet.
+pub struct Proxy {
+    shared: Arc<Shared>,
+    control: Control,
+    workers: Vec<Handle>,
+    stop_workers: DropGuard,
+    log_writer: Writer,
+}
+
+/// The state that all threads use.
+pub(crate) struct Shared {
+    pub limits: Limits,
+    pub threads: usize,
+    pub routing: ArcSwap<Routing>,
+    /// Wakes held requests.
+    pub table_changed: Notify,
+    pub certificates: Arc<Certificates>,
+    pub tls: TlsAcceptor,
+    pub census: Census,
+    pub draining: AtomicBool,
+    pub log: Arc<Log>,
+}
+
+/// Gives a thread's shard cache lines of its own.
+#[derive(Default)]
+#[repr(align(128))]
+pub(crate) struct Padded<T>(pub T);
+
+pub(crate) fn shards<T: Default>(threads: usize) -> Box<[Padded<T>]> {
+    (0..threads).map(|_| Padded::default()).collect()
+}
+
+impl Proxy {
+    /// # Errors
+    /// A thread or its runtime cannot be created.
+    pub fn new(config: Config) -> io::Result<Self> {
+        let threads = config.threads.clamp(1, MAX_THREADS);
+        let (log, log_writer) = Log::start(config.log_directory, threads)?;
+        let certificates = Arc::new(Certificates::default());
+        let shared = Arc::new(Shared {
+            limits: config.limits,
+            threads,
+            routing: ArcSwap::default(),
+            table_changed: Notify::new(),
+            tls: certificates.acceptor().map_err(io::Error::other)?,
+            certificates,
+            census: Census::new(threads),
+            draining: AtomicBool::new(false),
+            log,
+        });
+        let control = Control::restore(shared.clone(), config.table_file);
+        let stop = CancellationToken::new();
+        let stop_workers = stop.clone().drop_guard();
+        let workers = (0..threads).map(|it| start_worker(it, &shared, &stop)).collect::<io::Result<_>>()?;
+        Ok(Self { shared, control, workers, stop_workers, log_writer })
+    }
+
+    /// Serves until `drain` is cancelled. Returns when no connection is left after that, or after [`Limits::drain`].
+    pub async fn serve(self, listeners: Listeners, drain: CancellationToken) {
+        let Self { shared, control, workers, stop_workers, log_writer } = self;
+        tokio::select! {
+            () = accept(listeners.http, Scheme::Http, &shared, &workers) => {}
+            () = accept(listeners.https, Scheme::Https, &shared, &workers) => {}
+            () = control.run(listeners.control) => {}
+            () = drain.cancelled() => {}
+        }
+        shared.draining.store(true, Ordering::Relaxed);
+        let closed = async {
+            while shared.census.total() > 0 {
+                sleep(DRAIN_POLL).await;
+            }
+        };
+        if timeout(shared.limits.drain, closed).await.is_err() {
+            shared
+                .log
+                .warn(format_args!("timed out draining; closing {} connections", shared.census.total()));
+        }
+        drop((stop_workers, log_writer));
+    }
+}
+
+fn start_worker(thread: usize, shared: &Arc<Shared>, stop: &CancellationToken) -> io::Result<Handle> {
+    let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+    let handle = runtime.handle().clone();
+    let (shared, stop) = (shared.clone(), stop.clone());
+    let work = async move {
+        while timeout(shared.limits.tick, stop.cancelled()).await.is_err() {
+            for endpoint in &shared.routing.load_full().endpoints {
+                endpoint.close_expired(thread);
+            }
+        }
+    };
+    std::thread::Builder::new().name(format!("ingress-{thread}")).spawn(move || runtime.block_on(work))?;
+    Ok(handle)
+}
+
+async fn accept(listener: TcpListener, scheme: Scheme, shared: &Arc<Shared>, workers: &[Handle]) {
+    loop {
+        match listener.accept().await.and_then(|(stream, peer)| Ok((stream.into_std()?, peer))) {
+            Ok((stream, peer)) => match Client::admit(shared, peer.ip().to_canonical(), scheme) {
+                Some(client) => drop(workers[client.thread].spawn(connection::serve(stream, client))),
+                None => shared.log.warn(format_args!("refused {}: too many connections", peer.ip())),
+            },
+            Err(error) => {
+                shared.log.warn(format_args!("cannot accept a connection: {error}"));
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}

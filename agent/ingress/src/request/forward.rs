@@ -1,0 +1,155 @@
+//! Gets a response from a backend: holds the request, connects, retries and enforces the route's timeout.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::header::{HOST, TRANSFER_ENCODING};
+use http::uri::{PathAndQuery, Scheme};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use hyper::body::{Body, Incoming};
+use tokio::time::timeout;
+
+use super::record::Record;
+use super::upload::{Progress, Upload};
+use crate::endpoint::{Endpoint, Lease};
+use crate::routing::Route;
+
+/// How often a request is passed to a connection. Failed connection attempts do not count.
+const MAX_ATTEMPTS: u32 = 3;
+/// How often a held request checks whether an ejection has ended.
+const EJECTION_POLL: Duration = Duration::from_millis(100);
+
+pub struct Target {
+    pub authority: HeaderValue,
+    pub path: PathAndQuery,
+    /// The client's canary bucket.
+    pub bucket: Option<u8>,
+}
+
+/// On success, `record` has the lease of the backend.
+pub async fn forward(
+    mut request: Request<Upload>,
+    target: &Target,
+    mut route: Arc<Route>,
+    record: &mut Record,
+) -> Result<Response<Incoming>, StatusCode> {
+    let replayable = request.method().is_idempotent() && request.body().is_end_stream();
+    let mut failed = None;
+    for _ in 0..MAX_ATTEMPTS {
+        let mut lease = acquire(&mut route, target.bucket, failed.as_ref(), record).await?;
+        address(&mut request, target, &route).ok_or(StatusCode::BAD_REQUEST)?;
+        let copy = replayable.then(|| copy_head(&request));
+        let limit = Duration::from_millis(route.spec.timeout_ms);
+        let stall = record.client.shared.limits.stall;
+        let mut error = match within(lease.send(request), limit, stall, record.upload.as_deref()).await? {
+            Ok(response) => {
+                record.lease = Some(lease);
+                return Ok(response);
+            }
+            Err(error) => error,
+        };
+        if let Some(status) = record.upload.as_ref().and_then(|it| it.failure()) {
+            return Err(status);
+        }
+        let Some(again) = error.take_message().or(copy) else {
+            let (address, error) = (lease.endpoint.address, error.into_error());
+            record.client.shared.log.warn(format_args!("a request to {address} failed: {error}"));
+            break;
+        };
+        request = again;
+        failed = Some(lease.endpoint.clone());
+    }
+    Err(StatusCode::BAD_GATEWAY)
+}
+
+/// Returns a lease with a connection. `route` is replaced if the table changes meanwhile.
+async fn acquire(
+    route: &mut Arc<Route>,
+    bucket: Option<u8>,
+    avoid: Option<&Arc<Endpoint>>,
+    record: &mut Record,
+) -> Result<Lease, StatusCode> {
+    let client = record.client.clone();
+    let (shared, thread) = (&client.shared, client.thread);
+    let (mut held, mut waiting_since) = (None, None);
+    loop {
+        if let Some(index) = route.choose(bucket, avoid, thread)
+            && let Some(mut lease) = route.endpoints[index].lease(thread)
+        {
+            record.assign(Some(route.spec.backends[index]));
+            if lease.reuse(route.spec.h2c) {
+                return Ok(lease);
+            }
+            let Err(error) = Box::pin(lease.connect(route.spec.h2c, shared.limits.connect)).await else {
+                return Ok(lease);
+            };
+            shared.log.warn(format_args!("cannot connect to {}: {error}", lease.endpoint.address));
+            lease.endpoint.eject(shared.limits.ejection);
+        }
+        // Created before the table is read, so that no change is missed.
+        let changed = shared.table_changed.notified();
+        let status =
+            if record.backend.is_some() { StatusCode::BAD_GATEWAY } else { StatusCode::SERVICE_UNAVAILABLE };
+        *route = shared.routing.load().successor(route).ok_or(status)?.clone();
+        let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+        let remaining = shared.limits.hold.checked_sub(waited).ok_or(status)?;
+        if route.endpoints.iter().any(|it| it.is_usable()) {
+            continue;
+        }
+        if held.is_none() {
+            let permit = route.meter.held.acquire(shared.limits.held_per_route);
+            held = Some(permit.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
+        }
+        if record.backend.is_none() {
+            record.assign(None);
+        }
+        let pause = if route.endpoints.is_empty() { remaining } else { remaining.min(EJECTION_POLL) };
+        let _ = timeout(pause, changed).await;
+    }
+}
+
+/// Sets the parts of the request that depend on the backend's HTTP version.
+fn address(request: &mut Request<Upload>, target: &Target, route: &Route) -> Option<()> {
+    if route.spec.h2c {
+        let uri = Uri::builder().scheme(Scheme::HTTP).authority(target.authority.as_bytes());
+        *request.uri_mut() = uri.path_and_query(target.path.clone()).build().ok()?;
+        *request.version_mut() = Version::HTTP_2;
+        request.headers_mut().remove(HOST);
+    } else {
+        *request.uri_mut() = target.path.clone().into();
+        *request.version_mut() = Version::HTTP_11;
+        request.headers_mut().insert(HOST, target.authority.clone());
+        // Without this header, hyper omits a GET body of unknown length.
+        if request.body().size_hint().exact().is_none() {
+            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+    }
+    Some(())
+}
+
+fn copy_head(request: &Request<Upload>) -> Request<Upload> {
+    let mut copy = Request::new(Upload::default());
+    *copy.method_mut() = request.method().clone();
+    *copy.headers_mut() = request.headers().clone();
+    copy
+}
+
+/// Waits for `response` until `limit` after the end of the upload. The upload may pause for `stall` at a time.
+async fn within<T>(
+    response: impl Future<Output = T>,
+    limit: Duration,
+    stall: Duration,
+    upload: Option<&Progress>,
+) -> Result<T, StatusCode> {
+    let Some(upload) = upload else {
+        return timeout(limit, response).await.map_err(|_| StatusCode::GATEWAY_TIMEOUT);
+    };
+    let (mut response, sent_at) = (pin!(response), Instant::now());
+    loop {
+        let remaining = upload.remaining(sent_at, limit, stall)?;
+        if let Ok(response) = timeout(remaining.min(limit), response.as_mut()).await {
+            return Ok(response);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! What a request holds and how it ended. Dropping a record counts and logs the request, also if the client left.
+
+use std::fmt;
+use std::net::SocketAddrV4;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, Version};
+use hyper::body::Frame;
+use hyper::upgrade::OnUpgrade;
+use serde::Serialize;
+
+use super::headers;
+use super::upload::Progress;
+use crate::client::Client;
+use crate::endpoint::Lease;
+use crate::protocol::Backend;
+use crate::routing::Route;
+use crate::traffic::Permit;
+
+/// The status that nginx logs if the client leaves before the response.
+const CLIENT_CLOSED: u16 = 499;
+const SERVER_ERROR: u16 = 500;
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+/// UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS, as OpenTelemetry defines them.
+const GRPC_SERVER_ERRORS: [&str; 6] = ["2", "4", "12", "13", "14", "15"];
+
+pub struct Record {
+    pub client: Arc<Client>,
+    pub authority: Option<HeaderValue>,
+    pub route: Option<Arc<Route>>,
+    /// The last backend that was tried.
+    pub backend: Option<Backend>,
+    pub permit: Option<Permit>,
+    pub lease: Option<Lease>,
+    pub upload: Option<Arc<Progress>>,
+    /// The client's and the backend's side of an accepted WebSocket.
+    pub upgrades: Option<(OnUpgrade, OnUpgrade)>,
+    pub bytes: u64,
+    started: Instant,
+    method: Method,
+    uri: Uri,
+    version: Version,
+    /// The revision whose concurrency includes this request.
+    open_for: Option<u64>,
+    status: u16,
+    latency: Option<Duration>,
+    /// The backend failed after the status was sent.
+    failed: bool,
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    time: fmt::Arguments<'a>,
+    client: &'a str,
+    method: &'a str,
+    host: Option<&'a str>,
+    path: &'a str,
+    protocol: &'a str,
+    status: u16,
+    duration_ms: f64,
+    bytes: u64,
+    service: Option<&'a str>,
+    revision: Option<u64>,
+    backend: Option<SocketAddrV4>,
+}
+
+impl Record {
+    pub fn new<B>(client: Arc<Client>, request: &Request<B>) -> Self {
+        client.requests.fetch_add(1, Relaxed);
+        Self {
+            client,
+            authority: headers::authority(request),
+            route: None,
+            backend: None,
+            permit: None,
+            lease: None,
+            upload: None,
+            upgrades: None,
+            bytes: 0,
+            started: Instant::now(),
+            method: request.method().clone(),
+            uri: request.uri().clone(),
+            version: request.version(),
+            open_for: None,
+            status: CLIENT_CLOSED,
+            latency: None,
+            failed: false,
+        }
+    }
+
+    /// Counts the request as load of the backend's revision, or of revision 0 while it is held.
+    pub fn assign(&mut self, backend: Option<Backend>) {
+        self.backend = backend;
+        let (Some(route), thread, revision) = (&self.route, self.client.thread, self.revision()) else {
+            return;
+        };
+        match self.open_for.replace(revision) {
+            None => route.meter.open(thread, revision, self.started),
+            Some(previous) if previous == revision => {}
+            Some(previous) => {
+                let now = Instant::now();
+                route.meter.close(thread, previous, now);
+                route.meter.open(thread, revision, now);
+            }
+        }
+    }
+
+    pub fn respond<B>(&mut self, response: &Response<B>) {
+        self.status = response.status().as_u16();
+        self.latency = Some(self.started.elapsed());
+        self.check_grpc(response.headers());
+    }
+
+    pub fn pass(&mut self, frame: &Frame<Bytes>) {
+        self.bytes += frame.data_ref().map_or(0, |it| it.len() as u64);
+        if let Some(trailers) = frame.trailers_ref() {
+            self.check_grpc(trailers);
+        }
+    }
+
+    /// An incomplete response is the backend's failure, unless the client's upload failed first.
+    pub fn break_off(&mut self) {
+        self.failed |= self.upload.as_ref().is_none_or(|it| it.failure().is_none());
+    }
+
+    fn check_grpc(&mut self, headers: &HeaderMap) {
+        self.failed |=
+            headers.get(&GRPC_STATUS).is_some_and(|it| GRPC_SERVER_ERRORS.iter().any(|code| it == code));
+    }
+
+    fn revision(&self) -> u64 {
+        self.backend.map_or(0, |it| it.revision)
+    }
+
+    fn log(&self, duration: Duration) {
+        let line = Line {
+            time: format_args!("{:.3}", jiff::Timestamp::now()),
+            client: self.client.address.to_str().unwrap_or_default(),
+            method: self.method.as_str(),
+            host: self.authority.as_ref().and_then(|it| it.to_str().ok()),
+            path: self.uri.path(),
+            protocol: match self.version {
+                Version::HTTP_2 => "HTTP/2.0",
+                Version::HTTP_10 => "HTTP/1.0",
+                _ => "HTTP/1.1",
+            },
+            status: self.status,
+            duration_ms: duration.as_micros() as f64 / 1_000.0,
+            bytes: self.bytes,
+            service: self.route.as_ref().map(|it| it.spec.service.as_str()),
+            revision: self.backend.map(|it| it.revision),
+            backend: self.backend.map(|it| it.address),
+        };
+        self.client.shared.log.access(self.client.thread, &line);
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        let (now, thread) = (Instant::now(), self.client.thread);
+        let duration = now - self.started;
+        if let Some(route) = &self.route {
+            let status = if self.failed { SERVER_ERROR } else { self.status };
+            route.meter.count(thread, self.revision(), now, status, self.latency.unwrap_or(duration));
+            if let Some(revision) = self.open_for {
+                route.meter.close(thread, revision, now);
+            }
+        }
+        self.log(duration);
+        self.client.progress.fetch_add(1, Relaxed);
+        self.client.requests.fetch_sub(1, Relaxed);
+    }
+}

@@ -1,0 +1,118 @@
+//! Streams a request body to the backend, enforces its size limit and records which side is at fault if it stops.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::StatusCode;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
+
+/// The default is an empty body, which allocates nothing.
+#[derive(Default)]
+pub struct Upload {
+    source: Option<(Incoming, Arc<Progress>)>,
+    allowed_bytes: u64,
+}
+
+/// The state of an upload and the time when it was entered.
+pub struct Progress(Mutex<(State, Instant)>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    WaitingForBackend,
+    WaitingForClient,
+    Complete,
+    Failed(StatusCode),
+}
+
+impl Upload {
+    pub fn new(body: Incoming, max_bytes: Option<u64>) -> Self {
+        if body.is_end_stream() {
+            return Self::default();
+        }
+        let progress = Arc::new(Progress(Mutex::new((State::WaitingForBackend, Instant::now()))));
+        Self { source: Some((body, progress)), allowed_bytes: max_bytes.unwrap_or(u64::MAX) }
+    }
+
+    pub fn progress(&self) -> Option<Arc<Progress>> {
+        self.source.as_ref().map(|it| it.1.clone())
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Self { source: Some((body, progress)), allowed_bytes } = self.get_mut() else {
+            return Poll::Ready(None);
+        };
+        let polled = Pin::new(&mut *body).poll_frame(cx);
+        let state = match &polled {
+            Poll::Pending => State::WaitingForClient,
+            Poll::Ready(None) => State::Complete,
+            Poll::Ready(Some(Err(_))) => State::Failed(StatusCode::BAD_REQUEST),
+            Poll::Ready(Some(Ok(frame))) => {
+                match allowed_bytes.checked_sub(frame.data_ref().map_or(0, |it| it.len() as u64)) {
+                    None => State::Failed(StatusCode::PAYLOAD_TOO_LARGE),
+                    Some(_) if frame.is_trailers() || body.is_end_stream() => State::Complete,
+                    Some(rest) => {
+                        *allowed_bytes = rest;
+                        State::WaitingForBackend
+                    }
+                }
+            }
+        };
+        progress.enter(state);
+        if let State::Failed(status) = state {
+            return Poll::Ready(Some(Err(io::Error::other(status.to_string()))));
+        }
+        polled.map_err(io::Error::other)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.source.as_ref().is_none_or(|it| it.0.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.source.as_ref().map_or(SizeHint::with_exact(0), |it| it.0.size_hint())
+    }
+}
+
+impl Progress {
+    fn enter(&self, state: State) {
+        let mut current = self.0.lock();
+        if state == State::WaitingForBackend || state != current.0 {
+            *current = (state, Instant::now());
+        }
+    }
+
+    /// The response status if the client caused the upload to fail.
+    pub fn failure(&self) -> Option<StatusCode> {
+        match self.0.lock().0 {
+            State::Failed(status) => Some(status),
+            State::WaitingForBackend | State::WaitingForClient | State::Complete => None,
+        }
+    }
+
+    /// The time left for the response headers if nothing changes, or the response status if none is left.
+    pub fn remaining(
+        &self,
+        sent_at: Instant,
+        limit: Duration,
+        stall: Duration,
+    ) -> Result<Duration, StatusCode> {
+        let (state, since) = *self.0.lock();
+        let (allowed, status) = match state {
+            State::WaitingForClient => (stall, StatusCode::REQUEST_TIMEOUT),
+            State::WaitingForBackend => (stall, StatusCode::GATEWAY_TIMEOUT),
+            State::Complete => (limit, StatusCode::GATEWAY_TIMEOUT),
+            State::Failed(status) => return Err(status),
+        };
+        allowed.checked_sub(since.max(sent_at).elapsed()).ok_or(status)
+    }
+}

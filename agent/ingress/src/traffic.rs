@@ -1,0 +1,109 @@
+//! Counts the requests of one route, for its limits and for traffic reports. The counts outlive table changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::protocol::{LATENCY_BOUNDS_MS, Traffic};
+use crate::proxy::{Padded, shards};
+
+pub struct Meter {
+    pub requests: Quota,
+    pub held: Quota,
+    /// Each shard has one entry per revision in use.
+    shards: Box<[Padded<Mutex<Vec<Counts>>>]>,
+}
+
+struct Counts {
+    traffic: Traffic,
+    open: u32,
+    /// The integral of `open` from the last report until `changed_at`.
+    busy: Duration,
+    changed_at: Instant,
+}
+
+impl Counts {
+    fn advance(&mut self, now: Instant) {
+        self.busy += now.saturating_duration_since(self.changed_at) * self.open;
+        self.changed_at = self.changed_at.max(now);
+    }
+}
+
+impl Meter {
+    pub fn new(threads: usize) -> Self {
+        Self { requests: Quota::default(), held: Quota::default(), shards: shards(threads) }
+    }
+
+    pub fn open(&self, thread: usize, revision: u64, now: Instant) {
+        self.update(thread, revision, now, |it| it.open += 1);
+    }
+
+    pub fn close(&self, thread: usize, revision: u64, now: Instant) {
+        self.update(thread, revision, now, |it| it.open -= 1);
+    }
+
+    pub fn count(&self, thread: usize, revision: u64, now: Instant, status: u16, latency: Duration) {
+        let micros = latency.as_micros() as u64;
+        let bucket = LATENCY_BOUNDS_MS.partition_point(|it| u64::from(*it) * 1_000 < micros);
+        self.update(thread, revision, now, |it| {
+            it.traffic.responses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
+            it.traffic.latency[bucket] += 1;
+            it.traffic.latency_sum_micros += micros;
+        });
+    }
+
+    fn update(&self, thread: usize, revision: u64, now: Instant, change: impl FnOnce(&mut Counts)) {
+        let mut shard = self.shards[thread].0.lock();
+        let index = shard.iter().position(|it| it.traffic.revision == revision).unwrap_or_else(|| {
+            let traffic = Traffic { revision, ..Traffic::default() };
+            shard.push(Counts { traffic, open: 0, busy: Duration::ZERO, changed_at: now });
+            shard.len() - 1
+        });
+        shard[index].advance(now);
+        change(&mut shard[index]);
+    }
+
+    /// Returns the counts of the last `period` by revision, and resets them.
+    pub fn take(&self, now: Instant, period: Duration) -> BTreeMap<u64, Traffic> {
+        let mut sums = BTreeMap::new();
+        for shard in &self.shards {
+            shard.0.lock().retain_mut(|counts| {
+                counts.advance(now);
+                let revision = counts.traffic.revision;
+                let empty = || Traffic { revision, ..Traffic::default() };
+                let part = std::mem::replace(&mut counts.traffic, empty());
+                let busy = std::mem::take(&mut counts.busy);
+                let sum = sums.entry(revision).or_insert_with(empty);
+                sum.responses.iter_mut().zip(part.responses).for_each(|(sum, it)| *sum += it);
+                sum.latency.iter_mut().zip(part.latency).for_each(|(sum, it)| *sum += it);
+                sum.latency_sum_micros += part.latency_sum_micros;
+                sum.concurrency_millis += (busy.as_micros() * 1_000 / period.as_micros().max(1)) as u64;
+                counts.open > 0
+            });
+        }
+        sums
+    }
+}
+
+/// A count with an upper limit, shared by all threads.
+#[derive(Default)]
+pub struct Quota(Arc<AtomicUsize>);
+
+/// One unit of a [`Quota`], returned on drop.
+pub struct Permit(Arc<AtomicUsize>);
+
+impl Quota {
+    pub fn acquire(&self, limit: usize) -> Option<Permit> {
+        let permit = Permit(self.0.clone());
+        (self.0.fetch_add(1, Relaxed) < limit).then_some(permit)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}

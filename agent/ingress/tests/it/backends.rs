@@ -1,0 +1,95 @@
+use swarm_ingress::Limits;
+use swarm_ingress::protocol::{Backend, Canary, Route};
+use tokio::net::TcpSocket;
+
+use crate::support::*;
+
+const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
+const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
+
+#[tokio::test]
+async fn a_request_is_held_until_a_table_brings_a_backend() {
+    let mut ingress = Ingress::start(Limits { held_per_route: 1, ..QUICK }, vec![route("a", "/", &[])]).await;
+    let mut client = ingress.open(POST).await;
+    ingress.holds_one().await;
+    has(&ingress.get("a", "/", "").await, " 503 ");
+    let (listener, backend) = listen(1).await;
+    ingress.route(vec![route("a", "/", &[backend])]).await;
+    let mut server = accept(&listener).await.0;
+    read_until(&mut server, "hi").await;
+    send(&mut server, OK).await;
+    has(&head(&mut client).await, " 200 ");
+}
+
+#[tokio::test]
+async fn a_refusing_backend_is_ejected_and_holding_is_bounded() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let refusing =
+        Backend { address: socket.local_addr().unwrap().to_string().parse().unwrap(), revision: 7 };
+    let routes =
+        vec![route("a", "/", &[refusing, echo(1).await]), route("b", "/", &[refusing]), route("c", "/", &[])];
+    let mut ingress = Ingress::start(Limits { hold: SHORT, ejection: SHORT / 4, ..QUICK }, routes).await;
+    has(&ingress.get("b", "/", "").await, " 502 ");
+    has(&ingress.get("c", "/", "").await, " 503 ");
+    for _ in 0..20 {
+        has(&ingress.get("a", "/", "").await, " 200 ");
+    }
+    ingress.counts(1, [0, 20, 0, 0, 0]).await;
+    ingress.counts(7, [0, 0, 0, 0, 1]).await;
+    ingress.counts(0, [0, 0, 0, 0, 1]).await;
+}
+
+#[tokio::test]
+async fn only_idempotent_requests_without_a_body_are_sent_twice() {
+    let (listener, backend) = listen(1).await;
+    let ingress = Ingress::start(QUICK, vec![route("a", "/", &[backend])]).await;
+    let mut client = ingress.open(GET).await;
+    drop(accept(&listener).await);
+    let mut server = accept(&listener).await.0;
+    send(&mut server, OK).await;
+    has(&head(&mut client).await, " 200 ");
+    send(&mut client, POST).await;
+    // The backend's connection is reused.
+    read_until(&mut server, "hi").await;
+    drop(server);
+    has(&head(&mut client).await, " 502 ");
+}
+
+#[tokio::test]
+async fn a_client_that_hangs_up_is_not_a_server_error_but_a_timeout_is() {
+    let (listener, backend) = listen(1).await;
+    let routes = vec![route("a", "/", &[backend]), Route { timeout_ms: 50, ..route("b", "/", &[backend]) }];
+    let mut ingress = Ingress::start(QUICK, routes).await;
+    for request in [GET, POST.trim_end_matches('i')] {
+        let client = ingress.open(request).await;
+        let mut server = accept(&listener).await.0;
+        drop(client);
+        rest(&mut server).await;
+    }
+    has(&ingress.get("b", "/", "").await, " 504 ");
+    ingress.counts(1, [0, 0, 0, 2, 1]).await;
+}
+
+#[tokio::test]
+async fn a_canary_gets_its_buckets_and_clients_keep_their_bucket() {
+    let backends = [echo(1).await, echo(2).await];
+    let canary = |host, percent, backends| Route {
+        canary: Some(Canary { revision: 2, percent }),
+        ..route(host, "/", backends)
+    };
+    let routes =
+        vec![canary("a", 25, &backends), canary("off", 0, &backends), canary("empty", 100, &backends[..1])];
+    let ingress = Ingress::start(QUICK, routes).await;
+    for bucket in 0..100 {
+        let response = ingress.get("a", "/", &format!("cookie: x=y; swarm_canary={bucket}\r\n")).await;
+        has(&response, if bucket < 25 { "revision: 2" } else { "revision: 1" });
+        assert!(!response.contains("set-cookie"));
+    }
+    let first = ingress.get("a", "/", "").await;
+    let bucket: u8 = first.split_once("swarm_canary=").unwrap().1.split_once(';').unwrap().0.parse().unwrap();
+    assert_eq!(first.contains("revision: 2"), bucket < 25);
+    let off = ingress.get("off", "/", "").await;
+    assert!(off.contains("revision: 1") && !off.contains("set-cookie"));
+    has(&ingress.get("empty", "/", "").await, "revision: 1");
+}

@@ -1,0 +1,112 @@
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt, Collected, Full};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use swarm_ingress::Limits;
+use swarm_ingress::protocol::Route;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::support::*;
+
+pub async fn http2(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: http::request::Builder,
+    body: &'static str,
+) -> Collected<Bytes> {
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let response = soon(sender.send_request(request.body(Full::<Bytes>::from(body)).unwrap())).await;
+    soon(response.unwrap().collect()).await.unwrap()
+}
+
+#[tokio::test]
+async fn grpc_trailers_are_kept_and_server_errors_count_as_5xx() {
+    let (listener, backend) = listen(1).await;
+    tokio::spawn(async move {
+        let service = hyper::service::service_fn(|request: Request<Incoming>| async {
+            assert_eq!(request.headers()["te"], "trailers");
+            let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 13.into())]);
+            Ok::<_, Infallible>(Response::new(
+                request.into_body().with_trailers(async { Some(Ok(trailers)) }),
+            ))
+        });
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        hyper::server::conn::http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
+    });
+    let mut ingress = Ingress::start(QUICK, vec![Route { h2c: true, ..route("a", "/", &[backend]) }]).await;
+    let request = Request::post("http://a/s/m").header("te", "trailers");
+    let response = http2(TcpStream::connect(ingress.http).await.unwrap(), request, "message").await;
+    assert_eq!(response.trailers().unwrap()["grpc-status"], "13");
+    assert_eq!(response.to_bytes(), "message");
+    ingress.counts(1, [0, 0, 0, 0, 1]).await;
+}
+
+#[tokio::test]
+async fn websockets_survive_table_changes_and_do_not_delay_draining() {
+    let (listener, backend) = listen(1).await;
+    let mut ingress = Ingress::start(QUICK, vec![route("a", "/", &[backend])]).await;
+    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    let mut client = ingress.open(&format!("GET / HTTP/1.1\r\nhost: a\r\n{upgrade}")).await;
+    let (mut server, request) = accept(&listener).await;
+    has(&request, "upgrade: websocket");
+    send(&mut server, &format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}hello")).await;
+    has(&read_until(&mut client, "hello").await, " 101 ");
+    assert!(ingress.route(vec![]).await.is_empty());
+    send(&mut client, "ping").await;
+    assert_eq!(read_until(&mut server, "ping").await, "ping");
+}
+
+#[tokio::test]
+async fn bodies_stream_both_ways_and_a_removed_backend_drains_until_they_end() {
+    let (listener, backend) = listen(2).await;
+    let mut ingress = Ingress::start(QUICK, vec![route("a", "/", &[backend])]).await;
+    let mut client = ingress.open("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nup").await;
+    let mut server = accept(&listener).await.0;
+    read_until(&mut server, "up").await;
+    send(&mut server, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\ndown\r\n").await;
+    read_until(&mut client, "down").await;
+    assert_eq!(ingress.route(vec![]).await, [*backend.address.ip()]);
+    send(&mut client, "!!").await;
+    read_until(&mut server, "!!").await;
+    send(&mut server, "0\r\n\r\n").await;
+    assert!(ingress.draining().await.is_empty());
+    assert_eq!(rest(&mut server).await, "");
+    ingress.counts(2, [0, 1, 0, 0, 0]).await;
+}
+
+#[tokio::test]
+async fn an_upload_may_take_longer_than_every_time_limit() {
+    let (listener, backend) = listen(1).await;
+    let routes = vec![Route { timeout_ms: 500, ..route("a", "/", &[backend]) }];
+    let ingress = Ingress::start(Limits { stall: 3 * SHORT, ..QUICK }, routes).await;
+    let mut client = ingress.open("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 16\r\n\r\n").await;
+    let mut server = accept(&listener).await.0;
+    let mut pace = tokio::time::interval(SHORT / 4);
+    for _ in 0..16 {
+        pace.tick().await;
+        send(&mut client, "x").await;
+        read_until(&mut server, "x").await;
+    }
+    send(&mut server, OK).await;
+    has(&head(&mut client).await, " 200 ");
+}
+
+#[tokio::test]
+async fn a_draining_proxy_serves_one_more_request_and_closes_idle_connections() {
+    let limits = Limits { drain_idle: 4 * SHORT, ..QUICK };
+    let ingress = Ingress::start(limits, vec![route("a", "/", &[echo(1).await])]).await;
+    let request = "HEAD / HTTP/1.1\r\nhost: a\r\n\r\n";
+    let (mut busy, mut idle) = (ingress.open(request).await, ingress.open(request).await);
+    tokio::join!(head(&mut busy), head(&mut idle));
+    ingress.drain.cancel();
+    soon(async { while TcpStream::connect(ingress.http).await.is_ok() {} }).await;
+    send(&mut busy, request).await;
+    has(&rest(&mut busy).await, "connection: close");
+    assert_eq!(rest(&mut idle).await, "");
+    soon(ingress.serving).await.unwrap();
+}

@@ -1,0 +1,247 @@
+//! The node's HTTP proxy: started with the first route, taken over from an earlier daemon, stopped after the last route.
+//!
+//! The proxy has a network namespace like a task's, and ports 80 and 443 lead there as host ports. Its supervisor holds
+//! the namespace, so requests are served while no daemon runs.
+
+mod messages;
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use swarm_agent_core::RouteTable;
+use swarm_ingress::protocol::{self, CONTROL_SOCKET, Report, UPGRADE_SOCKET};
+use swarm_model::{Route, RoutesApplied};
+use swarm_network::{HostPort, NodeNetwork, connect_within};
+use swarm_runtime::{Held, Holder};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::Local;
+use crate::error_text::chain;
+use crate::manager_connections::Managers;
+
+/// In place of a task's name.
+const NAME: &str = "HTTP proxy";
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The proxy reports every second. One that is silent for this long is restarted.
+const SILENCE_LIMIT: Duration = Duration::from_secs(20);
+const MAX_ERROR_BYTES: u64 = 1_024;
+
+/// `None` until a leader has sent a table.
+pub(super) type WantedRoutes = watch::Sender<Option<Arc<RouteTable>>>;
+
+/// Why a connection to the proxy ended.
+enum End {
+    /// No route is left, and no request is in flight.
+    Unused,
+    /// The supervisor is replacing a proxy that crashed or was upgraded.
+    Closed,
+    Hung,
+}
+
+/// Runs until the agent stops.
+pub(super) async fn run(node: Arc<Local>, managers: Managers) {
+    let mut keeper = Keeper {
+        wanted: node.wanted_routes.subscribe(),
+        node: Arc::clone(&node),
+        managers,
+        is_upgraded: false,
+    };
+    let keep = async {
+        loop {
+            if let Err(error) = keeper.serve().await {
+                keeper.fail(error);
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    };
+    node.stopping.run_until_cancelled(keep).await;
+}
+
+struct Keeper {
+    node: Arc<Local>,
+    managers: Managers,
+    wanted: watch::Receiver<Option<Arc<RouteTable>>>,
+    /// The supervisor was offered this daemon's program.
+    is_upgraded: bool,
+}
+
+impl Keeper {
+    /// Handles one connection to the proxy, or waits for the next table if no proxy is needed.
+    async fn serve(&mut self) -> Result<(), String> {
+        let has_routes =
+            self.wanted.borrow_and_update().as_ref().is_some_and(|table| !table.services.is_empty());
+        if !has_routes && self.node.runtime.holder(Held::Proxy).is_none() {
+            if self.wanted.borrow().is_some() {
+                self.on_network(stop).await?;
+            }
+            self.set_fault(None);
+            self.acknowledge_without_proxy();
+            return self.wanted.changed().await.map_err(|error| error.to_string());
+        }
+        let netns = self.on_network(start).await?;
+        if !std::mem::replace(&mut self.is_upgraded, true)
+            && let Err(error) = self.upgrade(&netns).await
+        {
+            tracing::warn!(%error, "cannot upgrade the HTTP proxy; the previous version keeps serving routes");
+        }
+        let stream = connect(&netns, CONTROL_SOCKET)
+            .map_err(|error| format!("cannot connect to the proxy: {error}"))?;
+        match self.exchange(stream).await? {
+            End::Unused => self.on_network(stop).await,
+            End::Closed => Err("the proxy exited unexpectedly".to_owned()),
+            End::Hung => {
+                end(&self.node).and(Err("the proxy stopped responding and is being restarted".to_owned()))
+            }
+        }
+    }
+
+    async fn upgrade(&self, netns: &OwnedFd) -> std::io::Result<()> {
+        let (mut stream, mut error) = (connect(netns, UPGRADE_SOCKET)?, String::new());
+        stream.write_all(self.node.runtime.program_path().as_os_str().as_bytes()).await?;
+        stream.shutdown().await?;
+        timeout(SILENCE_LIMIT, stream.take(MAX_ERROR_BYTES).read_to_string(&mut error)).await??;
+        if error.is_empty() { Ok(()) } else { Err(std::io::Error::other(error)) }
+    }
+
+    /// Sends each new table to the proxy, and its reports to the leader.
+    async fn exchange(&mut self, stream: UnixStream) -> Result<End, String> {
+        let (reader, mut writer) = stream.into_split();
+        let reports = futures_util::stream::unfold(reader, |mut reader| async {
+            Some((timeout(SILENCE_LIMIT, protocol::read::<Report>(&mut reader)).await, reader))
+        });
+        let mut reports = std::pin::pin!(reports);
+        // The ID differs from those of an earlier daemon, which the proxy may still report.
+        let (mut id, mut sent) = (u64::from(rand::random::<u32>()) << 31, None);
+        let mut is_published = false;
+        self.wanted.mark_changed();
+        loop {
+            tokio::select! {
+                Ok(()) = self.wanted.changed() => {
+                    let Some(table) = self.wanted.borrow_and_update().clone() else { continue };
+                    id += 1;
+                    match timeout(SILENCE_LIMIT, protocol::write(&mut writer, &messages::table(id, &table))).await {
+                        Ok(result) => result.map_err(|error| format!("cannot configure the proxy: {error}"))?,
+                        Err(_) => return Ok(End::Hung),
+                    }
+                    sent = Some(table);
+                }
+                Some(report) = reports.next() => match report {
+                    Err(_) => return Ok(End::Hung),
+                    Ok(Err(_)) => return Ok(End::Closed),
+                    Ok(Ok(Report::Traffic(routes))) => {
+                        self.managers.set_traffic(messages::traffic(routes));
+                        if !is_published && sent.is_some() {
+                            is_published = self.publish().await;
+                        }
+                    }
+                    Ok(Ok(Report::Applied { table, draining })) => {
+                        let Some(sent) = sent.as_ref().filter(|_| table == id) else { continue };
+                        if sent.services.is_empty() && draining.is_empty() {
+                            return Ok(End::Unused);
+                        }
+                        is_published = is_published || self.publish().await;
+                        self.managers.set_routes_applied(RoutesApplied { version: sent.version, draining });
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns whether the ports lead to the proxy. Another program may have them.
+    async fn publish(&self) -> bool {
+        let port = |it: swarm_model::HostPort| HostPort {
+            protocol: it.protocol,
+            published: it.published,
+            target: it.published,
+            host_ips: Vec::new(),
+        };
+        let ports = Route::PORTS.map(port);
+        let result = self
+            .on_network(move |_, network| network.set_host_ports(NAME, &ports).map_err(|it| chain(&it)))
+            .await;
+        self.set_fault(result.as_ref().err().cloned());
+        result.is_ok()
+    }
+
+    fn fail(&self, error: String) {
+        self.set_fault(Some(error));
+        self.acknowledge_without_proxy();
+    }
+
+    /// The leader sends the next table, and stops tasks, only after an acknowledgement.
+    fn acknowledge_without_proxy(&self) {
+        if let Some(table) = &*self.wanted.borrow() {
+            self.managers
+                .set_routes_applied(RoutesApplied { version: table.version, ..RoutesApplied::default() });
+        }
+    }
+
+    fn set_fault(&self, fault: Option<String>) {
+        let known = &mut self.node.host_state.lock().proxy_error;
+        if let Some(error) = fault.as_ref().filter(|_| *known != fault) {
+            tracing::warn!(error, "cannot serve HTTP routes on this node; retrying");
+        }
+        *known = fault;
+    }
+
+    async fn on_network<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Local, &NodeNetwork) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (node, network) = (Arc::clone(&self.node), self.node.network.opened().await?);
+        self.node
+            .work
+            .spawn_blocking(move || work(&node, &network))
+            .await
+            .map_err(|error| error.to_string())?
+    }
+}
+
+fn connect(netns: &OwnedFd, name: &str) -> std::io::Result<UnixStream> {
+    UnixStream::from_std(connect_within(netns.as_fd(), name)?)
+}
+
+/// Creates the namespace and the supervisor if they are missing. Returns the namespace.
+fn start(node: &Local, network: &NodeNetwork) -> Result<OwnedFd, String> {
+    let netns = match network.namespace(NAME) {
+        Ok(netns) => netns,
+        Err(_) => {
+            end(node).and_then(|()| network.attach(NAME, network.proxy_address()).map_err(|it| chain(&it)))?
+        }
+    };
+    if node.runtime.holder(Held::Proxy).is_none() {
+        let logs = node.config.directory.join("proxy");
+        let arguments = [swarm_ingress::ARGUMENT.as_ref(), logs.as_os_str()];
+        let started = node.runtime.hold(Held::Proxy, netns.as_fd(), &arguments);
+        started.map_err(|error| format!("cannot start the proxy: {error}"))?;
+        tracing::info!("started the HTTP proxy for routes");
+    }
+    Ok(netns)
+}
+
+fn stop(node: &Local, network: &NodeNetwork) -> Result<(), String> {
+    network.detach(NAME).map_err(|error| chain(&error))?;
+    end(node)
+}
+
+pub(super) fn end(node: &Local) -> Result<(), String> {
+    let ended = node.runtime.holder(Held::Proxy).map_or(Ok(()), Holder::end);
+    ended.map_err(|error| format!("cannot stop the HTTP proxy: {error}"))
+}
+
+/// Keeps the network of a running proxy. Must precede the sweep of unknown interfaces.
+pub(super) fn adopt(node: &Local, network: &NodeNetwork) {
+    let Some(holder) = node.runtime.holder(Held::Proxy) else { return };
+    let netns = holder.file().map_err(|error| error.to_string());
+    if let Err(error) =
+        netns.and_then(|it| network.adopt(NAME, network.proxy_address(), it).map_err(|it| chain(&it)))
+    {
+        tracing::warn!(error, "cannot take over the running HTTP proxy; restarting it");
+    }
+}

@@ -1,0 +1,70 @@
+//! Converts between the cluster's types and the proxy's protocol.
+
+use swarm_agent_core::RouteTable;
+use swarm_ingress::protocol;
+use swarm_model::{Requests, RouteTls, RouteTraffic};
+
+pub(super) fn table(id: u64, routes: &RouteTable) -> protocol::Table {
+    let mut table = protocol::Table { id, ..protocol::Table::default() };
+    for (service, row) in &routes.services {
+        table.routes.extend(row.routes.iter().map(|(route, backends)| {
+            protocol::Route {
+                host: route.host.clone(),
+                path: route.path.clone(),
+                service: service.to_string(),
+                https: route.tls != RouteTls::Off,
+                strip_path: route.strip_path,
+                h2c: route.h2c,
+                timeout_ms: u64::try_from(route.timeout.as_millis()).unwrap_or(u64::MAX),
+                max_body_bytes: route.max_body_bytes,
+                backends: backends
+                    .iter()
+                    .map(|it| protocol::Backend { address: it.address, revision: it.revision })
+                    .collect(),
+                canary: None,
+            }
+        }));
+    }
+    for (host, keys) in &routes.hosts {
+        if let Some((chain, key)) = &keys.certificate {
+            table.certificates.insert(
+                host.clone(),
+                protocol::Certificate { chain: chain.clone(), key: key.reveal().to_owned() },
+            );
+        }
+        if let Some((authorization, (token, _))) =
+            keys.challenge.as_ref().and_then(|it| Some((it, it.split_once('.')?)))
+        {
+            table.challenges.insert(token.to_owned(), authorization.clone());
+        }
+    }
+    table
+}
+
+pub(super) fn traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraffic> {
+    let entry = |it: protocol::Traffic| {
+        Some(RouteTraffic {
+            service: it.service.parse().ok()?,
+            host: it.host,
+            path: it.path,
+            revision: it.revision,
+            requests: Requests {
+                responses: it.responses,
+                latency: it.latency,
+                latency_sum_micros: it.latency_sum_micros,
+            },
+            concurrency_millis: it.concurrency_millis,
+        })
+    };
+    routes.into_iter().filter_map(entry).take(RouteTraffic::MAX_ENTRIES).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_proxy_and_the_managers_use_the_same_latency_buckets() {
+        assert_eq!(protocol::LATENCY_BOUNDS_MS, Requests::LATENCY_BOUNDS_MS);
+    }
+}

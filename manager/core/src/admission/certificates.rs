@@ -1,0 +1,74 @@
+//! The ACME settings, and the leader's records of certificates.
+
+use swarm_model::{AcmeSettings, CertificateSource, HostCertificate, Secret};
+
+use super::{Admission, Command, Decision, Subject};
+use crate::store::Action;
+use crate::views::{ApiError, ClusterView};
+
+/// The shell has validated the settings.
+#[derive(Debug, Clone)]
+pub struct SetAcme(pub AcmeSettings);
+
+impl Command for SetAcme {
+    type Answer = ClusterView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        admission.change_cluster(Action::SetAcme { settings: self.0 })
+    }
+}
+
+/// Makes the leader obtain a new certificate for a host now.
+#[derive(Debug, Clone)]
+pub struct RenewCertificate(pub String);
+
+impl Command for RenewCertificate {
+    type Answer = ();
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let host = self.0.to_ascii_lowercase();
+        match admission.store.certificate_source(&host) {
+            Some(CertificateSource::Acme { .. } | CertificateSource::Local) => {
+                Ok(Decision::one(Action::RequestCertificate { host }, Subject::Nothing))
+            }
+            Some(CertificateSource::Secret { name, .. }) => Err(ApiError::FailedPrecondition(format!(
+                "the certificate of {host} comes from secret {name}; to replace it: swarmctl secret update {name} FILE"
+            ))),
+            None => Err(ApiError::FailedPrecondition(format!(
+                "no HTTPS route has the host {:?}; to list the routes: swarmctl route ls",
+                host.chars().take(128).collect::<String>()
+            ))),
+        }
+    }
+}
+
+/// A result of the leader's work on certificates.
+#[derive(Debug, Clone)]
+pub enum NoteCertificate {
+    /// The account for these settings. `None` discards an account that the CA no longer knows.
+    Account(AcmeSettings, Option<Secret>),
+    /// Has no effect if the cluster has a local CA.
+    LocalCa {
+        certificate: String,
+        key: Secret,
+    },
+    Put(Box<HostCertificate>),
+    /// By host.
+    Remove(String),
+}
+
+impl Command for NoteCertificate {
+    type Answer = ();
+    /// Certificates must be renewed when the disk is nearly full.
+    const NEEDS_SPACE: bool = false;
+
+    fn admit(self, _: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let action = match self {
+            Self::Account(settings, account) => Action::NoteAcmeAccount { settings, account },
+            Self::LocalCa { certificate, key } => Action::CreateLocalCa { certificate, key },
+            Self::Put(record) => Action::PutCertificate(record),
+            Self::Remove(host) => Action::RemoveCertificate { host },
+        };
+        Ok(Decision::one(action, Subject::Nothing))
+    }
+}

@@ -1,0 +1,137 @@
+//! Routes must not conflict with each other, or with anything else on ports 80 and 443.
+
+use std::sync::Arc;
+
+use swarm_model::{FileKind, HostPort, PortSpec, Route, RouteTls, Service, ServiceSpec};
+
+use super::file::not_found;
+use super::ports::ports_of_nodes;
+use super::{PendingClaims, being_changed};
+use crate::store::{Store, stack_of};
+use crate::views::ApiError;
+
+/// Of a cluster. Every node's proxy holds all of them, with their certificates.
+const MAX_ROUTES: usize = 5_000;
+
+/// `current` is the service that `spec` updates.
+pub(super) fn check(
+    store: &Store,
+    claims: &PendingClaims,
+    spec: &ServiceSpec,
+    current: Option<&Service>,
+) -> Result<(), ApiError> {
+    if spec.routes.is_empty() {
+        return Ok(());
+    }
+    let is_other = |service: &&Arc<Service>| current.is_none_or(|own| own.id != service.id);
+    let others = || store.services().filter(is_other);
+    let count = spec.routes.len() + others().map(|service| service.spec.routes.len()).sum::<usize>();
+    if count > MAX_ROUTES {
+        return Err(ApiError::TooLarge {
+            what: "the number of routes",
+            size: count as u64,
+            limit: MAX_ROUTES as u64,
+        });
+    }
+    check_ports_are_free(
+        store,
+        claims,
+        others().map(|it| (&*it.spec, &it.ports[..])).chain([(spec, &spec.ports[..])]),
+    )?;
+    for route in &spec.routes {
+        if claims.routes_host(&route.host) && current.is_none_or(|own| own.spec.routes != spec.routes) {
+            return Err(being_changed(&format!("a route of {}", route.host)));
+        }
+        check_same_certificate(route, spec)?;
+        for other in store.services_of_host(&route.host).filter(is_other) {
+            check_sharing(route, spec, &other.spec)?;
+        }
+    }
+    for name in spec.tls_secrets() {
+        store.file_called(FileKind::Secret, name).ok_or_else(|| not_found(store, FileKind::Secret, name))?;
+    }
+    Ok(())
+}
+
+fn check_ports_are_free<'a>(
+    store: &Store,
+    claims: &PendingClaims,
+    services: impl Iterator<Item = (&'a ServiceSpec, &'a [PortSpec])>,
+) -> Result<(), ApiError> {
+    let taken = |port: HostPort, holder: String| ApiError::AlreadyExists {
+        what: format!("port {port}"),
+        holder,
+        advice: "routes need ports 80 and 443 on every node, so use another port there, or replace it with a route",
+    };
+    for (spec, ports) in services {
+        let numbers =
+            ports.iter().filter_map(|it| Some(HostPort { protocol: it.protocol, published: it.published? }));
+        if let Some(port) = numbers.into_iter().find(|port| Route::PORTS.contains(port)) {
+            return Err(taken(port, format!("service {:?}", spec.name)));
+        }
+    }
+    let of_nodes = ports_of_nodes(store);
+    for port in Route::PORTS {
+        if let Some(holder) = of_nodes.get(&port) {
+            return Err(taken(port, (*holder).to_owned()));
+        }
+        if claims.has_port(port) {
+            return Err(taken(port, "a service that is being created".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects port 80 or 443 while another service than `current` has a route.
+pub(super) fn check_port(
+    store: &Store,
+    claims: &PendingClaims,
+    port: HostPort,
+    current: Option<&Service>,
+) -> Result<(), ApiError> {
+    if !Route::PORTS.contains(&port) {
+        return Ok(());
+    }
+    let holder = match store.routed_services().find(|it| current.is_none_or(|own| own.id != it.id)) {
+        Some(service) => format!("the HTTP proxy, because service {:?} has a route", service.spec.name),
+        None if claims.has_routes() => "the HTTP proxy, because a route is being added".to_owned(),
+        None => return Ok(()),
+    };
+    Err(ApiError::AlreadyExists {
+        what: format!("port {port}"),
+        holder,
+        advice: "use another port, or add a route instead",
+    })
+}
+
+/// Services share a host only within one stack, so that no other application can read its cookies.
+fn check_sharing(route: &Route, spec: &ServiceSpec, other: &ServiceSpec) -> Result<(), ApiError> {
+    let holder = format!("service {:?}", other.name);
+    if other.routes.iter().any(|it| (&it.host, &it.path) == (&route.host, &route.path)) {
+        let advice = "choose another host or path, or remove that route first";
+        return Err(ApiError::AlreadyExists { what: format!("route {}", route.address()), holder, advice });
+    }
+    if stack_of(&other.labels) != stack_of(&spec.labels) {
+        let advice = "all routes of a host must belong to the same stack, so choose another host";
+        return Err(ApiError::AlreadyExists { what: format!("host {}", route.host), holder, advice });
+    }
+    Ok(())
+}
+
+/// Routes of other services may differ while a deployment changes them one by one; the first service then decides.
+fn check_same_certificate(route: &Route, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let differs = |it: &Route| it.host == route.host && it.tls != route.tls && it.tls != RouteTls::Off;
+    if route.tls != RouteTls::Off && spec.routes.iter().any(differs) {
+        return Err(ApiError::FailedPrecondition(format!(
+            "the routes of {} ask for different certificates, but a host has only one; give them the same TLS option",
+            route.host
+        )));
+    }
+    Ok(())
+}
+
+/// The hosts of the routes that `spec` adds or changes.
+pub(super) fn claimed_hosts(spec: &ServiceSpec, current: Option<&Service>) -> Vec<String> {
+    let is_new = |route: &&Route| current.is_none_or(|own| !own.spec.routes.contains(route));
+    spec.routes.iter().filter(is_new).map(|route| route.host.clone()).collect()
+}

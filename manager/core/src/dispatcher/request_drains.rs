@@ -1,0 +1,64 @@
+//! A task with routes is told to stop only after every proxy has removed it and its requests have finished.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use swarm_model::{TaskId, Timestamp};
+
+use super::routes::Routes;
+
+/// For the proxies to acknowledge the table without the task.
+const ACKNOWLEDGE_LIMIT: Duration = Duration::from_secs(2);
+/// For its requests to finish.
+pub(crate) const DRAIN_LIMIT: Duration = Duration::from_secs(30);
+/// The same for a service's last task, because new requests wait for its successor meanwhile.
+const LAST_TASK_LIMIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+struct Drain {
+    address: Ipv4Addr,
+    /// The first version of the table without the task.
+    version: u64,
+    /// Set when the table can first be sent.
+    since: Option<Timestamp>,
+    limit: Duration,
+    is_removed: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Drains(BTreeMap<TaskId, Drain>);
+
+impl Drains {
+    /// `is_last`: the service has no other running task.
+    pub fn hold(&mut self, task: TaskId, address: Ipv4Addr, routes: &Routes, is_last: bool) {
+        let (version, limit) =
+            (routes.version_of_changes(), if is_last { LAST_TASK_LIMIT } else { DRAIN_LIMIT });
+        self.0.entry(task).or_insert(Drain { address, version, since: None, limit, is_removed: false });
+    }
+
+    pub fn is_held(&self, task: TaskId) -> bool {
+        self.0.contains_key(&task)
+    }
+
+    pub fn release(&mut self, task: TaskId) {
+        self.0.remove(&task);
+    }
+
+    /// Returns the tasks that may stop now.
+    pub fn open(&mut self, routes: &Routes, now: Timestamp) -> Vec<TaskId> {
+        let acknowledged = routes.acknowledged_by_all();
+        let is_over = |_: &TaskId, drain: &mut Drain| {
+            let waited = now.since(*drain.since.get_or_insert(now));
+            drain.is_removed |= acknowledged >= drain.version || waited >= ACKNOWLEDGE_LIMIT;
+            waited >= drain.limit || drain.is_removed && !routes.is_draining(drain.address)
+        };
+        self.0.extract_if(.., is_over).map(|(task, _)| task).collect()
+    }
+
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        let deadline =
+            |it: &Drain| Some(it.since? + if it.is_removed { it.limit } else { ACKNOWLEDGE_LIMIT });
+        self.0.values().filter_map(deadline).min()
+    }
+}

@@ -1,0 +1,216 @@
+//! The proxies' table: each service's routes with their backends, and each host's keys.
+//!
+//! A cluster without routes sends nothing. Rows are read from the store when they are sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_model::{
+    HostKeys, ManagerMessage, NodeId, Route, RouteBackend, RoutedService, RoutesApplied, RoutesDelta,
+    Service, ServiceId, Task, Timestamp,
+};
+
+use super::mesh::MAX_DISTANCE;
+use super::versioned_table::{Recipient, Table};
+use crate::interface::{Effect, SessionId};
+use crate::orchestrator::is_same;
+use crate::store::Store;
+
+/// Agents with an older state format cannot read the table.
+pub(crate) const FORMAT: u32 = 13;
+/// Versions are this far apart for each agent that receives them.
+const DISTANCE_PER_AGENT: Duration = Duration::from_micros(200);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Row {
+    Service(ServiceId),
+    Host(String),
+}
+
+/// The tasks of a service that get new requests.
+pub(crate) type Offered<'a> = dyn Fn(&Service) -> Vec<Arc<Task>> + 'a;
+
+#[derive(Debug)]
+pub(crate) struct Routes {
+    table: Table<Row>,
+    /// Agents that get the table as soon as it is in use.
+    waiting: BTreeMap<NodeId, SessionId>,
+    is_used: bool,
+    /// By node, the removed backends that its proxy still has requests to. No set is empty.
+    draining: BTreeMap<NodeId, BTreeSet<Ipv4Addr>>,
+    not_before: Timestamp,
+}
+
+impl Routes {
+    pub fn new(epoch: u64, store: &Store) -> Self {
+        Self {
+            table: Table::new(epoch),
+            waiting: BTreeMap::new(),
+            is_used: store.routed_hosts().next().is_some(),
+            draining: BTreeMap::new(),
+            not_before: Timestamp::ZERO,
+        }
+    }
+
+    /// Also needed without routes, to stop a proxy that missed the removal of the last route.
+    pub fn start(&mut self) {
+        self.is_used = true;
+        for (node, session) in std::mem::take(&mut self.waiting) {
+            self.table.connect(node, session);
+        }
+    }
+
+    pub fn connect(&mut self, node: NodeId, session: SessionId) {
+        self.waiting.insert(node, session);
+        if self.is_used {
+            self.start();
+        }
+    }
+
+    pub fn disconnect(&mut self, node: NodeId) {
+        self.waiting.remove(&node);
+        self.draining.remove(&node);
+        self.table.disconnect(node);
+    }
+
+    /// The service's routes or backends may have changed, or it is about to lose its routes.
+    pub fn mark_service(&mut self, service: &Service) {
+        if !service.spec.routes.is_empty() {
+            self.start();
+            self.table.mark(Row::Service(service.id));
+        }
+    }
+
+    pub fn mark_host(&mut self, host: &str) {
+        self.table.mark(Row::Host(host.to_owned()));
+    }
+
+    pub fn send_all_again(&mut self, node: NodeId) {
+        self.table.send_all_again(node);
+    }
+
+    pub fn acknowledge(&mut self, node: NodeId, RoutesApplied { version, draining }: RoutesApplied) {
+        self.table.acknowledge(node, version);
+        if draining.is_empty() {
+            self.draining.remove(&node);
+        } else {
+            self.draining.insert(node, draining);
+        }
+    }
+
+    /// See [`Table::progress`].
+    pub fn progress(&self, node: NodeId) -> Option<(u64, u64)> {
+        self.table.progress(node)
+    }
+
+    /// The version that will hold every change made so far. The first version is 1.
+    pub fn version_of_changes(&self) -> u64 {
+        self.table.version_of_changes().max(1)
+    }
+
+    pub fn acknowledged_by_all(&self) -> u64 {
+        self.table.acknowledged_by_all()
+    }
+
+    /// Whether a proxy has a request in flight to this removed backend.
+    pub fn is_draining(&self, address: Ipv4Addr) -> bool {
+        self.draining.values().any(|addresses| addresses.contains(&address))
+    }
+
+    pub fn next_flush(&self) -> Option<Timestamp> {
+        self.table.last_dirty().filter(|_| self.is_used).map(|_| self.not_before)
+    }
+
+    pub fn flush(&mut self, now: Timestamp, store: &Store, offered: &Offered<'_>, effects: &mut Vec<Effect>) {
+        if !self.is_used {
+            return;
+        }
+        if self.table.is_new() || self.next_flush().is_some_and(|due| now >= due) {
+            let agents = u32::try_from(self.table.copies()).unwrap_or(u32::MAX);
+            self.not_before = now + DISTANCE_PER_AGENT.saturating_mul(agents).min(MAX_DISTANCE);
+            let changes = self.table.take_dirty();
+            self.table.cut(changes, |row| match row {
+                Row::Service(id) => routed(store, *id).is_some(),
+                Row::Host(host) => store.certificate(host).is_some(),
+            });
+        }
+        let mut deltas: BTreeMap<Option<u64>, RoutesDelta> = BTreeMap::new();
+        for Recipient { session, base } in self.table.take_recipients() {
+            let delta = deltas.entry(base).or_insert_with(|| self.delta(base, store, offered));
+            effects.push(Effect::Session { session, message: ManagerMessage::Routes(delta.clone()) });
+        }
+    }
+
+    fn delta(&self, base: Option<u64>, store: &Store, offered: &Offered<'_>) -> RoutesDelta {
+        let rows: BTreeSet<Row> = match base {
+            Some(base) => self.table.changed_since(base).cloned().collect(),
+            None => {
+                let hosts = store.certificates().map(|record| Row::Host(record.host.clone()));
+                store.routed_services().map(|service| Row::Service(service.id)).chain(hosts).collect()
+            }
+        };
+        let base = base.map(|number| self.table.version(number));
+        let mut delta = RoutesDelta { base, version: self.table.newest(), ..RoutesDelta::default() };
+        for row in rows {
+            match row {
+                Row::Service(id) => {
+                    delta
+                        .services
+                        .insert(id, routed(store, id).map(|it| Arc::new(service_row(it, &offered(it)))));
+                }
+                Row::Host(host) => {
+                    let keys = store.certificate(&host).map(|record| Arc::new(HostKeys::from(&**record)));
+                    delta.hosts.insert(host, keys);
+                }
+            }
+        }
+        delta
+    }
+}
+
+fn routed(store: &Store, id: ServiceId) -> Option<&Arc<Service>> {
+    store.service(id).filter(|service| !service.spec.routes.is_empty())
+}
+
+fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
+    let mut revisions: BTreeMap<u64, u64> = BTreeMap::new();
+    for task in tasks {
+        revisions.entry(task.revision).or_insert_with(|| effective_revision(service, task.revision));
+    }
+    let backends = |route: &Route| {
+        let backend = |task: &Arc<Task>| {
+            let revision = revisions[&task.revision];
+            Some(RouteBackend {
+                address: SocketAddrV4::new(task.address?, port_at(service, route, revision)),
+                revision,
+            })
+        };
+        tasks.iter().filter_map(backend).collect()
+    };
+    RoutedService {
+        routes: service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect(),
+    }
+}
+
+/// A task that the current revision does not replace counts as that revision.
+fn effective_revision(service: &Service, revision: u64) -> u64 {
+    if is_same(service, revision) { service.revision } else { revision }
+}
+
+/// An update may change the port together with the image. A task that is still to be replaced keeps its own port.
+fn port_at(service: &Service, route: &Route, revision: u64) -> u16 {
+    let mut own = service.revisions.get(&revision).into_iter().flat_map(|spec| &spec.routes);
+    own.find(|it| (&it.host, &it.path) == (&route.host, &route.path)).unwrap_or(route).port
+}
+
+/// The ports of a task that the proxies connect to.
+pub(super) fn ports_of_task(service: &Service, task: &Task) -> BTreeSet<u16> {
+    let revision = if service.spec.routes.is_empty() {
+        task.revision
+    } else {
+        effective_revision(service, task.revision)
+    };
+    service.spec.routes.iter().map(|route| port_at(service, route, revision)).collect()
+}

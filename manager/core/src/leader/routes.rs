@@ -1,0 +1,53 @@
+//! Keeps the proxies' table current, and delays the stop of tasks that still have requests.
+
+use swarm_model::{DesiredState, Service, Task, Timestamp};
+
+use super::Leader;
+use crate::dispatcher::DRAIN_LIMIT;
+use crate::interface::Effect;
+use crate::store::Store;
+
+impl Leader {
+    pub(super) fn flush_routes(&mut self, store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
+        let (serving, mesh) = (&self.observed.serving, &self.mesh);
+        let offered = |service: &Service| {
+            let tasks = store.tasks_of_service(service.id).filter(|task| serving.contains(task.id));
+            let backends = tasks.filter_map(|task| Some((task.address?, task.clone()))).collect();
+            mesh.offered(backends, |(address, _)| *address).into_iter().map(|(_, task)| task).collect()
+        };
+        self.routes.flush(now, store, &offered, effects);
+        for task in self.gates.requests.open(&self.routes, now) {
+            self.mark_assignment(task, store);
+        }
+    }
+
+    /// The task starts or stops getting requests.
+    pub(super) fn note_in_routes(&mut self, task: &Task, store: &Store) {
+        if let Some(service) = store.service(task.service) {
+            self.routes.mark_service(service);
+        }
+    }
+
+    /// The task was serving, and has been told to stop.
+    pub(super) fn drain_requests(&mut self, task: &Task, store: &Store) {
+        let Some(record) = store.service_record(task.service) else { return };
+        let specs = [Some(&record.service.spec), record.service.revisions.get(&task.revision)];
+        if let Some(address) =
+            task.address.filter(|_| specs.into_iter().flatten().any(|it| !it.routes.is_empty()))
+        {
+            // A new leader does not know yet which tasks run.
+            let is_last = self.mesh.is_open() && self.observed.serving.running(task.service) == 0;
+            self.gates.requests.hold(task.id, address, &self.routes, is_last);
+        }
+    }
+
+    /// The previous leader may have been holding these tasks.
+    pub(super) fn resume_drains(&mut self, store: &Store, now: Timestamp) {
+        let is_stopping = |task: &Task| task.desired > DesiredState::Running && task.outcome.is_none();
+        for task in
+            store.tasks().filter(|task| is_stopping(task) && now.since(task.desired_since) < DRAIN_LIMIT)
+        {
+            self.drain_requests(task, store);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Hosts whose certificate is missing, cannot be renewed or is about to expire.
+
+use std::time::Duration;
+
+use swarm_model::{CertificateSource, HostCertificate, Timestamp};
+
+use super::view::{Problem, Remedy, Subject};
+use crate::views::{LeaderView, wording};
+
+/// A certificate from a secret is reported this long before it expires, or in the last third of a shorter life.
+const NOTICE: Duration = Duration::from_hours(14 * 24);
+
+pub(super) fn problems<'a>(view: &'a LeaderView<'_>, now: Timestamp) -> impl Iterator<Item = Problem> + 'a {
+    view.store.routed_hosts().filter_map(move |host| problem(view, host, now))
+}
+
+fn problem(view: &LeaderView<'_>, host: &str, now: Timestamp) -> Option<Problem> {
+    let (source, service) = (view.store.certificate_source(host)?, view.store.services_of_host(host).next()?);
+    let empty = HostCertificate::default();
+    let record = view.store.certificate(host).map_or(&empty, |record| &**record);
+    let failure = record.failure.as_ref().filter(|failure| failure.source == source);
+    let (is_warning, state, effect) = match &record.issued {
+        None if failure.is_none() => (false, "certificate pending", "does not work yet".to_owned()),
+        None => (false, "no certificate", "does not work".to_owned()),
+        Some(issued) if now >= issued.valid_until => {
+            let age = wording::span(now.since(issued.valid_until));
+            (false, "certificate expired", format!("has a certificate that expired {age} ago"))
+        }
+        Some(issued) => {
+            let is_manual = matches!(source, CertificateSource::Secret { .. });
+            let is_expiring = is_manual && now >= issued.renew_at().max(issued.valid_until - NOTICE);
+            let state = failure
+                .map(|_| "certificate not renewed")
+                .or(is_expiring.then_some("certificate expiring"))?;
+            (
+                true,
+                state,
+                format!("has a certificate that expires in {}", wording::span(issued.valid_until.since(now))),
+            )
+        }
+    };
+    let (cause, command) = match (&source, failure) {
+        (CertificateSource::Secret { name, .. }, failure) => {
+            let advice = || format!("put a valid certificate and its key in secret {name}");
+            (failure.map_or_else(advice, |it| it.reason.clone()), None)
+        }
+        (_, Some(failure)) => {
+            let pause = wording::span(failure.retry_at.since(now));
+            (
+                format!("{}; the next attempt is in {pause}", failure.reason),
+                Some(format!("swarmctl route renew {host}")),
+            )
+        }
+        (_, None) => (format!("the leader is obtaining a certificate from {source}"), None),
+    };
+    Some(Problem {
+        id: format!("certificate {host}"),
+        subject: Subject::service(service.id, &service.spec.name),
+        others: Vec::new(),
+        is_warning,
+        state: state.to_owned(),
+        since: now,
+        cause: format!("https://{host} {effect}: {cause}"),
+        change: String::new(),
+        remedies: command.into_iter().map(Remedy::anywhere).collect(),
+    })
+}

@@ -1,0 +1,77 @@
+//! Routes, and the certificates that the leader must obtain for them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use swarm_model::{CertificateSource, HostCertificate, Route, ServiceId};
+
+use super::{Query, QueryInput};
+use crate::store::Store;
+use crate::views::ApiError;
+
+/// By host and path.
+#[derive(Debug, Clone)]
+pub struct ListRoutes;
+
+#[derive(Debug, Clone)]
+pub struct RouteView {
+    pub route: Route,
+    pub service: ServiceId,
+    pub service_name: String,
+    pub running: u32,
+    pub certificate: CertificateView,
+}
+
+impl Query for ListRoutes {
+    type Answer = Vec<RouteView>;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<RouteView>, ApiError> {
+        let serving = &input.leader()?.observed.serving;
+        let mut routes = Vec::new();
+        for service in input.store.services() {
+            routes.extend(service.spec.routes.iter().map(|route| RouteView {
+                route: route.clone(),
+                service: service.id,
+                service_name: service.spec.name.clone(),
+                running: serving.running(service.id),
+                certificate: CertificateView::of(input.store, &route.host),
+            }));
+        }
+        routes.sort_by(|a, b| (&a.route.host, &a.route.path).cmp(&(&b.route.host, &b.route.path)));
+        Ok(routes)
+    }
+}
+
+/// Every host that has a route or a stored certificate. The answer contains private keys.
+#[derive(Debug, Clone)]
+pub struct ListCertificates;
+
+#[derive(Debug, Clone)]
+pub struct CertificateView {
+    /// `None`: no route of the host uses TLS.
+    pub source: Option<CertificateSource>,
+    /// Has only its host if nothing is stored yet.
+    pub record: Arc<HostCertificate>,
+}
+
+impl CertificateView {
+    fn of(store: &Store, host: &str) -> Self {
+        let empty = || Arc::new(HostCertificate { host: host.to_owned(), ..HostCertificate::default() });
+        Self {
+            source: store.certificate_source(host),
+            record: store.certificate(host).cloned().unwrap_or_else(empty),
+        }
+    }
+}
+
+impl Query for ListCertificates {
+    type Answer = Vec<CertificateView>;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<CertificateView>, ApiError> {
+        let store = input.leader()?.store;
+        let hosts: BTreeSet<&String> =
+            store.routed_hosts().chain(store.certificates().map(|it| &it.host)).collect();
+        let views = hosts.into_iter().map(|host| CertificateView::of(store, host));
+        Ok(views.filter(|it| it.source.is_some() || store.certificate(&it.record.host).is_some()).collect())
+    }
+}

@@ -1,0 +1,43 @@
+//! Lookups of routes and their certificates.
+
+use std::sync::Arc;
+
+use swarm_model::{CertificateSource, FileKind, HostCertificate, RouteTls, Service};
+
+use super::Store;
+
+impl Store {
+    pub fn routed_hosts(&self) -> impl Iterator<Item = &String> {
+        self.indexes.services_by_host.keys()
+    }
+
+    pub fn services_of_host(&self, host: &str) -> impl Iterator<Item = &Arc<Service>> + use<'_> {
+        self.indexes.services_by_host.get(host).into_iter().flatten().filter_map(|id| self.service(*id))
+    }
+
+    /// A service with several hosts is listed once for each.
+    pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.routed_hosts().flat_map(|host| self.services_of_host(host))
+    }
+
+    pub fn certificate(&self, host: &str) -> Option<&Arc<HostCertificate>> {
+        self.tables.certificates.get(host)
+    }
+
+    pub fn certificates(&self) -> impl Iterator<Item = &Arc<HostCertificate>> {
+        self.tables.certificates.values()
+    }
+
+    /// Where the host's certificate must come from. `None`: no route of the host uses TLS.
+    pub fn certificate_source(&self, host: &str) -> Option<CertificateSource> {
+        let routes = self.services_of_host(host).flat_map(|service| &service.spec.routes);
+        routes.filter(|route| route.host == host).find_map(|route| match &route.tls {
+            RouteTls::Off => None,
+            RouteTls::Auto => Some(self.cluster()?.issuers.acme.source(host)),
+            RouteTls::Secret(name) => {
+                let version = self.file_called(FileKind::Secret, name).map_or(0, |secret| secret.version);
+                Some(CertificateSource::Secret { name: name.clone(), version })
+            }
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Obtains and renews the certificates of routes while this manager is the leader.
+//!
+//! The replicated records are the only state. [`HostCertificate::is_due`] decides when to start an attempt, and each
+//! attempt stores its result, so a new leader continues from the records.
+
+mod account;
+mod acme;
+mod error;
+mod explain;
+mod issue;
+mod order;
+mod records;
+pub mod settings;
+mod transport;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_manager_core::api::{CertificateView, ListCertificates, NoteCertificate};
+use swarm_manager_core::interface::Leadership;
+use swarm_model::{CertificateSource, HostCertificate, Timestamp};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use crate::engine::Engine;
+use records::Records;
+
+/// Between two reads of the records, however many audit events occur.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Renewals and retries start at most this late.
+const POLL: Duration = Duration::from_secs(5);
+const MAX_ACME_ATTEMPTS: usize = 4;
+/// These wait only for a commit. With [`PAUSE`], 1,000 hosts take four seconds.
+const MAX_OTHER_ATTEMPTS: usize = 64;
+
+/// Runs until the manager stops.
+pub async fn run(engine: Engine) {
+    let mut leadership = engine.leadership();
+    let is_leader = |now: &Leadership| matches!(now, Leadership::Leader { .. });
+    while let Ok(term) = leadership.wait_for(is_leader).await.map(|term| *term) {
+        tokio::select! {
+            () = run_as_leader(&engine) => return,
+            _ = leadership.wait_for(|now| *now != term) => {}
+        }
+    }
+}
+
+async fn run_as_leader(engine: &Engine) {
+    let mut audit_events = engine.happened();
+    let records = Arc::new(Records::new(engine.clone()));
+    let mut attempts = Attempts { records, tasks: JoinSet::new(), by_host: BTreeMap::new() };
+    loop {
+        audit_events.mark_unchanged();
+        // This precedes the query, so that the answer has the results of these attempts.
+        attempts.forget_finished();
+        let Ok(views) = engine.query(ListCertificates).await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        let has_hosts = !views.is_empty();
+        attempts.reconcile(views, engine.clock().now());
+        sleep(PAUSE).await;
+        // Changes of routes, secrets and settings are audit events, and so is `route renew`.
+        tokio::select! {
+            changed = audit_events.changed() => if changed.is_err() { return },
+            Some(_) = attempts.tasks.join_next() => {}
+            () = sleep(POLL), if has_hosts => {}
+        }
+    }
+}
+
+/// At most one for each host. Dropping this value cancels them.
+struct Attempts {
+    records: Arc<Records>,
+    tasks: JoinSet<()>,
+    by_host: BTreeMap<String, (Option<CertificateSource>, AbortHandle)>,
+}
+
+impl Attempts {
+    fn forget_finished(&mut self) {
+        while self.tasks.try_join_next().is_some() {}
+        self.by_host.retain(|_, (_, task)| !task.is_finished());
+    }
+
+    fn reconcile(&mut self, mut views: Vec<CertificateView>, now: Timestamp) {
+        // Hosts that keep failing must not delay the others.
+        views.sort_by_key(|view| view.record.failure.as_ref().map(|failure| failure.retry_at));
+        for view in views {
+            match self.by_host.get(&view.record.host) {
+                // An attempt continues after its route is removed, so that a new deployment finds the certificate.
+                Some((source, task)) if view.source.is_some() && view.source != *source => task.abort(),
+                None if needs_attempt(&view, now) && self.has_room(view.source.as_ref()) => {
+                    let (host, source) = (view.record.host.clone(), view.source.clone());
+                    let task = self.tasks.spawn(attempt(Arc::clone(&self.records), view));
+                    self.by_host.insert(host, (source, task));
+                }
+                Some(_) | None => {}
+            }
+        }
+    }
+
+    fn has_room(&self, source: Option<&CertificateSource>) -> bool {
+        let alike = self.by_host.values().filter(|(other, _)| is_acme(other.as_ref()) == is_acme(source));
+        alike.count() < if is_acme(source) { MAX_ACME_ATTEMPTS } else { MAX_OTHER_ATTEMPTS }
+    }
+}
+
+fn is_acme(source: Option<&CertificateSource>) -> bool {
+    matches!(source, Some(CertificateSource::Acme { .. }))
+}
+
+fn needs_attempt(CertificateView { source, record }: &CertificateView, now: Timestamp) -> bool {
+    source.as_ref().map_or_else(|| is_obsolete(record, now), |source| record.is_due(source, now))
+}
+
+/// For a host without TLS routes. A failure is kept until its retry, so that redeploying does not reset the backoff.
+fn is_obsolete(record: &HostCertificate, now: Timestamp) -> bool {
+    record.issued.as_ref().is_none_or(|issued| now >= issued.valid_until)
+        && record.failure.as_ref().is_none_or(|failure| now >= failure.retry_at)
+}
+
+async fn attempt(records: Arc<Records>, view: CertificateView) {
+    let record = Arc::unwrap_or_clone(view.record);
+    match view.source {
+        None => records.note(NoteCertificate::Remove(record.host)).await,
+        Some(CertificateSource::Local) => issue::from_local_ca(&records, record).await,
+        Some(CertificateSource::Secret { name, version }) => {
+            issue::from_secret(&records, record, name, version).await
+        }
+        Some(CertificateSource::Acme { directory }) => acme::obtain(&records, record, directory).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_model::{IssuedCertificate, Secret};
+
+    use super::*;
+
+    #[test]
+    fn a_record_without_routes_is_kept_until_its_expiry_and_its_retry() {
+        let minute = |number| Timestamp::ZERO + Duration::from_mins(number);
+        let mut record = HostCertificate::default();
+        assert!(is_obsolete(&record, minute(0)));
+        record.fail(CertificateSource::Local, String::new(), minute(0));
+        assert!(!is_obsolete(&record, minute(1)) && is_obsolete(&record, minute(2)));
+        record.issued = Some(IssuedCertificate {
+            source: CertificateSource::Local,
+            chain: String::new(),
+            key: Secret::new(String::new()),
+            valid_from: minute(0),
+            valid_until: minute(10),
+        });
+        assert!(!is_obsolete(&record, minute(9)) && is_obsolete(&record, minute(10)));
+    }
+}

@@ -1,0 +1,163 @@
+//! One attempt to obtain a certificate by ACME.
+//!
+//! The order and its key are stored before the CA can issue anything. The order stays stored until it has given a
+//! certificate or never can, so neither an error nor a new leader causes a second certificate.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use instant_acme::{Account, Identifier, NewOrder, Order, Problem};
+use swarm_manager_core::api::ListNodes;
+use swarm_model::{
+    AcmeOrder, AcmeSettings, CertificateFailure, CertificateSource, HostCertificate, IssuedCertificate,
+    Secret,
+};
+use swarm_pki::host_certificate;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+use super::error::AcmeError;
+use super::explain::{self, Addresses};
+use super::records::Records;
+use super::{account, order};
+
+const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a host that does not resolve. No request was sent, so no rate limit applies.
+const DNS_RETRY: Duration = Duration::from_secs(30);
+
+pub(super) async fn obtain(records: &Records, record: HostCertificate, directory: String) {
+    let settings = records.cluster().await.issuers.acme.clone();
+    let mut attempt = Attempt { records, settings, directory, record };
+    if attempt.settings.source(&attempt.record.host) != attempt.source() {
+        return;
+    }
+    // A private CA may use other DNS servers than the leader.
+    if attempt.directory == AcmeSettings::LETS_ENCRYPT && attempt.record.order.is_none() {
+        let addresses = attempt.addresses().await;
+        if addresses.resolved.is_empty() {
+            return attempt.wait_for_dns(&addresses).await;
+        }
+    }
+    let result = timeout(ATTEMPT_TIMEOUT, attempt.run()).await.unwrap_or(Err(AcmeError::TimedOut));
+    match result {
+        Ok(Some(issued)) => records.put_issued(attempt.record, issued).await,
+        Ok(None) => records.put(attempt.record).await,
+        Err(error) => attempt.fail(&error).await,
+    }
+}
+
+struct Attempt<'a> {
+    records: &'a Records,
+    settings: AcmeSettings,
+    directory: String,
+    /// The state to store when the attempt ends.
+    record: HostCertificate,
+}
+
+impl Attempt<'_> {
+    fn source(&self) -> CertificateSource {
+        CertificateSource::Acme { directory: self.directory.clone() }
+    }
+
+    /// `None`: the host was due only because of an order of another account or CA.
+    async fn run(&mut self) -> Result<Option<IssuedCertificate>, AcmeError> {
+        let result = self.run_with_stored_account().await;
+        if matches!(result, Err(AcmeError::UnknownAccount)) {
+            self.run_with_stored_account().await
+        } else {
+            result
+        }
+    }
+
+    async fn run_with_stored_account(&mut self) -> Result<Option<IssuedCertificate>, AcmeError> {
+        let (account, stored) = account::open(self.records, &self.settings, &self.directory).await?;
+        let foreign = self.record.order.take_if(|order| order.account != account.id());
+        if foreign.is_some() && !self.record.is_due(&self.source(), self.records.now()) {
+            return Ok(None);
+        }
+        let result = self.certificate(&account).await;
+        if result.as_ref().is_err_and(AcmeError::ends_order) {
+            self.record.order = None;
+        }
+        if matches!(result, Err(AcmeError::UnknownAccount)) {
+            account::discard(self.records, &self.settings, &stored).await;
+        }
+        result.map(Some)
+    }
+
+    async fn certificate(&mut self, account: &Account) -> Result<IssuedCertificate, AcmeError> {
+        let resumed = self.resume_order(account).await?;
+        let (order, key) = match resumed {
+            Some(resumed) => resumed,
+            None => self.create_order(account).await?,
+        };
+        let chain = order::complete(&self.records.engine, order, &self.record.host, &key).await?;
+        let pem = format!("{chain}\n{}", key.reveal());
+        Ok(host_certificate::read(pem.as_bytes(), &self.record.host, self.source())?)
+    }
+
+    /// `None`: no order is stored, or the CA has deleted it.
+    async fn resume_order(&mut self, account: &Account) -> Result<Option<(Order, Secret)>, AcmeError> {
+        let Some(AcmeOrder { url, key, .. }) = self.record.order.clone() else { return Ok(None) };
+        match account.order(url).await {
+            Ok(order) => Ok(Some((order, key))),
+            Err(instant_acme::Error::Api(Problem { status: Some(404 | 410), .. })) => {
+                self.record.order = None;
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn create_order(&mut self, account: &Account) -> Result<(Order, Secret), AcmeError> {
+        let key = host_certificate::generate_key()?;
+        let identifiers = [Identifier::Dns(self.record.host.clone())];
+        let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+        let challenge = order::key_authorization(&mut order).await?;
+        let (account, url) = (account.id().to_owned(), order.url().to_owned());
+        self.record.order = Some(AcmeOrder { account, url, key: key.clone(), challenge });
+        self.records.put(self.record.clone()).await;
+        Ok((order, key))
+    }
+
+    async fn fail(mut self, error: &AcmeError) {
+        let host = self.record.host.clone();
+        let reason = match error {
+            AcmeError::Invalid(Some(problem)) => {
+                explain::invalid_order(&host, problem, &self.addresses().await)
+            }
+            other => explain::failed_request(&host, other),
+        };
+        // The operator may have fixed the cause during this attempt.
+        let has_new_settings = self.records.cluster().await.issuers.acme != self.settings;
+        let has_new_request = !self.record.is_requested && self.records.is_requested(&host).await;
+        let source = self.source();
+        self.records.fail(&mut self.record, source, &reason);
+        self.record.is_requested = has_new_settings || has_new_request;
+        self.records.put(self.record).await;
+    }
+
+    async fn wait_for_dns(mut self, addresses: &Addresses) {
+        let source = self.source();
+        let count = self.record.failure.as_ref().filter(|it| it.source == source).map_or(0, |it| it.count);
+        let reason = explain::unresolved(&self.record.host, addresses);
+        let retry_at = self.records.now() + DNS_RETRY;
+        self.record.failure = Some(CertificateFailure { source, reason, count, retry_at });
+        self.record.is_requested = false;
+        self.records.put(self.record).await;
+    }
+
+    async fn addresses(&self) -> Addresses {
+        // The final dot excludes the resolver's search domains.
+        let lookup = timeout(LOOKUP_TIMEOUT, lookup_host(format!("{}.:80", self.record.host))).await;
+        let resolved = match lookup {
+            Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
+            Ok(Err(_)) | Err(_) => BTreeSet::new(),
+        };
+        let nodes = self.records.engine.query(ListNodes).await.unwrap_or_default();
+        let nodes = nodes.iter().map(|view| IpAddr::V4(view.node.engine.data_address)).collect();
+        Addresses { resolved, nodes }
+    }
+}

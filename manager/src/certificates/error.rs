@@ -1,0 +1,86 @@
+//! Why an ACME attempt failed.
+
+use instant_acme::Problem;
+use swarm_pki::host_certificate::{CreateError, ReadError};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AcmeError {
+    /// The CA answered a request with an error. The order may still succeed.
+    #[error("the CA refused a request")]
+    Refused(Problem),
+    /// With the error of the challenge or of the order.
+    #[error("the CA marked the order as invalid")]
+    Invalid(Option<Problem>),
+    #[error("the CA does not know the cluster's account")]
+    UnknownAccount,
+    #[error("a request to the CA failed")]
+    Request(#[source] instant_acme::Error),
+    #[error("the CA's response is not supported: {0}")]
+    Unsupported(&'static str),
+    #[error("the CA returned an unusable certificate")]
+    Certificate(#[from] ReadError),
+    #[error("cannot create the certificate signing request")]
+    Key(#[from] CreateError),
+    #[error("the ACME settings changed during the attempt")]
+    SettingsChanged,
+    #[error("timed out waiting for the CA")]
+    TimedOut,
+}
+
+impl AcmeError {
+    /// Whether the order can never give a usable certificate. After any other error the order is resumed.
+    pub fn ends_order(&self) -> bool {
+        matches!(
+            self,
+            Self::Invalid(_)
+                | Self::UnknownAccount
+                | Self::Certificate(ReadError::KeyMismatch | ReadError::OtherHost { .. })
+        )
+    }
+}
+
+impl From<instant_acme::Error> for AcmeError {
+    fn from(error: instant_acme::Error) -> Self {
+        match error {
+            instant_acme::Error::Api(problem) if is_unknown_account(&problem) => Self::UnknownAccount,
+            instant_acme::Error::Api(problem) => Self::Refused(problem),
+            other => Self::Request(other),
+        }
+    }
+}
+
+/// The error type of RFC 8555, section 6.7, without its namespace. Empty for other types.
+pub(super) fn kind(problem: &Problem) -> &str {
+    problem
+        .r#type
+        .as_deref()
+        .and_then(|it| it.strip_prefix("urn:ietf:params:acme:error:"))
+        .unwrap_or_default()
+}
+
+/// A deactivated account has no error type of its own.
+fn is_unknown_account(problem: &Problem) -> bool {
+    let detail = problem.detail.as_deref().unwrap_or_default().to_ascii_lowercase();
+    kind(problem) == "accountDoesNotExist"
+        || kind(problem) == "unauthorized" && detail.starts_with("account") && detail.contains("deactivated")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_all_refusals_only_an_unknown_account_ends_the_order() {
+        let ends_order = |kind: &str, detail: &str| {
+            let r#type = Some(format!("urn:ietf:params:acme:error:{kind}"));
+            let problem =
+                Problem { r#type, detail: Some(detail.to_owned()), status: None, subproblems: Vec::new() };
+            AcmeError::from(instant_acme::Error::Api(problem)).ends_order()
+        };
+        assert!(ends_order("accountDoesNotExist", ""));
+        assert!(ends_order("unauthorized", "Account is not valid, has status \"deactivated\""));
+        for kind in ["unauthorized", "serverInternal", "badNonce", "rateLimited", "orderNotReady"] {
+            assert!(!ends_order(kind, ""), "{kind}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Certificates that need no network: from the local CA or from a secret. Both discard a stored ACME order.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use swarm_manager_core::api::{ApiError, NoteCertificate, ReadSecret};
+use swarm_model::{CertificateSource, HostCertificate, IssuedCertificate, Timestamp};
+use swarm_pki::host_certificate::{self, CreateError, LocalCa};
+
+use super::records::Records;
+use crate::error_text::chain;
+
+/// A supplied certificate may become valid this much later than now.
+const CLOCK_SKEW: Duration = Duration::from_mins(5);
+
+pub(super) async fn from_local_ca(records: &Records, mut record: HostCertificate) {
+    record.order = None;
+    let ca = local_ca(records).await;
+    match ca.and_then(|ca| ca.issue(&record.host, records.engine.clock().system_time())) {
+        Ok(issued) => records.put_issued(record, issued).await,
+        Err(error) => {
+            let reason = format!("the local CA failed: {}", chain(&error));
+            records.put_failure(record, CertificateSource::Local, &reason).await;
+        }
+    }
+}
+
+/// Reads a new CA back from the state, because an earlier leader's CA may have been stored first.
+async fn local_ca(records: &Records) -> Result<LocalCa, CreateError> {
+    let mut lock = None;
+    loop {
+        let cluster = records.cluster().await;
+        if let Some((certificate, key)) = &cluster.issuers.local_ca {
+            return LocalCa::load(certificate, key);
+        }
+        if lock.is_none() {
+            // Another attempt may create the CA during this wait.
+            lock = Some(records.local_ca_lock.lock().await);
+            continue;
+        }
+        let (certificate, key) = LocalCa::generate(cluster.id, records.engine.clock().system_time())?;
+        records.note(NoteCertificate::LocalCa { certificate, key }).await;
+    }
+}
+
+pub(super) async fn from_secret(records: &Records, mut record: HostCertificate, name: String, version: u64) {
+    record.order = None;
+    let source = CertificateSource::Secret { name: name.clone(), version };
+    let read = match records.engine.query(ReadSecret(name.clone())).await {
+        Ok(content) => {
+            host_certificate::read(&content.0, &record.host, source.clone()).map_err(|it| it.to_string())
+        }
+        // A recorded failure lasts until the secret changes. Without one, the host stays due.
+        Err(ApiError::Unavailable(_) | ApiError::NotLeader { .. }) => return,
+        Err(error) => Err(error.to_string()),
+    };
+    // The engine's clock is behind after the host was suspended.
+    let wall = Timestamp::ZERO + SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    match read.and_then(|issued| check_period(issued, records.now().max(wall))) {
+        Ok(issued) => records.put_issued(record, issued).await,
+        Err(cause) => {
+            let reason =
+                format!("cannot use secret {name}: {cause}, then run `swarmctl secret update {name} FILE`");
+            records.put_failure(record, source, &reason).await;
+        }
+    }
+}
+
+/// A certificate that clients reject must not replace a working one.
+fn check_period(issued: IssuedCertificate, now: Timestamp) -> Result<IssuedCertificate, String> {
+    if now >= issued.valid_until {
+        return Err("the certificate has expired; obtain a new one".to_owned());
+    }
+    if now + CLOCK_SKEW < issued.valid_from {
+        return Err("the certificate is not valid yet; check the leader's clock or wait for the start date"
+            .to_owned());
+    }
+    Ok(issued)
+}

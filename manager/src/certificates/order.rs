@@ -1,0 +1,115 @@
+//! The steps of an ACME order for one host, with an HTTP-01 challenge. Each step follows from the CA's state.
+
+use std::time::Duration;
+
+use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Order, OrderStatus, Problem};
+use swarm_manager_core::api::ListTables;
+use swarm_model::Secret;
+use swarm_pki::host_certificate::signing_request;
+use tokio::time::{sleep, timeout};
+
+use super::error::AcmeError;
+use crate::engine::Engine;
+
+/// The pause between two reads of the order doubles from the first value to the second.
+const FIRST_POLL: Duration = Duration::from_millis(250);
+const LONGEST_POLL: Duration = Duration::from_secs(4);
+/// A node that hangs must not prevent certificates. The CA may not contact that node at all.
+const PROXIES_TIMEOUT: Duration = Duration::from_secs(10);
+const PROXIES_POLL: Duration = Duration::from_millis(100);
+/// Tokens usually have 43 characters.
+const MAX_TOKEN_BYTES: usize = 256;
+const NO_HTTP_01: AcmeError = AcmeError::Unsupported("the order has no HTTP-01 challenge");
+
+/// The response that the proxies must serve. `None`: the CA needs no validation.
+pub(super) async fn key_authorization(order: &mut Order) -> Result<Option<String>, AcmeError> {
+    let mut authorizations = order.authorizations();
+    let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(None) };
+    if authorization.status != AuthorizationStatus::Pending {
+        return Ok(None);
+    }
+    let challenge = authorization.challenge(ChallengeType::Http01).ok_or(NO_HTTP_01)?;
+    let is_base64url = challenge.token.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+    if !is_base64url || !(1..=MAX_TOKEN_BYTES).contains(&challenge.token.len()) {
+        return Err(AcmeError::Unsupported("the challenge has an invalid token"));
+    }
+    Ok(Some(challenge.key_authorization().as_str().to_owned()))
+}
+
+/// Continues a stored order from any state, and returns the chain as PEM. The caller limits the duration.
+pub(super) async fn complete(
+    engine: &Engine,
+    mut order: Order,
+    host: &str,
+    key: &Secret,
+) -> Result<String, AcmeError> {
+    let (mut previous, mut pause) = (None, FIRST_POLL);
+    loop {
+        let status = order.state().status;
+        let is_new = previous.replace(status) != Some(status);
+        let step = match status {
+            OrderStatus::Pending if is_new => start_validation(engine, &mut order).await,
+            OrderStatus::Ready if is_new => finalize(&mut order, host, key).await,
+            OrderStatus::Pending | OrderStatus::Ready | OrderStatus::Processing => Ok(()),
+            OrderStatus::Valid => {
+                return order
+                    .certificate()
+                    .await?
+                    .ok_or(AcmeError::Unsupported("the order has no certificate"));
+            }
+            OrderStatus::Invalid => return Err(AcmeError::Invalid(cause(&mut order).await)),
+        };
+        pause = if is_new { FIRST_POLL } else { (pause * 2).min(LONGEST_POLL) };
+        sleep(pause).await;
+        // A step also fails if the previous leader has done it, or if only its response is lost.
+        if order.refresh().await?.status == status {
+            step?;
+        }
+    }
+}
+
+async fn start_validation(engine: &Engine, order: &mut Order) -> Result<(), AcmeError> {
+    let _ = timeout(PROXIES_TIMEOUT, wait_for_proxies(engine)).await;
+    let mut authorizations = order.authorizations();
+    let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
+    if authorization.status != AuthorizationStatus::Pending {
+        return Ok(());
+    }
+    let mut challenge = authorization.challenge(ChallengeType::Http01).ok_or(NO_HTTP_01)?;
+    if challenge.status == ChallengeStatus::Pending {
+        challenge.set_ready().await?;
+    }
+    Ok(())
+}
+
+/// Returns when every connected node has applied a routes table with the stored challenge.
+async fn wait_for_proxies(engine: &Engine) {
+    // Later changes of the table do not prolong the wait.
+    let mut needed: Option<u64> = None;
+    loop {
+        let nodes = engine.query(ListTables).await.unwrap_or_default();
+        let versions: Vec<(u64, u64)> = nodes.iter().filter_map(|node| node.routes).collect();
+        // The first version is 1.
+        needed = needed.or(versions.first().map(|&(_, newest)| newest.max(1)));
+        let is_applied = needed.is_some_and(|needed| versions.iter().all(|&(applied, _)| applied >= needed));
+        // The list omits agents that have not connected to a new leader yet.
+        if is_applied && !engine.awaits_agents() {
+            return;
+        }
+        sleep(PROXIES_POLL).await;
+    }
+}
+
+async fn finalize(order: &mut Order, host: &str, key: &Secret) -> Result<(), AcmeError> {
+    let request = signing_request(host, key)?;
+    Ok(order.finalize_csr(&request).await?)
+}
+
+/// Let's Encrypt reports a failed validation only in the challenge.
+async fn cause(order: &mut Order) -> Option<Problem> {
+    let of_order = order.state().error.clone();
+    let mut authorizations = order.authorizations();
+    let Some(Ok(mut authorization)) = authorizations.next().await else { return of_order };
+    let Ok(state) = authorization.refresh().await else { return of_order };
+    state.challenges.iter().find_map(|challenge| challenge.error.clone()).or(of_order)
+}

@@ -1,0 +1,123 @@
+//! Reads and writes the replicated state for attempts. Each call retries until it succeeds or leadership is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_manager_core::api::{GetSecrets, ListCertificates, NoteCertificate};
+use swarm_model::{CertificateSource, Cluster, HostCertificate, IssuedCertificate, Principal, Timestamp};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::explain;
+use crate::engine::Engine;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+pub(super) struct Records {
+    pub engine: Engine,
+    /// Held while the ACME account is created or discarded, so that concurrent attempts share one account.
+    pub account_lock: Mutex<()>,
+    /// Held while the local CA is created.
+    pub local_ca_lock: Mutex<()>,
+}
+
+impl Records {
+    pub fn new(engine: Engine) -> Self {
+        Self { engine, account_lock: Mutex::new(()), local_ca_lock: Mutex::new(()) }
+    }
+
+    pub fn now(&self) -> Timestamp {
+        self.engine.clock().now()
+    }
+
+    pub async fn cluster(&self) -> Arc<Cluster> {
+        loop {
+            if let Ok(cluster) = self.engine.query(GetSecrets).await {
+                return cluster;
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Whether the stored record has a request from `route renew`.
+    pub async fn is_requested(&self, host: &str) -> bool {
+        loop {
+            if let Ok(views) = self.engine.query(ListCertificates).await {
+                return views.iter().any(|view| view.record.host == host && view.record.is_requested);
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    pub async fn note(&self, note: NoteCertificate) {
+        while let Err(error) = self.engine.command(Principal::Manager, note.clone()).await {
+            warn!(%error, "cannot store the state of a route's certificate; retrying");
+            sleep(RETRY).await;
+        }
+    }
+
+    pub async fn put(&self, record: HostCertificate) {
+        self.note(NoteCertificate::Put(Box::new(record))).await;
+    }
+
+    pub async fn put_issued(&self, record: HostCertificate, issued: IssuedCertificate) {
+        info!(host = %record.host, issuer = %issued.source, "obtained a certificate");
+        self.put(with_issued(record, issued, self.now())).await;
+    }
+
+    /// Keeps the record's certificate and order.
+    pub async fn put_failure(&self, mut record: HostCertificate, source: CertificateSource, reason: &str) {
+        self.fail(&mut record, source, reason);
+        self.put(record).await;
+    }
+
+    /// [`Self::put_failure`] without the write.
+    pub fn fail(&self, record: &mut HostCertificate, source: CertificateSource, reason: &str) {
+        let reason = explain::printable(reason, explain::MAX_REASON_CHARS);
+        warn!(host = %record.host, issuer = %source, %reason, "cannot obtain a certificate");
+        record.fail(source, reason, self.now());
+    }
+}
+
+fn with_issued(record: HostCertificate, issued: IssuedCertificate, now: Timestamp) -> HostCertificate {
+    let source = issued.source.clone();
+    let HostCertificate { host, failure, .. } = record;
+    let mut record = HostCertificate { host, issued: Some(issued), ..HostCertificate::default() };
+    // Without a backoff, the leader would order one certificate after another.
+    if record.is_due(&source, now) {
+        record.failure = failure;
+        let reason =
+            "the new certificate is already due for renewal; check the clocks of the leader and the CA";
+        record.fail(source, reason.to_owned(), now);
+    }
+    record
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_model::Secret;
+
+    use super::*;
+
+    #[test]
+    fn a_new_certificate_is_never_due_at_once() {
+        let minute = |number| Timestamp::ZERO + Duration::from_mins(number);
+        let (source, key) = (CertificateSource::Local, Secret::new(String::new()));
+        let issued = IssuedCertificate {
+            source: source.clone(),
+            chain: String::new(),
+            key,
+            valid_from: minute(0),
+            valid_until: minute(90),
+        };
+        let mut old = HostCertificate::default();
+        old.fail(source.clone(), String::new(), minute(0));
+        old.is_requested = true;
+        for (now, failures) in [(minute(1), None), (minute(70), Some(2))] {
+            let record = with_issued(old.clone(), issued.clone(), now);
+            assert!(record.issued.is_some() && !record.is_due(&source, now));
+            assert_eq!(record.failure.map(|failure| failure.count), failures);
+        }
+    }
+}

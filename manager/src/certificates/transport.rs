@@ -1,0 +1,116 @@
+//! The HTTPS client for ACME. Unlike the library's client, it limits the size and the duration of responses.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use reqwest::redirect::Policy;
+use reqwest::{Certificate, Client};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest response is a certificate chain of a few KiB.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// The URLs of accounts and orders are stored in the cluster's state.
+const MAX_LOCATION_BYTES: usize = 2_048;
+
+/// `roots` replace the system's roots.
+pub(super) fn account_builder(roots: Option<&str>) -> Result<AccountBuilder, Error> {
+    // Fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut client = Client::builder()
+        .https_only(true)
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(REQUEST_TIMEOUT);
+    if let Some(roots) = roots {
+        client = client.tls_certs_only(Certificate::from_pem_bundle(roots.as_bytes()).map_err(failed)?);
+    }
+    Ok(Account::builder_with_http(Box::new(Transport(client.build().map_err(failed)?))))
+}
+
+struct Transport(Client);
+
+impl HttpClient for Transport {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> BoxFuture<'static, Result<BytesResponse, Error>> {
+        Box::pin(send(self.0.clone(), request))
+    }
+}
+
+async fn send(client: Client, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Error> {
+    let (head, body) = request.into_parts();
+    let method = head.method.clone();
+    let Ok(body) = body.collect().await;
+    let request = reqwest::Request::try_from(Request::from_parts(head, body.to_bytes())).map_err(failed)?;
+    let mut response = client.execute(request).await.map_err(failed)?;
+    if response.headers().get(http::header::LOCATION).is_some_and(|url| url.len() > MAX_LOCATION_BYTES) {
+        return Err(invalid(format!("the Location header exceeds the limit of {MAX_LOCATION_BYTES} bytes")));
+    }
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        if body.len() + chunk.len() > MAX_BODY_BYTES {
+            return Err(invalid(format!("the response exceeds the limit of {MAX_BODY_BYTES} bytes")));
+        }
+        body.extend_from_slice(&chunk);
+    }
+    check_status(&method, response.status(), &body)?;
+    let (mut parts, ()) = Response::new(()).into_parts();
+    parts.status = response.status();
+    parts.headers = std::mem::take(response.headers_mut());
+    Ok(BytesResponse { parts, body: Box::new(Bytes::from(body)) })
+}
+
+/// The library drops the HTTP status of an error, and expects a problem document as its body.
+fn check_status(method: &Method, status: StatusCode, body: &[u8]) -> Result<(), Error> {
+    if status.is_success() {
+        return Ok(());
+    }
+    // A 404 for the directory or a nonce must not look like a missing order.
+    if *method != Method::POST {
+        return Err(invalid(format!("the server returned HTTP {status}")));
+    }
+    let problem = match serde_json::from_slice::<Problem>(body) {
+        // The library retries after a `badNonce` error.
+        Ok(_) if status == StatusCode::BAD_REQUEST => return Ok(()),
+        Ok(problem) => problem,
+        Err(_) => Problem { r#type: None, detail: None, status: None, subproblems: Vec::new() },
+    };
+    let detail = problem.detail.or_else(|| Some(format!("HTTP {status}")));
+    Err(Error::Api(Problem { status: Some(status.as_u16()), detail, ..problem }))
+}
+
+fn failed(error: reqwest::Error) -> Error {
+    Error::Other(Box::new(error))
+}
+
+fn invalid(text: String) -> Error {
+    Error::Other(text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_a_post_has_its_status_whatever_the_body() {
+        let status = |method: Method, status: u16, body: &str| match check_status(
+            &method,
+            StatusCode::from_u16(status).unwrap(),
+            body.as_bytes(),
+        ) {
+            Err(Error::Api(problem)) => problem.status,
+            Ok(()) | Err(_) => None,
+        };
+        assert_eq!(status(Method::POST, 404, ""), Some(404));
+        assert_eq!(status(Method::POST, 502, "<html>"), Some(502));
+        assert_eq!(status(Method::POST, 429, r#"{"detail": "wait"}"#), Some(429));
+        assert_eq!(status(Method::HEAD, 404, ""), None);
+        assert!(check_status(&Method::POST, StatusCode::BAD_REQUEST, br#"{"type": "badNonce"}"#).is_ok());
+    }
+}

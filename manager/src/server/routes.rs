@@ -1,0 +1,82 @@
+//! HTTP routes, their certificates and the ACME settings. No response contains a private key.
+
+use swarm_manager_core::api::{GetSecrets, ListRoutes, RenewCertificate, RouteView, SetAcme};
+use swarm_model::{AcmeSettings, RouteTls, Timestamp};
+use swarm_proto::v1;
+use swarm_proto::v1::routes_server::Routes;
+use tonic::{Request, Response, Status};
+
+use super::Reply;
+use super::callers::asked;
+use crate::certificates::settings;
+use crate::operations::Operations;
+
+impl Routes for Operations {
+    async fn list(&self, _: Request<v1::ListRoutesRequest>) -> Reply<v1::ListRoutesResponse> {
+        let routes = self.query(ListRoutes).await?;
+        let cluster = self.query(GetSecrets).await?;
+        let (issuers, now) = (&cluster.issuers, self.engine.clock().now());
+        Ok(Response::new(v1::ListRoutesResponse {
+            routes: routes.iter().map(|route| listed(route, now)).collect(),
+            acme_directory: issuers.acme.directory.clone().unwrap_or_default(),
+            acme_email: issuers.acme.email.clone().unwrap_or_default(),
+            local_ca: issuers
+                .local_ca
+                .as_ref()
+                .map(|(certificate, _)| certificate.clone())
+                .unwrap_or_default(),
+        }))
+    }
+
+    async fn renew(&self, request: Request<v1::RenewRouteRequest>) -> Reply<v1::RenewRouteResponse> {
+        let (by, v1::RenewRouteRequest { host }) = asked(request)?;
+        self.command(by, RenewCertificate(host)).await?;
+        Ok(Response::new(v1::RenewRouteResponse {}))
+    }
+
+    async fn set_acme(&self, request: Request<v1::SetAcmeRequest>) -> Reply<v1::SetAcmeResponse> {
+        let (by, v1::SetAcmeRequest { directory, email, roots }) = asked(request)?;
+        let old = self.query(GetSecrets).await?.issuers.acme.clone();
+        let new = AcmeSettings {
+            directory: changed("directory", old.directory, directory, settings::directory)?,
+            email: changed("email address", old.email, email, settings::email)?,
+            roots: changed("CA certificates", old.roots, roots, settings::roots)?,
+        };
+        self.command(by, SetAcme(new)).await?;
+        Ok(Response::new(v1::SetAcmeResponse {}))
+    }
+}
+
+/// An absent value keeps the setting, and an empty one resets it.
+fn changed(
+    name: &str,
+    old: Option<String>,
+    given: Option<String>,
+    parse: fn(&str) -> Result<String, String>,
+) -> Result<Option<String>, Status> {
+    let Some(text) = given else { return Ok(old) };
+    let new = (!text.is_empty()).then(|| parse(&text)).transpose();
+    new.map_err(|reason| Status::invalid_argument(format!("invalid ACME {name}: {reason}")))
+}
+
+fn listed(view: &RouteView, now: Timestamp) -> v1::ListedRoute {
+    let record = &view.certificate.record;
+    // Another route of the same host may use TLS.
+    let source = view.certificate.source.as_ref().filter(|_| view.route.tls != RouteTls::Off);
+    let certificate = source.map(|source| {
+        let failure = record.failure.as_ref().filter(|failure| failure.source == *source);
+        v1::RouteCertificate {
+            issuer: source.to_string(),
+            valid_until: record.issued.as_ref().map_or(0, |issued| issued.valid_until.as_micros()),
+            is_pending: record.is_due(source, now),
+            failure: failure.map(|failure| failure.reason.clone()).unwrap_or_default(),
+        }
+    });
+    v1::ListedRoute {
+        route: Some((&view.route).into()),
+        service_id: view.service.to_string(),
+        service_name: view.service_name.clone(),
+        running: view.running,
+        certificate,
+    }
+}

@@ -1,0 +1,199 @@
+//! `route ls|renew|ca`, and the ACME settings of `cluster update`.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use swarm_compose::text_file;
+use swarm_model::Route;
+use swarm_proto::v1;
+
+use crate::cli::{AcmeArgs, ListArgs, RouteCommand};
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+use crate::older_managers::require_current;
+use crate::output::{ANY, Format, Row, filter, print, rfc3339, until};
+
+const HEADERS: [&str; 7] = ["URL", "SERVICE", "PORT", "TASKS", "CERTIFICATE", "ISSUER", "EXPIRES"];
+const STATES: &[&str] = &["valid", "pending", "failed", "expired", "none"];
+/// The limit of the managers.
+const MAX_ROOTS_BYTES: usize = 32 << 10;
+
+pub async fn run(client: &Client, command: RouteCommand) -> Result<()> {
+    require_current(client, "routes").await?;
+    match command {
+        RouteCommand::Ls(args) => list(client, &args).await,
+        RouteCommand::Renew { host } => {
+            client.routes().renew(v1::RenewRouteRequest { host: host.clone() }).await?;
+            println!("Requested a new certificate for {host}. To see the result: swarmctl route ls");
+            Ok(())
+        }
+        RouteCommand::Ca => print_local_ca(client).await,
+    }
+}
+
+/// Changes the settings that `args` has a value for.
+pub async fn set_acme(client: &Client, args: AcmeArgs) -> Result<()> {
+    let roots = args.acme_ca.as_deref().map(read_roots).transpose()?;
+    let request = v1::SetAcmeRequest { directory: args.acme_directory, email: args.acme_email, roots };
+    if request != v1::SetAcmeRequest::default() {
+        require_current(client, "ACME certificates").await?;
+        client.routes().set_acme(request).await?;
+    }
+    Ok(())
+}
+
+/// An empty path resets the roots.
+fn read_roots(path: &str) -> Result<String> {
+    if path.is_empty() {
+        return Ok(String::new());
+    }
+    let roots = File::open(path).and_then(|file| text_file::read_strict(file, MAX_ROOTS_BYTES));
+    let roots = roots
+        .map_err(|error| Failure::failed(format!("--acme-ca: cannot read {path}")).why(error.to_string()))?;
+    // An empty file must not reset the setting.
+    if !roots.contains("-----BEGIN CERTIFICATE-----") {
+        return Err(Failure::failed(format!("--acme-ca: {path} contains no PEM certificate")));
+    }
+    Ok(roots)
+}
+
+async fn fetch(client: &Client) -> Result<v1::ListRoutesResponse> {
+    let answer = client.persist(|| async { client.routes().list(v1::ListRoutesRequest {}).await });
+    Ok(answer.await?.into_inner())
+}
+
+async fn print_local_ca(client: &Client) -> Result<()> {
+    let certificate = fetch(client).await?.local_ca;
+    if certificate.is_empty() {
+        return Err(Failure::failed("the cluster has no local CA yet")
+            .why("the CA is created with the first certificate for a private name, e.g. shop.localhost")
+            .next("add such a route, and wait until swarmctl route ls shows a valid certificate"));
+    }
+    println!("{}", certificate.trim_end());
+    Ok(())
+}
+
+async fn list(client: &Client, args: &ListArgs) -> Result<()> {
+    let routes = fetch(client).await?.routes;
+    let now_micros = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0);
+    let rows = routes.iter().filter_map(|listed| row(listed, now_micros)).collect();
+    let keys = [("host", "Host", ANY), ("service", "Service", ANY), ("certificate", "Certificate", STATES)];
+    let rows = filter(rows, &args.filter, &keys)?;
+    if args.quiet {
+        rows.iter().filter_map(|row| row.text("Address")).for_each(|address| println!("{address}"));
+        return Ok(());
+    }
+    print(&rows, &args.format.format, &HEADERS)?;
+    if args.format.format == Format::Table {
+        failures(&rows).iter().for_each(|line| eprintln!("{line}"));
+    }
+    Ok(())
+}
+
+/// `None` for an invalid route, which no manager stores.
+fn row(listed: &v1::ListedRoute, now_micros: u64) -> Option<Row> {
+    let route = Route::try_from(listed.route.clone()?).ok()?;
+    let certificate = listed.certificate.clone().unwrap_or_default();
+    let row = Row::default()
+        .column("URL", "URL", route.url())
+        .column("SERVICE", "Service", listed.service_name.clone())
+        .column("PORT", "Port", route.port)
+        .column("TASKS", "Tasks", listed.running)
+        .column("CERTIFICATE", "Certificate", state(listed.certificate.as_ref(), now_micros))
+        .column("ISSUER", "Issuer", certificate.issuer)
+        .column("EXPIRES", "Expires", until(certificate.valid_until))
+        .field("ExpiresAt", rfc3339(certificate.valid_until))
+        .field("Pending", certificate.is_pending)
+        .field("Failure", certificate.failure)
+        .field("Address", route.address())
+        .field("Host", route.host)
+        .field("Path", route.path)
+        .field("ServiceID", listed.service_id.clone());
+    Some(row)
+}
+
+/// The state of the certificate that clients receive. A certificate stays valid while its renewal fails.
+fn state(certificate: Option<&v1::RouteCertificate>, now_micros: u64) -> &'static str {
+    match certificate {
+        None => "none",
+        Some(it) if it.valid_until > now_micros => "valid",
+        Some(it) if it.valid_until != 0 => "expired",
+        Some(it) if it.failure.is_empty() => "pending",
+        Some(_) => "failed",
+    }
+}
+
+/// One warning per host, because the routes of a host share a certificate.
+fn failures(rows: &[Row]) -> BTreeSet<String> {
+    let warning = |row: &Row| {
+        let reason = row.text("Failure").filter(|reason| !reason.is_empty())?;
+        Some(format!("warning: cannot obtain a certificate for {}: {reason}", row.text("Host")?))
+    };
+    rows.iter().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: u64 = 1_000;
+
+    fn certificate(valid_until: u64, failure: &str) -> v1::RouteCertificate {
+        let (issuer, failure) = ("Let's Encrypt".to_owned(), failure.to_owned());
+        v1::RouteCertificate { issuer, valid_until, is_pending: false, failure }
+    }
+
+    fn listed(text: &str, certificate: Option<v1::RouteCertificate>) -> Row {
+        let route = swarm_compose::route_syntax::parse(text, None).unwrap();
+        let listed = v1::ListedRoute {
+            route: Some(v1::Route::from(&route)),
+            service_id: "s1".to_owned(),
+            service_name: "web".to_owned(),
+            running: 3,
+            certificate,
+        };
+        row(&listed, NOW).unwrap()
+    }
+
+    #[test]
+    fn a_row_describes_the_route_and_its_certificate() {
+        assert_eq!(
+            listed("a.example.com/api:8080", Some(certificate(0, "no DNS record"))).json(),
+            json!({
+                "URL": "https://a.example.com/api", "Service": "web", "Port": 8080, "Tasks": 3,
+                "Certificate": "failed", "Issuer": "Let's Encrypt", "Expires": "", "ExpiresAt": "",
+                "Pending": false, "Failure": "no DNS record",
+                "Address": "a.example.com/api", "Host": "a.example.com", "Path": "/api", "ServiceID": "s1",
+            })
+        );
+        let plain = listed("a.test:80,tls=off", None);
+        let fields = ["URL", "Certificate", "Issuer"].map(|field| plain.text(field).unwrap());
+        assert_eq!(fields, ["http://a.test", "none", ""]);
+    }
+
+    #[test]
+    fn the_served_certificate_decides_the_state() {
+        for (valid_until, failure, expected) in [
+            (NOW + 1, "", "valid"),
+            (NOW + 1, "no DNS record", "valid"),
+            (NOW, "no DNS record", "expired"),
+            (0, "", "pending"),
+            (0, "no DNS record", "failed"),
+        ] {
+            assert_eq!(state(Some(&certificate(valid_until, failure)), NOW), expected);
+        }
+    }
+
+    #[test]
+    fn a_failure_is_reported_once_per_host() {
+        let failed = || Some(certificate(0, "no DNS record"));
+        let rows =
+            [listed("a.test:80", failed()), listed("a.test/api:80", failed()), listed("b.test:80", None)];
+        assert_eq!(
+            Vec::from_iter(failures(&rows)),
+            ["warning: cannot obtain a certificate for a.test: no DNS record"]
+        );
+    }
+}

@@ -1,0 +1,90 @@
+//! The HTTP routes of a service's spec: the `--route` flags, and the routes for display.
+
+use swarm_compose::route_syntax;
+use swarm_model::Route;
+use swarm_proto::v1;
+
+/// The service's routes as model types. An invalid route, which no manager stores, is omitted.
+pub fn of(service: &v1::Service) -> Vec<Route> {
+    let routes = service.spec.iter().flat_map(|spec| &spec.routes);
+    routes.filter_map(|route| Route::try_from(route.clone()).ok()).collect()
+}
+
+/// Adds the route of a `--route` value. It replaces a route with the same host and path.
+pub fn add(routes: &mut Vec<v1::Route>, text: &str) -> Result<(), String> {
+    let route = route_syntax::parse(text, None).map_err(|error| match &error.advice {
+        Some(advice) => format!("the route {error}; {advice}"),
+        None => format!("the route {error}"),
+    })?;
+    let route = v1::Route::from(&route);
+    match routes.iter_mut().find(|old| old.host == route.host && old.path == route.path) {
+        Some(old) => *old = route,
+        None => routes.push(route),
+    }
+    Ok(())
+}
+
+/// Removes the route at `HOST[/PATH]`. Returns whether the route existed.
+pub fn remove(routes: &mut Vec<v1::Route>, address: &str) -> bool {
+    let before = routes.len();
+    routes.retain(|route| !route_syntax::is_address_of(address, &route.host, &route.path));
+    routes.len() < before
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::flags::{CreateFlags, UpdateFlags};
+
+    #[derive(Debug, Parser)]
+    struct Create {
+        #[command(flatten)]
+        flags: CreateFlags,
+    }
+
+    #[derive(Debug, Parser)]
+    struct Update {
+        #[command(flatten)]
+        flags: UpdateFlags,
+    }
+
+    fn created() -> v1::ServiceSpec {
+        let line = "create --route a.test:80 --route a.test/api:81,strip-path --route b.test:82,tls=off web";
+        Create::parse_from(line.split(' ')).flags.spec()
+    }
+
+    fn shown(spec: v1::ServiceSpec) -> Vec<String> {
+        of(&v1::Service { spec: Some(spec), ..Default::default() }).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn create_takes_several_routes() {
+        assert_eq!(shown(created()), ["a.test:80", "a.test/api:81,strip-path", "b.test:82,tls=off"]);
+    }
+
+    #[test]
+    fn update_replaces_and_removes_by_host_and_path() {
+        let line =
+            "update --route-add A.test/api/:90 --route-add c.test:91 --route-rm A.test/ --route-rm b.test/x";
+        let flags = Update::parse_from(line.split(' ')).flags;
+        let mut spec = created();
+        assert_eq!(
+            flags.without_effect(&spec),
+            [
+                "--route-rm b.test/x matches no entry: specify the HOST[/PATH] as shown by swarmctl service inspect"
+            ]
+        );
+        flags.apply(&mut spec);
+        assert_eq!(shown(spec), ["a.test/api:90", "b.test:82,tls=off", "c.test:91"]);
+    }
+
+    #[test]
+    fn an_error_includes_the_fix() {
+        assert_eq!(
+            add(&mut Vec::new(), "a.test").unwrap_err(),
+            "the route has no container port; use HOST[/PATH]:PORT, e.g. shop.example.com:8080 or shop.example.com/api:8080"
+        );
+    }
+}

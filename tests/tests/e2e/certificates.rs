@@ -1,0 +1,313 @@
+//! The certificates of routes: by ACME from Pebble, from the local CA and from a secret.
+
+use std::fs::{self, File};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use serde_json::json;
+use swarm_test_support::{BoundedChild, require_program, run_bounded};
+use swarm_tests::e2e::{Cluster, Options, busybox_image, eventually};
+
+const SERVER: &str = "mkdir -p /www; echo hello > /www/index.html; exec busybox httpd -f -p 8000 -h /www";
+/// This host never joins the cluster. It runs the CA and the DNS server, so their ports can be fixed.
+const CA_NODE: u16 = 4;
+const ORDERED: &str = "Added order";
+const VALIDATING: &str = "Attempting to validate w/ HTTP";
+const ISSUED: &str = "Issued certificate serial";
+
+#[test]
+fn a_leader_killed_during_an_order_causes_no_second_certificate() {
+    let Some((mut cluster, pebble)) = cluster_with_pebble() else { return };
+    let nodes = cluster.ctl_ok(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]);
+    let leader = (1..=3).find(|node| nodes.contains(&format!("node-{node} Leader"))).unwrap();
+    let survivor = leader % 3 + 1;
+    pebble.set_address("shop.test", cluster.address(survivor));
+
+    // The validation cannot finish until the leader is dead.
+    filter_port_80(&cluster, "drop");
+    create_service(&cluster, "shop.test:8000");
+    eventually(
+        "the CA validates",
+        || if pebble.count(VALIDATING) > 0 { Ok(()) } else { Err(cluster.logs()) },
+    );
+    cluster.kill(leader);
+    filter_port_80(&cluster, "accept");
+    let first = wait_for_serial(&cluster, survivor, &pebble.root, |_| true);
+    cluster.restart(leader);
+    cluster.wait_voting(3);
+    wait_for_route(&cluster, &format!("{}:14000 valid", pebble.address));
+    for node in 1..=3 {
+        wait_for_serial(&cluster, node, &pebble.root, |serial| serial == first);
+    }
+    assert_eq!((pebble.count(ORDERED), pebble.count(ISSUED)), (1, 1));
+
+    cluster.ctl_ok(&["route", "renew", "shop.test"]);
+    let second = wait_for_serial(&cluster, 1, &pebble.root, |serial| serial != first);
+
+    cluster.ctl_ok(&["service", "rm", "shop"]);
+    wait_for_route(&cluster, "");
+    create_service(&cluster, "shop.test:8000");
+    cluster.wait_running("shop", 1);
+    for node in 1..=3 {
+        wait_for_serial(&cluster, node, &pebble.root, |serial| serial == second);
+    }
+    assert_eq!((pebble.count(ORDERED), pebble.count(ISSUED)), (2, 2));
+}
+
+#[test]
+fn status_explains_wrong_dns_and_a_closed_port() {
+    let Some((cluster, pebble)) = cluster_with_pebble() else { return };
+    cluster.ctl_fails(&["cluster", "update", "--acme-email", "nobody"], 1, "invalid ACME email address");
+    create_service(&cluster, "shop.test:8000");
+    wait_for_status(&cluster, "shop.test does not resolve");
+    wait_for_route(&cluster, &format!("{}:14000 failed", pebble.address));
+
+    pebble.set_address("shop.test", pebble.address);
+    cluster.ctl_ok(&["route", "renew", "shop.test"]);
+    wait_for_status(&cluster, &format!("shop.test resolves to {}, but the nodes have", pebble.address));
+
+    pebble.set_address("shop.test", cluster.address(2));
+    filter_port_80(&cluster, "reject with tcp reset");
+    cluster.ctl_ok(&["route", "renew", "shop.test"]);
+    wait_for_status(&cluster, "the CA cannot connect to port 80");
+
+    filter_port_80(&cluster, "accept");
+    cluster.ctl_ok(&["route", "renew", "shop.test"]);
+    wait_for_serial(&cluster, 1, &pebble.root, |_| true);
+    assert_eq!((pebble.count(ORDERED), pebble.count(ISSUED)), (4, 1));
+}
+
+#[test]
+fn the_local_ca_and_a_secret_supply_certificates() {
+    if !["curl", "openssl"].into_iter().all(require_program) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    load_image(&cluster);
+    create_service(&cluster, "shop.test:8000");
+    wait_for_route(&cluster, "local CA valid");
+    let local_ca = write(&cluster, "local-ca.pem", &cluster.ctl_ok(&["route", "ca"]));
+    let first = wait_for_serial(&cluster, 1, &local_ca, |_| true);
+    cluster.ctl_ok(&["route", "renew", "shop.test"]);
+    wait_for_serial(&cluster, 1, &local_ca, |serial| serial != first);
+    cluster.ctl_ok(&["service", "rm", "shop"]);
+
+    let put_secret = |verb: &str, content: String| {
+        let file = write(&cluster, "secret.pem", &content);
+        cluster.ctl_ok(&["secret", verb, "tls", &file.display().to_string()]);
+    };
+    let (pkcs1_key, rsa) = self_signed(&cluster, "genrsa -traditional 2048", "shop.test");
+    put_secret("create", format!("\u{feff}{pkcs1_key}{rsa}").replace('\n', "\r\n"));
+    create_service(&cluster, "shop.test:8000,tls-secret=tls");
+    wait_for_serial(&cluster, 1, &write(&cluster, "rsa.pem", &rsa), |_| true);
+    wait_for_route(&cluster, "secret tls valid");
+
+    let (sec1_key, ecdsa) = self_signed(&cluster, "ecparam -genkey -name prime256v1", "shop.test");
+    put_secret("update", format!("{ecdsa}{sec1_key}"));
+    let trusted = write(&cluster, "ecdsa.pem", &ecdsa);
+    let rotated = wait_for_serial(&cluster, 1, &trusted, |_| true);
+
+    put_secret("update", format!("{rsa}{sec1_key}"));
+    wait_for_status(&cluster, "the private key does not match");
+    let (other_key, other) = self_signed(&cluster, "ecparam -genkey -name prime256v1", "other.test");
+    put_secret("update", format!("{other}{other_key}"));
+    wait_for_status(&cluster, "(other.test) do not cover shop.test");
+    assert_eq!(served_serial(&cluster, 1, &trusted), Ok(rotated));
+}
+
+/// Pebble and its DNS server, in the network namespace of [`CA_NODE`].
+struct Pebble {
+    address: Ipv4Addr,
+    /// The root of the certificates that Pebble issues.
+    root: PathBuf,
+    log: PathBuf,
+    children: [Child; 2],
+}
+
+impl Pebble {
+    /// Also makes Pebble the cluster's CA.
+    fn start(cluster: &Cluster) -> Self {
+        let address = cluster.address(CA_NODE);
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let names = rcgen::CertificateParams::new([address.to_string()]).expect("an address");
+        let api_ca = write(cluster, "pebble.pem", &names.self_signed(&key).expect("a certificate").pem());
+        let config = json!({ "pebble": {
+            "listenAddress": format!("{address}:14000"),
+            "managementListenAddress": format!("{address}:15000"),
+            "certificate": api_ca,
+            "privateKey": write(cluster, "pebble.key", &key.serialize_pem()),
+            "httpPort": 80,
+        }});
+        write(cluster, "pebble.json", &config.to_string());
+        let listeners =
+            format!("-dns01={address}:8053 -management={address}:8055 -http01= -https01= -tlsalpn01=");
+        let children = [
+            spawn(cluster, "pebble-challtestsrv", &format!("{listeners} -defaultIPv4= -defaultIPv6=")),
+            spawn(cluster, "pebble", &format!("-config=pebble.json -dnsserver={address}:8053")),
+        ];
+        let directory = cluster.directory();
+        let pebble =
+            Self { address, root: directory.join("root.pem"), log: directory.join("pebble.log"), children };
+
+        let api_ca = api_ca.display().to_string();
+        let root_url = format!("https://{address}:15000/roots/0");
+        write(cluster, "root.pem", &eventually("Pebble listens", || curl(&["--cacert", &api_ca, &root_url])));
+        let url = format!("https://{address}:14000/dir");
+        eventually("Pebble serves its directory", || curl(&["--cacert", &api_ca, &url]));
+        let flags = ["--acme-directory", &url, "--acme-ca", &api_ca, "--acme-email", "admin@shop.test"];
+        cluster.ctl_ok(&["cluster", "update"].into_iter().chain(flags).collect::<Vec<_>>());
+        pebble
+    }
+
+    fn set_address(&self, host: &str, address: Ipv4Addr) {
+        let record = json!({ "host": host, "addresses": [address.to_string()] }).to_string();
+        for action in ["clear-a", "add-a"] {
+            let url = format!("http://{}:8055/{action}", self.address);
+            eventually("the DNS server takes a record", || curl(&["--data", &record, &url]));
+        }
+    }
+
+    fn count(&self, message: &str) -> usize {
+        fs::read_to_string(&self.log).expect("Pebble's log").matches(message).count()
+    }
+}
+
+impl Drop for Pebble {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", fs::read_to_string(&self.log).unwrap_or_default());
+        }
+        for child in &mut self.children {
+            let _ = child.kill();
+            let _ = child.wait_bounded();
+        }
+    }
+}
+
+fn spawn(cluster: &Cluster, program: &str, arguments: &str) -> Child {
+    let log = File::create(cluster.directory().join(format!("{program}.log"))).expect("a log file");
+    let mut command = Command::new(program);
+    command
+        .args(arguments.split(' '))
+        .envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "100")])
+        .current_dir(cluster.directory())
+        .stdout(log.try_clone().expect("a log file"))
+        .stderr(log);
+    cluster.network().spawn(CA_NODE, &mut command).expect("the program starts")
+}
+
+/// Three managers whose DNS queries all go to Pebble's DNS server. `None`: a program is missing.
+fn cluster_with_pebble() -> Option<(Cluster, Pebble)> {
+    if !["curl", "nft", "pebble", "pebble-challtestsrv"].into_iter().all(require_program) {
+        return None;
+    }
+    let cluster = Cluster::with(Options { nodes: CA_NODE, managers: 3, spares: 1, ..Options::default() });
+    let pebble = Pebble::start(&cluster);
+    let rules = format!(
+        "add table ip test_dns; \
+         add chain ip test_dns output {{ type nat hook output priority -110; }}; \
+         add rule ip test_dns output udp dport 53 dnat to {}:8053; \
+         add chain ip test_dns postrouting {{ type nat hook postrouting priority 90; }}; \
+         add rule ip test_dns postrouting udp dport 8053 masquerade",
+        pebble.address
+    );
+    for node in 1..=3 {
+        nft(&cluster, node, &rules);
+        // This setting and the masquerading are for a machine whose resolver has a loopback address.
+        let allow = || fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1");
+        cluster.network().within(node, allow).expect("the node's namespace").expect("a sysctl");
+    }
+    load_image(&cluster);
+    Some((cluster, pebble))
+}
+
+/// Acts as a firewall between the CA and port 80 of the nodes.
+fn filter_port_80(cluster: &Cluster, verdict: &str) {
+    let rules = format!(
+        "add table ip test_firewall; \
+         add chain ip test_firewall output {{ type filter hook output priority 0; }}; \
+         flush chain ip test_firewall output; \
+         add rule ip test_firewall output tcp dport 80 {verdict}"
+    );
+    nft(cluster, CA_NODE, &rules);
+}
+
+fn nft(cluster: &Cluster, node: u16, rules: &str) {
+    let namespace = cluster.network().netns_name(node);
+    run(Command::new("ip").args(["netns", "exec", &namespace, "nft", rules])).expect("valid rules");
+}
+
+fn load_image(cluster: &Cluster) {
+    let image = busybox_image("busybox:1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+}
+
+fn create_service(cluster: &Cluster, route: &str) {
+    let create =
+        format!("service create -d --name shop --stop-grace-period 1s --route {route} busybox:1 sh -c");
+    cluster.ctl_ok(&create.split(' ').chain([SERVER]).collect::<Vec<_>>());
+}
+
+/// A key from the `openssl` command `generate`, and its certificate.
+fn self_signed(cluster: &Cluster, generate: &str, host: &str) -> (String, String) {
+    let openssl = |arguments: &str| {
+        run(Command::new("openssl").args(arguments.split(' ')).current_dir(cluster.directory()))
+            .expect("openssl")
+    };
+    let key = openssl(generate);
+    write(cluster, "key.pem", &key);
+    (
+        key,
+        openssl(&format!(
+            "req -x509 -key key.pem -days 90 -subj /CN={host} -addext subjectAltName=DNS:{host}"
+        )),
+    )
+}
+
+/// Requests a page from a node while trusting only `root`. Returns the serial number of the node's certificate.
+fn served_serial(cluster: &Cluster, node: u16, root: &Path) -> Result<String, String> {
+    let (resolve, root) = (format!("shop.test:443:{}", cluster.address(node)), root.display().to_string());
+    let output =
+        curl(&["--resolve", &resolve, "--cacert", &root, "--write-out", "%{certs}", "https://shop.test/"])?;
+    let serial = output.lines().find_map(|line| line.strip_prefix("Serial Number:")).map(str::to_owned);
+    serial.filter(|_| output.starts_with("hello")).ok_or(output)
+}
+
+fn wait_for_serial(cluster: &Cluster, node: u16, root: &Path, is_expected: impl Fn(&str) -> bool) -> String {
+    eventually(&format!("node {node} serves the expected certificate"), || {
+        let serial = served_serial(cluster, node, root)?;
+        if is_expected(&serial) { Ok(serial) } else { Err(serial) }
+    })
+}
+
+fn wait_for_route(cluster: &Cluster, expected: &str) {
+    eventually(&format!("route ls shows {expected:?}"), || {
+        let output = cluster.ctl(&["route", "ls", "--format", "{{.Issuer}} {{.Certificate}}"]);
+        if output.code == 0 && output.stdout.trim() == expected { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+fn wait_for_status(cluster: &Cluster, expected: &str) {
+    eventually(&format!("status shows {expected:?}"), || {
+        let status = cluster.ctl(&["status", "--format", "json"]).stdout;
+        if status.contains(expected) { Ok(()) } else { Err(status) }
+    });
+}
+
+fn write(cluster: &Cluster, name: &str, content: &str) -> PathBuf {
+    let path = cluster.directory().join(name);
+    fs::write(&path, content).expect("a writable directory");
+    path
+}
+
+fn curl(arguments: &[&str]) -> Result<String, String> {
+    let options = ["--silent", "--show-error", "--fail", "--max-time", "5", "--noproxy", "*"];
+    run(Command::new("curl").args(options).args(arguments))
+}
+
+fn run(command: &mut Command) -> Result<String, String> {
+    let output = run_bounded(command).map_err(|error| error.to_string())?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}

@@ -1,0 +1,154 @@
+//! HTTP routes through real proxies on several nodes. The proxy's own behaviour is tested in `agent/ingress`.
+#![allow(clippy::unwrap_used, reason = "test helpers")]
+
+use std::time::Duration;
+
+use swarm_tests::e2e::{
+    Cluster, Options, RouteClient, RouteLoad, binary, demo_image, eventually, kill, proxy_pids,
+};
+
+fn start(options: Options) -> Cluster {
+    let cluster = Cluster::with(options);
+    let archive = demo_image("demo:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", archive.to_str().unwrap()]);
+    cluster
+}
+
+fn run(cluster: &Cluster, line: &str) -> String {
+    cluster.ctl_ok(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn fails(cluster: &Cluster, line: &str, expected: &str) {
+    let output = cluster.ctl(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.code != 0 && output.stderr.contains(expected), "{line}: {output:?}");
+}
+
+fn https(cluster: &Cluster, node: u16) -> RouteClient {
+    let mut client = RouteClient::https(cluster, node, "shop.test");
+    client.wait("/");
+    client
+}
+
+#[test]
+fn a_route_is_served_by_every_node_until_it_is_removed() {
+    let cluster = start(Options { nodes: 2, ..Options::default() });
+    assert!(proxy_pids(&cluster, 1).is_empty());
+    run(&cluster, "service create --name web --route shop.test:80 --constraint node.hostname==node-1 demo:1");
+    run(&cluster, "service create --name api -e VERSION=api --route shop.test/api:80,tls=off demo:1");
+    for node in [1, 2] {
+        let mut client = https(&cluster, node);
+        assert!(client.wait("/apiary").contains("version=1"));
+        eventually("the second route works", || {
+            client.wait("/api/x").contains("version=api").then_some(()).ok_or(String::new())
+        });
+        let redirect = RouteClient::http(cluster.address(node), "shop.test").get("/a?b").unwrap();
+        assert!(
+            redirect.status == 308 && redirect.head.contains("location: https://shop.test/a?b"),
+            "{redirect:?}"
+        );
+        assert_eq!(RouteClient::http(cluster.address(node), "other.test").get("/").unwrap().status, 404);
+    }
+    assert_eq!(run(&cluster, "route ls --format {{.URL}}"), "https://shop.test\nhttp://shop.test/api\n");
+
+    let status = std::fs::read_to_string(format!("/proc/{}/status", proxy_pids(&cluster, 2)[0])).unwrap();
+    for expected in ["Uid:\t65534\t65534\t65534", "CapEff:\t0000000000000000", "Seccomp:\t2"] {
+        assert!(status.contains(expected), "{status}");
+    }
+    eventually("the access log has the request and its client", || {
+        let log = std::fs::read_to_string(cluster.data(2).join("agent/proxy/access.log")).unwrap_or_default();
+        let [a, b, c, _] = cluster.address(2).octets();
+        let is_logged = |line: &str| line.contains("/apiary") && line.contains(&format!("{a}.{b}.{c}."));
+        log.lines().any(is_logged).then_some(()).ok_or(log)
+    });
+
+    fails(
+        &cluster,
+        "service create --name x --route shop.test:80 demo:1",
+        "route shop.test is already in use by service \"web\"",
+    );
+    fails(
+        &cluster,
+        "service create --name x -p 443:80 demo:1",
+        "port 443/tcp is already in use by the HTTP proxy",
+    );
+    fails(
+        &cluster,
+        "service create --name x -l com.docker.stack.namespace=b --route shop.test/b:80 demo:1",
+        "same stack",
+    );
+
+    run(&cluster, "service update --route-add closed.test:81,tls=off api");
+    eventually("status reports the closed port", || {
+        let output = cluster.ctl(&["status"]);
+        (output.code == 1 && output.stdout.contains("port 81")).then_some(()).ok_or(output.stdout)
+    });
+
+    run(&cluster, "service rm web api");
+    eventually("the proxies stop", || {
+        [1, 2].iter().all(|it| proxy_pids(&cluster, *it).is_empty()).then_some(()).ok_or(String::new())
+    });
+    run(&cluster, "service create --name plain -p 80:80 demo:1");
+    swarm_tests::e2e::get(cluster.endpoint(2, 80));
+    cluster.finish();
+}
+
+#[test]
+fn no_request_fails_during_updates_a_renewal_and_an_upgrade() {
+    let mut cluster = start(Options { nodes: 2, ..Options::default() });
+    // SIGKILL ends requests at once, so only the drain can save them.
+    run(&cluster, "service create --name web --replicas 2 --stop-signal KILL --route shop.test:80 demo:1");
+    let load = RouteLoad::start([1, 2, 1, 2].map(|node| https(&cluster, node)), "/sleep/20");
+    let slow = RouteLoad::start([1, 2].map(|node| https(&cluster, node)), "/sleep/3000");
+    run(&cluster, "service update --env-add VERSION=2 web");
+    cluster.ctl_ok(&["service", "update", "--args", "serve 81", "--route-add", "shop.test:81", "web"]);
+    run(&cluster, "route renew shop.test");
+    run(&cluster, "service update --replicas 1 --update-order stop-first web");
+    run(&cluster, "service update --env-add VERSION=3 web");
+
+    let old = proxy_pids(&cluster, 2);
+    cluster.kill(2);
+    assert!(https(&cluster, 2).wait("/").contains("version=3"));
+    cluster.restart(2);
+    cluster.wait_node(2, "Ready");
+    assert_eq!(proxy_pids(&cluster, 2), old, "the same version keeps its proxy");
+    cluster.install(2, &binary("swarmd"));
+    cluster.restart_daemon(2);
+    eventually("the new proxy has replaced the old one", || match proxy_pids(&cluster, 2) {
+        new if new.len() == 1 && new != old => Ok(()),
+        both => Err(format!("{both:?}")),
+    });
+    run(&cluster, "service update --env-add VERSION=4 web");
+    for load in [load, slow] {
+        let (requests, failures) = load.stop();
+        assert!(requests > 2 && failures.is_empty(), "of {requests}: {failures:?}{}", cluster.logs());
+    }
+
+    cluster.kill(2);
+    kill(proxy_pids(&cluster, 2)[0]);
+    assert!(https(&cluster, 2).wait("/").contains("version=4"), "a crashed proxy returns without a daemon");
+    cluster.restart(2);
+    cluster.finish();
+}
+
+#[test]
+fn a_new_leader_lets_requests_finish() {
+    let mut cluster = start(Options { nodes: 3, managers: 3, ..Options::default() });
+    run(
+        &cluster,
+        "service create --name web --stop-signal KILL --constraint node.hostname==node-2 --route shop.test:80 demo:1",
+    );
+    let (mut slow, mut probe) = (https(&cluster, 3), https(&cluster, 3));
+    let request = std::thread::spawn(move || slow.get("/sleep/15000"));
+    std::thread::sleep(Duration::from_millis(500));
+    run(&cluster, "service update -d --env-add VERSION=2 web");
+    eventually("the old task is removed from the route", || {
+        let old = cluster.tasks("web").into_iter().any(|task| task.desired == "Shutdown");
+        (old && probe.wait("/").contains("version=2")).then_some(()).ok_or(String::new())
+    });
+    cluster.kill(1);
+    let response = request.join().unwrap().unwrap();
+    assert!(response.status == 200 && response.body.contains("version=1"), "{response:?}");
+    cluster.restart(1);
+    cluster.wait_voting(3);
+    cluster.finish();
+}
