@@ -38,6 +38,9 @@ use crate::questions::{Questions, TaskAnswer};
 use crate::tunnel_check::Tunnels;
 
 const UNSUPPORTED: &str = "this operation is not supported by the node's swarmd version";
+const NOT_RESTARTABLE: &str = "cannot restart the container in place: its task is not on this node, or does not have in-place restarts enabled";
+const NO_REQUEST: &str =
+    "protocol error: the client opened a stream to this node (e.g. exec, attach, cp) but sent no request";
 
 /// Streams at the same time, of those who only look and of all others; one more is not answered, and its manager says so.
 const STREAMS_LIMIT: usize = 128;
@@ -114,10 +117,7 @@ impl Node {
         let mut client = TaskStreamsClient::new(channel);
         let mut inbound = client.answer(ReceiverStream::new(messages)).await?.into_inner();
         let Some(wire::ToTask { message: Some(Heard::Begin(begin)) }) = inbound.message().await? else {
-            return Err(Status::invalid_argument(
-                "protocol error: the client opened a stream to this node (e.g. exec, attach, cp) but sent \
-                 no request",
-            ));
+            return Err(Status::invalid_argument(NO_REQUEST));
         };
         let ends = (inbound, outbound);
         if let Some(What::BackUpVolume(wanted)) = begin.what {
@@ -153,17 +153,7 @@ impl Node {
             Some(What::Kill(_)) => self.signal(task, Signal::KILL, ends).await,
             Some(What::Restart(_)) => match self.questions.restart(task).await {
                 true => confirm(ends).await,
-                false => {
-                    refuse(
-                        ends,
-                        not_tried(
-                            "cannot restart the container in place: its task is not on this node, or \
-                             does not have in-place restarts enabled"
-                                .to_owned(),
-                        ),
-                    )
-                    .await
-                }
+                false => refuse(ends, not_tried(NOT_RESTARTABLE.to_owned())).await,
             },
             Some(What::Signal(wanted)) => match wanted.signal.parse::<Signal>() {
                 Ok(signal) => {

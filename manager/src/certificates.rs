@@ -116,7 +116,9 @@ fn needs_attempt(CertificateView { source, record }: &CertificateView, now: Time
 
 /// For a host without TLS routes. A failure is kept until its retry, so that redeploying does not reset the backoff.
 fn is_obsolete(record: &HostCertificate, now: Timestamp) -> bool {
-    record.issued.as_ref().is_none_or(|issued| now >= issued.valid_until)
+    // A supplied key must not outlive its secret, from which it can be read again.
+    let is_supplied = |source: &CertificateSource| matches!(source, CertificateSource::Secret { .. });
+    record.issued.as_ref().is_none_or(|issued| now >= issued.valid_until || is_supplied(&issued.source))
         && record.failure.as_ref().is_none_or(|failure| now >= failure.retry_at)
 }
 
@@ -153,5 +155,8 @@ mod tests {
             valid_until: minute(10),
         });
         assert!(!is_obsolete(&record, minute(9)) && is_obsolete(&record, minute(10)));
+        record.issued.as_mut().unwrap().source =
+            CertificateSource::Secret { name: "tls".to_owned(), version: 1 };
+        assert!(is_obsolete(&record, minute(9)));
     }
 }

@@ -10,6 +10,7 @@ mod inbox;
 mod log_writer;
 mod sessions;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -18,10 +19,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use swarm_manager_core::api::{AnyAnswer, ApiError, Command, OwnState, Query, Request};
 use swarm_manager_core::interface::{
-    Capture, Config, Event, Leadership, Member, Operators, Publication, Recovered, RemovedNodes,
+    Capture, Config, CpuUse, Event, Leadership, Member, Operators, Publication, Recovered, RemovedNodes,
 };
 use swarm_manager_core::{ManagerCore, StartError};
-use swarm_model::{Autolock, EventId, ManagerMessage, NodeId, Principal, Registration};
+use swarm_model::{Autolock, EventId, ManagerMessage, NodeId, Principal, Registration, ServiceId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, oneshot, watch};
 
 use crate::checkpoint::{CheckpointError, CheckpointStore};
@@ -328,6 +329,13 @@ impl Engine {
     /// The connection to another manager broke.
     pub fn peer_lost(&self, peer: u64) {
         let _ = self.put(Item::Event(Event::PeerLost { peer }, None));
+    }
+
+    /// Passes a node's CPU use to the autoscaler. A full inbox drops the report, because the next report replaces it.
+    pub fn report_cpu(&self, node: NodeId, services: BTreeMap<ServiceId, CpuUse>) {
+        if let Ok(permit) = Arc::clone(&self.0.room).try_acquire_owned() {
+            let _ = self.put(Item::Event(Event::CpuReported { node, services }, Some(permit)));
+        }
     }
 
     /// Changes from now on.

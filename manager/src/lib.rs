@@ -16,6 +16,7 @@ mod images;
 mod raft_transport;
 mod task_logs;
 mod task_streams;
+mod traffic;
 mod usage;
 
 pub mod engine;

@@ -48,6 +48,7 @@ use crate::raft_transport::Peers;
 use crate::server::Listener;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
+use crate::traffic::TrafficStore;
 use crate::usage::UsageStore;
 use autolock::follow_autolock;
 use expel::expel;
@@ -224,6 +225,7 @@ impl Manager {
             logs: Logs::new(engine.clone()),
             task_streams: TaskStreams::default(),
             usage: UsageStore::default(),
+            traffic: TrafficStore::default(),
             authority: ClusterAuthority::new(engine.clone(), peers.clone()),
             keyring: keyring.clone(),
             peers: peers.clone(),
@@ -239,6 +241,7 @@ impl Manager {
             tokio::spawn(follow_autolock(engine.clone(), keyring.clone())),
             tokio::spawn(addresses::replicate(engine.clone(), peers.clone())),
             tokio::spawn(operations.usage.clone().record_history(engine.clock())),
+            tokio::spawn(operations.traffic.clone().record_history(engine.clone())),
             tokio::spawn(crate::alerts::run(engine.clone())),
             tokio::spawn(crate::certificates::run(engine.clone())),
             tokio::spawn(peers.follow(engine, losses)),

@@ -1,6 +1,7 @@
 //! The metrics listener: Prometheus metrics and HTTP service discovery. It is read-only and has no authentication.
 
 mod discovery;
+mod routes;
 mod series;
 
 use std::convert::Infallible;
@@ -8,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join3;
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::Full;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use swarm_manager_core::api::{ApiError, GetMetrics, ListScrapeTargets};
+use swarm_manager_core::api::{ApiError, GetMetrics, ListRoutes, ListScrapeTargets, ListTraffic};
 use swarm_manager_core::interface::Leadership;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -22,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::engine::Engine;
 use crate::usage::UsageStore;
+use routes::RouteMetrics;
 use series::Scrape;
 
 const MAX_CONNECTIONS: usize = 32;
@@ -112,16 +115,22 @@ impl Metrics {
     async fn scrape(&self) -> Result<Scrape, ApiError> {
         let is_leader = || matches!(*self.engine.leadership().borrow(), Leadership::Leader { .. });
         // A leader that has just lost its quorum still reports its Raft state.
-        let cluster = if is_leader() {
-            timeout(QUERY_TIMEOUT, self.engine.query(GetMetrics)).await.ok().and_then(Result::ok)
+        let answers = if is_leader() {
+            let engine = &self.engine;
+            let queries =
+                try_join3(engine.query(GetMetrics), engine.query(ListTraffic), engine.query(ListRoutes));
+            timeout(QUERY_TIMEOUT, queries).await.ok().and_then(Result::ok)
         } else {
             None
         };
+        let (cluster, routes) =
+            answers.map(|(cluster, traffic, routes)| (cluster, RouteMetrics::new(&traffic, &routes))).unzip();
         let raft = self.engine.own_state().await?;
         Ok(Scrape {
             raft,
             is_leader: is_leader(),
             cluster,
+            routes,
             usage: self.usage.totals(self.engine.clock().now()),
         })
     }

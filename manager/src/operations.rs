@@ -28,6 +28,7 @@ use crate::keys::Keyring;
 use crate::raft_transport::Peers;
 use crate::task_logs::Logs;
 use crate::task_streams::TaskStreams;
+use crate::traffic::TrafficStore;
 use crate::usage::UsageStore;
 pub use choose_builder::BuildCall;
 pub use docker_socket::TaskConnection;
@@ -47,6 +48,7 @@ pub struct Operations {
     pub logs: Logs,
     pub task_streams: TaskStreams,
     pub usage: UsageStore,
+    pub traffic: TrafficStore,
     pub authority: ClusterAuthority,
     pub keyring: Keyring,
     pub peers: Peers,

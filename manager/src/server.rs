@@ -28,6 +28,7 @@ mod sessions;
 mod stacks;
 mod task_streams;
 mod tasks;
+mod traffic;
 mod usage;
 mod views;
 mod volumes;

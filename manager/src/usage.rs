@@ -13,7 +13,7 @@ use crate::engine::Clock;
 
 /// The time between two points of a history.
 pub const STEP: Duration = Duration::from_secs(30);
-const HISTORY: Duration = Duration::from_hours(1);
+pub const HISTORY: Duration = Duration::from_hours(1);
 /// Agents report every 15 s, so one report may be lost.
 const REPORT_LIFE: Duration = Duration::from_secs(40);
 /// Further services get no history. At 2 KiB each, all histories take at most 20 MiB.

@@ -17,6 +17,7 @@ mod docker_login;
 mod failure;
 mod flags;
 mod interrupt;
+mod load_policy;
 mod older_managers;
 mod output;
 mod parse;

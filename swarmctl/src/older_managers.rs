@@ -10,8 +10,10 @@ use crate::failure::{Failure, Result};
 
 /// Fails if the managers would ignore a part of `spec`.
 pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()> {
-    // The manager reports an invalid spec, but an older manager would not notice an invalid route.
+    // The manager reports an invalid spec, but an older manager would not notice an invalid route or policy.
     let is_new = !spec.routes.is_empty()
+        || spec.autoscale.is_some()
+        || spec.canary.is_some()
         || ServiceSpec::try_from(spec.clone()).is_ok_and(|spec| spec.needs_format_13());
     if is_new && are_older(client).await? { Err(unsupported(&spec.name)) } else { Ok(()) }
 }

@@ -1,6 +1,7 @@
 //! Live progress of services towards a goal, from the managers' watch. Decides when a command is done, and when it
 //! cannot be: what is drawn and what is decided are both functions of [`Picture`].
 
+mod canary;
 mod convergence;
 mod draw;
 mod outages;
@@ -31,7 +32,7 @@ const REDRAW: Duration = Duration::from_millis(250);
 /// How long all tasks must run without a change to count as settled. A bad command or setting usually fails within it.
 const SETTLE: Duration = Duration::from_millis(250);
 
-/// Follows the service until the goal is reached.
+/// Follows the service until the goal is reached, or its canary update waits for traffic or an operator.
 ///
 /// # Errors
 /// The goal cannot be reached (with the tasks' own reason), was rolled back, or the time is over. Ctrl-C ends the
@@ -79,11 +80,11 @@ pub async fn wait_settled(client: &Client, services: Vec<v1::Service>, args: &Wa
     }
 }
 
-/// Fails if the goal cannot be reached any more.
+/// Whether the wait is over, which a held canary update also causes. Fails if the goal cannot be reached any more.
 fn is_reached(picture: &Picture, goal: Goal) -> Result<bool> {
     let name = name_of(&picture.service);
     match picture.verdict(goal, Instant::now()) {
-        Verdict::Going => Ok(false),
+        Verdict::Going => Ok(!goal.ends_tasks() && canary::is_held(picture)),
         Verdict::Reached => Ok(true),
         Verdict::RolledBack(message) => {
             let what = format!("the update of {name} failed and was rolled back");
@@ -207,6 +208,11 @@ impl<'a> Watching<'a> {
         updates.any(|it| it.state() == v1::update_status::State::RollbackCompleted && it.started_at >= time)
     }
 
+    /// Whether the services make no more progress until a canary update gets traffic or is promoted.
+    pub fn is_held(&self) -> bool {
+        canary::is_rollout_held(&self.pictures, Instant::now())
+    }
+
     /// See [`Picture::unhealthy`].
     pub fn unhealthy(&self) -> Option<String> {
         self.pictures.iter().find_map(Picture::unhealthy)
@@ -238,6 +244,11 @@ impl<'a> Watching<'a> {
     /// It is done: shows of a single service how that went.
     pub fn finish(mut self) {
         self.drawing.finish();
+        if !self.goal.ends_tasks() && self.pictures.iter().any(canary::is_held) {
+            // Also with --quiet, because the exit code does not show that the update is unfinished.
+            self.pictures.iter().filter_map(canary::hold_notice).for_each(|notice| eprintln!("{notice}"));
+            return;
+        }
         let incomplete =
             self.pictures.iter().filter(|it| !self.goal.ends_tasks() && it.has_only_unplaced_left());
         incomplete.filter_map(Picture::standstill).for_each(|reason| eprintln!("warning: {reason}"));
@@ -253,7 +264,8 @@ impl<'a> Watching<'a> {
             format!("timed out waiting for {name}; the operation continues in the background"),
         );
         let failure = failure.next(&self.subject.hint);
-        match self.pictures.iter().find_map(Picture::standstill) {
+        let canary = || self.pictures.iter().find_map(Picture::canary_message).map(str::to_owned);
+        match self.pictures.iter().find_map(Picture::standstill).or_else(canary) {
             Some(reason) => failure.why(reason),
             None => failure,
         }

@@ -9,28 +9,20 @@ use std::time::Duration;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, Scheme};
 use crate::request;
+use crate::socket::{self, MAX_BUFFER_BYTES, MAX_HEADER_BYTES};
 
-/// The request line and all headers. HTTP/1 also allows at most 100 headers, which is hyper's default.
-pub const MAX_HEADER_BYTES: usize = 64 << 10;
-/// The read buffer and the write buffer of an HTTP/1 connection, and the send buffer of an HTTP/2 stream.
-pub const MAX_BUFFER_BYTES: usize = 128 << 10;
 const MAX_STREAMS: u32 = 128;
 /// Streams that a client resets before they are served (CVE-2023-44487), or makes the proxy reset (CVE-2025-8671).
 const MAX_RESETS: usize = 128;
 /// The connection's window is larger, so that a few held uploads do not block the other streams.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
-/// Streams and WebSockets have no time limit, so TCP keepalive detects dead peers: after 60 + 4 * 15 s.
-const PROBE_AFTER: Duration = Duration::from_secs(60);
-const PROBE_INTERVAL: Duration = Duration::from_secs(15);
-const PROBES: u32 = 4;
 /// The pause while the bytes received so far do not determine the HTTP version.
 const PEEK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -39,17 +31,9 @@ pub async fn serve(stream: std::net::TcpStream, client: Arc<Client>) {
     let _ = negotiate(stream, client).await;
 }
 
-pub fn configure(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    sockopt::set_tcp_keepcnt(stream, PROBES)?;
-    Ok(sockopt::set_socket_keepalive(stream, true)?)
-}
-
 async fn negotiate(stream: std::net::TcpStream, client: Arc<Client>) -> io::Result<()> {
     let stream = TcpStream::from_std(stream)?;
-    configure(&stream)?;
+    socket::configure(&stream)?;
     let limit = client.shared.limits.handshake;
     // The futures are boxed so that a connection allocates only the variant that it uses.
     match client.scheme {

@@ -15,8 +15,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::endpoint::Endpoint;
 use crate::protocol::{self, Report, Table, Traffic};
-use crate::proxy::Shared;
 use crate::routing::{Route, Routing};
+use crate::shared::Shared;
 use crate::traffic::Meter;
 
 /// The connection is closed if the agent does not read a report for this long.

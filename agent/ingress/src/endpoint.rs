@@ -17,9 +17,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::connection::{self, MAX_BUFFER_BYTES, MAX_HEADER_BYTES};
-use crate::proxy::{Padded, shards};
-use crate::request::Upload;
+use crate::shards::{Padded, shards};
+use crate::socket::{self, MAX_BUFFER_BYTES, MAX_HEADER_BYTES};
+use crate::upload::Upload;
 
 /// Idle HTTP/1 connections per backend and thread.
 const MAX_IDLE: usize = 256;
@@ -173,7 +173,7 @@ impl Lease {
 
     pub async fn connect(&mut self, h2c: bool, limit: Duration) -> io::Result<()> {
         let stream = timeout(limit, TcpStream::connect(self.endpoint.address)).await??;
-        connection::configure(&stream)?;
+        socket::configure(&stream)?;
         let stream = TokioIo::new(stream);
         self.sender = Some(if h2c {
             let handshake = http2::Builder::new(TokioExecutor::new())

@@ -9,18 +9,25 @@ mod process;
 
 mod proxy;
 
-mod control;
-mod limits;
-mod routing;
-
-mod client;
 mod connection;
+mod control;
 mod request;
 
+mod client;
+mod shared;
+
+mod census;
 mod certificates;
+mod routing;
+
 mod endpoint;
 mod log;
 mod traffic;
+
+mod limits;
+mod shards;
+mod socket;
+mod upload;
 
 pub use limits::Limits;
 pub use process::{ARGUMENT, main};

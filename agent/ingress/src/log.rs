@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::proxy::{Padded, shards};
+use crate::shards::{Padded, shards};
 
 const ROTATE_BYTES: u64 = 10 << 20;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);

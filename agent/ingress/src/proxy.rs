@@ -14,16 +14,16 @@ use tokio::net::{TcpListener, UnixStream};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::census::Census;
 use crate::certificates::Certificates;
-use crate::client::{Census, Client, Scheme};
+use crate::client::{Client, Scheme};
 use crate::connection;
 use crate::control::Control;
 use crate::limits::Limits;
 use crate::log::{Log, Writer};
-use crate::routing::Routing;
+use crate::shared::Shared;
 
 const MAX_THREADS: usize = 8;
 /// The pause after `accept` fails, e.g. for lack of file descriptors.
@@ -53,29 +53,6 @@ pub struct Proxy {
     workers: Vec<Handle>,
     stop_workers: DropGuard,
     log_writer: Writer,
-}
-
-/// The state that all threads use.
-pub(crate) struct Shared {
-    pub limits: Limits,
-    pub threads: usize,
-    pub routing: ArcSwap<Routing>,
-    /// Wakes held requests.
-    pub table_changed: Notify,
-    pub certificates: Arc<Certificates>,
-    pub tls: TlsAcceptor,
-    pub census: Census,
-    pub draining: AtomicBool,
-    pub log: Arc<Log>,
-}
-
-/// Gives a thread's shard cache lines of its own.
-#[derive(Default)]
-#[repr(align(128))]
-pub(crate) struct Padded<T>(pub T);
-
-pub(crate) fn shards<T: Default>(threads: usize) -> Box<[Padded<T>]> {
-    (0..threads).map(|_| Padded::default()).collect()
 }
 
 impl Proxy {

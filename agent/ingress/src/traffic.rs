@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::protocol::{LATENCY_BOUNDS_MS, Traffic};
-use crate::proxy::{Padded, shards};
+use crate::shards::{Padded, shards};
 
 pub struct Meter {
     pub requests: Quota,

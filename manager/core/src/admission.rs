@@ -4,7 +4,9 @@
 //! checked again when the entry is applied, because other entries may come between; the answer is made only then.
 
 mod any;
+pub(crate) mod autoscale;
 pub(crate) mod backup;
+pub(crate) mod canary;
 pub(crate) mod certificates;
 mod claims;
 pub(crate) mod cluster;
@@ -94,6 +96,7 @@ pub struct Admission<'a> {
 
 /// Decided at once.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "returned once and never stored")]
 pub enum Decision {
     Propose(Admitted),
     /// It was done before: the answer can be read from the store.

@@ -5,8 +5,8 @@
 
 pub use crate::admission::{AnyCommand, Command};
 pub use crate::admission::{
-    backup::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*,
-    operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
+    backup::*, canary::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*,
+    node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
     task_visits::*, volume::*,
 };
 pub use crate::observed::node_health::Evidence;

@@ -3,16 +3,18 @@
 //! The shell drains its inbox, hands each event to `ManagerCore::handle`, ends the batch with one [`Event::Wakeup`], and
 //! then does the effects in their order. Nothing here knows a socket, a file, a thread or a clock.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_model::{
-    AgentMessage, Autolock, EventId, ManagerMessage, NodeId, Principal, Registration, Timestamp,
+    AgentMessage, Autolock, EventId, ManagerMessage, NodeId, Principal, Registration, ServiceId, Timestamp,
 };
 
 use crate::api::Request;
 pub use crate::observed::fleet::SessionId;
 pub use crate::observed::raft_membership::Member;
+pub use crate::observed::traffic::CpuUse;
 use crate::queries::AnyAnswer;
 use crate::store::Unsaved;
 pub use crate::store::{Capture, ObjectKey, Operators, RemovedNodes, StoredObject};
@@ -139,6 +141,11 @@ pub enum Event {
     },
     SessionClosed {
         session: SessionId,
+    },
+    /// A node's periodic report. It replaces the previous one.
+    CpuReported {
+        node: NodeId,
+        services: BTreeMap<ServiceId, CpuUse>,
     },
 }
 

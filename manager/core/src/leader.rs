@@ -13,6 +13,7 @@ mod encryption;
 mod format_negotiation;
 mod global;
 mod guests;
+mod load;
 mod lost_nodes;
 mod manager_addresses;
 mod moves;
@@ -68,6 +69,7 @@ pub(crate) struct Leader {
     mesh: Mesh,
     networks: Networks,
     routes: Routes,
+    autoscalers: load::Autoscalers,
     gates: Gates,
     pub(crate) plan: PlanState,
     /// Tasks that get no lease, and since when.
@@ -115,6 +117,7 @@ impl Leader {
             mesh: Mesh::new(term),
             networks: Networks::new(term),
             routes: Routes::new(term, store),
+            autoscalers: load::Autoscalers::default(),
             gates: Gates::default(),
             plan: PlanState::default(),
             // The leader before may have taken them away a moment ago.
@@ -152,6 +155,7 @@ impl Leader {
         }
         for service in store.services() {
             leader.mesh.set_service(service.id, &service.ports, service.spec.session_affinity, &[]);
+            leader.follow_load(service);
         }
         for task in store.tasks() {
             leader.plan.add_task(task, store);
@@ -238,7 +242,7 @@ impl Leader {
             match timer {
                 Timer::Fleet => self.judge_silences(store, now, watch, effects),
                 // That it wakes is all.
-                Timer::Look => {}
+                Timer::Look | Timer::Autoscale => {}
                 // Both are looked at in every flush.
                 Timer::Gates | Timer::Mesh => {}
                 Timer::Sweep => {

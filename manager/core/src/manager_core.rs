@@ -147,6 +147,11 @@ impl ManagerCore {
             }
             Event::SessionMessage { session, message } => self.session_message(session, message, effects),
             Event::SessionClosed { session } => self.session_closed(session),
+            Event::CpuReported { node, services } => {
+                if let Some(leader) = &mut self.leader {
+                    leader.observed.traffic.note_cpu(node, services, self.now);
+                }
+            }
         }
     }
 
@@ -187,6 +192,7 @@ impl ManagerCore {
         self.steer_encryption();
         self.steer_format();
         self.steer_stacks();
+        self.steer_replicas();
         self.propose_moves();
         self.propose_plan();
         if !self.gathers_writes() {

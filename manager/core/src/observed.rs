@@ -10,6 +10,7 @@ mod observations;
 pub(crate) mod raft_membership;
 mod restarts;
 mod serving;
+pub(crate) mod traffic;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ pub(crate) struct ObservedState {
     pub fleet: Fleet,
     pub tasks: Observations,
     pub serving: Serving,
+    pub traffic: traffic::Traffic,
     pub volumes: Volumes,
     pub facts: BTreeMap<NodeId, NodeFacts>,
     /// Restarts after a container exited, in place or as a new task. Services without restarts have no entry.
@@ -52,6 +54,7 @@ impl ObservedState {
             fleet: Fleet::default(),
             tasks: Observations::default(),
             serving: Serving::default(),
+            traffic: traffic::Traffic::default(),
             volumes: Volumes::of(store),
             facts: BTreeMap::new(),
             restarts: BTreeMap::new(),

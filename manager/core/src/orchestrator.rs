@@ -12,6 +12,7 @@
 //! - `guests`: tasks that shared the network of one that is gone are replaced;
 //! - `stopped`: a stopped service ends its tasks and decides nothing else; a started one fills its slots again;
 //! - `update`: whether the update at hand goes on, has failed or is complete, and which slots it replaces next;
+//! - `canary`: the steps that such an update passes first, by the requests of both versions;
 //! - `reconcile_slot`: each slot has one task that may run, or gets one (`restart` decides when);
 //! - `eviction`: slots leave nodes that are drained or no longer fit;
 //! - `reaper`: old records go.
@@ -20,6 +21,8 @@ mod input;
 mod plan;
 mod remark;
 
+pub(crate) mod autoscale;
+pub(crate) mod canary;
 pub(crate) mod cron;
 mod eviction;
 mod fence;

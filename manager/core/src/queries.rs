@@ -30,7 +30,7 @@ pub use monitoring::{
     BackupAge, ClusterMetrics, GetMetrics, ListNodeServices, ListScrapeTargets, ScrapeTarget,
 };
 pub use overview::{Explain, GetOverview};
-pub use routes::{CertificateView, ListCertificates, ListRoutes, RouteView};
+pub use routes::{CertificateView, ListCertificates, ListRoutes, ListTraffic, RouteView, TrafficView};
 pub(crate) use stacks::stack_view;
 pub use stacks::{GetStack, ListStacks};
 

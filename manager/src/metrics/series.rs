@@ -12,6 +12,7 @@ use swarm_manager_core::api::{
 };
 use swarm_model::{Availability, NodeCheck, NodeState, ServiceId};
 
+use super::routes::RouteMetrics;
 use crate::usage::{Totals, Usage};
 
 /// A gauge's name, its help text, and its value for an object. An object without a value has no series.
@@ -74,14 +75,20 @@ pub struct Scrape {
     pub is_leader: bool,
     /// Only on a leader with a quorum.
     pub cluster: Option<ClusterMetrics>,
+    /// Only on a leader with a quorum.
+    pub routes: Option<RouteMetrics>,
     pub usage: Totals,
 }
 
 impl Scrape {
     /// In the OpenMetrics text format.
-    pub fn into_text(self) -> String {
+    pub fn into_text(mut self) -> String {
         let (mut registry, mut body) = (Registry::default(), String::new());
+        let routes = self.routes.take();
         registry.register_collector(Box::new(self));
+        if let Some(routes) = routes {
+            registry.register_collector(Box::new(routes));
+        }
         text::encode(&mut body, &registry).expect("writing to a string cannot fail");
         body
     }

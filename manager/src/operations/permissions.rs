@@ -121,6 +121,7 @@ pub const TABLE: &[(&str, Audience, Way)] = &[
     ("Services/Create", Deployers, Write),
     ("Services/Get", Readers, Read),
     ("Services/List", Readers, Read),
+    ("Services/Promote", Deployers, Write),
     ("Services/Relocate", Deployers, Write),
     ("Services/Remove", Deployers, Write),
     ("Services/Rollback", Deployers, Write),

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
-use super::{Answers, Reply, answers, events, usage, views};
+use super::{Answers, Reply, answers, events, traffic, usage, views};
 use crate::operations::Operations;
 use crate::task_logs::{Target, Wanted};
 
@@ -90,7 +90,9 @@ impl Overview for OverviewCalls {
         };
         let service = story.subject.id.parse().ok().filter(|_| story.subject.kind == ObjectKind::Service);
         let usage = service.map(|service| usage::history(&self.operations.usage.history(service)));
-        Ok(Response::new(explanation(&story, last_words, usage)))
+        let traffic = service.map(|service| traffic::history(self.operations.traffic.history(service)));
+        let traffic = traffic.filter(|history| !history.series.is_empty());
+        Ok(Response::new(explanation(&story, last_words, usage, traffic)))
     }
 }
 
@@ -119,6 +121,7 @@ fn explanation(
     story: &Explanation,
     last_words: Vec<String>,
     usage: Option<v1::UsageHistory>,
+    traffic: Option<v1::TrafficHistory>,
 ) -> v1::Explanation {
     let fact = |Fact { name, items }: &Fact| v1::explanation::Fact {
         name: name.clone(),
@@ -140,6 +143,7 @@ fn explanation(
         history: story.history.iter().map(events::wire).collect(),
         last_words,
         usage,
+        traffic,
     }
 }
 

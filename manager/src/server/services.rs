@@ -1,6 +1,8 @@
 //! Services.
 
-use swarm_manager_core::api::{GetService, ListServices, RelocateService, RemoveService, RollbackService};
+use swarm_manager_core::api::{
+    GetService, ListServices, PromoteService, RelocateService, RemoveService, RollbackService,
+};
 use swarm_model::ServiceSpec;
 use swarm_proto::v1;
 use swarm_proto::v1::services_server::Services;
@@ -57,6 +59,13 @@ impl Services for Operations {
         let (by, v1::RollbackServiceRequest { service_id: service, version, to_revision }) = asked(request)?;
         let to_revision = Some(to_revision).filter(|revision| *revision != 0);
         let service = self.command(by, RollbackService { service, version, to_revision }).await?;
+        let service = Some(views::service(&service));
+        Ok(Response::new(v1::UpdateServiceResponse { service, warnings: Vec::new() }))
+    }
+
+    async fn promote(&self, request: Request<v1::PromoteServiceRequest>) -> Reply<v1::UpdateServiceResponse> {
+        let (by, v1::PromoteServiceRequest { service }) = asked(request)?;
+        let service = self.command(by, PromoteService(service)).await?;
         let service = Some(views::service(&service));
         Ok(Response::new(v1::UpdateServiceResponse { service, warnings: Vec::new() }))
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_manager_core::api::ListNodeServices;
+use swarm_manager_core::interface::CpuUse;
 use swarm_proto::v1;
 use tonic::{Request, Response};
 
@@ -24,6 +25,10 @@ impl v1::usage_server::Usage for Operations {
                 services.push((service, Usage { tasks, cpu_nanos, memory_bytes, connections }));
             }
         }
+        // An agent counts a task only once the task has a CPU rate.
+        let measured = services.iter().filter(|(_, usage)| usage.tasks > 0);
+        let cpu = measured.map(|(id, usage)| (*id, CpuUse { tasks: usage.tasks, nanos: usage.cpu_nanos }));
+        self.engine.report_cpu(node, cpu.collect());
         self.usage.report(node, services, self.engine.clock().now());
         Ok(Response::new(v1::UsageReportResponse {}))
     }

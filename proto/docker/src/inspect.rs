@@ -4,6 +4,7 @@
 //! own fields, and the values that differ from Docker's. The output is a released interface: only add to it.
 
 mod container_spec;
+mod load_policy;
 mod object;
 mod resources;
 mod route;

@@ -12,7 +12,8 @@ const PRIVATE_DOMAINS: [&str; 8] =
     ["localhost", "test", "example", "invalid", "local", "internal", "home.arpa", "alt"];
 /// Doubling from here causes at most five failures in the first hour, which is Let's Encrypt's limit.
 const FIRST_RETRY: Duration = Duration::from_mins(2);
-const LONGEST_RETRY: Duration = Duration::from_hours(2);
+/// Let's Encrypt pauses a host after 1,152 consecutive failures, which takes three years at this rate.
+const LONGEST_RETRY: Duration = Duration::from_hours(24);
 
 /// The cluster's settings and keys for automatic certificates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -51,6 +51,7 @@ impl ServiceSpec {
         known != *self
             || self.stopped
             || !self.routes.is_empty()
+            || self.autoscale.is_some()
             || self.task.container.docker_api.is_some()
             || self.ports.iter().any(|port| !port.host_ips.is_empty())
     }

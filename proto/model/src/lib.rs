@@ -5,7 +5,9 @@
 #![forbid(unsafe_code)]
 
 mod absence;
+mod autoscale;
 mod backup;
+mod canary;
 mod certificate;
 mod cluster;
 mod data;
@@ -48,7 +50,9 @@ mod validate;
 mod volume;
 
 pub use absence::{Absence, AbsenceCause, Departure, DepartureAnswer};
+pub use autoscale::Autoscale;
 pub use backup::{BackupCommand, BackupFailure, BackupPlace, BackupSchedule};
+pub use canary::{CanaryPolicy, CanaryStep, CanaryWait, CanaryWeight};
 pub use certificate::{
     AcmeOrder, AcmeSettings, CertificateFailure, CertificateSource, HostCertificate, IssuedCertificate,
     Issuers,

@@ -99,6 +99,7 @@ pub struct RoutesDelta {
 pub struct RoutedService {
     /// Each with the tasks that get its requests.
     pub routes: Vec<(Route, Vec<RouteBackend>)>,
+    pub canary: Option<crate::CanaryWeight>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

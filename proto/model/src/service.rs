@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss, PortSpec, Route, Schedule, ServiceId,
-    ServiceMode, SessionAffinity, TaskSpec, Timestamp, UpdatePolicy,
+    Autoscale, CanaryPolicy, CanaryStep, DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss,
+    PortSpec, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, TaskSpec, Timestamp, UpdatePolicy,
 };
 
 /// What the operator asked for. Never changed by the system.
@@ -44,6 +44,11 @@ pub struct ServiceSpec {
     pub stopped: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
+    /// The leader changes the replica count of `mode`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<Autoscale>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<CanaryPolicy>,
 }
 
 impl ServiceSpec {
@@ -138,4 +143,7 @@ pub struct UpdateStatus {
     /// All slots together, whatever the service's policy says of their number: who deploys so wants to see it now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub at_once: bool,
+    /// `None` once the update is promoted. A rollback keeps the step that it interrupted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<CanaryStep>,
 }

@@ -32,4 +32,34 @@ pub struct Requests {
 impl Requests {
     /// The upper bounds of the latency buckets. The last bucket has none.
     pub const LATENCY_BOUNDS_MS: [u32; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
+
+    pub fn total(&self) -> u64 {
+        self.responses.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// Responses with a 5xx status.
+    pub fn errors(&self) -> u64 {
+        self.responses[4]
+    }
+
+    /// The requests above the upper bound of a latency bucket.
+    pub fn slower_than(&self, bucket: usize) -> u64 {
+        self.latency.into_iter().skip(bucket + 1).fold(0, u64::saturating_add)
+    }
+
+    /// The first latency bucket that `percent` of the requests did not exceed.
+    pub fn percentile_bucket(&self, percent: u64) -> usize {
+        let allowed = u128::from(self.total()) * u128::from(100 - percent.min(100)) / 100;
+        let last = self.latency.len() - 1;
+        (0..last).find(|bucket| u128::from(self.slower_than(*bucket)) <= allowed).unwrap_or(last)
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        let own = self.responses.iter_mut().chain(&mut self.latency).chain([&mut self.latency_sum_micros]);
+        for (sum, count) in
+            own.zip(other.responses.iter().chain(&other.latency).chain([&other.latency_sum_micros]))
+        {
+            *sum = sum.saturating_add(*count);
+        }
+    }
 }

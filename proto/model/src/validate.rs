@@ -5,6 +5,7 @@ mod guest;
 mod health;
 mod mode;
 mod route;
+mod traffic;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,6 +46,7 @@ impl ServiceSpec {
         self.check_log_driver()?;
         guest::check(self)?;
         route::check(self)?;
+        traffic::check(self)?;
         container::check_network(self)?;
         health::check_port(self)
     }

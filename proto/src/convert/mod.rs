@@ -4,6 +4,7 @@ mod backup;
 mod fields;
 mod file;
 mod health;
+mod load_policy;
 mod mode;
 mod network;
 mod node;

@@ -55,6 +55,7 @@ impl From<&model::UpdateStatus> for wire::UpdateStatus {
             started_at: status.started_at.as_micros(),
             completed_at: time_or_zero(status.completed_at),
             message: status.message.clone(),
+            canary: status.canary.filter(|_| state == State::Updating).map(Into::into),
             from_revision: status.from_revision,
             to_revision: status.to_revision,
         }

@@ -87,7 +87,9 @@ fn routed_service(
         let backends = backends.into_iter().map(backend).collect::<Result<_, ConvertError>>()?;
         routes.push((required("route", route)?.try_into()?, backends));
     }
-    let row = (!routes.is_empty()).then(|| Arc::new(model::RoutedService { routes }));
+    let canary = nonzero(service.canary_revision)
+        .map(|revision| model::CanaryWeight { revision, percent: service.canary_percent });
+    let row = (!routes.is_empty()).then(|| Arc::new(model::RoutedService { routes, canary }));
     Ok((parse("service id", &service.service_id)?, row))
 }
 
@@ -104,7 +106,14 @@ impl From<&model::RoutesDelta> for wire::RoutesDelta {
                     route: Some(route.into()),
                     backends: backends.iter().map(backend).collect(),
                 });
-            wire::RoutedService { service_id: id.to_string(), routes: routes.collect() }
+            let canary = row.as_ref().and_then(|row| row.canary);
+            let (canary_revision, canary_percent) = canary.map_or((0, 0), |it| (it.revision, it.percent));
+            wire::RoutedService {
+                service_id: id.to_string(),
+                routes: routes.collect(),
+                canary_revision,
+                canary_percent,
+            }
         });
         let hosts = delta.hosts.iter().map(|(host, keys)| {
             let model::HostKeys { certificate, challenge } = keys.as_deref().cloned().unwrap_or_default();

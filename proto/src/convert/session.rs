@@ -99,20 +99,7 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             Message::RoutesApplied(it) => Self::Message(model::AgentMessage::RoutesApplied(it.try_into()?)),
             Message::Traffic(report) => Self::Message(model::AgentMessage::Traffic(traffic_report(report)?)),
             Message::NeedFull(_) => Self::Message(model::AgentMessage::NeedFull),
-            Message::Certified(certified) => {
-                if certified.root_digest.len() > MAX_DIGEST_BYTES {
-                    return Err(too_large(
-                        "length in bytes of the root CA certificate's digest",
-                        certified.root_digest.len(),
-                        MAX_DIGEST_BYTES,
-                    ));
-                }
-                Self::Message(model::AgentMessage::Certified(model::Certificate {
-                    root: certified.root_digest,
-                    made_at: model::Timestamp::from_micros(certified.made_at),
-                    ends_at: model::Timestamp::from_micros(certified.ends_at),
-                }))
-            }
+            Message::Certified(it) => Self::Message(model::AgentMessage::Certified(certificate(it)?)),
             Message::Leaving(_) => Self::Message(model::AgentMessage::Leaving),
             Message::HostsAnswered(hosts) if !hosts.unanswered_node_ids.is_empty() => {
                 Self::Message(model::AgentMessage::HostsUnanswered(node_ids(&hosts.unanswered_node_ids)?))
@@ -122,6 +109,18 @@ impl TryFrom<wire::AgentMessage> for FromAgent {
             }
         })
     }
+}
+
+fn certificate(certified: wire::agent_message::Certified) -> Result<model::Certificate, ConvertError> {
+    if certified.root_digest.len() > MAX_DIGEST_BYTES {
+        let what = "length in bytes of the root CA certificate's digest";
+        return Err(too_large(what, certified.root_digest.len(), MAX_DIGEST_BYTES));
+    }
+    Ok(model::Certificate {
+        root: certified.root_digest,
+        made_at: model::Timestamp::from_micros(certified.made_at),
+        ends_at: model::Timestamp::from_micros(certified.ends_at),
+    })
 }
 
 fn node_ids(ids: &[String]) -> Result<Vec<model::NodeId>, ConvertError> {

@@ -45,6 +45,8 @@ impl TryFrom<wire::ServiceSpec> for model::ServiceSpec {
             depends_on: mode::dependencies(spec.depends_on)?,
             schedule: spec.schedule.map(TryInto::try_into).transpose()?,
             routes: spec.routes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            autoscale: spec.autoscale.map(Into::into),
+            canary: spec.canary.map(Into::into),
         };
         spec.validate()?;
         Ok(spec)
@@ -72,6 +74,8 @@ impl From<&model::ServiceSpec> for wire::ServiceSpec {
             depends_on: mode::wire_dependencies(&spec.depends_on),
             schedule: spec.schedule.as_ref().map(Into::into),
             routes: spec.routes.iter().map(Into::into).collect(),
+            autoscale: spec.autoscale.as_ref().map(Into::into),
+            canary: spec.canary.as_ref().map(Into::into),
         }
     }
 }

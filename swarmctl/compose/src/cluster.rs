@@ -6,6 +6,7 @@ mod anonymous_volumes;
 mod build;
 mod draft;
 mod key_support;
+mod load_policy;
 mod local_files;
 mod local_tree;
 mod mounts;

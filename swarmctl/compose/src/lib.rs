@@ -20,6 +20,7 @@ mod yaml;
 
 // What it means.
 mod keys;
+pub mod load_policy_syntax;
 pub mod route_syntax;
 mod shell_words;
 mod units;

@@ -76,6 +76,12 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Skip the remaining steps of a canary update, so that the new version replaces all tasks
+    Promote {
+        service: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Abandon the data on an unavailable node, and start the waiting tasks on other nodes without it
     Relocate {
         #[command(flatten)]

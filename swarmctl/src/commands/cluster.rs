@@ -61,13 +61,9 @@ pub async fn run(client: &Client, command: ClusterCommand) -> Result<()> {
         }
         ClusterCommand::Recover { yes } => recovery::recover(client, yes).await?,
         ClusterCommand::Join { token, managers, advertise_addr, data_path_addr } => {
-            let request = v1::JoinRequest {
-                token,
-                managers,
-                advertise_address: advertise_addr.unwrap_or_default(),
-                data_address: data_path_addr.unwrap_or_default(),
-            };
-            join(client, request).await?;
+            let (advertise_address, data_address) =
+                (advertise_addr.unwrap_or_default(), data_path_addr.unwrap_or_default());
+            join(client, v1::JoinRequest { token, managers, advertise_address, data_address }).await?;
         }
         ClusterCommand::Reconnect { managers, advertise_addr: advertise, data_path_addr: data } => {
             reconnect(client, managers, advertise, data).await?;

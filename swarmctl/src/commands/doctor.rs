@@ -96,16 +96,7 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
         finding("nodes", Warning, &found, "on that node: swarmctl cluster doctor")
     }));
     findings.extend(nodes.iter().flat_map(of_conditions));
-    let mut versions: Vec<&str> =
-        nodes.iter().filter_map(|node| node.engine.as_ref()).map(|it| it.version.as_str()).collect();
-    versions.sort_unstable();
-    versions.dedup();
-    findings.push(match &versions[..] {
-        [_] | [] => finding("versions", Fine, &format!("all nodes run swarmd {}", versions.concat()), ""),
-        _ => {
-            finding("versions", Warning, &versions.join(", "), "upgrade all nodes to the same swarmd version")
-        }
-    });
+    findings.push(of_versions(&nodes));
     let volumes = client.volumes().list(v1::ListVolumesRequest {}).await;
     let volumes = volumes.map(|answer| answer.into_inner().volumes).unwrap_or_default();
     let late =
@@ -120,6 +111,19 @@ async fn of_cluster(client: &Client) -> Vec<v1::Finding> {
         findings.extend(network::doctor::examine(client, None).await.unwrap_or_default());
     }
     findings
+}
+
+fn of_versions(nodes: &[v1::Node]) -> v1::Finding {
+    let mut versions: Vec<&str> =
+        nodes.iter().filter_map(|node| node.engine.as_ref()).map(|it| it.version.as_str()).collect();
+    versions.sort_unstable();
+    versions.dedup();
+    match &versions[..] {
+        [_] | [] => finding("versions", Fine, &format!("all nodes run swarmd {}", versions.concat()), ""),
+        _ => {
+            finding("versions", Warning, &versions.join(", "), "upgrade all nodes to the same swarmd version")
+        }
+    }
 }
 
 fn of_conditions(node: &v1::Node) -> impl Iterator<Item = v1::Finding> {

@@ -37,6 +37,12 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<ExitCode> {
         return Err(Failure::usage("--replicas must be 1: swarmctl run starts a single container")
             .next("swarmctl service create --replicas …"));
     }
+    if spec.autoscale.is_some() || spec.canary.is_some() {
+        return Err(Failure::usage(
+            "--autoscale and --canary are not supported: swarmctl run starts a single container",
+        )
+        .next("swarmctl service create …"));
+    }
     if args.flags.task.restart_condition.is_none() {
         let restart = spec.task.get_or_insert_default().restart.get_or_insert_default();
         restart.condition = v1::restart_policy::Condition::None as i32;

@@ -1,4 +1,4 @@
-//! `service create|ls|ps|inspect|scale|update|rollback|relocate|logs|rm`.
+//! `service create|ls|ps|inspect|scale|update|rollback|promote|relocate|logs|rm`.
 
 mod pretty;
 
@@ -15,6 +15,7 @@ use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
+use crate::load_policy;
 use crate::older_managers;
 use crate::output::{ANY, Row, filter, print, short};
 use crate::progress::{self, Goal};
@@ -51,6 +52,7 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
         ServiceCommand::Scale { targets, wait } => scale(client, &targets, &wait).await,
         ServiceCommand::Update { service, flags, wait } => update(client, &service, &flags, &wait).await,
         ServiceCommand::Rollback { service, to, wait } => rollback(client, &service, to, &wait).await,
+        ServiceCommand::Promote { service, wait } => promote(client, &service, &wait).await,
         ServiceCommand::Relocate { args, wait } => relocate::relocate(client, &args, &wait).await,
         ServiceCommand::Logs(args) => logs::run(client, args).await,
         ServiceCommand::Rm { services, wait } => remove(client, &services, &wait).await,
@@ -90,6 +92,7 @@ pub fn generated_name(image: &str) -> String {
 async fn create_and_wait(client: &Client, flags: &CreateFlags, wait: &WaitArgs) -> Result<()> {
     flags.check().map_err(Failure::usage)?;
     let mut spec = flags.spec();
+    load_policy::check(&spec).map_err(Failure::usage)?;
     if spec.name.is_empty() {
         spec.name = generated_name(flags.image());
     }
@@ -158,6 +161,7 @@ async fn change_as(
         let service = get(client, name).await?;
         let mut spec = service.spec.clone().unwrap_or_default();
         edit(&mut spec);
+        load_policy::check(&spec).map_err(Failure::usage)?;
         older_managers::check_service(client, &spec).await?;
         let version = service.meta.map_or(0, |meta| meta.version);
         let request = v1::UpdateServiceRequest {
@@ -276,6 +280,20 @@ async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs)
         Err(failure) if failure.code == Code::RolledBack => Ok(()),
         other => other,
     }
+}
+
+async fn promote(client: &Client, name: &str, wait: &WaitArgs) -> Result<()> {
+    older_managers::require_current(client, "canary updates").await?;
+    let request = v1::PromoteServiceRequest { service: name.to_owned() };
+    let answer = client.services().promote(request).await?.into_inner();
+    let service = answer
+        .service
+        .ok_or_else(|| Failure::failed("invalid response from the manager: the service is missing"))?;
+    println!("{name}");
+    if let Some(update) = service.update.as_ref().filter(|_| !wait.quiet) {
+        eprintln!("{}", update.message);
+    }
+    follow(client, &service, Goal::Updated, wait).await
 }
 
 async fn remove(client: &Client, names: &[String], wait: &WaitArgs) -> Result<()> {

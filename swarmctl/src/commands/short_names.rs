@@ -85,7 +85,9 @@ fn arguments(command: &mut Command) -> Vec<&mut String> {
             ServiceCommand::Ps { services, .. } | ServiceCommand::Inspect { services, .. } => {
                 services.iter_mut().collect()
             }
-            ServiceCommand::Update { service, .. } | ServiceCommand::Rollback { service, .. } => {
+            ServiceCommand::Update { service, .. }
+            | ServiceCommand::Rollback { service, .. }
+            | ServiceCommand::Promote { service, .. } => {
                 vec![service]
             }
             ServiceCommand::Scale { targets, .. } => targets.iter_mut().map(|(name, _)| name).collect(),

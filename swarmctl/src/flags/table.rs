@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use swarm_proto::v1;
 
 use super::task::micros;
-use crate::{parse, routes};
+use crate::{load_policy, parse, routes};
 
 type Spec = v1::ServiceSpec;
 
@@ -77,6 +77,10 @@ static DEFINITIONS: &[Definition] = &[
     list("route", ("HOST[/PATH]:PORT", "HOST[/PATH]"), "Forward HTTPS requests for a host and path prefix to a container port, e.g. shop.example.com:8080, with an automatic certificate; options follow after commas: tls=off for plain HTTP, tls-secret=NAME for a secret with the PEM chain and key, strip-path to remove the prefix, protocol=h2c for gRPC, timeout=60s for the response headers, max-body=10M to limit request bodies",
         |spec, text| routes::add(&mut spec.routes, text),
         |spec, address| routes::remove(&mut spec.routes, address)),
+    value("autoscale", "KEY=VALUE,…|off", "Change the replica count with the load, e.g. min=2,max=10,cpu=0.5; min (default 1) and max (required) bound the count; cpu is the target CPUs per task and concurrency the target requests in flight per task, and 0 removes a target; scale-down-after (default 5m) is how long the load must be low before replicas are removed; an update keeps omitted keys",
+        load_policy::set_autoscale),
+    value("canary", "KEY=VALUE,…|on|off", "Send a growing share of the routes' clients to a new version before it replaces all tasks; steps are percentages (default 5:25:50); interval is the shortest duration of a step (default 1m); promote=manual waits for swarmctl service promote after the last step (default auto); on sets no key; an update keeps omitted keys",
+        load_policy::set_canary),
     list("constraint", ("KEY==VALUE", "KEY==VALUE"), "Placement constraint, e.g. node.labels.ssd==true",
         |spec, text| { put(&mut placement(spec).constraints, text.to_owned(), |a, b| squeezed(a) == squeezed(b)); Ok(()) },
         |spec, text| take(&mut placement(spec).constraints, |old| squeezed(old) == squeezed(text))),

@@ -328,9 +328,19 @@ impl Picture {
         now.duration_since(self.changed)
     }
 
+    /// The update's message, if the update is at a canary step.
+    pub fn canary_message(&self) -> Option<&str> {
+        let update = self.service.update.as_ref()?;
+        update.canary.is_some().then_some(update.message.as_str())
+    }
+
     /// Why it does not move on: the first slot that is not done, and what it says.
     pub fn standstill(&self) -> Option<String> {
-        let task = self.slots().into_iter().flatten().find(|task| !self.is_settled(task))?;
+        // The old version is meant to keep running during a canary's steps.
+        let is_kept =
+            |task: &v1::Task| self.canary_message().is_some() && state(task) == v1::TaskState::Running;
+        let task =
+            self.slots().into_iter().flatten().find(|task| !self.is_settled(task) && !is_kept(task))?;
         let of = format!("{}.{}", task.service_name, task.slot);
         Some(match (state(task), reason(task)) {
             (v1::TaskState::Running, _) => {

@@ -150,7 +150,8 @@ fn service_line(picture: &Picture, goal: Goal) -> String {
     let (done, replicas) = (picture.done(), picture.replicas() as usize);
     let filled = (done * BAR).checked_div(replicas).unwrap_or(BAR).min(BAR);
     let bar = format!("{}{}", "=".repeat(filled), "-".repeat(BAR - filled));
-    format!("{bar}  {done}/{replicas}  {}", picture.condition())
+    let condition = picture.canary_message().map_or_else(|| picture.condition(), str::to_owned);
+    format!("{bar}  {done}/{replicas}  {condition}")
 }
 
 /// Without the stack's in front.
@@ -213,6 +214,9 @@ fn overall(picture: &Picture, goal: Goal) -> String {
             if picture.is_job() {
                 let (done, all) = (picture.done(), picture.replicas());
                 return format!("job progress: {done} out of {all} complete{leaving}");
+            }
+            if let Some(message) = picture.canary_message() {
+                return format!("{} out of {} tasks{leaving}, {message}", picture.done(), picture.replicas());
             }
             let verify = if verifying { ", verify: monitoring the new tasks" } else { "" };
             format!("{} out of {} tasks{leaving}{verify}", picture.done(), picture.replicas())

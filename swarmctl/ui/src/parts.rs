@@ -4,11 +4,13 @@ mod command;
 mod dependency_graph;
 mod events;
 mod nodes;
+mod plot;
 mod problems;
 mod services;
 mod slots;
 mod tasks;
 mod timeline;
+mod traffic;
 mod usage;
 
 use std::collections::VecDeque;
@@ -29,6 +31,7 @@ pub use services::services;
 pub use slots::{big, small, summed};
 pub use tasks::tasks;
 pub use timeline::story;
+pub use traffic::traffic;
 pub use usage::usage;
 
 /// Who looks at what, and what is known.

@@ -9,6 +9,7 @@ pub mod exec;
 pub mod failover;
 pub mod fleet;
 pub mod idle;
+pub mod ingress;
 pub mod moves;
 pub mod network;
 pub mod node_loss;

@@ -3,8 +3,8 @@
 use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
-    balance, build, commit, docker_api, exec, failover, fleet, idle, moves, network, node_loss, overview,
-    scheduler, secret, shop, spread, start, store, submit, up, volume,
+    balance, build, commit, docker_api, exec, failover, fleet, idle, ingress, moves, network, node_loss,
+    overview, scheduler, secret, shop, spread, start, store, submit, up, volume,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -61,6 +61,8 @@ enum Benchmark {
     Balance(balance::Options),
     /// Memory of a manager and an agent while nothing happens (root)
     Idle(idle::Options),
+    /// HTTPS requests per second against nginx, Caddy and Traefik; failed requests during updates and canaries (root)
+    Ingress(ingress::Options),
     /// What the manager of a large fleet spends at rest, with a view open, and on changes in many networks
     Steady(fleet::steady::Options),
     /// `up` of many services of which nothing has changed, or of five services against Docker Compose (root)
@@ -106,6 +108,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::DockerApi(options) => docker_api::run(options)?,
         Benchmark::Balance(options) => balance::run(options)?,
         Benchmark::Idle(options) => idle::run(options)?,
+        Benchmark::Ingress(options) => ingress::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
         Benchmark::Shop(options) => shop::run(options)?,

@@ -57,6 +57,7 @@ mod stack_volumes;
 mod status;
 mod stop_and_start;
 mod text_files;
+mod traffic;
 mod ui;
 mod unregistered_volumes;
 mod up;

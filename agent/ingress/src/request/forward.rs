@@ -11,9 +11,9 @@ use hyper::body::{Body, Incoming};
 use tokio::time::timeout;
 
 use super::record::Record;
-use super::upload::{Progress, Upload};
 use crate::endpoint::{Endpoint, Lease};
 use crate::routing::Route;
+use crate::upload::{Progress, Upload};
 
 /// How often a request is passed to a connection. Failed connection attempts do not count.
 const MAX_ATTEMPTS: u32 = 3;
@@ -86,6 +86,18 @@ async fn acquire(
             };
             shared.log.warn(format_args!("cannot connect to {}: {error}", lease.endpoint.address));
             lease.endpoint.eject(shared.limits.ejection);
+            // The other version answers instead, which would hide a canary that does not listen.
+            if let Some(canary) =
+                route.spec.canary.filter(|it| it.revision == route.spec.backends[index].revision)
+            {
+                route.meter.count(
+                    thread,
+                    canary.revision,
+                    Instant::now(),
+                    StatusCode::BAD_GATEWAY.as_u16(),
+                    Duration::ZERO,
+                );
+            }
         }
         // Created before the table is read, so that no change is missed.
         let changed = shared.table_changed.notified();

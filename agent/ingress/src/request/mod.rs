@@ -2,7 +2,6 @@
 
 mod forward;
 mod headers;
-mod upload;
 
 mod download;
 mod record;
@@ -21,9 +20,9 @@ use hyper_util::rt::TokioIo;
 use self::download::{Content, Download};
 use self::forward::Target;
 use self::record::Record;
-pub use self::upload::Upload;
 use crate::client::{Client, Scheme};
 use crate::routing::{self, Route};
+use crate::upload::Upload;
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 const CANARY_BUCKETS: u8 = 100;

@@ -13,12 +13,12 @@ use hyper::upgrade::OnUpgrade;
 use serde::Serialize;
 
 use super::headers;
-use super::upload::Progress;
 use crate::client::Client;
 use crate::endpoint::Lease;
 use crate::protocol::Backend;
 use crate::routing::Route;
 use crate::traffic::Permit;
+use crate::upload::Progress;
 
 /// The status that nginx logs if the client leaves before the response.
 const CLIENT_CLOSED: u16 = 499;

@@ -93,3 +93,18 @@ async fn a_canary_gets_its_buckets_and_clients_keep_their_bucket() {
     assert!(off.contains("revision: 1") && !off.contains("set-cookie"));
     has(&ingress.get("empty", "/", "").await, "revision: 1");
 }
+
+#[tokio::test]
+async fn a_canary_that_refuses_connections_is_counted_as_failing() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let refusing =
+        Backend { address: socket.local_addr().unwrap().to_string().parse().unwrap(), revision: 2 };
+    let route = Route {
+        canary: Some(Canary { revision: 2, percent: 100 }),
+        ..route("a", "/", &[refusing, echo(1).await])
+    };
+    let mut ingress = Ingress::start(QUICK, vec![route]).await;
+    has(&ingress.get("a", "/", "").await, "revision: 1");
+    ingress.counts(2, [0, 0, 0, 0, 1]).await;
+}

@@ -67,7 +67,7 @@ struct Keeper {
     node: Arc<Local>,
     managers: Managers,
     wanted: watch::Receiver<Option<Arc<RouteTable>>>,
-    /// The supervisor was offered this daemon's program.
+    /// The supervisor has accepted this daemon's program. Until then, each new connection offers it again.
     is_upgraded: bool,
 }
 
@@ -85,10 +85,13 @@ impl Keeper {
             return self.wanted.changed().await.map_err(|error| error.to_string());
         }
         let netns = self.on_network(start).await?;
-        if !std::mem::replace(&mut self.is_upgraded, true)
-            && let Err(error) = self.upgrade(&netns).await
-        {
-            tracing::warn!(%error, "cannot upgrade the HTTP proxy; the previous version keeps serving routes");
+        if !self.is_upgraded {
+            match self.upgrade(&netns).await {
+                Ok(()) => self.is_upgraded = true,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot upgrade the HTTP proxy; the previous version keeps serving routes")
+                }
+            }
         }
         let stream = connect(&netns, CONTROL_SOCKET)
             .map_err(|error| format!("cannot connect to the proxy: {error}"))?;

@@ -4,8 +4,8 @@ use derive_more::From;
 
 use super::{Admission, Command, Decision};
 use super::{
-    backup::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*, node::*,
-    operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
+    backup::*, canary::*, certificates::*, cluster::*, file::*, image::*, move_volume::*, network::*,
+    node::*, operator::*, relocate::*, remove_copy::*, restore_volume::*, rollback::*, service::*, stack::*,
     task_visits::*, volume::*,
 };
 use crate::views::ApiError;
@@ -36,6 +36,7 @@ pub enum AnyCommand {
     CreateService(CreateService),
     UpdateService(UpdateService),
     RollbackService(RollbackService),
+    PromoteService(PromoteService),
     RelocateService(RelocateService),
     RemoveService(RemoveService),
     NoteVisit(NoteVisit),
@@ -92,6 +93,7 @@ impl AnyCommand {
             Self::CreateService(it) => it.admit(admission),
             Self::UpdateService(it) => it.admit(admission),
             Self::RollbackService(it) => it.admit(admission),
+            Self::PromoteService(it) => it.admit(admission),
             Self::RelocateService(it) => it.admit(admission),
             Self::RemoveService(it) => it.admit(admission),
             Self::NoteVisit(it) => it.admit(admission),

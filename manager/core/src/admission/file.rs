@@ -301,14 +301,16 @@ impl Admission<'_> {
             updates.push(ServiceUpdate {
                 service: service.id,
                 base: service.version,
-                spec,
+                spec: Arc::clone(&spec),
                 revision,
                 ports: service.ports.clone(),
                 // A job with a schedule waits for its time.
                 update: match service.spec.schedule {
                     Some(_) => service.update.clone(),
                     None if is_done => service.update.clone(),
-                    None => self.begun(service, revision),
+                    None => {
+                        self.begun(service, revision).map(|it| super::canary::started(it, service, &spec))
+                    }
                 },
             });
         }

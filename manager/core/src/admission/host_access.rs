@@ -89,6 +89,8 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         on_node_loss: _,
         depends_on: _,
         schedule: _,
+        autoscale: _,
+        canary: _,
         // These choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,

@@ -55,6 +55,11 @@ impl Command for RollbackService {
             from_revision: service.revision,
             to_revision: service.revision + 1,
             at_once: false,
+            canary: service
+                .update
+                .as_ref()
+                .filter(|_| service.canary_weight().is_some())
+                .and_then(|it| it.canary),
         };
         let Some(mut update) = rollback_update(service, to, ports, status) else {
             return Err(unknown_revision(service, to));

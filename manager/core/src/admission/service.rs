@@ -13,7 +13,7 @@ use super::guests::check_has_no_guests;
 use super::ports::{check_backends, publish};
 use super::{
     Admission, Admitted, Claims, Command, Decision, MAX_SERVICES, MAX_SPEC_BYTES, MAX_TASKS, Subject,
-    name_taken, routes,
+    autoscale, canary, name_taken, routes,
 };
 use crate::orchestrator::{self, cron};
 use crate::store::{Action, ServiceUpdate, volumes_of_slot};
@@ -61,6 +61,7 @@ impl Command for CreateService {
             let limit = MAX_SERVICES as u64;
             return Err(ApiError::TooLarge { what: "the number of services", size: limit + 1, limit });
         }
+        autoscale::bound_replicas(&mut spec, None)?;
         check_schedule(&spec, admission.now)?;
         admission.choose_files(&mut spec)?;
         admission.drop_implied_privilege_option(&mut spec);
@@ -141,6 +142,7 @@ impl Command for UpdateService {
                 ),
             }));
         }
+        autoscale::bound_replicas(&mut spec, Some(&service.spec))?;
         admission.choose_docker_api(&mut spec);
         admission.check_host_access(&spec, Some(&service.spec))?;
         check_follow_tag(&spec, Some(&service.spec))?;
@@ -171,12 +173,15 @@ impl Command for UpdateService {
                 from_revision: service.revision,
                 to_revision: revision,
                 at_once: false,
+                canary: None,
             }),
             // It waits for its time, unless somebody cannot.
             None if spec.schedule.is_some() && spec.task.force_update == service.spec.task.force_update => {
                 service.update.clone()
             }
-            None => admission.begun(service, revision).map(|update| UpdateStatus { at_once, ..update }),
+            None => admission
+                .begun(service, revision)
+                .map(|update| canary::started(UpdateStatus { at_once, ..update }, service, &spec)),
         };
         Ok(propose_update(
             admission,
@@ -322,6 +327,7 @@ impl Admission<'_> {
             from_revision: orchestrator::proven_revision(service),
             to_revision: revision,
             at_once: false,
+            canary: None,
         })
     }
 

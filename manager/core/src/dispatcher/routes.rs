@@ -15,7 +15,7 @@ use swarm_model::{
 use super::mesh::MAX_DISTANCE;
 use super::versioned_table::{Recipient, Table};
 use crate::interface::{Effect, SessionId};
-use crate::orchestrator::is_same;
+use crate::orchestrator::{is_same, makes_same_tasks};
 use crate::store::Store;
 
 /// Agents with an older state format cannot read the table.
@@ -179,9 +179,20 @@ fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
     for task in tasks {
         revisions.entry(task.revision).or_insert_with(|| effective_revision(service, task.revision));
     }
+    // The tasks of a canary that a newer one has overtaken must not share the old version's clients.
+    let proven = service
+        .canary_step()
+        .and(service.update.as_ref())
+        .and_then(|it| service.revisions.get(&it.from_revision));
+    let is_proven = |revision: &u64| {
+        proven.zip(service.revisions.get(revision)).is_some_and(|(a, b)| makes_same_tasks(a, b))
+    };
+    if revisions.keys().any(is_proven) {
+        revisions.retain(|own, effective| *effective == service.revision || is_proven(own));
+    }
     let backends = |route: &Route| {
         let backend = |task: &Arc<Task>| {
-            let revision = revisions[&task.revision];
+            let revision = *revisions.get(&task.revision)?;
             Some(RouteBackend {
                 address: SocketAddrV4::new(task.address?, port_at(service, route, revision)),
                 revision,
@@ -189,9 +200,8 @@ fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
         };
         tasks.iter().filter_map(backend).collect()
     };
-    RoutedService {
-        routes: service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect(),
-    }
+    let routes = service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect();
+    RoutedService { routes, canary: service.canary_weight() }
 }
 
 /// A task that the current revision does not replace counts as that revision.

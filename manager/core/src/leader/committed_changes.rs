@@ -44,6 +44,7 @@ impl Leader {
             Changed::ServiceRemoved(service) => {
                 self.mesh.remove_service(service.id);
                 self.routes.mark_service(service);
+                self.forget_load(service.id);
                 self.service_in_networks(service, store);
                 self.dirty_slots.forget(service.id);
                 self.dirty.insert(service.id);
@@ -137,6 +138,7 @@ impl Leader {
         self.tunnel_keys.remove(&node.id);
         self.observed.facts.remove(&node.id);
         self.observed.volumes.forget_node(node.id);
+        self.observed.traffic.forget_node(node.id);
         self.volumes_lost_node(store);
         self.rotation_dirty = true;
         self.encryption_dirty = true;
@@ -158,11 +160,13 @@ impl Leader {
             self.mesh.set_service(id, &service.ports, service.spec.session_affinity, &addresses);
         }
         before.into_iter().chain([&**service]).for_each(|it| self.routes.mark_service(it));
+        self.follow_load(service);
         let reaches_tasks = |before: &Service| {
             let has_routes = !before.spec.routes.is_empty() || !service.spec.routes.is_empty();
             before.ports != service.ports
                 || before.spec.labels != service.spec.labels
-                || has_routes && before.spec != service.spec
+                || has_routes
+                    && (before.revision, &before.spec.routes) != (service.revision, &service.spec.routes)
         };
         if before.is_some_and(reaches_tasks) {
             for task in store.tasks_of_service(id) {

@@ -141,7 +141,7 @@ impl Leader {
             AgentMessage::MeshApplied(version) => self.mesh.acknowledge(node, version),
             AgentMessage::NetworksApplied(version) => self.networks.acknowledge(node, version),
             AgentMessage::RoutesApplied(applied) => self.routes.acknowledge(node, applied),
-            AgentMessage::Traffic(_) => self.routes.start(),
+            AgentMessage::Traffic(entries) => self.hear_traffic(node, entries, store, now),
             AgentMessage::NeedFull => {
                 self.assignments.send_all_again(node);
                 self.files.send_all_again(node, store);

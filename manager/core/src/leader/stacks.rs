@@ -162,7 +162,9 @@ impl Leader {
                                 .node
                                 .is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
                     };
-                    let waits = now.since(update.started_at) >= DEADLINE
+                    // A canary has not proven its version, and may still roll the stack back.
+                    let waits = service.canary_step().is_none()
+                        && now.since(update.started_at) >= DEADLINE
                         && store.tasks_of_service(service.id).any(is_away);
                     return if waits { Progress::Done } else { Progress::UnderWay };
                 }
@@ -217,10 +219,13 @@ impl Leader {
             });
         // A new leader has to hear first what runs. One that waits for others has its time from when it begins.
         let since = stack.updated_at.max(self.observed.since);
-        let is_overdue = |begun: Timestamp| now.since(begun.max(since)) >= DEADLINE;
+        let is_overdue = |begun: Timestamp| {
+            now.since(begun.max(since)) >= DEADLINE && !is_held_by_canary(stack, store, now)
+        };
         let has_all = newest.len() as u64 >= wanted;
+        // The autoscaler may have just added slots, late in a deployment that waits for a canary.
         let (mut is_done, mut is_stuck) =
-            (has_all, !has_all && service.spec.depends_on.is_empty() && is_overdue(since));
+            (has_all, !has_all && service.spec.depends_on.is_empty() && is_overdue(service.updated_at));
         // A task of a global service waits for its node, and the deployment does not.
         let is_away = |task: &Task| {
             service.spec.mode.is_global()
@@ -321,4 +326,18 @@ fn is_gone(stack: &Stack, store: &Store) -> bool {
     !ends
         && networks.all(|network| store.services_on(&network.spec.name).next().is_some())
         && files.all(|file| store.services_with_file(file.kind, &file.name).next().is_some())
+}
+
+/// A canary may wait for days, so the deadline counts from the end of its update.
+fn is_held_by_canary(stack: &Stack, store: &Store, now: Timestamp) -> bool {
+    let names = stack.current().into_iter().flat_map(|revision| revision.services.keys());
+    let services = names.filter_map(|name| store.service_called(name)).filter(|it| it.spec.canary.is_some());
+    services.filter_map(|service| service.update.as_ref()).any(|update| match update.state {
+        UpdateState::Updating => true,
+        UpdateState::Completed => update.completed_at.is_some_and(|end| now.since(end) < DEADLINE),
+        UpdateState::Paused
+        | UpdateState::RollbackStarted
+        | UpdateState::RollbackPaused
+        | UpdateState::RollbackCompleted => false,
+    })
 }

@@ -18,6 +18,8 @@ pub(super) enum Timer {
     Sweep,
     /// Tasks that had to crowd may move.
     Spread,
+    /// The autoscaler measures the load.
+    Autoscale,
     /// Stacks may be further than they were.
     Stacks,
     /// A service asked to be looked at again: a restart delay, a monitored update.
@@ -44,6 +46,11 @@ impl Timers {
             self.by_time.remove(&(before, timer));
         }
         self.by_time.extend(at.map(|at| (at, timer)));
+    }
+
+    /// Keeps an earlier deadline.
+    pub fn set_earlier(&mut self, timer: Timer, at: Timestamp) {
+        self.set(timer, Some(self.by_timer.get(&timer).map_or(at, |known| at.min(*known))));
     }
 
     pub fn pop_due(&mut self, now: Timestamp) -> Option<Timer> {

@@ -127,6 +127,21 @@ impl ManagerCore {
         }
     }
 
+    /// Applies the autoscaler's decisions.
+    pub(super) fn steer_replicas(&mut self) {
+        let changes = self.leader.as_mut().map(|leader| leader.autoscale(&self.store, self.now));
+        for change in changes.into_iter().flatten() {
+            let service = change.service;
+            match self.look(&Principal::Manager, |admission| change.admit(admission)) {
+                Ok(decision) => self.do_itself(decision),
+                Err(error) => {
+                    tracing::warn!(service.id = %service, %error, "cannot autoscale the service; retrying later");
+                    self.leader.iter_mut().for_each(|leader| leader.postpone_autoscaling(service, self.now));
+                }
+            }
+        }
+    }
+
     /// Nodes that were demoted and have left are told so by the store.
     fn unseat(&mut self) {
         let Membership { voters, learners } = &self.raft_status.membership;

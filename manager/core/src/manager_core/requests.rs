@@ -305,7 +305,8 @@ impl ManagerCore {
             | Event::PersistFailed
             | Event::Checkpointed { .. }
             | Event::SessionMessage { .. }
-            | Event::SessionClosed { .. } => {}
+            | Event::SessionClosed { .. }
+            | Event::CpuReported { .. } => {}
         }
     }
 }

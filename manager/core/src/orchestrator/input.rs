@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{Service, Task, TaskStatus, Timestamp};
 
 use crate::observed::Crash;
+use crate::observed::traffic::CanarySample;
 
 /// A service and everything that exists of it, but for what is left out as clean.
 #[derive(Debug, Clone)]
@@ -25,6 +26,8 @@ pub struct ServiceInput<'a> {
     pub places: Places,
     /// Others have data that they can use only beside its tasks.
     pub carries_data: bool,
+    /// `None`: no canary step has had a request to the new version yet.
+    pub canary_sample: Option<CanarySample>,
 }
 
 /// Nodes that may have a task of a global service, by their number, which is their slot's.

@@ -25,7 +25,7 @@ pub(super) fn drop_surplus(
     builder: &mut PlanBuilder<'_>,
 ) {
     let dropped = match view.service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicated::surplus(slots, replicas, builder),
+        ServiceMode::Replicated { replicas } => replicated::surplus(slots, replicas, view.service, builder),
         ServiceMode::Global => global::surplus(slots, &view.places),
         ServiceMode::ReplicatedJob { completions, .. } => {
             slots.iter().map(|slot| slot.number).filter(|number| *number > completions).collect()

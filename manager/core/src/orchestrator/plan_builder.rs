@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_model::{TaskId, Timestamp, UpdateStatus};
 
 use super::{Remark, ServiceInput, ServicePlan, TaskAction, Waits};
+use crate::observed::traffic::CanarySample;
 
 /// Tasks that one plan removes.
 const MAX_REMOVED: usize = 100_000;
@@ -14,6 +15,7 @@ const MAX_REMARKS: usize = 100;
 pub(super) struct PlanBuilder<'i> {
     pub now: Timestamp,
     pub waits: Waits,
+    pub canary_sample: Option<CanarySample>,
     /// Whether any of the service's revisions makes guests.
     pub has_guests: bool,
     decides_since: Timestamp,
@@ -27,7 +29,16 @@ impl<'i> PlanBuilder<'i> {
         let (waits, decides_since) = (view.waits.clone(), view.decides_since);
         let has_guests = view.service.revisions.values().any(|spec| spec.carrier().is_some());
         let plan = ServicePlan::default();
-        Self { now, waits, has_guests, decides_since, plan, removed: 0, new_task_id }
+        Self {
+            now,
+            waits,
+            canary_sample: view.canary_sample,
+            has_guests,
+            decides_since,
+            plan,
+            removed: 0,
+            new_task_id,
+        }
     }
 
     pub fn into_plan(self) -> ServicePlan {

@@ -145,15 +145,11 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The revision of a new slot: of an update that failed and paused, the one before, which worked.
+    /// The revision of a new slot: of an update that failed and paused, or is a canary, the one before, which worked.
     pub fn revision_of_new_slots(&self) -> u64 {
         let before = self.update().map(|update| update.from_revision);
-        match self.phase() {
-            Phase::UpdatePaused => {
-                before.filter(|it| self.service.revisions.contains_key(it)).unwrap_or(self.revision())
-            }
-            Phase::Settled | Phase::Updating | Phase::RollingBack | Phase::RollbackPaused => self.revision(),
-        }
+        let is_unproven = self.phase() == Phase::UpdatePaused || self.service.canary_step().is_some();
+        before.filter(|it| is_unproven && self.service.revisions.contains_key(it)).unwrap_or(self.revision())
     }
 
     /// Whether slots with that revision keep it until the update comes to them.

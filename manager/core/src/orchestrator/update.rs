@@ -8,9 +8,10 @@ mod progress;
 
 use std::time::Duration;
 
-use swarm_model::{FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
+use swarm_model::{CanaryStep, FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
 
 use super::attempt::Attempt;
+use super::canary::{self, Verdict};
 use super::eviction;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
@@ -72,6 +73,7 @@ fn announced(target: &Target<'_>, builder: &PlanBuilder<'_>) -> UpdateStatus {
         from_revision: revision_before(target),
         to_revision: target.revision(),
         at_once: false,
+        canary: None,
     }
 }
 
@@ -107,7 +109,7 @@ enum Next {
     RollBack { to: u64, status: UpdateStatus },
 }
 
-fn next_status(target: &Target<'_>, progress: &Progress, builder: &PlanBuilder<'_>) -> Option<Next> {
+fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuilder<'_>) -> Option<Next> {
     let rolling_back = match target.phase() {
         Phase::Settled | Phase::UpdatePaused | Phase::RollbackPaused => return None,
         Phase::Updating => false,
@@ -115,17 +117,33 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &PlanBuilder<'
     };
     let status = target.update()?;
     let policy = target.policy();
+    let failure = || progress.failure_text();
+    if let Some(step) = target.service.canary_step() {
+        let is_running = progress.is_idle() && progress.waiting.len() <= kept_by_canary(step, progress);
+        let may_continue = !progress.has_failed(&policy) || policy.failure_action == FailureAction::Continue;
+        let spec = &target.service.spec;
+        match canary::judge((&spec.name, spec.canary.as_ref()), status, is_running, builder) {
+            Some(Verdict::Worse(reason)) => return Some(rollback(target, &reason, status, builder)),
+            Some(Verdict::Next(status)) if may_continue => return Some(Next::Status(status)),
+            Some(Verdict::Next(_)) | None => {}
+        }
+    }
     if progress.has_failed(&policy) {
         return match (rolling_back, policy.failure_action) {
             (_, FailureAction::Continue) => completed(progress, status, builder),
-            (false, FailureAction::Pause) => Some(Next::Status(paused(target, progress, status))),
-            (false, FailureAction::Rollback) => Some(rollback(target, progress, status, builder)),
+            (false, FailureAction::Pause) => Some(Next::Status(paused(target, &failure(), status))),
+            (false, FailureAction::Rollback) => Some(rollback(target, &failure(), status, builder)),
             (true, FailureAction::Pause | FailureAction::Rollback) => {
                 Some(Next::Status(rollback_paused(progress, status)))
             }
         };
     }
     completed(progress, status, builder)
+}
+
+/// The slots that keep the old version during this step.
+fn kept_by_canary(step: CanaryStep, progress: &Progress) -> usize {
+    progress.total().saturating_sub(canary::replicas(step, progress.total()))
 }
 
 fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'_>) -> Option<Next> {
@@ -145,28 +163,24 @@ fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'
     Some(Next::Status(UpdateStatus {
         state: if rolled_back { UpdateState::RollbackCompleted } else { UpdateState::Completed },
         completed_at: Some(builder.now),
+        canary: None,
         message,
         ..status.clone()
     }))
 }
 
-fn paused(target: &Target<'_>, progress: &Progress, status: &UpdateStatus) -> UpdateStatus {
+fn paused(target: &Target<'_>, failure: &str, status: &UpdateStatus) -> UpdateStatus {
     UpdateStatus {
         state: UpdateState::Paused,
-        message: legacy_text::update_paused(&progress.failure_text(), &target.service.spec.name),
+        message: legacy_text::update_paused(failure, &target.service.spec.name),
         ..status.clone()
     }
 }
 
-fn rollback(
-    target: &Target<'_>,
-    progress: &Progress,
-    status: &UpdateStatus,
-    builder: &PlanBuilder<'_>,
-) -> Next {
+fn rollback(target: &Target<'_>, failure: &str, status: &UpdateStatus, builder: &PlanBuilder<'_>) -> Next {
     let to = status.from_revision;
     if to == target.revision() || !target.service.revisions.contains_key(&to) {
-        let mut status = paused(target, progress, status);
+        let mut status = paused(target, failure, status);
         status
             .message
             .push_str(&format!(" (cannot roll back automatically: revision {to} is no longer stored)"));
@@ -176,10 +190,11 @@ fn rollback(
         state: UpdateState::RollbackStarted,
         started_at: builder.now,
         completed_at: None,
-        message: format!("update to revision {} failed: {}", target.revision(), progress.failure_text()),
+        message: format!("update to revision {} failed: {failure}", target.revision()),
         from_revision: target.revision(),
         to_revision: target.revision() + 1,
         at_once: status.at_once,
+        canary: status.canary,
     };
     Next::RollBack { to, status }
 }
@@ -235,6 +250,9 @@ pub(super) fn advance(
         Phase::Settled | Phase::Updating | Phase::UpdatePaused | Phase::RollbackPaused => 0,
     };
     next.truncate(allowed.saturating_sub(in_progress).max(idle));
+    if let Some(step) = target.service.canary_step() {
+        next.truncate(progress.waiting.len().saturating_sub(kept_by_canary(step, progress)));
+    }
     for at in &next {
         begin(&mut slots[*at], target, builder);
     }

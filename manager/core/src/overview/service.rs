@@ -333,7 +333,10 @@ fn under_way(
         (false, false) => "is being updated".to_owned(),
     };
     let undo = (!is_back).then(|| Remedy::anywhere(format!("swarmctl service rollback {name}")));
-    let (progress, expected_end) = progress(view, service, update, counts);
+    let (progress, expected_end) = match service.canary_step() {
+        Some(_) => (vec![update.message.clone()], None),
+        None => progress(view, service, update, counts),
+    };
     Some(UnderWay { subject, what, since: update.started_at, progress, expected_end, undo })
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_model::{CertificateSource, HostCertificate, Route, ServiceId};
+use swarm_model::{CertificateSource, HostCertificate, Requests, Route, ServiceId};
 
 use super::{Query, QueryInput};
-use crate::store::Store;
+use crate::store::{Store, stack_of};
 use crate::views::ApiError;
 
 /// By host and path.
@@ -73,5 +73,41 @@ impl Query for ListCertificates {
             store.routed_hosts().chain(store.certificates().map(|it| &it.host)).collect();
         let views = hosts.into_iter().map(|host| CertificateView::of(store, host));
         Ok(views.filter(|it| it.source.is_some() || store.certificate(&it.record.host).is_some()).collect())
+    }
+}
+
+/// The requests of every service with routes, since this leader was elected.
+#[derive(Debug, Clone)]
+pub struct ListTraffic;
+
+#[derive(Debug, Clone)]
+pub struct TrafficView {
+    pub service: ServiceId,
+    pub service_name: String,
+    /// Empty if the service belongs to no stack.
+    pub stack: String,
+    /// A route's address and a revision, with their requests. Revision 0 has those that reached no task.
+    pub routes: Vec<(String, u64, Requests)>,
+}
+
+impl Query for ListTraffic {
+    type Answer = Vec<TrafficView>;
+
+    fn answer(self, input: &QueryInput<'_>) -> Result<Vec<TrafficView>, ApiError> {
+        let totals = input.leader()?.observed.traffic.totals.iter();
+        let views = totals.filter_map(|(id, routes)| {
+            let spec = &input.store.service(*id)?.spec;
+            let routes = routes.iter().map(|((host, path, revision), requests)| {
+                (format!("{host}{}", path.trim_end_matches('/')), *revision, *requests)
+            });
+            let stack = stack_of(&spec.labels).unwrap_or_default().to_owned();
+            Some(TrafficView {
+                service: *id,
+                service_name: spec.name.clone(),
+                stack,
+                routes: routes.collect(),
+            })
+        });
+        Ok(views.collect())
     }
 }

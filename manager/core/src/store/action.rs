@@ -150,6 +150,13 @@ pub(crate) enum Action {
     CreateService(Box<Service>),
     /// `revision` is the current one, or the next if the task part of the spec, or its ports, changed.
     UpdateService(Box<ServiceUpdate>),
+    /// The autoscaler's change of the service at version `base`. It creates no revision.
+    ScaleService {
+        service: ServiceId,
+        base: u64,
+        replicas: u32,
+        reason: String,
+    },
     /// Progress of an update, while the service still is at `revision`.
     SetUpdateStatus {
         service: ServiceId,

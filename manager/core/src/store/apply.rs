@@ -223,6 +223,9 @@ impl Store {
             Action::NoteAbsence { node, cause, running } => self.note_absence(stamp, node, cause, running),
             Action::CreateService(service) => self.create_service(stamp, *service),
             Action::UpdateService(update) => self.update_service(stamp, *update),
+            Action::ScaleService { service, base, replicas, .. } => {
+                self.scale_service(stamp, service, base, replicas)
+            }
             Action::SetUpdateStatus { service, revision, update } => {
                 self.set_update_status(service, revision, update)
             }

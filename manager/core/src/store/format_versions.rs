@@ -36,7 +36,7 @@
 //!   stopped services; primary networks; `host-gateway`; ports at host addresses or from a range; created bind sources; writable configs;
 //!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
 //!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers;
-//!   the alert webhook; routes and their certificates.
+//!   the alert webhook; routes and their certificates; autoscaling; canary updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -45,21 +45,21 @@ use std::time::Duration;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use swarm_model::{
-    Absence, AbsenceCause, AcmeOrder, AcmeSettings, Actor, AnnouncedProblem, Autolock, Availability,
-    BackupCommand, BackupFailure, BackupPlace, BackupSchedule, CertificateFailure, CertificateSource,
-    ChosenAddress, Cluster, ClusterEncryption, ClusterId, Command, Condition, Constraint, ConstraintKey,
-    ContainerSpec, Content, DataOwner, DataPort, Demand, Departure, Dependency, DesiredState, Device,
-    DockerApiAccess, EndpointMode, EngineDescription, Enrolment, FailureAction, FileId, FileKey, FileKind,
-    FileObject, FileTarget, FileUse, FileVersion, GenericSupply, HealthCheck, HealthTest, Hook,
-    HostCertificate, Image, ImageRef, Invitation, IssuedCertificate, Issuers, JoinSecrets, Limits, LogDriver,
-    Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node, NodeId, NodeLoss, NodeRole, NodeSpec,
-    OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole, Outcome, Overlap, Placement, Platform,
-    PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource, RemovedNode, RemovedOperator, Resources,
-    RestartCondition, RestartPolicy, RootRotation, Route, RouteTls, Schedule, Secret, Service, ServiceId,
-    ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision, StackState, StackStatus,
-    TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit, UpdateOrder,
-    UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec, WarmCopy,
-    is_swarm_file_name, is_swarm_service_name,
+    Absence, AbsenceCause, AcmeOrder, AcmeSettings, Actor, AnnouncedProblem, Autolock, Autoscale,
+    Availability, BackupCommand, BackupFailure, BackupPlace, BackupSchedule, CanaryPolicy, CanaryStep,
+    CanaryWait, CertificateFailure, CertificateSource, ChosenAddress, Cluster, ClusterEncryption, ClusterId,
+    Command, Condition, Constraint, ConstraintKey, ContainerSpec, Content, DataOwner, DataPort, Demand,
+    Departure, Dependency, DesiredState, Device, DockerApiAccess, EndpointMode, EngineDescription, Enrolment,
+    FailureAction, FileId, FileKey, FileKind, FileObject, FileTarget, FileUse, FileVersion, GenericSupply,
+    HealthCheck, HealthTest, Hook, HostCertificate, Image, ImageRef, Invitation, IssuedCertificate, Issuers,
+    JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node,
+    NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole,
+    Outcome, Overlap, Placement, Platform, PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource,
+    RemovedNode, RemovedOperator, Resources, RestartCondition, RestartPolicy, RootRotation, Route, RouteTls,
+    Schedule, Secret, Service, ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack,
+    StackRevision, StackState, StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic,
+    TunnelKey, Ulimit, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope,
+    VolumeSpec, WarmCopy, is_swarm_file_name, is_swarm_service_name,
 };
 
 use crate::store::{
@@ -231,6 +231,7 @@ enums! {
         #[since(3, "node events")] NoteAbsence { node, cause, running },
         CreateService(service),
         UpdateService(update),
+        #[since(13, "--autoscale")] ScaleService { service, base, replicas, reason },
         SetUpdateStatus { service, revision, update },
         RemoveService { service },
         ForgetService { service },
@@ -293,9 +294,14 @@ structs! {
         #[since(9, "--depends-on")] depends_on,
         #[since(9, "--schedule")] schedule,
         #[since(13, "swarmctl stop")] stopped,
-        #[since(13, "--route")] routes
+        #[since(13, "--route")] routes,
+        #[since(13, "--autoscale")] autoscale,
+        #[since(13, "--canary")] canary
     }
     Dependency { condition, restart, required }
+    Autoscale { min, max, cpu_nanos, concurrency, scale_down_after }
+    CanaryPolicy { steps, interval, is_manual }
+    CanaryStep { percent, since, waits_for }
     Schedule { cron, time_zone, overlap }
     TaskSpec { container, limits, reservations, restart, placement, force_update }
     ContainerSpec {
@@ -374,7 +380,8 @@ structs! {
     ServiceRecord { service, removed }
     ServiceUpdate { service, base, spec, revision, ports, update }
     UpdateStatus {
-        state, started_at, completed_at, message, from_revision, to_revision, #[since(6, "image build --deploy")] at_once
+        state, started_at, completed_at, message, from_revision, to_revision, #[since(6, "image build --deploy")] at_once,
+        #[since(13, "--canary")] canary
     }
     DataOwner { node, epoch }
 }
@@ -387,6 +394,7 @@ enums! {
     }
     Condition { Started, Healthy, Completed }
     Overlap { Skip, Queue }
+    CanaryWait { Interval, Traffic, Promotion }
     EndpointMode { Vip, Dnsrr }
     HealthTest { Off, Command(command), Http { port, path }, Tcp { port } }
     Command { Exec(arguments), Shell(line) }

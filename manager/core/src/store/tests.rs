@@ -104,6 +104,8 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         follow_tag: false,
         stopped: false,
         routes: Vec::new(),
+        autoscale: None,
+        canary: None,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

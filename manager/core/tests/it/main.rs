@@ -1,6 +1,8 @@
 //! The crate from outside: the scheduler's scenarios, and whole clusters in one thread under one seed.
 
+mod autoscaling;
 mod backups;
+mod canaries;
 mod checks;
 mod data;
 mod departures;
@@ -20,6 +22,7 @@ mod overview;
 mod placement_groups;
 mod recovery;
 mod restarts;
+mod routes;
 mod scheduler;
 mod sim;
 mod spread;

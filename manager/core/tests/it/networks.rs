@@ -276,7 +276,7 @@ fn more_tasks_were_taken_than_a_published_port_leads_to() {
     let refused = world.command(CreateService { spec, request_id: None }).expect_err("it is refused");
     assert_eq!(
         refused.to_string(),
-        "the number of tasks of a service with a published port is 4097, which exceeds the limit of 4096"
+        "the number of tasks of a service with a published port or route is 4097, which exceeds the limit of 4096"
     );
 }
 

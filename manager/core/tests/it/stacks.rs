@@ -56,7 +56,7 @@ fn shop() -> StackSpec {
     }
 }
 
-fn asked(spec: &StackSpec) -> DeployStack {
+pub fn asked(spec: &StackSpec) -> DeployStack {
     let spec = spec.clone();
     DeployStack {
         spec,
@@ -68,19 +68,19 @@ fn asked(spec: &StackSpec) -> DeployStack {
     }
 }
 
-fn deploy(world: &mut World, spec: &StackSpec) -> DeploymentView {
+pub fn deploy(world: &mut World, spec: &StackSpec) -> DeploymentView {
     world.command(asked(spec)).expect("it is deployed")
 }
 
-fn get(world: &mut World) -> StackView {
+pub fn get(world: &mut World) -> StackView {
     world.query(GetStack("shop".to_owned())).expect("there is one")
 }
 
-fn wait_for(world: &mut World, state: StackState) {
+pub fn wait_for(world: &mut World, state: StackState) {
     world.run_until(&format!("the stack is {state:?}"), |world| get(world).stack.status.state == state);
 }
 
-fn deployed(world: &mut World, spec: &StackSpec) {
+pub fn deployed(world: &mut World, spec: &StackSpec) {
     deploy(world, spec);
     wait_for(world, StackState::Done);
 }

@@ -4,6 +4,7 @@ use serde::Serialize;
 use serde_json::Value;
 use swarm_proto::v1;
 
+use super::load_policy::{autoscale, canary, canary_step};
 use super::object::Object;
 use super::route::route;
 use super::task::task_spec;
@@ -40,6 +41,8 @@ fn spec(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> Object {
         .list("EndpointSpec.Ports", spec.ports.iter().map(port))
         .set("EndpointSpec.SessionAffinity", session_affinity(spec))
         .list("Routes", spec.routes.iter().map(route))
+        .set("Autoscale", spec.autoscale.as_ref().map(autoscale))
+        .set("Canary", spec.canary.as_ref().map(canary))
         .list("DependsOn", spec.depends_on.iter().map(dependency))
         .set("Schedule", spec.schedule.as_ref().map(schedule))
         .set("OnNodeLoss", on_node_loss(spec.on_node_loss()))
@@ -70,6 +73,7 @@ fn update_status(update: &v1::UpdateStatus) -> Object {
         .fill("unspecified", &["State"])
         .set("FromRevision", update.from_revision)
         .set("ToRevision", update.to_revision)
+        .set("Canary", update.canary.as_ref().map(canary_step))
 }
 
 fn port(port: &v1::PortSpec) -> Object {

@@ -68,6 +68,8 @@ impl Draft {
             depends_on: BTreeMap::new(),
             schedule: None,
             routes: Vec::new(),
+            autoscale: None,
+            canary: None,
         };
         let member = Member { spec, build: None, prepares: None };
         let names = [name.to_owned()].into();

@@ -54,6 +54,8 @@ fn step(name: &str, node: &Node, member: &Member) -> Member {
         task,
         ports: Vec::new(),
         routes: Vec::new(),
+        autoscale: None,
+        canary: None,
         on_node_loss: None,
         schedule: None,
         ..service.clone()

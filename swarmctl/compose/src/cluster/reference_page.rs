@@ -45,6 +45,18 @@ x-swarm:
       max_body: 10M    # the size limit of a request body; default: no limit
     # Short form. Same as `--route`.
     - admin.example.com:8081,tls=off
+  # Change the replica count with the load. Without `deploy.replicas`, the count starts at min. Same as `--autoscale`.
+  autoscale:
+    min: 2               # default: 1; scaling to zero is not supported
+    max: 10              # required
+    cpu: 0.5             # the target CPUs per task; 0 (default) for no CPU target
+    concurrency: 50      # the target requests in flight per task, which needs a route; 0 (default) for no such target
+    scale_down_after: 5m # how long the load must be low before replicas are removed; default: 5m
+  # Send a growing share of the clients to a new version first. Needs a route and two replicas. Same as `--canary`.
+  canary:
+    steps: [5, 25, 50] # ascending percentages; default: [5, 25, 50]
+    interval: 1m       # the shortest duration of a step; default: 1m
+    promote: auto      # auto (default), or manual to wait for `swarmctl service promote` after the last step
   # Send all connections from one client address to the same task.
   session_affinity: client-ip
   # Report a failing health check instead of replacing the task.

@@ -38,7 +38,7 @@ impl Stack {
             };
             if spec.task.placement.group.as_ref().is_some_and(|group| !with_data.contains(group))
                 && spec.task.container.mounts.iter().any(is_created)
-                && spec.mode == (ServiceMode::Replicated { replicas: 1 })
+                && is_single(spec)
                 && spec.carrier().is_none()
                 && spec.update.order != Some(UpdateOrder::StartFirst)
                 && spec.on_node_loss() == OnNodeLoss::Replace
@@ -49,9 +49,14 @@ impl Stack {
     }
 }
 
+/// An autoscaled service may start with one replica, but does not keep that count.
+fn is_single(spec: &ServiceSpec) -> bool {
+    spec.mode == (ServiceMode::Replicated { replicas: 1 }) && spec.autoscale.is_none()
+}
+
 /// `node` is the service in the Compose file, and `spec` has all of its keys applied.
 fn apply(node: &Node, spec: &mut ServiceSpec) {
-    if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
+    if !is_single(spec) {
         return;
     }
     let deploy = |key| node.get("deploy").and_then(|deploy| deploy.get(key));

@@ -3,8 +3,9 @@
 use swarm_model::{DockerApiAccess, OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
 
 use super::draft::Draft;
-use super::routes;
+use super::{load_policy, routes};
 use crate::error::Error;
+use crate::load_policy_syntax::scaling_to_zero;
 use crate::yaml_node::{Node, Value};
 
 /// `ours` is the `x-swarm` key of `service`.
@@ -19,6 +20,9 @@ pub fn apply(ours: &Node, service: &Node, draft: &mut Draft) -> Result<(), Error
             "schedule" => schedule(node).map(|schedule| draft.member.spec.schedule = Some(schedule)),
             "ports" => ports(node, &mut draft.member.spec.ports),
             "routes" => routes::apply(node, service, draft),
+            "autoscale" => load_policy::autoscale(node, &mut draft.member.spec),
+            "canary" => load_policy::canary(node).map(|policy| draft.member.spec.canary = Some(policy)),
+            "idle" => Err(scaling_to_zero().at(&node.place)),
             "session_affinity" => {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
                 one_of(node, &affinities).map(|affinity| draft.member.spec.session_affinity = affinity)
@@ -39,13 +43,13 @@ pub fn apply(ours: &Node, service: &Node, draft: &mut Draft) -> Result<(), Error
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
             _ => Err(node.error("is an unknown key").advice(
-                "valid keys: schedule, ports, routes, session_affinity, on_node_loss, keep_unhealthy, \
-                     restart_in_place, docker_api",
+                "valid keys: schedule, ports, routes, autoscale, canary, session_affinity, on_node_loss, \
+                     keep_unhealthy, restart_in_place, docker_api",
             )),
         };
         set.map_err(|error| error.within(key))?;
     }
-    Ok(())
+    load_policy::check(ours, &draft.member.spec)
 }
 
 pub fn switch(node: &Node) -> Result<bool, Error> {

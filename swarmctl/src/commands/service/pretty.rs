@@ -3,7 +3,7 @@
 use serde_json::Value;
 use swarm_docker::inspect::{self, docker_api, session_affinity, traffic};
 use swarm_docker::to_docker::{command_words, familiar_name, health_test};
-use swarm_model::Demand;
+use swarm_model::{Autoscale, CanaryPolicy, Demand};
 use swarm_proto::v1;
 
 use crate::flags::Mode;
@@ -31,7 +31,12 @@ pub fn show(service: &v1::Service) {
             ago(update.started_at)
         );
         line(" Message", &update.message);
+        if let Some(step) = &update.canary {
+            let waits_for = text(&json["UpdateStatus"]["Canary"]["WaitsFor"]);
+            line(" Canary step", &format!("{}% of the clients, waiting for: {waits_for}", step.percent));
+        }
     }
+    load_policies(&spec);
     when(&spec);
     let task = spec.task.clone().unwrap_or_default();
     container(&task.container.clone().unwrap_or_default());
@@ -108,6 +113,15 @@ fn mode(service: &v1::Service, spec: &v1::ServiceSpec) -> String {
     match service.completed_tasks {
         None => format!("{mode}, {running} of {desired} running"),
         Some(completed) => format!("{mode}, {completed} of {desired} completed, {running} running"),
+    }
+}
+
+fn load_policies(spec: &v1::ServiceSpec) {
+    if let Some(policy) = spec.autoscale {
+        line("Autoscale", &Autoscale::from(policy).to_string());
+    }
+    if let Some(policy) = spec.canary.clone() {
+        line("Canary", &CanaryPolicy::from(policy).to_string());
     }
 }
 

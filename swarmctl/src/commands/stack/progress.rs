@@ -49,7 +49,12 @@ pub async fn follow(
         eprintln!("{name} is being deployed   next: swarmctl stack ps {name}");
         return Ok(());
     }
-    let stack = rolled_out(client, stack, rollout, wait).await?;
+    let Some(stack) = rolled_out(client, stack, rollout, wait).await? else {
+        eprintln!(
+            "the deployment of {name} is not finished and continues in the cluster   next: swarmctl stack ps {name}"
+        );
+        return Ok(());
+    };
     let services = services_of(client, &stack).await?;
     check_health(client, &stack, &services).await?;
     let is_unchanged = |service: &&v1::Service| {
@@ -80,16 +85,16 @@ pub async fn follow(
     Ok(())
 }
 
-/// Waits for the rollout, if there is one.
+/// Waits for the rollout, if there is one. `None`: a canary update waits for traffic or an operator.
 pub async fn rolled_out(
     client: &Client,
     stack: v1::Stack,
     rollout: &Rollout<'_>,
     wait: &WaitArgs,
-) -> Result<v1::Stack> {
+) -> Result<Option<v1::Stack>> {
     let is_at_rest = matches!(stack.state(), State::Done | State::RolledBack);
     if is_at_rest && rollout.changes.is_empty() {
-        Ok(stack)
+        Ok(Some(stack))
     } else {
         settle(client, stack, rollout, wait).await
     }
@@ -141,6 +146,13 @@ async fn awaited(client: &Client, stack: &v1::Stack, rollout: &Rollout<'_>) -> R
             Err(status) => return Err(status.into()),
         }
     }
+    // The managers also wait for an earlier canary update of a service that this deployment does not change.
+    for service in services_of(client, stack).await? {
+        let has_canary = service.update.as_ref().is_some_and(|update| update.canary.is_some());
+        if has_canary && services.iter().all(|it| it.id != service.id) {
+            services.push(service);
+        }
+    }
     // A job that has its time is not waited for.
     services.retain(|service| service.spec.as_ref().is_some_and(|spec| spec.schedule.is_none()));
     Ok(services)
@@ -152,14 +164,14 @@ async fn settle(
     mut stack: v1::Stack,
     rollout: &Rollout<'_>,
     wait: &WaitArgs,
-) -> Result<v1::Stack> {
+) -> Result<Option<v1::Stack>> {
     let name = stack.name.clone();
     let services = awaited(client, &stack, rollout).await?;
     let subject = Subject { name: name.clone(), hint: format!("swarmctl stack ps {name}") };
     let mut watching = Watching::begin(client, services, Goal::Updated, subject, wait).await?;
     let mut asked = Instant::now();
     let (begun, mut last_words) = (stack.meta.unwrap_or_default().updated_at, None);
-    let (own, mut has_settled) = (stack.clone(), false);
+    let (own, mut has_settled, mut is_held) = (stack.clone(), false, false);
     loop {
         check_not_superseded(&own, &stack)?;
         // On the way back the service may go, and what it said with it.
@@ -171,6 +183,10 @@ async fn settle(
         let why = || format!("{}{}", stack.message, last_words.as_deref().unwrap_or_default());
         match stack.state() {
             State::Deploying if has_settled => break,
+            State::Deploying if is_held => {
+                watching.finish();
+                return Ok(None);
+            }
             State::Done => break,
             State::Deploying | State::RollingBack => {
                 if let Some(reason) = watching.unhealthy() {
@@ -207,11 +223,12 @@ async fn settle(
                 && watching.has_settled()
                 && !watching.has_rolled_back(begun);
         }
+        is_held = watching.is_held() && !watching.has_rolled_back(begun);
         asked = Instant::now();
         stack = get(client, &name).await?;
     }
     watching.finish();
-    Ok(stack)
+    Ok(Some(stack))
 }
 
 /// Fails if the state of `current` describes another deployment than `own` and its automatic rollback.

@@ -1,15 +1,11 @@
-//! Plots of a service's CPU and memory usage in the last hour. A period without data is a gap in the line.
+//! Plots of a service's CPU and memory usage in the last hour.
 
 use maud::{Markup, html};
 use swarm_proto::v1::UsageHistory;
 use swarm_proto::v1::usage_history::Point;
 
+use super::plot::{TimeAxis, frame};
 use crate::text::memory;
-
-const HOUR_MICROS: u64 = 3_600_000_000;
-/// In SVG units. The style sheet stretches the plot.
-const WIDTH: u64 = 360;
-const HEIGHT: f32 = 100.0;
 
 struct Quantity {
     name: &'static str,
@@ -45,42 +41,17 @@ pub fn usage(history: Option<&UsageHistory>, now: u64) -> Markup {
 }
 
 fn plot(quantity: &Quantity, history: &UsageHistory, now: u64) -> Markup {
+    let axis = TimeAxis { step: history.step, now };
     let peak = history.points.iter().map(quantity.value).reduce(f32::max);
-    let current = history.points.last().filter(|point| is_adjacent(history, point.at, now));
+    let current = history.points.last().filter(|point| axis.is_current(point.at));
     let summary = match (current.map(quantity.value).map(quantity.format), peak.map(quantity.format)) {
         (Some(current), Some(peak)) => format!("{current}, peak {peak}"),
         (None, Some(peak)) => format!("no current data, peak {peak}"),
         (_, None) => "no data".to_owned(),
     };
     let scale = peak.unwrap_or_default().max(quantity.min_scale);
-    html! {
-        section.plot {
-            h2 { (quantity.name) " " span { (summary) } }
-            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
-                aria-label={ (quantity.name) " in the last hour" } {
-                path d=(line(history, now, |point| (quantity.value)(point) / scale)) {}
-            }
-            p { span { "1 hour ago" } span { "now" } }
-        }
-    }
-}
-
-/// An SVG path. `height` returns a value from 0 to 1.
-fn line(history: &UsageHistory, now: u64, height: impl Fn(&Point) -> f32) -> String {
-    let mut previous = None;
-    let segments = history.points.iter().filter_map(|point| {
-        let x = HOUR_MICROS.checked_sub(now.saturating_sub(point.at))? * WIDTH / HOUR_MICROS;
-        let y = HEIGHT * (1.0 - height(point));
-        let continues = previous.replace(point.at).is_some_and(|at| is_adjacent(history, at, point.at));
-        // `h0` draws a lone point as a dot.
-        Some(if continues { format!("L{x} {y:.0}") } else { format!("M{x} {y:.0}h0") })
-    });
-    segments.collect()
-}
-
-/// Whether no point is missing between the two times.
-fn is_adjacent(history: &UsageHistory, earlier: u64, later: u64) -> bool {
-    later.saturating_sub(earlier) <= history.step.saturating_add(history.step / 2)
+    let line = axis.line(history.points.iter().map(|point| (point.at, (quantity.value)(point) / scale)));
+    frame(quantity.name, &summary, &html! { path d=(line) {} })
 }
 
 #[cfg(test)]
@@ -92,7 +63,7 @@ mod tests {
         let step = 30_000_000;
         let point = |steps: u64, cpu_cores| Point { at: steps * step, cpu_cores, ..Point::default() };
         let history = UsageHistory { step, points: vec![point(0, 1.0), point(1, 2.0), point(3, 0.0)] };
-        let page = usage(Some(&history), HOUR_MICROS).into_string();
+        let page = usage(Some(&history), 120 * step).into_string();
         assert!(page.contains(r#"d="M0 50h0L3 0M9 100h0""#), "{page}");
         assert!(page.contains("no current data, peak 2.00 CPUs"), "{page}");
     }

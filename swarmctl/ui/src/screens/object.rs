@@ -7,7 +7,7 @@ use swarm_proto::{legacy, v1};
 use super::Screen;
 use crate::parts::{
     Live, Look, Mark, Seen, big, command, copied, history, named, problems, rows, short, story as versions,
-    tasks, under_way, usage, verdict,
+    tasks, traffic, under_way, usage, verdict,
 };
 use crate::text::{counted, plain};
 use crate::view::{encoded, link};
@@ -40,6 +40,7 @@ pub fn object(look: &Look<'_>, live: &mut Live, seen: &Seen, story: &v1::Explana
         }
         @if kind == ObjectKind::Node { (live.part(vessel(look, &about))) }
         @if kind == ObjectKind::Service { (live.part(usage(story.usage.as_ref(), look.overview.at))) }
+        @if kind == ObjectKind::Service { (live.part(traffic(story.traffic.as_ref(), look.overview.at))) }
         @if kind == ObjectKind::Service { (versions(look, live, &story.history)) }
         div.split.even {
             (live.part(html! {

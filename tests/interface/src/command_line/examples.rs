@@ -10,6 +10,8 @@ const COMMON_VALUES: &str = "1 0 -1 1024 0.5 true false 90s 1h30m 48h 64m 2GiB g
 
 /// Values with a syntax of their own, by flag. `--NAME-add` uses those of `--NAME`.
 const SPECIAL_VALUES: &[(&str, &str)] = &[
+    ("autoscale", "min=2,max=4,cpu=0.5,concurrency=10,scale-down-after=1m off"),
+    ("canary", "steps=5:50,interval=10s,promote=manual promote=auto on off"),
     ("depends-on", "db=started db=healthy,restart db=completed,optional"),
     ("detach-keys", "ctrl-a,d"),
     ("device", "/dev/fuse /dev/fuse:/dev/x:rw vendor.com/gpu=0"),

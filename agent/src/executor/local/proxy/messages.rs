@@ -21,7 +21,9 @@ pub(super) fn table(id: u64, routes: &RouteTable) -> protocol::Table {
                     .iter()
                     .map(|it| protocol::Backend { address: it.address, revision: it.revision })
                     .collect(),
-                canary: None,
+                canary: row
+                    .canary
+                    .map(|it| protocol::Canary { revision: it.revision, percent: it.percent.min(100) as u8 }),
             }
         }));
     }

@@ -157,6 +157,8 @@ impl Fields {
         spec.routes
             .iter()
             .for_each(|route| fields.put(&format!("route.{}", route.address()), route.to_string()));
+        fields.put("autoscale", spec.autoscale.map(|it| it.to_string()).unwrap_or_default());
+        fields.put("canary", spec.canary.as_ref().map(ToString::to_string).unwrap_or_default());
         fields.policy("update", &spec.update);
         fields.policy("rollback", &spec.rollback);
         fields.debug("on-node-loss", &spec.on_node_loss);

@@ -15,6 +15,7 @@ use swarm_model::{
 };
 
 use super::service_diff;
+use crate::admission::canary;
 use crate::admission::guests::check_has_no_guests;
 use crate::admission::network::CreateNetwork;
 use crate::admission::service::{CreateService, UpdateService, is_paused};
@@ -117,7 +118,10 @@ impl<'a, 'b> Trial<'a, 'b> {
             current.filter(|it| it.status.state == StackState::Deploying && state == StackState::Deploying);
         let since = overtaken.map_or(self.admission.now, |stack| stack.status.since);
         let status = StackStatus { state, since, keep_failed, message };
-        let (stack, parts, claims) = (self.stack.clone(), self.parts, self.claims);
+        let (stack, mut parts, claims) = (self.stack.clone(), self.parts, self.claims);
+        if state == StackState::RollingBack || revision.as_ref().is_some_and(|it| it.back_to.is_some()) {
+            parts.iter_mut().for_each(canary::skip_steps);
+        }
         let deployment = StackDeployment { stack, base, revision: revision.map(Arc::new), status, parts };
         let size = rmp_serde::to_vec_named(&deployment).map_or(u64::MAX, |bytes| bytes.len() as u64);
         if size > MAX_BYTES {
@@ -333,6 +337,8 @@ impl<'a, 'b> Trial<'a, 'b> {
             self.check_owner(Kind::Service, &spec.name, &current.spec.labels)?;
             // What was forced once stays so: nothing is replaced for it.
             spec.task.force_update = spec.task.force_update.max(current.spec.task.force_update);
+            // A deployment keeps the autoscaler's count.
+            spec.set_autoscaled_replicas(current.replicas());
         }
         for usage in spec.task.container.files.iter_mut().filter(|usage| usage.file.version == 0) {
             let known = files.iter().find(|it| (it.kind, &it.name) == (usage.file.kind, &usage.file.name));

@@ -53,6 +53,7 @@ impl Leader {
             waits,
             places: self.plan.places(&record.service, store, &self.observed),
             carries_data: store.carries_data(&record.service.spec),
+            canary_sample: self.observed.traffic.canary_sample(id).copied(),
         };
         debug_assert!(self.is_clean(&view, store), "of {id} a slot was left out that is not clean");
         let slots = tasks.iter().map(|task| task.slot).collect();
@@ -219,6 +220,7 @@ fn again(service: &Service, spec: Arc<ServiceSpec>, message: String, now: Timest
         from_revision: orchestrator::proven_revision(service),
         to_revision: revision,
         at_once: false,
+        canary: None,
     };
     let (base, ports) = (service.version, service.ports.clone());
     ServiceUpdate { service: service.id, base, spec, revision, ports, update: Some(update) }

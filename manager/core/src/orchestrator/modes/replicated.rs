@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_model::NodeId;
+use swarm_model::{NodeId, Service};
 
 use super::Taken;
 use crate::orchestrator::Remark;
@@ -12,7 +12,12 @@ use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::slot::Slot;
 
 /// Slots that are too many.
-pub(super) fn surplus(slots: &[Slot<'_>], replicas: u32, builder: &mut PlanBuilder<'_>) -> BTreeSet<u32> {
+pub(super) fn surplus(
+    slots: &[Slot<'_>],
+    replicas: u32,
+    service: &Service,
+    builder: &mut PlanBuilder<'_>,
+) -> BTreeSet<u32> {
     let surplus = slots.len().saturating_sub(replicas as usize);
     if surplus == 0 {
         return BTreeSet::new();
@@ -23,6 +28,12 @@ pub(super) fn surplus(slots: &[Slot<'_>], replicas: u32, builder: &mut PlanBuild
     }
     let mut ranks = removal_ranks(slots);
     ranks.sort_unstable();
+    if let Some(update) = service.canary_step().and(service.update.as_ref()) {
+        // The old version must remain to compare with. The update replaces as many tasks as its step needs.
+        let is_canary = |slot: &&Slot<'_>| slot.live().any(|attempt| attempt.revision > update.from_revision);
+        let canaries: BTreeSet<u32> = slots.iter().filter(is_canary).map(|slot| slot.number).collect();
+        ranks.sort_by_key(|rank| !canaries.contains(&rank.slot.0));
+    }
     ranks.iter().take(surplus).map(|rank| rank.slot.0).collect()
 }
 

@@ -29,6 +29,8 @@ pub fn plain(name: &str) -> ServiceSpec {
         follow_tag: false,
         stopped: false,
         routes: Vec::new(),
+        autoscale: None,
+        canary: None,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -156,6 +156,7 @@ impl World {
             from_revision: self.service.revision,
             to_revision: self.service.revision + 1,
             at_once: false,
+            canary: None,
         };
         self.restore(to);
         self.service.update = Some(status);
@@ -240,6 +241,7 @@ impl World {
             waits: self.waits.clone(),
             places: self.places(),
             carries_data: false,
+            canary_sample: None,
         };
         // Ids in no order, as from a random generator.
         let id =

@@ -129,8 +129,12 @@ impl Progress {
 
     /// Whether every slot arrived and was watched for long enough.
     pub fn is_complete(&self) -> bool {
-        let arrived = self.waiting.is_empty() && self.begun + self.unplaceable + self.unclear == 0;
-        arrived && self.running.iter().all(|since| self.is_verified(*since))
+        self.waiting.is_empty() && self.is_idle() && self.running.iter().all(|since| self.is_verified(*since))
+    }
+
+    /// Whether no slot is between its old and its new task.
+    pub fn is_idle(&self) -> bool {
+        self.begun + self.unplaceable + self.unclear == 0
     }
 
     fn is_verified(&self, since: Timestamp) -> bool {

@@ -97,6 +97,14 @@ impl Store {
         Ok(Changed::Service { service: id, before: Some(before) })
     }
 
+    pub(super) fn scale_service(&mut self, stamp: Stamp, id: ServiceId, base: u64, replicas: u32) -> Result {
+        let current = self.service(id).ok_or(ApplyError::Gone("service"))?;
+        let mut spec = Arc::clone(&current.spec);
+        Arc::make_mut(&mut spec).set_autoscaled_replicas(replicas);
+        let (revision, ports, update) = (current.revision, current.ports.clone(), current.update.clone());
+        self.update_service(stamp, ServiceUpdate { service: id, base, spec, revision, ports, update })
+    }
+
     /// Progress is not the operator's: the version stays, so that a running update never makes theirs out of sequence.
     pub(super) fn set_update_status(&mut self, id: ServiceId, revision: u64, update: UpdateStatus) -> Result {
         let record = self.tables.services.get_mut(&id).filter(|record| !record.removed);

@@ -147,9 +147,24 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
             let difference = of_service(service, update);
             (ObjectKind::Service, verb, service.id.to_string(), service.spec.name.clone(), difference)
         }
+        Action::ScaleService { service, replicas, reason, .. } => {
+            let service = store.service(*service)?;
+            let change = audit::changed("replicas", &service.replicas().to_string(), &replicas.to_string());
+            (
+                ObjectKind::Service,
+                "update",
+                service.id.to_string(),
+                service.spec.name.clone(),
+                format!("{change}, autoscaled: {reason}"),
+            )
+        }
         Action::SetUpdateStatus { service, update, .. } => {
             let service = store.service(*service)?;
-            if service.update.as_ref().is_some_and(|current| current.state == update.state) {
+            if service
+                .update
+                .as_ref()
+                .is_some_and(|current| (current.state, current.canary) == (update.state, update.canary))
+            {
                 return None;
             }
             (
@@ -501,6 +516,8 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     list.differs("health check", was.health != is.health);
     list.differs("hooks", (&was.post_start, &was.pre_stop) != (&is.post_start, &is.pre_stop));
     list.differs("restart policy", old.task.restart != new.task.restart);
+    list.differs("autoscaling", old.autoscale != new.autoscale);
+    list.differs("canary policy", old.canary != new.canary);
     list.differs("update policy", old.update != new.update);
     list.differs("rollback policy", old.rollback != new.rollback);
     let on_node_loss = |spec: &ServiceSpec| format!("{:?}", spec.on_node_loss()).to_lowercase();

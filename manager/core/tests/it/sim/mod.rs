@@ -6,6 +6,7 @@
 mod agent;
 mod disk;
 mod manager;
+mod proxy;
 pub mod specs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,15 +19,16 @@ use swarm_manager_core::api::{
     AdmitNode, AnyAnswer, AnyCommand, ApiError, Change, Command, ListNodes, ListTasks, ManagerStatus, Query,
     Request, TakeSnapshot, TaskView,
 };
-use swarm_manager_core::interface::{Effect, Event, Leadership, Recovered, RequestId, SessionId};
+use swarm_manager_core::interface::{CpuUse, Effect, Event, Leadership, Recovered, RequestId, SessionId};
 use swarm_model::{
-    AgentMessage, Departure, DesiredState, ManagerMessage, NodeId, Principal, Registration, TaskState,
-    Timestamp,
+    AgentMessage, Departure, DesiredState, ManagerMessage, NodeId, Principal, Registration, ServiceId,
+    TaskState, Timestamp,
 };
 
 pub use agent::Agent;
 use disk::Disk;
 pub use manager::Manager;
+pub use proxy::Clients;
 
 use crate::checks;
 
@@ -439,6 +441,12 @@ impl World {
         if let Some(session) = self.agents[agent].session() {
             self.deliver_in_order(agent, Event::SessionMessage { session, message });
         }
+    }
+
+    /// The agent reports the CPU use of one service.
+    pub fn report_cpu(&mut self, agent: usize, service: ServiceId, usage: CpuUse) {
+        let node = self.agents[agent].node;
+        self.deliver_in_order(agent, Event::CpuReported { node, services: [(service, usage)].into() });
     }
 
     fn deliver_in_order(&mut self, agent: usize, event: Event) {

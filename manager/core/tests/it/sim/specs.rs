@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager_core::api::{CreateCluster, NewNode};
+use swarm_manager_core::api::{CreateCluster, NewNode, StackSpec};
 use swarm_model::{
     ClusterId, ContainerSpec, EngineDescription, FailureAction, ImageRef, JoinSecrets, Limits, NodeId,
-    NodeRole, Placement, Platform, PortMode, PortSpec, Protocol, PullSource, Resources, RestartPolicy,
-    ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
+    NodeRole, Placement, Platform, PortMode, PortSpec, Protocol, PullSource, Resources, RestartPolicy, Route,
+    RouteTls, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
 };
 
 pub fn node_id(index: usize) -> NodeId {
@@ -71,10 +71,39 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         follow_tag: false,
         stopped: false,
         routes: Vec::new(),
+        autoscale: None,
+        canary: None,
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
         schedule: None,
+    }
+}
+
+/// A service with a plain HTTP route for `path` at shop.example.com.
+pub fn routed(name: &str, replicas: u32, path: &str) -> ServiceSpec {
+    let route = Route {
+        host: "shop.example.com".to_owned(),
+        path: path.to_owned(),
+        port: 8080,
+        tls: RouteTls::Off,
+        strip_path: false,
+        h2c: false,
+        timeout: Route::DEFAULT_TIMEOUT,
+        max_body_bytes: None,
+    };
+    ServiceSpec { routes: vec![route], ..service(name, replicas) }
+}
+
+/// A stack that has only services.
+pub fn stack(name: &str, services: &[&ServiceSpec]) -> StackSpec {
+    let services = services.iter().copied().cloned().collect();
+    StackSpec {
+        name: name.to_owned(),
+        services,
+        networks: Vec::new(),
+        volumes: Vec::new(),
+        files: Vec::new(),
     }
 }
 

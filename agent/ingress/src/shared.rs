@@ -1,0 +1,27 @@
+//! The state that all threads use.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use arc_swap::ArcSwap;
+use tokio::sync::Notify;
+use tokio_rustls::TlsAcceptor;
+
+use crate::census::Census;
+use crate::certificates::Certificates;
+use crate::limits::Limits;
+use crate::log::Log;
+use crate::routing::Routing;
+
+pub(crate) struct Shared {
+    pub limits: Limits,
+    pub threads: usize,
+    pub routing: ArcSwap<Routing>,
+    /// Wakes held requests.
+    pub table_changed: Notify,
+    pub certificates: Arc<Certificates>,
+    pub tls: TlsAcceptor,
+    pub census: Census,
+    pub draining: AtomicBool,
+    pub log: Arc<Log>,
+}

@@ -1,0 +1,24 @@
+//! The settings that connections from clients and to backends share.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::net::TcpStream;
+
+/// The request line and all headers. HTTP/1 also allows at most 100 headers, which is hyper's default.
+pub const MAX_HEADER_BYTES: usize = 64 << 10;
+/// The read buffer and the write buffer of an HTTP/1 connection, and the send buffer of an HTTP/2 stream.
+pub const MAX_BUFFER_BYTES: usize = 128 << 10;
+/// Streams and WebSockets have no time limit, so TCP keepalive detects dead peers: after 60 + 4 * 15 s.
+const PROBE_AFTER: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+const PROBES: u32 = 4;
+
+pub fn configure(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    Ok(sockopt::set_socket_keepalive(stream, true)?)
+}

@@ -1,0 +1,55 @@
+//! The replica count of autoscaled services.
+
+use std::sync::Arc;
+
+use swarm_model::{ServiceId, ServiceSpec};
+
+use super::service::UpdateService;
+use super::{Admission, Admitted, Command, Decision};
+use crate::store::Action;
+use crate::views::{ApiError, lookup};
+
+/// A decision of the autoscaler. It passes the same checks as an operator's change of the count.
+#[derive(Debug)]
+pub(crate) struct ScaleService {
+    pub service: ServiceId,
+    pub replicas: u32,
+    pub reason: String,
+}
+
+impl ScaleService {
+    pub fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let Self { service, replicas, reason } = self;
+        let current = lookup::service(admission.store, &service.to_string())?;
+        let (base, mut spec) = (current.version, Arc::clone(&current.spec));
+        Arc::make_mut(&mut spec).set_autoscaled_replicas(replicas);
+        let update = UpdateService { service: service.to_string(), version: base, spec, at_once: false };
+        Ok(match update.admit(admission)? {
+            Decision::Propose(admitted) => Decision::Propose(Admitted {
+                actions: vec![Action::ScaleService { service, base, replicas, reason }],
+                ..admitted
+            }),
+            done @ Decision::AlreadyDone(_) => done,
+        })
+    }
+}
+
+/// Moves the count into new bounds. A new count outside unchanged bounds is an error.
+pub(super) fn bound_replicas(
+    spec: &mut Arc<ServiceSpec>,
+    current: Option<&ServiceSpec>,
+) -> Result<(), ApiError> {
+    let Some((autoscale, replicas)) = spec.autoscale.zip(spec.mode.slots()) else { return Ok(()) };
+    if autoscale.clamp(replicas) == replicas {
+        return Ok(());
+    }
+    if current.is_some_and(|current| current.autoscale == spec.autoscale && current.mode != spec.mode) {
+        return Err(ApiError::FailedPrecondition(format!(
+            "cannot scale service {0} to {replicas}: it is autoscaled between {1} and {2} replicas; change the bounds, \
+             or turn autoscaling off: swarmctl service update --autoscale off {0}",
+            spec.name, autoscale.min, autoscale.max
+        )));
+    }
+    Arc::make_mut(spec).set_autoscaled_replicas(replicas);
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! The start of a canary update, and its promotion by an operator.
+
+use swarm_model::{Service, ServiceSpec, UpdateStatus};
+
+use super::{Admission, Admitted, Claims, Command, Decision, Subject};
+use crate::orchestrator::canary;
+use crate::store::Action;
+use crate::views::{ApiError, ServiceView, lookup};
+
+/// Makes a new update a canary update, unless its containers are the same as those that it starts from.
+pub(super) fn started(update: UpdateStatus, service: &Service, spec: &ServiceSpec) -> UpdateStatus {
+    let differs = |old: &ServiceSpec| {
+        (&old.task.container, old.task.limits) != (&spec.task.container, spec.task.limits)
+    };
+    let is_new_version = service.revisions.get(&update.from_revision).is_some_and(|old| differs(old));
+    let is_gradual = is_new_version && !update.at_once && !service.spec.stopped;
+    match spec.canary.as_ref().and_then(|policy| policy.steps.first()).filter(|_| is_gradual) {
+        Some(percent) => canary::at_step(&update, *percent, update.started_at),
+        None => update,
+    }
+}
+
+/// A stack's rollback returns to versions that have worked, and must not wait for traffic or an operator.
+pub(super) fn skip_steps(part: &mut Action) {
+    if let Action::UpdateService(change) = part
+        && let Some(update) = &mut change.update
+        && update.state == swarm_model::UpdateState::Updating
+        && update.canary.take().is_some()
+    {
+        "update in progress".clone_into(&mut update.message);
+    }
+}
+
+/// Skips the remaining steps, so that the new version replaces all tasks.
+#[derive(Debug, Clone)]
+pub struct PromoteService(pub String);
+
+impl Command for PromoteService {
+    type Answer = ServiceView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<Decision, ApiError> {
+        let service = lookup::service(admission.store, &self.0)?;
+        let Some(update) = service.update.as_ref().filter(|_| service.canary_step().is_some()) else {
+            return Err(ApiError::FailedPrecondition(format!(
+                "service {0} has no canary update to promote; to see its last update: swarmctl explain {0}",
+                service.spec.name
+            )));
+        };
+        let update = canary::promoted(update, "by an operator");
+        Ok(Decision::Propose(Admitted {
+            actions: vec![Action::SetUpdateStatus {
+                service: service.id,
+                revision: service.revision,
+                update,
+            }],
+            claims: Claims { services: vec![service.id], ..Claims::default() },
+            subject: Subject::Service(service.id),
+        }))
+    }
+}

@@ -1,0 +1,88 @@
+//! Takes in the proxies' reports, and runs the autoscaler while any service uses it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{NodeId, NodeState, RouteTraffic, Service, ServiceId, Timestamp, UpdateState};
+
+use super::Leader;
+use super::timers::Timer;
+use crate::admission::autoscale::ScaleService;
+use crate::orchestrator::autoscale::{Load, PERIOD, Scaler, Scaling};
+use crate::store::Store;
+
+/// After admission has rejected a change.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// A canary is compared at most this often, however many nodes report.
+const COMPARISON_PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub(super) struct Autoscalers {
+    /// Each with the time before which it changes nothing.
+    services: BTreeMap<ServiceId, (Scaler, Timestamp)>,
+    next: Timestamp,
+}
+
+impl Leader {
+    pub(super) fn hear_traffic(
+        &mut self,
+        node: NodeId,
+        entries: Vec<RouteTraffic>,
+        store: &Store,
+        now: Timestamp,
+    ) {
+        self.routes.start();
+        for service in self.observed.traffic.note(node, entries, store, now) {
+            self.timers.set_earlier(Timer::Service(service), now + COMPARISON_PAUSE);
+        }
+    }
+
+    /// The service is new to this leader, or has changed.
+    pub(super) fn follow_load(&mut self, service: &Service) {
+        self.observed.traffic.service_changed(service);
+        if service.spec.autoscale.is_some() && !service.spec.stopped {
+            self.autoscalers.services.entry(service.id).or_default();
+            self.timers.set(Timer::Autoscale, Some(self.autoscalers.next));
+        } else {
+            self.autoscalers.services.remove(&service.id);
+        }
+    }
+
+    pub(super) fn forget_load(&mut self, service: ServiceId) {
+        self.observed.traffic.forget_service(service);
+        self.autoscalers.services.remove(&service);
+    }
+
+    /// Returns nothing between two measurements.
+    pub fn autoscale(&mut self, store: &Store, now: Timestamp) -> Vec<ScaleService> {
+        if self.autoscalers.services.is_empty() || now < self.autoscalers.next {
+            return Vec::new();
+        }
+        self.autoscalers.next = now + PERIOD;
+        self.timers.set(Timer::Autoscale, Some(self.autoscalers.next));
+        let (traffic, fleet) = (&self.observed.traffic, &self.observed.fleet);
+        let has_all_proxies = store
+            .nodes()
+            .all(|it| fleet.state(it.id) == NodeState::Down || traffic.has_current_report(it.id, now));
+        let decide = |(id, (scaler, not_before)): (&ServiceId, &mut (Scaler, Timestamp))| {
+            let service = store.service(*id)?;
+            let state = service.update.as_ref().map(|update| update.state);
+            let load = Load {
+                replicas: service.replicas(),
+                cpu: traffic.cpu(*id, now),
+                concurrency_millis: traffic.concurrency(*id, now),
+                has_all_proxies,
+                is_updating: matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted)),
+            };
+            let Scaling { replicas, reason } = scaler.decide(service.spec.autoscale.as_ref()?, &load, now)?;
+            (now >= *not_before).then_some(ScaleService { service: *id, replicas, reason })
+        };
+        self.autoscalers.services.iter_mut().filter_map(decide).collect()
+    }
+
+    pub fn postpone_autoscaling(&mut self, service: ServiceId, now: Timestamp) {
+        if let Some((_, not_before)) = self.autoscalers.services.get_mut(&service) {
+            *not_before = now + RETRY_PAUSE;
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The load that nodes report: requests per route and revision, requests in flight, and CPU use.
+//!
+//! Counts start at zero with each leader. A value whose report is too old is missing, never zero.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{NodeId, Requests, RouteTraffic, Service, ServiceId, Timestamp};
+
+use crate::store::Store;
+
+/// Proxies report every second.
+const TRAFFIC_LIFE: Duration = Duration::from_secs(5);
+/// Agents report every 15 s, so one report may be lost.
+const CPU_LIFE: Duration = Duration::from_secs(40);
+/// Of a service, beside the one that its update started from.
+const COUNTED_REVISIONS: u64 = 3;
+
+/// A host, a path and a revision.
+pub type RouteKey = (String, String, u64);
+
+/// The sum over a service's measured tasks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CpuUse {
+    pub tasks: u32,
+    /// Nanoseconds of CPU time per second.
+    pub nanos: u64,
+}
+
+/// The requests of both versions during a canary step, from the new version's first request on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CanarySample {
+    pub revision: u64,
+    pub percent: u32,
+    pub since: Timestamp,
+    pub new: Requests,
+    pub old: Requests,
+}
+
+/// One node's last report.
+#[derive(Debug)]
+struct Report<T> {
+    at: Timestamp,
+    services: BTreeMap<ServiceId, T>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub totals: BTreeMap<ServiceId, BTreeMap<RouteKey, Requests>>,
+    samples: BTreeMap<ServiceId, CanarySample>,
+    /// Requests in flight, in thousandths.
+    concurrency: BTreeMap<NodeId, Report<u64>>,
+    cpu: BTreeMap<NodeId, Report<CpuUse>>,
+}
+
+impl Traffic {
+    /// Ignores routes that do not exist, which bounds the tables. Returns the services whose canary sample has grown.
+    pub fn note(
+        &mut self,
+        node: NodeId,
+        mut entries: Vec<RouteTraffic>,
+        store: &Store,
+        now: Timestamp,
+    ) -> Vec<ServiceId> {
+        // The newest revision comes first, so that its first report also starts the old version's count.
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.revision));
+        let (mut services, mut sampled) = (BTreeMap::<ServiceId, u64>::new(), Vec::new());
+        for RouteTraffic { service, host, path, revision, requests, concurrency_millis } in entries {
+            let Some(service) = store.service(service) else { continue };
+            let in_flight = services.entry(service.id).or_default();
+            *in_flight = in_flight.saturating_add(concurrency_millis);
+            sampled.extend(self.sample(service, revision, &requests, now).then_some(service.id));
+            let key = (host, path, revision);
+            if is_counted(service, &key) {
+                self.totals.entry(service.id).or_default().entry(key).or_default().add(&requests);
+            }
+        }
+        self.concurrency.insert(node, Report { at: now, services });
+        sampled
+    }
+
+    fn sample(&mut self, service: &Service, revision: u64, requests: &Requests, now: Timestamp) -> bool {
+        let Some(step) = service.canary_step().filter(|_| revision != 0 && requests.total() > 0) else {
+            return false;
+        };
+        if revision == service.revision {
+            let (new, old) = Default::default();
+            let empty = CanarySample { revision, percent: step.percent, since: now, new, old };
+            self.samples.entry(service.id).or_insert(empty).new.add(requests);
+        } else if let Some(sample) = self.samples.get_mut(&service.id) {
+            sample.old.add(requests);
+        }
+        self.samples.contains_key(&service.id)
+    }
+
+    pub fn note_cpu(&mut self, node: NodeId, services: BTreeMap<ServiceId, CpuUse>, now: Timestamp) {
+        self.cpu.insert(node, Report { at: now, services });
+    }
+
+    /// Drops the counts of removed routes and old revisions, and the sample of a step that is over.
+    pub fn service_changed(&mut self, service: &Service) {
+        if let Some(totals) = self.totals.get_mut(&service.id) {
+            totals.retain(|key, _| is_counted(service, key));
+        }
+        let step = service.canary_step().map(|step| (service.revision, step.percent));
+        if self.samples.get(&service.id).is_some_and(|it| Some((it.revision, it.percent)) != step) {
+            self.samples.remove(&service.id);
+        }
+    }
+
+    pub fn forget_service(&mut self, service: ServiceId) {
+        self.totals.remove(&service);
+        self.samples.remove(&service);
+    }
+
+    pub fn forget_node(&mut self, node: NodeId) {
+        self.concurrency.remove(&node);
+        self.cpu.remove(&node);
+    }
+
+    pub fn canary_sample(&self, service: ServiceId) -> Option<&CanarySample> {
+        self.samples.get(&service)
+    }
+
+    pub fn has_current_report(&self, node: NodeId, now: Timestamp) -> bool {
+        self.concurrency.get(&node).is_some_and(|report| now.since(report.at) < TRAFFIC_LIFE)
+    }
+
+    /// The service's requests in flight on all nodes with a current report, in thousandths.
+    pub fn concurrency(&self, service: ServiceId, now: Timestamp) -> u64 {
+        current(&self.concurrency, TRAFFIC_LIFE, service, now).fold(0, u64::saturating_add)
+    }
+
+    pub fn cpu(&self, service: ServiceId, now: Timestamp) -> CpuUse {
+        current(&self.cpu, CPU_LIFE, service, now).fold(CpuUse::default(), |sum, it| CpuUse {
+            tasks: sum.tasks.saturating_add(it.tasks),
+            nanos: sum.nanos.saturating_add(it.nanos),
+        })
+    }
+}
+
+fn current<T: Copy>(
+    reports: &BTreeMap<NodeId, Report<T>>,
+    life: Duration,
+    service: ServiceId,
+    now: Timestamp,
+) -> impl Iterator<Item = T> {
+    reports
+        .values()
+        .filter(move |it| now.since(it.at) < life)
+        .filter_map(move |it| it.services.get(&service).copied())
+}
+
+fn is_counted(service: &Service, (host, path, revision): &RouteKey) -> bool {
+    let is_recent = service.revision.checked_sub(*revision).is_some_and(|age| age < COUNTED_REVISIONS);
+    let is_previous = service.update.as_ref().is_some_and(|update| update.from_revision == *revision);
+    (*revision == 0 || is_recent || is_previous)
+        && service.spec.routes.iter().any(|it| (&it.host, &it.path) == (host, path))
+}

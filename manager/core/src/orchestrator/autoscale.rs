@@ -1,0 +1,189 @@
+//! Decides the replica count of an autoscaled service from its load.
+//!
+//! The count needed is the total load divided by the target per task. Growth is immediate. Shrinking needs complete
+//! measurements that stay low for the policy's delay, and then goes only to the highest count needed in that time.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use swarm_model::{Autoscale, Timestamp};
+
+use crate::observed::traffic::CpuUse;
+
+/// Between two measurements.
+pub(crate) const PERIOD: Duration = Duration::from_secs(2);
+/// Requests in flight are averaged over 60 s.
+const STABLE_SAMPLES: usize = 30;
+/// A load of twice the capacity is averaged over only 6 s.
+const SURGE_SAMPLES: usize = 3;
+/// A load within this share of the capacity changes nothing.
+const TOLERANCE_PERCENT: u128 = 10;
+
+/// One measurement of a service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    pub replicas: u32,
+    pub cpu: CpuUse,
+    pub concurrency_millis: u64,
+    /// Every node that may receive requests has a current report.
+    pub has_all_proxies: bool,
+    /// An update or rollback is running.
+    pub is_updating: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Scaling {
+    pub replicas: u32,
+    /// For the audit trail.
+    pub reason: String,
+}
+
+/// The recent load of one service. A new leader starts with none, which only delays shrinking.
+#[derive(Debug, Default)]
+pub(crate) struct Scaler {
+    /// Newest first.
+    concurrency: VecDeque<u64>,
+    /// Since when fewer replicas have been enough, and the highest need in that time.
+    low: Option<(Timestamp, Scaling)>,
+}
+
+impl Scaler {
+    /// To be called once per [`PERIOD`].
+    pub fn decide(&mut self, policy: &Autoscale, load: &Load, now: Timestamp) -> Option<Scaling> {
+        let current = load.replicas;
+        if policy.clamp(current) != current {
+            return Some(Scaling {
+                replicas: policy.clamp(current),
+                reason: "the count was outside its bounds".to_owned(),
+            });
+        }
+        let needs = [self.by_concurrency(policy, load), by_cpu(policy, load)];
+        let need = needs.into_iter().flatten().max_by_key(|need| need.replicas)?;
+        let need = Scaling { replicas: policy.clamp(need.replicas), ..need };
+        let is_complete = (policy.cpu_nanos.is_none() || load.cpu.tasks >= current)
+            && (policy.concurrency.is_none()
+                || load.has_all_proxies && self.concurrency.len() >= SURGE_SAMPLES);
+        if need.replicas >= current || !is_complete || load.is_updating {
+            self.low = None;
+            return (need.replicas > current).then_some(need);
+        }
+        let (since, highest) = self.low.get_or_insert((now, need.clone()));
+        if need.replicas >= highest.replicas {
+            *highest = need;
+        }
+        let is_due = now.since(*since) >= policy.scale_down_after;
+        self.low.take_if(|_| is_due).map(|(_, highest)| highest).filter(|it| it.replicas < current)
+    }
+
+    fn by_concurrency(&mut self, policy: &Autoscale, load: &Load) -> Option<Scaling> {
+        let target = u64::from(policy.concurrency?) * 1_000;
+        // An incomplete sum may be too low, so it counts only if it raises the mean.
+        if load.has_all_proxies || load.concurrency_millis > self.mean(STABLE_SAMPLES).unwrap_or(0) {
+            self.concurrency.push_front(load.concurrency_millis);
+            self.concurrency.truncate(STABLE_SAMPLES);
+        }
+        let (recent, stable) = self.mean(SURGE_SAMPLES).zip(self.mean(STABLE_SAMPLES))?;
+        let is_surge = recent / 2 >= target.saturating_mul(load.replicas.into());
+        // After a surge, the stable mean lags behind, and must not undo the growth.
+        let is_lagging = needed(stable, target, load.replicas) < load.replicas && recent > stable;
+        let mean = match (is_surge, is_lagging) {
+            (true, _) => recent.max(stable),
+            (false, true) => recent.min(target.saturating_mul(load.replicas.into())),
+            (false, false) => stable,
+        };
+        let reason = format!(
+            "{:.1} requests in flight with a target of {} per task",
+            mean as f64 / 1e3,
+            target / 1_000
+        );
+        Some(Scaling { replicas: needed(mean, target, load.replicas), reason })
+    }
+
+    /// `None` until there are enough samples to ignore a single spike.
+    fn mean(&self, samples: usize) -> Option<u64> {
+        let count = self.concurrency.len().min(samples);
+        let sum = self.concurrency.iter().take(count).copied().fold(0, u64::saturating_add);
+        (count >= SURGE_SAMPLES).then(|| sum / count as u64)
+    }
+}
+
+/// Tasks without a measurement count as idle.
+fn by_cpu(policy: &Autoscale, load: &Load) -> Option<Scaling> {
+    let (target, used) = (policy.cpu_nanos?, load.cpu.nanos);
+    let reason =
+        format!("{:.2} CPUs in use with a target of {} per task", used as f64 / 1e9, target as f64 / 1e9);
+    Some(Scaling { replicas: needed(used, target, load.replicas), reason })
+}
+
+fn needed(total: u64, target: u64, current: u32) -> u32 {
+    let capacity = u128::from(target) * u128::from(current);
+    if u128::from(total).abs_diff(capacity) * 100 <= capacity * TOLERANCE_PERCENT {
+        return current;
+    }
+    u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REQUESTS: Autoscale = Autoscale {
+        min: 2,
+        max: 10,
+        cpu_nanos: None,
+        concurrency: Some(10),
+        scale_down_after: Duration::from_secs(60),
+    };
+    const CPU: Autoscale = Autoscale { cpu_nanos: Some(1_000_000_000), concurrency: None, ..REQUESTS };
+
+    /// Each phase has its seconds and its load, in requests or CPUs; `None` is a missing report. Lists each change as
+    /// `SECOND:REPLICAS`.
+    fn check(policy: &Autoscale, mut replicas: u32, phases: &[(u64, Option<u64>)], expect: &str) {
+        let (mut scaler, mut second, mut changes) = (Scaler::default(), 0, Vec::new());
+        for (seconds, level) in phases {
+            for _ in 0..seconds / PERIOD.as_secs() {
+                second += PERIOD.as_secs();
+                let load = Load {
+                    replicas,
+                    cpu: level.map_or_else(CpuUse::default, |cpus| CpuUse {
+                        tasks: replicas,
+                        nanos: cpus * 1_000_000_000,
+                    }),
+                    concurrency_millis: level.unwrap_or(0) * 1_000,
+                    has_all_proxies: level.is_some(),
+                    is_updating: false,
+                };
+                if let Some(change) =
+                    scaler.decide(policy, &load, Timestamp::ZERO + Duration::from_secs(second))
+                {
+                    replicas = change.replicas;
+                    changes.push(format!("{second}:{replicas}"));
+                }
+            }
+        }
+        assert_eq!(changes.join(" "), expect);
+    }
+
+    #[test]
+    fn cpu_load_grows_the_service_at_once_and_shrinks_it_after_the_delay() {
+        check(&CPU, 2, &[(10, Some(5)), (30, Some(1)), (10, Some(3)), (100, Some(1))], "2:5 72:3 134:2");
+        check(&CPU, 2, &[(10, Some(500))], "2:10");
+    }
+
+    #[test]
+    fn a_load_near_the_target_changes_nothing() {
+        check(&REQUESTS, 4, &[(200, Some(43)), (200, Some(37))], "");
+    }
+
+    #[test]
+    fn a_surge_is_followed_within_seconds_and_is_not_undone() {
+        check(&REQUESTS, 2, &[(60, Some(10)), (300, Some(100))], "62:4 66:10");
+    }
+
+    #[test]
+    fn missing_reports_never_shrink_the_service() {
+        check(&CPU, 5, &[(600, None)], "");
+        check(&REQUESTS, 5, &[(50, Some(0)), (600, None), (50, Some(0))], "");
+        check(&REQUESTS, 5, &[(70, Some(0))], "66:2");
+    }
+}

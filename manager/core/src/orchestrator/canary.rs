@@ -1,0 +1,163 @@
+//! The steps of a canary update: how many replicas the new version gets, and whether it is worse than the old one.
+//!
+//! The versions are compared after every report, so a plain significance test would raise false alarms. The new version
+//! is worse only if the 99% confidence intervals of the two rates are apart by a margin.
+
+use swarm_model::{CanaryPolicy, CanaryStep, CanaryWait, Requests, Timestamp, UpdateStatus};
+
+use super::plan_builder::PlanBuilder;
+use crate::observed::traffic::CanarySample;
+
+/// Each version needs this many requests before a step passes, and before latencies are compared.
+const MIN_REQUESTS: u64 = 100;
+/// Fewer errors never fail a version.
+const MIN_ERRORS: u64 = 5;
+const ERROR_MARGIN: f64 = 0.01;
+const SLOW_MARGIN: f64 = 0.1;
+/// The latency bucket of 50 ms. Faster requests never count as slow.
+const MIN_SLOW_BUCKET: usize = 3;
+/// The normal quantile of a two-sided 99% interval.
+const Z: f64 = 2.576;
+
+pub(super) enum Verdict {
+    /// The next step, another reason to wait, or the promotion.
+    Next(UpdateStatus),
+    Worse(String),
+}
+
+/// How many of the replicas run the new version. Each version has at least one.
+pub(super) fn replicas(step: CanaryStep, total: usize) -> usize {
+    (total * step.percent as usize).div_ceil(100).min(total.saturating_sub(1)).max(1)
+}
+
+pub(crate) fn at_step(status: &UpdateStatus, percent: u32, now: Timestamp) -> UpdateStatus {
+    let canary = Some(CanaryStep { percent, since: now, waits_for: CanaryWait::Interval });
+    UpdateStatus {
+        canary,
+        message: format!("canary: the new version gets {percent}% of the clients"),
+        ..status.clone()
+    }
+}
+
+pub(crate) fn promoted(status: &UpdateStatus, how: &str) -> UpdateStatus {
+    UpdateStatus {
+        canary: None,
+        message: format!("canary promoted {how}; replacing the remaining tasks"),
+        ..status.clone()
+    }
+}
+
+/// `None`: nothing changes. `is_running`: all of the step's tasks run.
+pub(super) fn judge(
+    (name, policy): (&str, Option<&CanaryPolicy>),
+    status: &UpdateStatus,
+    is_running: bool,
+    builder: &mut PlanBuilder<'_>,
+) -> Option<Verdict> {
+    let step = status.canary?;
+    let Some(policy) = policy else {
+        return Some(Verdict::Next(promoted(status, "because its policy was removed")));
+    };
+    let sample =
+        builder.canary_sample.filter(|it| (it.revision, it.percent) == (status.to_revision, step.percent));
+    if let Some(reason) = sample.and_then(|it| more_errors(&it).or_else(|| slower(&it))) {
+        return Some(Verdict::Worse(reason));
+    }
+    let since = sample.map_or(step.since, |sample| sample.since.max(step.since));
+    if !is_running || !builder.is_overdue(since, policy.interval) {
+        return None;
+    }
+    let percent = step.percent;
+    let wait = |waits_for, reason: String| {
+        let message = format!(
+            "canary: the new version gets {percent}% of the clients; {reason}: swarmctl service promote {name}"
+        );
+        let canary = Some(CanaryStep { waits_for, ..step });
+        (step.waits_for != waits_for)
+            .then(|| Verdict::Next(UpdateStatus { canary, message, ..status.clone() }))
+    };
+    let next = policy.steps.iter().find(|next| **next > percent);
+    let has_passed = step.waits_for == CanaryWait::Promotion || sample.is_some_and(|it| has_enough(&it));
+    match (has_passed, next) {
+        (false, _) => wait(
+            CanaryWait::Traffic,
+            format!("waiting for {MIN_REQUESTS} requests to each version; to continue without them"),
+        ),
+        (true, Some(next)) => Some(Verdict::Next(at_step(status, *next, builder.now))),
+        (true, None) if policy.is_manual => {
+            wait(CanaryWait::Promotion, "all steps have passed; to finish the update".to_owned())
+        }
+        (true, None) => Some(Verdict::Next(promoted(status, "after its last step"))),
+    }
+}
+
+fn has_enough(sample: &CanarySample) -> bool {
+    sample.new.total().min(sample.old.total()) >= MIN_REQUESTS
+}
+
+fn more_errors(sample: &CanarySample) -> Option<String> {
+    let comparison =
+        compare(sample, Requests::errors, ERROR_MARGIN).filter(|_| sample.new.errors() >= MIN_ERRORS)?;
+    Some(format!("the canary has more 5xx responses: {comparison}"))
+}
+
+/// A slow request exceeds the bucket after that of the old version's 90th percentile, which is about twice as long.
+fn slower(sample: &CanarySample) -> Option<String> {
+    let bucket = (sample.old.percentile_bucket(90) + 1).max(MIN_SLOW_BUCKET);
+    let millis = Requests::LATENCY_BOUNDS_MS.get(bucket).filter(|_| has_enough(sample))?;
+    let comparison = compare(sample, |requests| requests.slower_than(bucket), SLOW_MARGIN)?;
+    Some(format!("the canary has more responses that take over {millis} ms: {comparison}"))
+}
+
+/// Describes the two rates if the new version's is higher by `margin`.
+fn compare(sample: &CanarySample, bad: impl Fn(&Requests) -> u64, margin: f64) -> Option<String> {
+    let [new, old] = [&sample.new, &sample.old].map(|requests| (bad(requests), requests.total()));
+    let is_worse = confidence_interval(new).0 > confidence_interval(old).1 + margin;
+    is_worse.then(|| format!("{} of {}, against {} of {} for the old version", new.0, new.1, old.0, old.1))
+}
+
+/// Wilson's score interval, which also holds for small counts.
+fn confidence_interval((bad, total): (u64, u64)) -> (f64, f64) {
+    let (bad, total) = (bad.min(total) as f64, total as f64);
+    let centre = bad + Z * Z / 2.0;
+    let spread = Z * (bad * (total - bad) / total.max(1.0) + Z * Z / 4.0).sqrt();
+    ((centre - spread) / (total + Z * Z), (centre + spread) / (total + Z * Z))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each version has its requests, errors, and requests that take a second instead of 5 ms.
+    fn is_worse(new: [u64; 3], old: [u64; 3]) -> bool {
+        let [new, old] = [new, old].map(|[total, errors, slow]| {
+            let mut requests =
+                Requests { responses: [0, total - errors, 0, 0, errors], ..Requests::default() };
+            (requests.latency[0], requests.latency[7]) = (total - slow, slow);
+            requests
+        });
+        let sample = CanarySample { revision: 2, percent: 5, since: Timestamp::ZERO, new, old };
+        more_errors(&sample).or_else(|| slower(&sample)).is_some()
+    }
+
+    #[test]
+    fn only_a_clear_difference_fails_a_version() {
+        assert!(is_worse([50, 10, 0], [1_000, 5, 0]));
+        assert!(is_worse([5, 5, 0], [100, 0, 0]));
+        assert!(is_worse([100, 0, 40], [2_000, 0, 20]));
+        assert!(!is_worse([4, 4, 0], [1_000, 0, 0]), "too few errors");
+        assert!(!is_worse([20, 20, 0], [0, 0, 0]), "nothing to compare with");
+        assert!(!is_worse([500, 100, 0], [9_000, 1_800, 0]), "a shared database fails for both");
+        assert!(!is_worse([50, 0, 50], [1_000, 0, 0]), "a cold start");
+        assert!(!is_worse([100_000, 500, 5_000], [900_000, 0, 0]), "within the margins");
+    }
+
+    #[test]
+    fn each_version_keeps_a_replica() {
+        let step = |percent| CanaryStep { percent, since: Timestamp::ZERO, waits_for: CanaryWait::Interval };
+        assert_eq!(
+            [(5, 2), (99, 2), (25, 10), (50, 10)].map(|(percent, total)| replicas(step(percent), total)),
+            [1, 1, 3, 5]
+        );
+    }
+}

@@ -1,0 +1,112 @@
+//! The replica count follows the load that nodes report.
+
+use std::time::Duration;
+
+use swarm_manager_core::api::{After, EventQuery};
+use swarm_manager_core::interface::CpuUse;
+use swarm_model::{Autoscale, Happening, ObjectKind, ServiceSpec, StackState};
+
+use crate::lifecycle::{create, get};
+use crate::sim::{Clients, World, specs};
+use crate::stacks;
+
+const WEB: &str = "shop_web";
+const BY_REQUESTS: Autoscale = Autoscale {
+    min: 2,
+    max: 10,
+    cpu_nanos: None,
+    concurrency: Some(10),
+    scale_down_after: Duration::from_secs(10),
+};
+const BY_CPU: Autoscale = Autoscale { cpu_nanos: Some(500_000_000), concurrency: None, ..BY_REQUESTS };
+
+fn web(policy: Autoscale) -> ServiceSpec {
+    ServiceSpec { autoscale: Some(policy), ..specs::routed(WEB, 2, "/") }
+}
+
+fn cluster(seed: u64, policy: Autoscale) -> World {
+    let mut world = World::with_agents(seed, 1, 3);
+    create(&mut world, &web(policy));
+    world.wait_running(WEB, 2);
+    world
+}
+
+fn replicas(world: &mut World) -> u32 {
+    get(world, WEB).service.replicas()
+}
+
+/// Three proxies with 20 requests in flight each need six tasks.
+fn grow_to_six(world: &mut World) {
+    Clients { in_flight: 20, ..Clients::default() }.run_for(world, 20);
+    assert_eq!(world.running(WEB).len(), 6);
+}
+
+fn report_cpu(world: &mut World, tasks: u32, nanos: u64) {
+    let service = get(world, WEB).service.id;
+    world.report_cpu(0, service, CpuUse { tasks, nanos });
+}
+
+/// The autoscaler's reasons in the audit events.
+fn reasons(world: &mut World) -> Vec<String> {
+    let query = EventQuery { after: After::Everything, kinds: vec![ObjectKind::Service], limit: 1_000 };
+    let events = world.query(query).expect("events are listed");
+    let reason = |what: Happening| match what {
+        Happening::Change(change) => change.difference.split_once("autoscaled: ").map(|it| it.1.to_owned()),
+        Happening::Node(_) | Happening::Task(_) => None,
+    };
+    events.into_iter().filter_map(|view| reason(view.event.what)).collect()
+}
+
+#[test]
+fn requests_in_flight_add_replicas_without_a_revision() {
+    let mut world = cluster(920, BY_REQUESTS);
+    grow_to_six(&mut world);
+    assert_eq!(reasons(&mut world), ["60.0 requests in flight with a target of 10 per task"]);
+    let service = get(&mut world, WEB).service;
+    assert_eq!((service.revision, service.revisions.len()), (1, 1));
+    assert_eq!(service.update, None);
+}
+
+#[test]
+fn cpu_use_adds_replicas_without_a_revision() {
+    let mut world = cluster(921, BY_CPU);
+    report_cpu(&mut world, 2, 2_000_000_000);
+    world.wait_running(WEB, 4);
+    assert_eq!(reasons(&mut world), ["2.00 CPUs in use with a target of 0.5 per task"]);
+    assert_eq!(get(&mut world, WEB).service.revision, 1);
+}
+
+#[test]
+fn replicas_are_removed_only_when_every_proxy_reports() {
+    let mut world = cluster(922, BY_REQUESTS);
+    grow_to_six(&mut world);
+    Clients { silent_proxy: Some(2), ..Clients::default() }.run_for(&mut world, 120);
+    assert_eq!(replicas(&mut world), 6);
+    Clients::default().run_until(&mut world, "two replicas are left", |world| replicas(world) == 2);
+}
+
+#[test]
+fn replicas_are_removed_only_when_every_task_has_a_cpu_report() {
+    let mut world = cluster(923, BY_CPU);
+    report_cpu(&mut world, 2, 2_000_000_000);
+    world.run_for(Duration::from_secs(120));
+    assert_eq!(replicas(&mut world), 4, "the last report has expired");
+    report_cpu(&mut world, 3, 0);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(replicas(&mut world), 4, "one task has no report");
+    report_cpu(&mut world, 4, 0);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(replicas(&mut world), 2);
+}
+
+#[test]
+fn a_stack_deployment_keeps_the_count() {
+    let (mut world, spec) = (World::with_agents(924, 1, 3), web(BY_REQUESTS));
+    stacks::deployed(&mut world, &specs::stack("shop", &[&spec]));
+    grow_to_six(&mut world);
+    assert!(stacks::deploy(&mut world, &specs::stack("shop", &[&spec])).changes.is_empty());
+    stacks::wait_for(&mut world, StackState::Done);
+    stacks::deployed(&mut world, &specs::stack("shop", &[&*specs::with_image(&spec, "2")]));
+    let service = get(&mut world, WEB).service;
+    assert_eq!((service.revision, service.replicas()), (2, 6));
+}

@@ -1,0 +1,204 @@
+//! Canary updates under simulated requests: promotion, rollback, waiting, failover and stacks.
+
+use std::time::Duration;
+
+use swarm_manager_core::api::{ApiError, PromoteService};
+use swarm_model::{
+    CanaryPolicy, CanaryWait, FailureAction, ServiceMode, ServiceSpec, StackState, UpdateState, UpdateStatus,
+};
+
+use crate::lifecycle::{create, get, update};
+use crate::sim::{Clients, World, specs};
+use crate::stacks;
+
+const WEB: &str = "shop_web";
+
+fn web() -> ServiceSpec {
+    let canary = CanaryPolicy { steps: vec![5, 25, 50], interval: Duration::from_secs(10), is_manual: false };
+    ServiceSpec { canary: Some(canary), ..specs::routed(WEB, 4, "/") }
+}
+
+/// A cluster that has just started the update to revision 2.
+fn updating(seed: u64, managers: usize, spec: &ServiceSpec) -> World {
+    let mut world = World::with_agents(seed, managers, 3);
+    create(&mut world, spec);
+    world.wait_running(WEB, 4);
+    world.run_for(Duration::from_secs(1));
+    update(&mut world, WEB, specs::with_image(spec, "2"));
+    world
+}
+
+/// The same in a stack, whose deployment also updates a service without a canary.
+fn deploying(seed: u64, spec: &ServiceSpec) -> World {
+    let mut world = World::with_agents(seed, 1, 3);
+    let worker = specs::service("shop_worker", 1);
+    stacks::deployed(&mut world, &specs::stack("shop", &[spec, &worker]));
+    let (spec, worker) = (specs::with_image(spec, "2"), specs::with_image(&worker, "2"));
+    stacks::deploy(&mut world, &specs::stack("shop", &[&*spec, &*worker]));
+    world
+}
+
+fn status(world: &mut World) -> UpdateStatus {
+    get(world, WEB).service.update.clone().expect("the service has an update")
+}
+
+fn step(world: &mut World) -> Option<(u32, CanaryWait)> {
+    get(world, WEB).service.canary_step().map(|step| (step.percent, step.waits_for))
+}
+
+/// The image tags of the running tasks, in ascending order.
+fn tags(world: &mut World, name: &str) -> String {
+    let service = get(world, name).service;
+    let mut tags = Vec::new();
+    for view in world.running(name) {
+        let image = &service.revisions[&view.task.revision].task.container.image.name;
+        tags.push(image.rsplit_once(':').expect("the image has a tag").1.to_owned());
+    }
+    tags.sort();
+    tags.join(" ")
+}
+
+fn finish(world: &mut World, clients: &mut Clients) -> UpdateStatus {
+    clients.run_until(world, "the update ends", |world| status(world).completed_at.is_some());
+    status(world)
+}
+
+fn promote(world: &mut World) {
+    world.command(PromoteService(WEB.to_owned())).expect("the canary is promoted");
+    world.run_until("the update is complete", |world| status(world).state == UpdateState::Completed);
+    assert_eq!(tags(world, WEB), "2 2 2 2");
+}
+
+#[test]
+fn a_failing_version_is_rolled_back_before_two_percent_of_the_requests_fail() {
+    for seed in 900..908 {
+        let mut world = updating(seed, 1, &web());
+        let mut clients = Clients { failing_revision: Some(2), ..Clients::default() };
+        let end = finish(&mut world, &mut clients);
+        assert_eq!(end.state, UpdateState::RollbackCompleted, "seed {seed}: {end:?}");
+        assert!(end.message.contains("more 5xx responses"), "seed {seed}: {end:?}");
+        assert!(clients.sent.errors() * 50 < clients.sent.total(), "seed {seed}: {clients:?}");
+        assert_eq!(tags(&mut world, WEB), "1 1 1 1");
+    }
+}
+
+#[test]
+fn a_much_slower_version_is_rolled_back() {
+    let mut world = updating(910, 1, &web());
+    let end = finish(&mut world, &mut Clients { slow_revision: Some(2), ..Clients::default() });
+    assert_eq!(end.state, UpdateState::RollbackCompleted, "{end:?}");
+    assert!(end.message.contains("take over 50 ms"), "{end:?}");
+    assert_eq!(tags(&mut world, WEB), "1 1 1 1");
+}
+
+#[test]
+fn twenty_good_versions_are_promoted_despite_background_errors() {
+    let mut world = World::with_agents(911, 1, 3);
+    create(&mut world, &web());
+    world.wait_running(WEB, 4);
+    let mut clients = Clients { errors_per_mille: 5, ..Clients::default() };
+    for version in 2..22 {
+        update(&mut world, WEB, specs::with_image(&web(), &version.to_string()));
+        assert_eq!(step(&mut world), Some((5, CanaryWait::Interval)));
+        let end = finish(&mut world, &mut clients);
+        assert_eq!(end.state, UpdateState::Completed, "version {version}: {end:?}");
+    }
+    assert_eq!(tags(&mut world, WEB), "21 21 21 21");
+}
+
+#[test]
+fn a_canary_without_requests_waits_until_it_is_promoted() {
+    let mut world = updating(912, 1, &web());
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
+    let message = status(&mut world).message;
+    assert!(message.contains("waiting for 100 requests"), "{message}");
+    assert!(message.ends_with("swarmctl service promote shop_web"), "{message}");
+    assert_eq!(tags(&mut world, WEB), "1 1 1 2");
+    promote(&mut world);
+    let again = world.command(PromoteService(WEB.to_owned()));
+    assert!(matches!(again, Err(ApiError::FailedPrecondition(_))), "{again:?}");
+}
+
+#[test]
+fn a_manual_canary_waits_after_its_last_step() {
+    let mut spec = web();
+    spec.canary.as_mut().expect("the spec has a policy").is_manual = true;
+    let mut world = updating(913, 1, &spec);
+    Clients::default().run_for(&mut world, 90);
+    assert_eq!(step(&mut world), Some((50, CanaryWait::Promotion)));
+    assert_eq!(tags(&mut world, WEB), "1 1 2 2");
+    promote(&mut world);
+}
+
+#[test]
+fn scaling_down_does_not_promote_a_canary() {
+    let spec = ServiceSpec { canary: web().canary.map(|it| CanaryPolicy { steps: vec![75], ..it }), ..web() };
+    let mut world = updating(930, 1, &spec);
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(tags(&mut world, WEB), "1 2 2 2");
+    let smaller = ServiceSpec { mode: ServiceMode::Replicated { replicas: 2 }, ..spec };
+    update(&mut world, WEB, specs::with_image(&smaller, "2"));
+    world.run_for(Duration::from_secs(60));
+    assert_eq!(tags(&mut world, WEB), "1 2");
+    assert_eq!(step(&mut world), Some((75, CanaryWait::Traffic)));
+}
+
+#[test]
+fn a_new_leader_continues_the_canary() {
+    let (mut world, mut clients) = (updating(914, 3, &web()), Clients::default());
+    let is_at = |percent: u32| move |world: &mut World| step(world) == Some((percent, CanaryWait::Interval));
+    clients.run_until(&mut world, "the second step starts", is_at(25));
+    let leader = world.leader().expect("the cluster has a leader");
+    world.crash(leader);
+    clients.run_for(&mut world, 5);
+    assert_eq!(step(&mut world), Some((25, CanaryWait::Interval)));
+    clients.run_until(&mut world, "the third step starts", is_at(50));
+    assert_eq!(finish(&mut world, &mut clients).state, UpdateState::Completed);
+    assert_eq!(tags(&mut world, WEB), "2 2 2 2");
+    assert_eq!(clients.sent.errors(), 0, "every proxy always had a backend");
+}
+
+#[test]
+fn a_failed_task_does_not_block_a_canary_that_continues_on_failure() {
+    let mut spec = web();
+    spec.update.failure_action = FailureAction::Continue;
+    let mut world = updating(915, 1, &spec);
+    world.agents.iter_mut().for_each(|agent| agent.fails = Some("cannot start"));
+    world.run_until("a task has failed", |world| world.tasks(WEB).iter().any(|it| it.task.outcome.is_some()));
+    world.agents.iter_mut().for_each(|agent| agent.fails = None);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
+}
+
+#[test]
+fn a_waiting_canary_outlasts_the_deadline_of_its_stack() {
+    let mut world = deploying(916, &web());
+    world.run_for(Duration::from_secs(11 * 60));
+    assert_eq!(stacks::get(&mut world).stack.status.state, StackState::Deploying);
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
+    promote(&mut world);
+    stacks::wait_for(&mut world, StackState::Done);
+}
+
+#[test]
+fn a_down_node_does_not_complete_a_deployment_with_a_waiting_canary() {
+    let mut world = deploying(917, &web());
+    world.run_for(Duration::from_secs(5));
+    world.vanish(2);
+    world.run_for(Duration::from_secs(11 * 60));
+    assert_eq!(stacks::get(&mut world).stack.status.state, StackState::Deploying);
+}
+
+#[test]
+fn a_failed_canary_rolls_its_stack_back() {
+    let mut world = deploying(918, &web());
+    let mut clients = Clients { failing_revision: Some(2), ..Clients::default() };
+    clients.run_until(&mut world, "the stack is rolled back", |world| {
+        stacks::get(world).stack.status.state == StackState::RolledBack
+    });
+    let message = stacks::get(&mut world).stack.status.message.clone();
+    assert!(message.contains("more 5xx responses"), "{message}");
+    assert_eq!(tags(&mut world, WEB), "1 1 1 1");
+    assert_eq!(tags(&mut world, "shop_worker"), "1");
+}

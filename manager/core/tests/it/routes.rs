@@ -1,0 +1,69 @@
+//! HTTP routes: conflicts, and requests that delay the stop of a task.
+
+use std::error::Error;
+use std::time::Duration;
+
+use swarm_manager_core::api::CreateService;
+use swarm_model::TaskState;
+
+use crate::lifecycle::{create, update};
+use crate::sim::{World, specs};
+use crate::stacks;
+
+/// A service that was just scaled from three tasks to two, while the first proxy has a request to each task.
+fn scaled_down(seed: u64) -> World {
+    let (mut world, spec) = (World::with_agents(seed, 1, 3), specs::routed("web", 3, "/"));
+    create(&mut world, &spec);
+    world.run_until("the proxy has three backends", |world| world.agents[0].backends().len() == 3);
+    world.agents[0].busy_backends = world.agents[0].backends();
+    update(&mut world, "web", specs::with_replicas(&spec, 2));
+    world
+}
+
+fn containers(world: &World) -> usize {
+    let tasks = world.agents.iter().flat_map(|agent| agent.tasks().values());
+    tasks.filter(|held| held.state == TaskState::Running).count()
+}
+
+#[test]
+fn a_task_stops_only_after_its_requests_have_finished() {
+    let mut world = scaled_down(930);
+    world.run_for(Duration::from_secs(10));
+    assert!(world.agents.iter().all(|agent| agent.backends().len() == 2));
+    assert_eq!(containers(&world), 3);
+    world.agents[0].busy_backends.clear();
+    let applied = world.agents[0].routes_applied();
+    world.say(0, applied);
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(containers(&world), 2);
+}
+
+#[test]
+fn a_request_delays_the_stop_of_a_task_by_at_most_thirty_seconds() {
+    let mut world = scaled_down(931);
+    world.run_for(Duration::from_secs(29));
+    assert_eq!(containers(&world), 3);
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(containers(&world), 2);
+}
+
+#[test]
+fn a_duplicate_route_is_rejected() {
+    let mut world = World::with_agents(932, 1, 1);
+    create(&mut world, &specs::routed("api", 1, "/api"));
+    let duplicate = CreateService { spec: specs::routed("other", 1, "/api").into(), request_id: None };
+    let error = world.command(duplicate).expect_err("the route exists").to_string();
+    assert!(error.starts_with("route shop.example.com/api is already in use by service \"api\""), "{error}");
+    create(&mut world, &specs::routed("other", 1, "/other"));
+}
+
+#[test]
+fn only_services_of_one_stack_share_a_host() {
+    let mut world = World::with_agents(933, 1, 1);
+    let (web, api) = (specs::routed("shop_web", 1, "/"), specs::routed("shop_api", 1, "/api"));
+    stacks::deployed(&mut world, &specs::stack("shop", &[&web, &api]));
+    let blog = specs::stack("blog", &[&specs::routed("blog_web", 1, "/blog")]);
+    let error = world.command(stacks::asked(&blog)).expect_err("the host belongs to another stack");
+    let cause = error.source().expect("the error has a cause").to_string();
+    assert!(cause.starts_with("host shop.example.com is already in use by service \"shop_"), "{cause}");
+}

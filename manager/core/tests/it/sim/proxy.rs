@@ -1,0 +1,99 @@
+//! The nodes' HTTP proxies: each divides requests by its own route table, and reports them every second.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{AgentMessage, CanaryWeight, Requests, RouteBackend, RouteTraffic};
+
+use super::World;
+
+/// Per second, proxy and route.
+const REQUESTS: u64 = 100;
+/// The latency bucket from 500 ms to 1 s.
+const SLOW_BUCKET: usize = 7;
+
+/// The load on every route, and how the tasks respond to it.
+#[derive(Debug, Default)]
+pub struct Clients {
+    /// Per proxy and route.
+    pub in_flight: u64,
+    /// Of every revision except `failing_revision`.
+    pub errors_per_mille: u64,
+    /// Fails 20% of its requests.
+    pub failing_revision: Option<u64>,
+    pub slow_revision: Option<u64>,
+    /// This agent's proxy sends no reports.
+    pub silent_proxy: Option<usize>,
+    /// All requests so far.
+    pub sent: Requests,
+}
+
+impl Clients {
+    pub fn run_for(&mut self, world: &mut World, seconds: u32) {
+        for _ in 0..seconds {
+            for agent in 0..world.agents.len() {
+                if self.silent_proxy != Some(agent) {
+                    let report = self.serve(world, agent);
+                    world.say(agent, AgentMessage::Traffic(report));
+                }
+            }
+            world.run_for(Duration::from_secs(1));
+        }
+    }
+
+    /// Fails after five minutes of the world's time.
+    pub fn run_until(&mut self, world: &mut World, what: &str, mut holds: impl FnMut(&mut World) -> bool) {
+        for _ in 0..300 {
+            if holds(world) {
+                return;
+            }
+            self.run_for(world, 1);
+        }
+        panic!("seed {}: timed out waiting until {what}\n{}", world.seed, world.story());
+    }
+
+    /// One second of one proxy.
+    fn serve(&mut self, world: &mut World, agent: usize) -> Vec<RouteTraffic> {
+        let (table, mut report) = (world.agents[agent].routes.clone(), Vec::new());
+        for (service, row) in table {
+            for (route, backends) in &row.routes {
+                let mut revisions: BTreeMap<u64, Requests> = BTreeMap::new();
+                for _ in 0..REQUESTS {
+                    let revision = choose_revision(world, backends, row.canary);
+                    let response = self.respond(world, revision);
+                    revisions.entry(revision).or_default().add(&response);
+                    self.sent.add(&response);
+                }
+                report.extend(revisions.into_iter().map(|(revision, requests)| RouteTraffic {
+                    service,
+                    host: route.host.clone(),
+                    path: route.path.clone(),
+                    revision,
+                    requests,
+                    concurrency_millis: self.in_flight * 1_000 * requests.total() / REQUESTS,
+                }));
+            }
+        }
+        report
+    }
+
+    fn respond(&self, world: &mut World, revision: u64) -> Requests {
+        let per_mille = if self.failing_revision == Some(revision) { 200 } else { self.errors_per_mille };
+        let fails = revision == 0 || world.random(0..1_000) < per_mille;
+        let mut response = Requests::default();
+        response.responses[if fails { 4 } else { 1 }] = 1;
+        response.latency[if self.slow_revision == Some(revision) { SLOW_BUCKET } else { 0 }] = 1;
+        response
+    }
+}
+
+/// Uses the other version if the chosen one has no backend. Returns 0 if the route has no backend.
+fn choose_revision(world: &mut World, backends: &[RouteBackend], canary: Option<CanaryWeight>) -> u64 {
+    let mut chosen = backends.to_vec();
+    if let Some(canary) = canary {
+        let wants_new = world.random(0..100) < u64::from(canary.percent);
+        chosen.retain(|backend| (backend.revision == canary.revision) == wants_new);
+    }
+    let chosen = if chosen.is_empty() { backends } else { chosen.as_slice() };
+    if chosen.is_empty() { 0 } else { chosen[world.random(0..chosen.len() as u64) as usize].revision }
+}

@@ -1,0 +1,25 @@
+//! Converts a service's request history to wire types.
+
+use swarm_proto::v1;
+
+use crate::traffic::{History, Point, Series};
+use crate::usage::STEP;
+
+pub fn history(history: History) -> v1::TrafficHistory {
+    let point = |point: Point| v1::traffic_history::Point {
+        at: point.at.as_micros(),
+        requests_per_second: point.requests_per_second,
+        error_share: point.error_share,
+        p95_seconds: point.p95_seconds,
+    };
+    let series = |Series { route, revision, points }: Series| v1::traffic_history::Series {
+        route,
+        revision,
+        points: points.into_iter().map(point).collect(),
+    };
+    v1::TrafficHistory {
+        step: STEP.as_secs() * 1_000_000,
+        series: history.series.into_iter().map(series).collect(),
+        omitted_series: u32::try_from(history.omitted).unwrap_or(u32::MAX),
+    }
+}

@@ -1,0 +1,31 @@
+//! Autoscaling and canary updates. Docker has no such types. Durations are in nanoseconds, like Docker's.
+
+use swarm_proto::v1;
+
+use super::object::Object;
+
+/// A `NanoCPUs` or `Concurrency` of 0 means no such target.
+pub(super) fn autoscale(policy: &v1::Autoscale) -> Object {
+    Object::empty()
+        .set("Min", policy.min)
+        .set("Max", policy.max)
+        .set("NanoCPUs", policy.cpu_nanos)
+        .set("Concurrency", policy.concurrency)
+        .set("ScaleDownAfter", policy.scale_down_after.saturating_mul(1_000))
+}
+
+pub(super) fn canary(policy: &v1::CanaryPolicy) -> Object {
+    Object::empty()
+        .set("Steps", &policy.steps)
+        .set("Interval", policy.interval.saturating_mul(1_000))
+        .set("Promote", if policy.manual { "manual" } else { "auto" })
+}
+
+pub(super) fn canary_step(step: &v1::CanaryStep) -> Object {
+    let waits_for = match step.waits_for() {
+        v1::canary_step::Wait::Interval => "interval",
+        v1::canary_step::Wait::Traffic => "traffic",
+        v1::canary_step::Wait::Promotion => "promotion",
+    };
+    Object::empty().set("Percent", step.percent).set("WaitsFor", waits_for)
+}

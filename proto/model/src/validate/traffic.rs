@@ -1,0 +1,80 @@
+//! Checks of the policies that depend on a service's load: autoscaling and canary updates.
+
+use std::time::Duration;
+
+use super::invalid;
+use crate::{Autoscale, CanaryPolicy, MAX_BACKENDS, Resources, ServiceMode, ServiceSpec, SpecError};
+
+const DURATIONS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
+const MAX_STEPS: usize = 20;
+
+pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
+    if let Some(autoscale) = &spec.autoscale {
+        check_replicas(spec)
+            .and_then(|()| check_autoscale(spec, autoscale))
+            .map_err(|it| invalid("autoscale", it))?;
+    }
+    if let Some(canary) = &spec.canary {
+        check_replicas(spec).and_then(|()| check_canary(spec, canary)).map_err(|it| invalid("canary", it))?;
+    }
+    Ok(())
+}
+
+/// Both policies need replicas that are interchangeable.
+fn check_replicas(spec: &ServiceSpec) -> Result<(), String> {
+    let reason = match spec.mode {
+        ServiceMode::Replicated { .. } if spec.keeps_data() || spec.is_fenced() => {
+            "is not supported for a service whose tasks keep data in a volume or bind mount"
+        }
+        ServiceMode::Replicated { .. } if spec.carrier().is_some() => "is not supported for a sidecar",
+        ServiceMode::Replicated { .. } if spec.has_chosen_address() => {
+            "cannot be used with a fixed IP address"
+        }
+        ServiceMode::Replicated { .. } => return Ok(()),
+        ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => {
+            "requires the replicated mode"
+        }
+    };
+    Err(reason.to_owned())
+}
+
+fn check_autoscale(spec: &ServiceSpec, autoscale: &Autoscale) -> Result<(), String> {
+    let Autoscale { min, max, cpu_nanos, concurrency, scale_down_after } = *autoscale;
+    if min == 0 {
+        return Err("min must be at least 1: scaling to zero is not supported".to_owned());
+    }
+    if max < min || max as usize > MAX_BACKENDS {
+        return Err(format!("max must be between min ({min}) and {MAX_BACKENDS}"));
+    }
+    let reason = match (cpu_nanos, concurrency) {
+        (None, None) => "needs a target: cpu, concurrency or both",
+        (_, Some(_)) if spec.routes.is_empty() => {
+            "concurrency needs a route, because the HTTP proxy counts the requests"
+        }
+        (Some(..Resources::MIN_CPU_NANOS), _) => "cpu must be at least 0.001 CPUs",
+        (Some(target), _) if spec.task.limits.cpu_nanos.is_some_and(|limit| limit / 10 * 9 < target) => {
+            "cpu must be at most 90% of the CPU limit, or the tasks could never exceed it"
+        }
+        _ if !DURATIONS.contains(&scale_down_after) => "the scale-down delay must be between 1s and 24h",
+        _ => return Ok(()),
+    };
+    Err(reason.to_owned())
+}
+
+fn check_canary(spec: &ServiceSpec, canary: &CanaryPolicy) -> Result<(), String> {
+    let CanaryPolicy { steps, interval, .. } = canary;
+    if spec.routes.is_empty() {
+        return Err("needs a route, because the HTTP proxy divides the requests".to_owned());
+    }
+    if spec.autoscale.map(|it| it.min).or(spec.mode.slots()) == Some(1) {
+        return Err("needs at least two replicas, one for each version".to_owned());
+    }
+    let is_ascending = steps.is_sorted_by(|a, b| a < b) && steps.iter().all(|step| (1..100).contains(step));
+    if !is_ascending || !(1..=MAX_STEPS).contains(&steps.len()) {
+        return Err(format!("steps must be 1 to {MAX_STEPS} ascending percentages between 1 and 99"));
+    }
+    DURATIONS
+        .contains(interval)
+        .then_some(())
+        .ok_or_else(|| "the interval must be between 1s and 24h".to_owned())
+}

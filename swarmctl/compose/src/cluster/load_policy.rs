@@ -1,0 +1,89 @@
+//! `x-swarm.autoscale` and `x-swarm.canary`.
+
+use swarm_model::{Autoscale, CanaryPolicy, ServiceMode, ServiceSpec, SpecError};
+
+use crate::error::Error;
+use crate::load_policy_syntax as syntax;
+use crate::yaml_node::{Map, Node};
+
+const AUTOSCALE_KEYS: &str = "valid keys: min, max, cpu, concurrency, scale_down_after";
+const CANARY_KEYS: &str = "valid keys: steps, interval, promote";
+
+/// Sets the policy of `spec`, which already has its mode, and moves the replica count into the bounds.
+pub fn autoscale(mapping: &Node, spec: &mut ServiceSpec) -> Result<(), Error> {
+    let mut policy = syntax::NEW_AUTOSCALE;
+    for (key, node) in keys(mapping, AUTOSCALE_KEYS)? {
+        set_autoscale_key(&mut policy, key, node).map_err(|error| error.at(&node.place).within(key))?;
+    }
+    if policy.max == 0 {
+        return Err(mapping.error("has no max").advice("add the highest replica count, e.g. max: 10"));
+    }
+    spec.autoscale = Some(policy);
+    if let ServiceMode::Replicated { replicas } = spec.mode {
+        spec.set_autoscaled_replicas(replicas);
+    }
+    Ok(())
+}
+
+pub fn canary(mapping: &Node) -> Result<CanaryPolicy, Error> {
+    let mut policy = syntax::new_canary();
+    for (key, node) in keys(mapping, CANARY_KEYS)? {
+        set_canary_key(&mut policy, key, node).map_err(|error| error.at(&node.place).within(key))?;
+    }
+    Ok(policy)
+}
+
+/// Reports an invalid policy at its key in `x_swarm`. Call it after all keys are applied, because policies need routes.
+pub fn check(x_swarm: &Node, spec: &ServiceSpec) -> Result<(), Error> {
+    // Other errors are reported later, at the line of the service.
+    if (spec.autoscale.is_some() || spec.canary.is_some())
+        && let Err(SpecError::Invalid { field: key @ ("autoscale" | "canary"), reason }) = spec.validate()
+    {
+        let error = x_swarm.get(key).unwrap_or(x_swarm).error(format!("is invalid: {reason}"));
+        return Err(error.advice(format!("fix or remove `{key}`")).within(key));
+    }
+    Ok(())
+}
+
+fn keys<'n>(mapping: &'n Node, valid_keys: &str) -> Result<&'n Map, Error> {
+    mapping.map().ok_or_else(|| mapping.error("must be a mapping").advice(valid_keys))
+}
+
+fn set_autoscale_key(policy: &mut Autoscale, key: &str, node: &Node) -> Result<(), Error> {
+    match key {
+        "min" => policy.min = syntax::min(&text(node))?,
+        "max" => policy.max = syntax::max(&text(node))?,
+        "cpu" => policy.cpu_nanos = syntax::cpu_nanos(&text(node))?,
+        "concurrency" => policy.concurrency = syntax::concurrency(&text(node))?,
+        "scale_down_after" => policy.scale_down_after = syntax::duration(&text(node))?,
+        "idle" => return Err(syntax::scaling_to_zero()),
+        _ => return Err(Error::new("is an unknown key").advice(AUTOSCALE_KEYS)),
+    }
+    Ok(())
+}
+
+fn set_canary_key(policy: &mut CanaryPolicy, key: &str, node: &Node) -> Result<(), Error> {
+    match key {
+        "steps" => policy.steps = steps(node)?,
+        "interval" => policy.interval = syntax::duration(&text(node))?,
+        "promote" => policy.is_manual = syntax::is_manual(&text(node))?,
+        _ => return Err(Error::new("is an unknown key").advice(CANARY_KEYS)),
+    }
+    Ok(())
+}
+
+fn steps(list: &Node) -> Result<Vec<u32>, Error> {
+    if list.list().is_empty() {
+        return Err(list.error("must be a list of at least one percentage").advice("use e.g. [5, 25, 50]"));
+    }
+    let mut steps = Vec::new();
+    for entry in list.list() {
+        syntax::add_step(&mut steps, &text(entry)).map_err(|error| error.at(&entry.place))?;
+    }
+    Ok(steps)
+}
+
+/// A number that comes from a variable is a string, so all values are parsed from text.
+fn text(node: &Node) -> String {
+    node.shown().unwrap_or_else(|| node.is_what())
+}

@@ -1,0 +1,93 @@
+//! The values of autoscaling and canary options, for the flags and for `x-swarm`.
+//!
+//! The spec's validation checks the rules that involve several options.
+
+use std::time::Duration;
+
+use swarm_model::{Autoscale, CanaryPolicy, Resources};
+
+use crate::error::Error;
+use crate::units;
+
+/// The policy before any option is set. `max` has no default, so its 0 means that the option is missing.
+pub const NEW_AUTOSCALE: Autoscale = Autoscale {
+    min: 1,
+    max: 0,
+    cpu_nanos: None,
+    concurrency: None,
+    scale_down_after: Autoscale::DEFAULT_SCALE_DOWN_AFTER,
+};
+
+/// The policy before any option is set.
+pub fn new_canary() -> CanaryPolicy {
+    CanaryPolicy {
+        steps: CanaryPolicy::DEFAULT_STEPS.into(),
+        interval: CanaryPolicy::DEFAULT_INTERVAL,
+        is_manual: false,
+    }
+}
+
+/// The error for an option that would stop the last replica.
+pub fn scaling_to_zero() -> Error {
+    Error::new("is invalid: scaling to zero is not supported")
+        .advice("keep at least one replica, with a min of 1 or more")
+}
+
+/// Parses the lowest replica count.
+pub fn min(text: &str) -> Result<u32, Error> {
+    if text.parse::<u32>() == Ok(0) { Err(scaling_to_zero()) } else { max(text) }
+}
+
+/// Parses the highest replica count.
+pub fn max(text: &str) -> Result<u32, Error> {
+    let replicas = text.parse::<u32>().ok().filter(|replicas| *replicas > 0);
+    replicas.ok_or_else(|| invalid(text, "use a replica count of at least 1"))
+}
+
+/// Parses a number of CPUs into billionths. 0 removes the target.
+pub fn cpu_nanos(text: &str) -> Result<Option<u64>, Error> {
+    let lowest = Resources::MIN_CPU_NANOS as f64;
+    match text.parse::<f64>().map(|cpus| cpus * 1e9) {
+        Ok(0.0) => Ok(None),
+        Ok(nanos) if (lowest..u64::MAX as f64).contains(&nanos.round()) => Ok(Some(nanos.round() as u64)),
+        Ok(_) | Err(_) => {
+            Err(invalid(text, "use at least 0.001 CPUs per task, e.g. 0.5, or 0 for no CPU target"))
+        }
+    }
+}
+
+/// Parses a number of requests in flight. 0 removes the target.
+pub fn concurrency(text: &str) -> Result<Option<u32>, Error> {
+    let advice = "use a number of requests in flight per task, e.g. 50, or 0 for no concurrency target";
+    let requests = text.parse::<u32>().map_err(|_| invalid(text, advice))?;
+    Ok((requests > 0).then_some(requests))
+}
+
+/// Parses the scale-down delay or a canary's interval. 0 is an error, because the protocol reads it as the default.
+pub fn duration(text: &str) -> Result<Duration, Error> {
+    let nanos = units::duration(text).and_then(|nanos| u64::try_from(nanos).ok());
+    let allowed = Duration::from_secs(1)..=Duration::from_hours(24);
+    let duration = nanos.map(Duration::from_nanos).filter(|duration| allowed.contains(duration));
+    duration.ok_or_else(|| invalid(text, "use a duration between 1s and 24h, e.g. 5m"))
+}
+
+/// Parses a percentage and appends it to `steps`.
+pub fn add_step(steps: &mut Vec<u32>, text: &str) -> Result<(), Error> {
+    let allowed = steps.last().map_or(1, |previous| previous + 1)..100;
+    let percent = text.parse::<u32>().ok().filter(|percent| allowed.contains(percent));
+    steps.push(percent.ok_or_else(|| invalid(text, "use ascending percentages between 1 and 99"))?);
+    Ok(())
+}
+
+/// Parses the value of `promote`.
+pub fn is_manual(text: &str) -> Result<bool, Error> {
+    match text {
+        "auto" => Ok(false),
+        "manual" => Ok(true),
+        _ => Err(invalid(text, "use auto or manual")),
+    }
+}
+
+fn invalid(text: &str, advice: &str) -> Error {
+    Error::new(format!("has the invalid value {text:?}")).advice(advice)
+}

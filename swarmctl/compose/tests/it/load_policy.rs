@@ -1,0 +1,77 @@
+//! `x-swarm.autoscale` and `x-swarm.canary`.
+
+use swarm_compose::cluster::{Local, Stack};
+use swarm_compose::open;
+
+use crate::cases::{Folder, request};
+
+/// `policy` starts at line 6, column 7. `keys` is one more line of the service.
+fn stack(policy: &str, keys: &str) -> Result<Stack, String> {
+    let text = format!(
+        "services:\n  web:\n    image: web\n    x-swarm:\n      routes: ['a.test:80']\n      {policy}\n    {keys}\n"
+    );
+    let files = Folder([("/app/compose.yaml".to_owned(), text)].into());
+    let project = open(&request(), &files).unwrap();
+    Stack::new(&project, &|_: &str, _: bool| Local::Nothing).map_err(|error| error.to_string())
+}
+
+#[test]
+fn the_count_starts_at_min_unless_replicas_is_set() {
+    let policy = "autoscale: {min: 2, max: '${MAX:-9}', cpu: 0.5, concurrency: 50, scale_down_after: 1m}";
+    for (keys, replicas) in [("", 2), ("deploy: {replicas: 4}", 4)] {
+        let stack = stack(policy, keys).unwrap();
+        let spec = &stack.services["web"].spec;
+        assert_eq!(
+            spec.autoscale.unwrap().to_string(),
+            "min=2,max=9,cpu=0.5,concurrency=50,scale-down-after=60s"
+        );
+        assert_eq!(spec.mode.slots(), Some(replicas));
+    }
+}
+
+#[test]
+fn a_canary_has_defaults() {
+    for (policy, expected) in [
+        ("canary: {}", "steps=5:25:50,interval=60s,promote=auto"),
+        (
+            "canary: {steps: [10, 60], interval: 5s, promote: manual}",
+            "steps=10:60,interval=5s,promote=manual",
+        ),
+    ] {
+        let stack = stack(policy, "scale: 2").unwrap();
+        assert_eq!(stack.services["web"].spec.canary.as_ref().unwrap().to_string(), expected);
+    }
+}
+
+#[test]
+fn a_pre_start_job_has_no_policies() {
+    let policies = "autoscale: {min: 2, max: 3, cpu: 1}\n      canary: {}";
+    let stack = stack(policies, "pre_start: [{command: [migrate]}]").unwrap();
+    let job = &stack.services["web-pre-start-1"].spec;
+    assert!(job.autoscale.is_none() && job.canary.is_none());
+}
+
+#[test]
+fn an_autoscaled_service_is_not_a_single_container() {
+    let mut stack = stack("autoscale: {max: 3, cpu: 1}", "").unwrap();
+    stack.apply_container_defaults();
+    assert!(!stack.services["web"].spec.task.container.keep_unhealthy);
+}
+
+#[test]
+fn errors_name_the_line_and_key() {
+    for (policy, column, expected) in [
+        ("autoscale: {min: 0}", 19, "autoscale.min is invalid: scaling to zero is not supported"),
+        ("autoscale: {idle: 5m}", 19, "autoscale.idle is invalid: scaling to zero is not supported"),
+        ("idle: 5m", 7, "idle is invalid: scaling to zero is not supported"),
+        ("autoscale: {cpu: 1}", 7, "autoscale has no max"),
+        ("autoscale: {max: 2}", 7, "autoscale is invalid: needs a target: cpu, concurrency or both"),
+        ("canary: {step: 5}", 16, "canary.step is an unknown key"),
+        ("canary: {steps: [9, 5]}", 27, "canary.steps has the invalid value \"5\""),
+        ("canary: {interval: 0s}", 16, "canary.interval has the invalid value \"0s\""),
+        ("canary: {}", 7, "canary is invalid: needs at least two replicas, one for each version"),
+    ] {
+        let expected = format!("compose.yaml:6:{column}: services.web.x-swarm.{expected}");
+        assert_eq!(stack(policy, "").unwrap_err(), expected);
+    }
+}

@@ -1,0 +1,89 @@
+//! Decides when a command stops waiting for a canary update, which may wait for traffic or an operator indefinitely.
+
+use std::time::Instant;
+
+use swarm_proto::v1;
+use v1::canary_step::Wait;
+use v1::update_status::State;
+
+use super::convergence::{Goal, Picture, Verdict};
+
+/// Describes an update that waits for traffic or an operator. `None`: no update is held.
+pub fn hold_notice(picture: &Picture) -> Option<String> {
+    let (name, update) = (&picture.service.spec.as_ref()?.name, picture.service.update.as_ref()?);
+    let message = &update.message;
+    match update.canary?.waits_for() {
+        Wait::Interval => None,
+        Wait::Traffic => Some(format!(
+            "{name}: {message}\nthe update of {name} is not finished and continues in the cluster"
+        )),
+        Wait::Promotion => Some(format!("{name}: {message}")),
+    }
+}
+
+pub fn is_held(picture: &Picture) -> bool {
+    let step = picture.service.update.as_ref().and_then(|update| update.canary);
+    step.is_some_and(|step| step.waits_for() != Wait::Interval)
+}
+
+/// Whether an update is held, and every other unfinished service is held too or depends on an unfinished service.
+pub fn is_rollout_held(pictures: &[Picture], now: Instant) -> bool {
+    if !pictures.iter().any(is_held) {
+        return false;
+    }
+    let unfinished: Vec<&Picture> = pictures.iter().filter(|picture| is_unfinished(picture, now)).collect();
+    let specs = unfinished.iter().filter_map(|picture| picture.service.spec.as_ref());
+    let names: Vec<&String> = specs.map(|spec| &spec.name).collect();
+    unfinished.iter().all(|picture| {
+        let mut dependencies = picture.service.spec.iter().flat_map(|spec| &spec.depends_on);
+        is_held(picture) || dependencies.any(|dependency| names.contains(&&dependency.service))
+    })
+}
+
+fn is_unfinished(picture: &Picture, now: Instant) -> bool {
+    let service = &picture.service;
+    let is_stopped = service.spec.as_ref().is_some_and(|spec| spec.stopped);
+    let is_paused =
+        service.update.as_ref().is_some_and(|it| matches!(it.state(), State::Paused | State::RollbackPaused));
+    // The managers decide whether failing tasks fail the deployment.
+    !is_stopped
+        && !is_paused
+        && matches!(picture.verdict(Goal::Updated, now), Verdict::Going | Verdict::Failed(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn updating(name: &str, wait: Option<Wait>, dependencies: &[&str]) -> Picture {
+        let dependency = |name: &&str| v1::Dependency { service: (*name).to_owned(), ..Default::default() };
+        let depends_on = dependencies.iter().map(dependency).collect();
+        let spec = v1::ServiceSpec { name: name.to_owned(), depends_on, ..Default::default() };
+        let canary = wait.map(|wait| v1::CanaryStep { percent: 5, waits_for: wait.into() });
+        let update = v1::UpdateStatus {
+            state: State::Updating.into(),
+            message: "m".to_owned(),
+            canary,
+            ..Default::default()
+        };
+        Picture::new(v1::Service { spec: Some(spec), update: Some(update), ..Default::default() })
+    }
+
+    #[test]
+    fn only_traffic_and_promotion_end_the_wait() {
+        let notice = |wait| hold_notice(&updating("web", Some(wait), &[]));
+        assert_eq!(notice(Wait::Interval), None);
+        assert_eq!(notice(Wait::Promotion).unwrap(), "web: m");
+        assert!(notice(Wait::Traffic).unwrap().ends_with("is not finished and continues in the cluster"));
+    }
+
+    #[test]
+    fn a_rollout_waits_only_for_independent_services() {
+        let with =
+            |other| is_rollout_held(&[updating("web", Some(Wait::Promotion), &[]), other], Instant::now());
+        assert!(with(updating("api", Some(Wait::Traffic), &[])));
+        assert!(with(updating("worker", None, &["web"])));
+        assert!(!with(updating("worker", None, &[])));
+        assert!(!with(updating("api", Some(Wait::Interval), &[])));
+    }
+}

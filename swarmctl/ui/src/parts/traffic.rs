@@ -1,0 +1,174 @@
+//! Plots of a service's requests in the last hour, with one line per route and revision.
+
+use maud::{Markup, html};
+use swarm_proto::v1::TrafficHistory;
+use swarm_proto::v1::traffic_history::{Point, Series};
+
+use super::plot::{TimeAxis, frame};
+use crate::text::{counted, plain};
+
+/// The style sheet combines these into 12 line styles.
+const COLOURS: usize = 3;
+const DASHES: usize = 4;
+
+struct Quantity {
+    name: &'static str,
+    value: fn(&Point) -> Option<f32>,
+    format: fn(f32) -> String,
+    /// The lowest top of the scale, so that small values stay flat.
+    min_scale: f32,
+}
+
+const QUANTITIES: [Quantity; 3] = [
+    Quantity {
+        name: "Requests",
+        value: |point| Some(point.requests_per_second),
+        format: |rate| format!("{rate:.2}/s"),
+        min_scale: 1.0,
+    },
+    Quantity {
+        name: "5xx responses",
+        value: |point| (point.requests_per_second > 0.0).then_some(point.error_share),
+        format: |share| format!("{:.1}%", share * 100.0),
+        min_scale: 0.05,
+    },
+    Quantity { name: "p95 latency", value: p95_seconds, format: latency, min_scale: 0.05 },
+];
+
+/// The bound of the slowest latency bucket that has one.
+const MAX_LATENCY_SECONDS: f32 = 10.0;
+
+/// A latency above all bounds is drawn at twice the highest bound.
+fn p95_seconds(point: &Point) -> Option<f32> {
+    (point.requests_per_second > 0.0).then_some(point.p95_seconds.min(2.0 * MAX_LATENCY_SECONDS))
+}
+
+fn latency(seconds: f32) -> String {
+    if seconds > MAX_LATENCY_SECONDS {
+        format!("over {MAX_LATENCY_SECONDS} s")
+    } else {
+        format!("≤ {:.0} ms", seconds * 1e3)
+    }
+}
+
+/// `now` is the leader's time in microseconds. The plots are hidden until a route has had a request.
+pub fn traffic(history: Option<&TrafficHistory>, now: u64) -> Markup {
+    let history = history.filter(|it| !it.series.is_empty());
+    html! {
+        div.split.even #traffic hidden[history.is_none()] {
+            @if let Some(history) = history {
+                @let axis = TimeAxis { step: history.step, now };
+                @for quantity in &QUANTITIES { (plot(quantity, &history.series, axis)) }
+                (legend(history, axis))
+            }
+        }
+    }
+}
+
+fn plot(quantity: &Quantity, all: &[Series], axis: TimeAxis) -> Markup {
+    let peak = all.iter().flat_map(|it| &it.points).filter_map(quantity.value).reduce(f32::max);
+    let summary = peak.map(quantity.format).map_or_else(|| "no data".to_owned(), |it| format!("peak {it}"));
+    let scale = peak.unwrap_or_default().max(quantity.min_scale);
+    let line = |series: &Series| {
+        axis.line(series.points.iter().filter_map(|it| Some((it.at, (quantity.value)(it)? / scale))))
+    };
+    let lines = html! {
+        @for (index, series) in all.iter().enumerate() {
+            path class=(style(index)) d=(line(series)) { title { (label(series)) } }
+        }
+    };
+    frame(quantity.name, &summary, &lines)
+}
+
+fn legend(history: &TrafficHistory, axis: TimeAxis) -> Markup {
+    html! {
+        section.legend {
+            h2 { "Routes" }
+            ul.plain {
+                @for (index, series) in history.series.iter().enumerate() {
+                    li {
+                        svg viewBox="0 0 36 8" aria-hidden="true" { path class=(style(index)) d="M1 4H35" {} }
+                        (label(series)) " " span.soft { (current(series, axis)) }
+                    }
+                }
+                @if history.omitted_series > 0 {
+                    li.soft { "Not shown: " (counted(history.omitted_series as usize, "line")) " with fewer requests" }
+                }
+            }
+        }
+    }
+}
+
+fn current(series: &Series, axis: TimeAxis) -> String {
+    let Some(point) = series.points.last().filter(|point| axis.is_current(point.at)) else {
+        return "no current data".to_owned();
+    };
+    let values = QUANTITIES.iter().filter_map(|it| (it.value)(point).map(it.format));
+    values.collect::<Vec<_>>().join(", ")
+}
+
+fn label(series: &Series) -> String {
+    match series.revision {
+        0 => format!("{}, reached no task", plain(&series.route)),
+        revision => format!("{}, revision {revision}", plain(&series.route)),
+    }
+}
+
+fn style(index: usize) -> String {
+    format!("colour{} dash{}", index % COLOURS, index % DASHES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: u64 = 30_000_000;
+
+    fn series(route: &str, revision: u64, values: &[(f32, f32, f32)]) -> Series {
+        let points =
+            values.iter().zip(118_u64..).map(|(&(requests_per_second, error_share, p95_seconds), step)| {
+                Point { at: step * STEP, requests_per_second, error_share, p95_seconds }
+            });
+        Series { route: route.to_owned(), revision, points: points.collect() }
+    }
+
+    fn page(series: Vec<Series>) -> String {
+        traffic(Some(&TrafficHistory { step: STEP, series, omitted_series: 2 }), 120 * STEP).into_string()
+    }
+
+    #[test]
+    fn each_revision_has_a_line_and_idle_periods_have_no_latency() {
+        let old = series("a.example", 1, &[(4.0, 0.0, 0.1), (0.0, 0.0, 0.005), (2.0, 0.5, 0.05)]);
+        let page = page(vec![old, series("a.example", 2, &[(1.0, 0.0, 0.1)])]);
+        for expected in [
+            r#"class="colour0 dash0" d="M354 0h0L357 100L360 50""#,
+            r#"class="colour1 dash1" d="M354 75h0""#,
+            r#"d="M354 0h0M360 50h0""#,
+            "peak 4.00/s",
+            "2.00/s, 50.0%, ≤ 50 ms",
+            "a.example, revision 2",
+            "no current data",
+            "Not shown: 2 lines",
+        ] {
+            assert!(page.contains(expected), "{expected}: {page}");
+        }
+    }
+
+    #[test]
+    fn a_latency_above_all_bounds_is_drawn_at_the_top() {
+        let page = page(vec![series("a.example", 1, &[(0.5, 0.0, f32::INFINITY)])]);
+        assert!(page.contains("peak over 10 s") && page.contains(r#"d="M354 0h0""#), "{page}");
+    }
+
+    #[test]
+    fn routes_are_escaped() {
+        let page = page(vec![series("a/<script>\u{202e}", 0, &[(1.0, 1.0, 0.005)])]);
+        assert!(page.contains("a/&lt;script&gt;, reached no task") && !page.contains("<script"), "{page}");
+    }
+
+    #[test]
+    fn a_service_without_requests_has_no_plots() {
+        let page = page(Vec::new());
+        assert!(page.contains(" hidden") && !page.contains("<svg"), "{page}");
+    }
+}

@@ -1,0 +1,87 @@
+//! The HTTP proxy: throughput against other proxies, idle memory, and failed requests during changes.
+//!
+//! Each part uses a new cluster. Failed requests during changes are reported as figures. An error response during a
+//! throughput measurement fails the benchmark.
+
+mod canary;
+mod memory;
+mod peers;
+mod throughput;
+mod updates;
+mod wrk;
+
+use anyhow::Context;
+
+use super::Report;
+use crate::e2e::{self, Cluster, RouteClient, demo_image};
+
+const IMAGE: &str = "demo:1";
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Parts to run, separated by commas
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "peers,routes,memory,updates,canary")]
+    parts: Vec<Part>,
+    /// Throughput measurements of each proxy and each route count
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=25))]
+    rounds: u16,
+    /// Duration of one throughput measurement, in seconds
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=30))]
+    seconds: u16,
+    /// Number of rolling updates, and of good canary versions
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=200))]
+    updates: u16,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Part {
+    /// HTTPS requests per second against nginx, Caddy and Traefik
+    Peers,
+    /// HTTPS requests per second with 1,000 routes against 10
+    Routes,
+    /// Memory of the idle proxy, and proxy processes without routes
+    Memory,
+    /// Failed requests during rolling updates, a certificate renewal and a daemon upgrade
+    Updates,
+    /// Rollback of a failing version, and promotion of good versions
+    Canary,
+}
+
+/// # Errors
+/// A required program is not installed, or a request fails during a throughput measurement.
+///
+/// # Panics
+/// A cluster does not start, a `swarmctl` command fails, or a change times out.
+pub fn run(options: &Options) -> anyhow::Result<Report> {
+    let mut report = Report::new(&["INGRESS", "FIGURE", "OF"]);
+    for part in &options.parts {
+        match part {
+            Part::Peers => throughput::against_peers(options, &mut report)?,
+            Part::Routes => throughput::with_many_routes(options, &mut report)?,
+            Part::Memory => memory::measure(&mut report)?,
+            Part::Updates => updates::measure(options.updates, &mut report)?,
+            Part::Canary => canary::measure(options.updates, &mut report)?,
+        }
+    }
+    Ok(report)
+}
+
+/// Starts a cluster that has the demo image.
+fn start_cluster(nodes: u16) -> anyhow::Result<Cluster> {
+    let cluster = Cluster::with(e2e::Options { nodes, ..e2e::Options::default() });
+    let archive = demo_image(IMAGE, "0").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", archive.to_str().context("the path is not UTF-8")?]);
+    Ok(cluster)
+}
+
+/// Runs a command that must succeed. Spaces separate its arguments.
+fn swarmctl(cluster: &Cluster, line: &str) -> String {
+    cluster.ctl_ok(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Returns an HTTPS client once the node serves the host.
+fn ready_client(cluster: &Cluster, node: u16, host: &str) -> RouteClient {
+    let mut client = RouteClient::https(cluster, node, host);
+    client.wait("/");
+    client
+}

@@ -1,0 +1,168 @@
+//! HTTPS requests per second: against other proxies, and with many routes.
+//!
+//! wrk and all proxies run in one network namespace, and use the same backend task and ECDSA certificate. The
+//! measurements take turns, so that a change in the machine's load affects all of them.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+
+use super::peers::{self, Peer};
+use super::wrk::{CONNECTIONS, DOMAIN, Target, Wrk};
+use super::{IMAGE, Options, start_cluster, swarmctl};
+use crate::bench::Report;
+use crate::bench::figures::rounded;
+use crate::bench::process::load_average;
+use crate::e2e::{Cluster, RouteClient, eventually, proxy_pids};
+
+const HTTPS_PORT: u16 = 443;
+const FEW_ROUTES: usize = 10;
+/// The limit for one service.
+const MANY_ROUTES: usize = 1_000;
+const START_LIMIT: Duration = Duration::from_secs(20);
+const START_POLL: Duration = Duration::from_millis(200);
+
+/// One node that serves [`FEW_ROUTES`] routes from one task.
+struct Setup {
+    cluster: Cluster,
+    proxy_pid: i32,
+    pem: PathBuf,
+    wrk: Wrk,
+}
+
+pub fn against_peers(options: &Options, report: &mut Report) -> anyhow::Result<()> {
+    let peers = peers::all();
+    peers.iter().try_for_each(Peer::require)?;
+    let setup = Setup::start()?;
+    let task = setup.cluster.wait_running("web", 1).remove(0);
+    let backend = format!("{}:80", task.address);
+    let mut proxies = vec![("swarm", Target { port: HTTPS_PORT, hosts: 1 })];
+    let mut running = Vec::new();
+    for peer in &peers {
+        let target = Target { port: peer.port, hosts: 1 };
+        let process = peer.start(setup.proxy_pid, &setup.pem, &backend)?;
+        setup
+            .warm_up(target)
+            .with_context(|| format!("{} is not ready:\n{}", peer.name, process.output()))?;
+        proxies.push((peer.name, target));
+        running.push(process);
+    }
+
+    let mut rates = vec![Vec::new(); proxies.len()];
+    for round in 0..usize::from(options.rounds) {
+        // Each round starts with another proxy.
+        for index in (0..proxies.len()).map(|turn| (round + turn) % proxies.len()) {
+            let (name, target) = proxies[index];
+            rates[index].push(setup.wrk.requests_per_second(target, options.seconds).context(name)?);
+        }
+    }
+    drop(running);
+    setup.cluster.finish();
+
+    for ((name, _), rates) in proxies.iter().zip(&rates) {
+        report_rates(report, name, rates);
+    }
+    for (peer, theirs) in peers.iter().zip(&rates[1..]) {
+        report_ratio(report, &format!("vs_{}", peer.name), &rates[0], theirs);
+    }
+    Ok(())
+}
+
+pub fn with_many_routes(options: &Options, report: &mut Report) -> anyhow::Result<()> {
+    let setup = Setup::start()?;
+    let cluster = &setup.cluster;
+    let measure = |hosts: usize| -> anyhow::Result<f64> {
+        let target = Target { port: HTTPS_PORT, hosts };
+        setup.warm_up(target)?;
+        setup.wrk.requests_per_second(target, options.seconds)
+    };
+    let add = route_flags("--route-add", FEW_ROUTES..MANY_ROUTES);
+    let remove: Vec<String> =
+        (FEW_ROUTES..MANY_ROUTES).map(|it| format!("--route-rm {}", host(it))).collect();
+    let (mut few, mut many) = (Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
+        few.push(measure(FEW_ROUTES)?);
+        swarmctl(cluster, &format!("service update {add} web"));
+        wait_for_http_status(cluster, MANY_ROUTES - 1, 308);
+        many.push(measure(MANY_ROUTES)?);
+        swarmctl(cluster, &format!("service update {} web", remove.join(" ")));
+        wait_for_http_status(cluster, MANY_ROUTES - 1, 404);
+    }
+    setup.cluster.finish();
+
+    report_rates(report, &format!("routes_{FEW_ROUTES}"), &few);
+    report_rates(report, &format!("routes_{MANY_ROUTES}"), &many);
+    report_ratio(report, &format!("routes_{MANY_ROUTES}_vs_{FEW_ROUTES}"), &many, &few);
+    Ok(())
+}
+
+impl Setup {
+    fn start() -> anyhow::Result<Self> {
+        Wrk::require()?;
+        let cluster = start_cluster(1)?;
+        // rcgen's default key type is ECDSA P-256.
+        let key = rcgen::KeyPair::generate()?;
+        let certificate = rcgen::CertificateParams::new([format!("*.{DOMAIN}")])?.self_signed(&key)?;
+        let pem = cluster.directory().join("tls.pem");
+        std::fs::write(&pem, format!("{}{}", certificate.pem(), key.serialize_pem()))?;
+        cluster.ctl_ok(&["secret", "create", "tls", &pem.display().to_string()]);
+        let routes = route_flags("--route", 0..FEW_ROUTES);
+        swarmctl(&cluster, &format!("service create --name web --stop-signal KILL {routes} {IMAGE}"));
+        wait_for_http_status(&cluster, 0, 308);
+        let proxy_pid = *proxy_pids(&cluster, 1).first().context("proxy process not found")?;
+        let wrk = Wrk::new(proxy_pid, cluster.directory())?;
+        let setup = Self { cluster, proxy_pid, pem, wrk };
+        setup.warm_up(Target { port: HTTPS_PORT, hosts: FEW_ROUTES })?;
+        Ok(setup)
+    }
+
+    /// Retries while the proxy starts.
+    fn warm_up(&self, target: Target) -> anyhow::Result<()> {
+        let deadline = Instant::now() + START_LIMIT;
+        loop {
+            let result = self.wrk.warm_up(target);
+            if result.is_ok() || Instant::now() > deadline {
+                return result;
+            }
+            std::thread::sleep(START_POLL);
+        }
+    }
+}
+
+fn host(number: usize) -> String {
+    format!("r{number}.{DOMAIN}")
+}
+
+fn route_flags(flag: &str, numbers: Range<usize>) -> String {
+    numbers.map(|it| format!("{flag} {}:80,tls-secret=tls", host(it))).collect::<Vec<_>>().join(" ")
+}
+
+/// Over plain HTTP, a routed host returns 308 and any other host returns 404.
+fn wait_for_http_status(cluster: &Cluster, number: usize, status: u16) {
+    eventually("the proxy has the current routes", || {
+        let response = RouteClient::http(cluster.address(1), &host(number)).get("/")?;
+        if response.status == status { Ok(()) } else { Err(format!("{response:?}")) }
+    });
+}
+
+fn report_rates(report: &mut Report, name: &str, rates: &[f64]) {
+    let rate = median(rates.to_vec()).round();
+    let conditions = format!("{CONNECTIONS} connections, load average {}", load_average());
+    report.row(name, format!("{rate} requests/s"), conditions);
+    report.figure(format!("{name}_requests_per_second"), rate);
+    report.figure(format!("{name}_rounds"), rates.to_vec());
+}
+
+/// Reports the median of the ratios within each round.
+fn report_ratio(report: &mut Report, name: &str, rates: &[f64], baseline: &[f64]) {
+    let ratio = rounded(median(rates.iter().zip(baseline).map(|(rate, base)| rate / base).collect()));
+    report.row(name, format!("ratio {ratio:.2}"), format!("median of {} rounds", rates.len()));
+    report.figure(name, ratio);
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
+}

@@ -1,0 +1,109 @@
+//! Decisions that depend on a route's traffic: canary updates and autoscaling.
+
+use swarm_tests::e2e::{Cluster, Options, RouteClient, RouteLoad, demo_image, eventually, get_path};
+
+const METRICS_PORT: u16 = 9323;
+
+#[test]
+fn a_failing_canary_is_rolled_back_and_a_good_one_waits_for_promotion() {
+    let cluster = start("--replicas 2 --canary steps=25:50,interval=1s,promote=manual");
+    let load = RouteLoad::start((0..4).map(|_| client(&cluster)), "/");
+    run(&cluster, "service update -d --env-add VERSION=bad --env-add FAIL_PERCENT=20 web");
+    wait_for_update(&cluster, "rollback_completed");
+    let (_, failures) = load.stop();
+    assert!(!failures.is_empty() && failures.iter().all(|it| it.contains("version=bad")), "{failures:?}");
+    let events = run(&cluster, "events --format json");
+    assert!(events.contains("the canary has more 5xx responses"), "{events}");
+    assert_eq!(served_versions(&cluster), ["1"]);
+
+    let load = RouteLoad::start((0..4).map(|_| client(&cluster)), "/");
+    run(&cluster, "service update -d --env-add VERSION=2 web");
+    wait_for_update(&cluster, "all steps have passed");
+    assert_eq!(served_versions(&cluster), ["1", "2"]);
+    let revision = run(&cluster, "service inspect --format {{.Revision}} web");
+    let revision = format!("revision=\"{}\"", revision.trim());
+    let parts =
+        ["swarm_route_requests_total{", "service=\"web\"", "shop.test", revision.as_str(), "code=\"2"];
+    eventually("/metrics counts the canary's requests", || {
+        let metrics = get_path(cluster.endpoint(1, METRICS_PORT), "/metrics")?;
+        let is_counted = |line: &str| parts.iter().all(|part| line.contains(*part)) && !line.ends_with(" 0");
+        if metrics.lines().any(is_counted) { Ok(()) } else { Err(metrics) }
+    });
+
+    run(&cluster, "service promote web");
+    wait_for_update(&cluster, "state=completed");
+    assert_eq!(served_versions(&cluster), ["2"]);
+    let (requests, failures) = load.stop();
+    assert!(failures.is_empty(), "of {requests}: {failures:?}");
+    cluster.finish();
+}
+
+#[test]
+fn concurrent_requests_scale_a_service_up_and_down() {
+    let cluster = start("--autoscale min=1,max=3,concurrency=2,scale-down-after=2s");
+    let scalings = || {
+        let events = run(&cluster, "events --format json");
+        let has_reason = |line: &&str| {
+            line.contains("autoscaled: ") && line.contains("requests in flight with a target of 2 per task")
+        };
+        events.lines().filter(has_reason).count()
+    };
+    cluster.wait_running("web", 1);
+
+    let load = RouteLoad::start((0..8).map(|_| client(&cluster)), "/sleep/200");
+    cluster.wait_running("web", 3);
+    let (requests, failures) = load.stop();
+    assert!(failures.is_empty(), "of {requests}: {failures:?}");
+    let upward = scalings();
+    assert!(upward > 0, "{}", run(&cluster, "events"));
+
+    cluster.wait_running("web", 1);
+    assert!(scalings() > upward, "{}", run(&cluster, "events"));
+    cluster.finish();
+}
+
+/// Starts one node, and creates the service `web` with a route and `flags`.
+fn start(flags: &str) -> Cluster {
+    let swarmd = vec![format!("--metrics-listen=0.0.0.0:{METRICS_PORT}")];
+    let cluster = Cluster::with(Options { nodes: 1, swarmd, ..Options::default() });
+    let archive = demo_image("demo:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &archive.display().to_string()]);
+    run(
+        &cluster,
+        &format!("service create --name web --stop-signal KILL --route shop.test:80,tls=off {flags} demo:1"),
+    );
+    client(&cluster).wait("/");
+    cluster
+}
+
+fn run(cluster: &Cluster, line: &str) -> String {
+    cluster.ctl_ok(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// The client sends no cookies, so the proxy chooses a version for each request.
+fn client(cluster: &Cluster) -> RouteClient {
+    RouteClient::http(cluster.address(1), "shop.test")
+}
+
+/// The versions in 100 responses, sorted and without duplicates.
+fn served_versions(cluster: &Cluster) -> Vec<String> {
+    let mut client = client(cluster);
+    let version = |_| {
+        let body = client.get("/").expect("a response").body;
+        body.split(' ').find_map(|word| word.strip_prefix("version=")).unwrap_or(&body).to_owned()
+    };
+    let mut versions: Vec<String> = (0..100).map(version).collect();
+    versions.sort();
+    versions.dedup();
+    versions
+}
+
+fn wait_for_update(cluster: &Cluster, expected: &str) {
+    eventually(&format!("the update status has {expected:?}"), || {
+        let status = run(
+            cluster,
+            "service inspect --format state={{.UpdateStatus.State}}:{{.UpdateStatus.Message}} web",
+        );
+        if status.contains(expected) { Ok(()) } else { Err(status) }
+    });
+}
