@@ -91,6 +91,10 @@ impl Reader {
         if !self.started {
             self.start()?;
         }
+        // A file that appears now must wait for the next `start`, which would otherwise read it a second time.
+        if !self.started {
+            return Ok(Vec::new());
+        }
         let previews = if self.options.until_now { None } else { Some(unfinished::load(&self.directory)) };
         let mut entries = Vec::new();
         while entries.is_empty() && (self.fill(&mut entries)? || self.advance()?) {}

@@ -204,3 +204,21 @@ fn a_follower_gets_each_byte_of_an_unfinished_line_once() {
     assert_eq!(drain(&mut follower), [""]);
     assert_eq!(drain(&mut reader(&directory, ReadOptions::default())), ["abc", "ab", "ab", "z"]);
 }
+
+#[test]
+fn a_follower_gets_the_first_line_once_whenever_the_file_appears() {
+    for _ in 0..300 {
+        let directory = tempfile::tempdir().unwrap();
+        let mut follower = reader(&directory, ReadOptions::default());
+        let mut lines = Vec::new();
+        std::thread::scope(|scope| {
+            let write =
+                scope.spawn(|| writer(&directory, 100, 2).write(Stream::Stdout, b"a\n", at(0)).unwrap());
+            while !write.is_finished() {
+                lines.extend(drain(&mut follower));
+            }
+        });
+        lines.extend(drain(&mut follower));
+        assert_eq!(lines, ["a"]);
+    }
+}

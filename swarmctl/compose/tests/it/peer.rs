@@ -248,6 +248,12 @@ pub fn difference(place: &str, ours: &Value, theirs: &Value) -> Option<String> {
                 None => Some(format!("{place}.{key} is too much: {value}")),
             })
         }
+        // Compose reads these from a Go map, so their order varies between runs.
+        (Value::Array(ours), Value::Array(theirs)) if place.ends_with(".build.ssh") => {
+            let sorted =
+                |keys: &[Value]| keys.iter().map(Value::to_string).collect::<std::collections::BTreeSet<_>>();
+            (sorted(ours) != sorted(theirs)).then(|| format!("{place} is {ours:?}, not {theirs:?}"))
+        }
         (Value::Array(ours), Value::Array(theirs)) if ours.len() == theirs.len() => {
             let pairs = ours.iter().zip(theirs).enumerate();
             pairs
