@@ -7,9 +7,11 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{Request, StatusCode, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
+
+const DISCARD_LIMIT: Duration = Duration::from_secs(5);
 
 /// The default is an empty body, which allocates nothing.
 #[derive(Default)]
@@ -27,6 +29,17 @@ enum State {
     WaitingForClient,
     Complete,
     Failed(StatusCode),
+}
+
+/// For a request that the proxy answers itself. Dropping an HTTP/2 body resets its stream, and some clients, such as
+/// curl 7, then report a protocol error instead of the response.
+pub fn discard(request: Request<Incoming>) {
+    if request.version() == Version::HTTP_2 && !request.body().is_end_stream() {
+        let mut body = request.into_body();
+        tokio::spawn(tokio::time::timeout(DISCARD_LIMIT, async move {
+            while let Some(Ok(_)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {}
+        }));
+    }
 }
 
 impl Upload {

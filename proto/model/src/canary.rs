@@ -41,7 +41,7 @@ pub struct CanaryStep {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CanaryWait {
-    /// The step's tasks are starting, or its interval has not passed.
+    /// The step's tasks are starting, its interval has not passed, or its requests are still arriving.
     Interval,
     /// The interval has passed with too few requests for a comparison.
     Traffic,

@@ -1,12 +1,14 @@
 //! Forwards published ports and the ports of routes from this machine's loopback to the dev cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
 
 use swarm_model::{PortMode, PortSpec, Protocol, Route};
-use swarm_network::DevNetwork;
+use swarm_network::{DevNetwork, tcp_listeners_within};
 use swarm_proto::v1;
 use tokio_stream::StreamExt;
 use tracing::warn;
@@ -39,6 +41,7 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
     let mut with_routes: BTreeSet<String> = BTreeSet::new();
     let mut nodes: BTreeMap<String, v1::Node> = BTreeMap::new();
     let mut synced = false;
+    let mut taken = BTreeSet::new();
     while let Some(event) = events.next().await {
         match event?.event {
             Some(Event::Service(service)) => {
@@ -62,7 +65,7 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
         if synced {
             let mut ports: BTreeSet<_> = services.values().flatten().filter_map(ingress).collect();
             if !with_routes.is_empty() {
-                ports.extend(Route::PORTS.map(|port| (port.protocol, port.published)));
+                ports.extend(free_route_ports(&mut taken));
             }
             let up = nodes.values().filter(|node| node.state() != v1::NodeState::Down);
             let members: BTreeSet<Ipv4Addr> = up.filter_map(data_address).collect();
@@ -79,6 +82,20 @@ async fn watch(socket: &Path, network: &DevNetwork, proxy: &mut PortProxy) -> Re
         }
     }
     Ok(())
+}
+
+/// Forwarding would take the connections of a web server on this machine. `taken` has the ports already warned about.
+fn free_route_ports(taken: &mut BTreeSet<u16>) -> Vec<(Protocol, u16)> {
+    let listeners = File::open("/proc/self/ns/net").and_then(|netns| tcp_listeners_within(netns.as_fd()));
+    let listeners = listeners.unwrap_or_default();
+    let (used, free): (Vec<_>, Vec<_>) =
+        Route::PORTS.into_iter().partition(|port| listeners.contains_key(&port.published));
+    for port in used.into_iter().filter(|port| taken.insert(port.published)) {
+        warn!(
+            "another program on this machine uses port {port}, so routes are served only at the nodes' addresses on that port"
+        );
+    }
+    free.into_iter().map(|port| (port.protocol, port.published)).collect()
 }
 
 fn data_address(node: &v1::Node) -> Option<Ipv4Addr> {

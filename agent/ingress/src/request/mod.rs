@@ -22,7 +22,7 @@ use self::forward::Target;
 use self::record::Record;
 use crate::client::{Client, Scheme};
 use crate::routing::{self, Route};
-use crate::upload::Upload;
+use crate::upload::{self, Upload};
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 const CANARY_BUCKETS: u8 = 100;
@@ -39,9 +39,15 @@ pub async fn serve(
     let version = request.version();
     let mut record = Record::new(client, &request);
     let result = match decide(&request, &mut record) {
-        Ok(Action::Respond(response)) => Ok(response),
         Ok(Action::Forward(route)) => proxy(request, route, &mut record).await,
-        Err(status) => Err(status),
+        Ok(Action::Respond(response)) => {
+            upload::discard(request);
+            Ok(response)
+        }
+        Err(status) => {
+            upload::discard(request);
+            Err(status)
+        }
     };
     let mut response = result.unwrap_or_else(|status| text(status, format!("{status}\n")));
     record.respond(&response);

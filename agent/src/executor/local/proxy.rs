@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use swarm_agent_core::RouteTable;
 use swarm_ingress::protocol::{self, CONTROL_SOCKET, Report, UPGRADE_SOCKET};
 use swarm_model::{Route, RoutesApplied};
-use swarm_network::{HostPort, NodeNetwork, connect_within};
+use swarm_network::{HostPort, NodeNetwork, TaskError, connect_within};
 use swarm_runtime::{Held, Holder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -165,9 +165,14 @@ impl Keeper {
             host_ips: Vec::new(),
         };
         let ports = Route::PORTS.map(port);
-        let result = self
-            .on_network(move |_, network| network.set_host_ports(NAME, &ports).map_err(|it| chain(&it)))
-            .await;
+        let explain = |error| match error {
+            TaskError::PortTaken { port, program, .. } => {
+                format!("port {port} is in use by {program}; stop that program")
+            }
+            other => chain(&other),
+        };
+        let result =
+            self.on_network(move |_, network| network.set_host_ports(NAME, &ports).map_err(explain)).await;
         self.set_fault(result.as_ref().err().cloned());
         result.is_ok()
     }

@@ -5,8 +5,8 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use swarm_model::{
-    DataOwner, FileKind, HostPort, Id, PortMode, PortSpec, Service, ServiceId, ServiceMode, ServiceSpec,
-    SpecError, Timestamp, UpdateState, UpdateStatus,
+    DataOwner, FileKind, HostPort, Id, PortMode, PortSpec, Route, Service, ServiceId, ServiceMode,
+    ServiceSpec, SpecError, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::guests::check_has_no_guests;
@@ -295,6 +295,15 @@ impl Admission<'_> {
         let forced_before = current.map_or(0, |service| service.spec.task.force_update);
         if spec.task.force_update > forced_before {
             return Ok(());
+        }
+        // With a route in the cluster, the nodes report a conflict themselves.
+        if !spec.routes.is_empty()
+            && self.store.routed_services().next().is_none()
+            && let Some((port, holder)) =
+                Route::PORTS.into_iter().find_map(|port| Some((port, (self.program_on)(port)?)))
+        {
+            let advice = "routes need ports 80 and 443 on every node, so stop that program";
+            return Err(ApiError::AlreadyExists { what: format!("port {port}"), holder, advice });
         }
         // Nodes do not report the address of a program, so a port with host addresses cannot be checked here.
         let unrestricted = |ports: &[PortSpec]| -> BTreeSet<HostPort> {

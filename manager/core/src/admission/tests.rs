@@ -15,6 +15,7 @@ use crate::store::tests::{cluster, ingress, spec};
 use crate::store::{NewTask, Payload};
 
 struct Bench {
+    program_port: u16,
     store: Store,
     claims: PendingClaims,
     ids: u128,
@@ -22,7 +23,8 @@ struct Bench {
 
 impl Bench {
     fn new() -> Self {
-        let mut bench = Self { store: Store::default(), claims: PendingClaims::default(), ids: 0 };
+        let mut bench =
+            Self { program_port: 22, store: Store::default(), claims: PendingClaims::default(), ids: 0 };
         bench.apply(vec![Action::CreateCluster(Box::new(cluster()))]);
         bench
     }
@@ -43,7 +45,7 @@ impl Bench {
             node_state: &|_| NodeState::Ready,
             is_outdated: &|_| false,
             program_on: &|port| {
-                (port == HostPort { protocol: Protocol::Tcp, published: 22 })
+                (port == HostPort { protocol: Protocol::Tcp, published: self.program_port })
                     .then(|| "sshd on node a".to_owned())
             },
             volumes: &Volumes::default(),
@@ -336,6 +338,27 @@ fn a_port_that_a_program_of_a_node_has_is_refused_unless_forced() {
     );
     web.task.force_update = 1;
     bench.admit(create(&web)).unwrap();
+}
+
+#[test]
+fn the_first_route_is_refused_if_a_program_of_a_node_has_its_port() {
+    let mut bench = Bench { program_port: 443, ..Bench::new() };
+    let route = swarm_model::Route {
+        host: "shop.test".to_owned(),
+        path: "/".to_owned(),
+        port: 80,
+        tls: swarm_model::RouteTls::Off,
+        strip_path: false,
+        h2c: false,
+        timeout: swarm_model::Route::DEFAULT_TIMEOUT,
+        max_body_bytes: None,
+    };
+    let spec = Arc::new(ServiceSpec { routes: vec![route], ..spec("web") });
+    let refused = bench.admit(CreateService { spec, request_id: None }).unwrap_err().to_string();
+    assert!(
+        refused.starts_with("port 443/tcp is already in use by sshd on node a; routes need"),
+        "{refused}"
+    );
 }
 
 #[test]

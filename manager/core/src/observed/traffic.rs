@@ -33,6 +33,8 @@ pub struct CanarySample {
     pub revision: u64,
     pub percent: u32,
     pub since: Timestamp,
+    /// The last report with a request to the new version.
+    pub last: Timestamp,
     pub new: Requests,
     pub old: Requests,
 }
@@ -85,8 +87,10 @@ impl Traffic {
         };
         if revision == service.revision {
             let (new, old) = Default::default();
-            let empty = CanarySample { revision, percent: step.percent, since: now, new, old };
-            self.samples.entry(service.id).or_insert(empty).new.add(requests);
+            let empty = CanarySample { revision, percent: step.percent, since: now, last: now, new, old };
+            let sample = self.samples.entry(service.id).or_insert(empty);
+            sample.new.add(requests);
+            sample.last = now;
         } else if let Some(sample) = self.samples.get_mut(&service.id) {
             sample.old.add(requests);
         }

@@ -3,6 +3,8 @@
 //! The versions are compared after every report, so a plain significance test would raise false alarms. The new version
 //! is worse only if the 99% confidence intervals of the two rates are apart by a margin.
 
+use std::time::Duration;
+
 use swarm_model::{CanaryPolicy, CanaryStep, CanaryWait, Requests, Timestamp, UpdateStatus};
 
 use super::plan_builder::PlanBuilder;
@@ -10,6 +12,8 @@ use crate::observed::traffic::CanarySample;
 
 /// Each version needs this many requests before a step passes, and before latencies are compared.
 const MIN_REQUESTS: u64 = 100;
+/// A step that has too few requests says so only after this long without any, because clients stop waiting then.
+const SILENCE: Duration = Duration::from_secs(30);
 /// Fewer errors never fail a version.
 const MIN_ERRORS: u64 = 5;
 const ERROR_MARGIN: f64 = 0.01;
@@ -79,6 +83,7 @@ pub(super) fn judge(
     let next = policy.steps.iter().find(|next| **next > percent);
     let has_passed = step.waits_for == CanaryWait::Promotion || sample.is_some_and(|it| has_enough(&it));
     match (has_passed, next) {
+        (false, _) if !builder.is_overdue(sample.map_or(since, |it| it.last), SILENCE) => None,
         (false, _) => wait(
             CanaryWait::Traffic,
             format!("waiting for {MIN_REQUESTS} requests to each version; to continue without them"),
@@ -136,7 +141,8 @@ mod tests {
             (requests.latency[0], requests.latency[7]) = (total - slow, slow);
             requests
         });
-        let sample = CanarySample { revision: 2, percent: 5, since: Timestamp::ZERO, new, old };
+        let sample =
+            CanarySample { revision: 2, percent: 5, since: Timestamp::ZERO, last: Timestamp::ZERO, new, old };
         more_errors(&sample).or_else(|| slower(&sample)).is_some()
     }
 

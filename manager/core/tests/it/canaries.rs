@@ -121,6 +121,16 @@ fn a_canary_without_requests_waits_until_it_is_promoted() {
 }
 
 #[test]
+fn a_canary_with_few_requests_does_not_ask_for_promotion() {
+    let mut world = updating(931, 1, &web());
+    Clients::default().run_for(&mut world, 4);
+    world.run_for(Duration::from_secs(20));
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Interval)));
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
+}
+
+#[test]
 fn a_manual_canary_waits_after_its_last_step() {
     let mut spec = web();
     spec.canary.as_mut().expect("the spec has a policy").is_manual = true;
