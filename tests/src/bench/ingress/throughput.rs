@@ -23,6 +23,8 @@ const FEW_ROUTES: usize = 10;
 const MANY_ROUTES: usize = 1_000;
 const START_LIMIT: Duration = Duration::from_secs(20);
 const START_POLL: Duration = Duration::from_millis(200);
+/// The leader takes about 4 s to store or remove the certificates of the added routes, and the proxy reloads meanwhile.
+const SETTLING: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// One node that serves [`FEW_ROUTES`] routes from one task.
 struct Setup {
@@ -86,9 +88,11 @@ pub fn with_many_routes(options: &Options, report: &mut Report) -> anyhow::Resul
         few.push(measure(FEW_ROUTES)?);
         swarmctl(cluster, &format!("service update {add} web"));
         wait_for_http_status(cluster, MANY_ROUTES - 1, 308);
+        std::thread::sleep(SETTLING);
         many.push(measure(MANY_ROUTES)?);
         swarmctl(cluster, &format!("service update {} web", remove.join(" ")));
         wait_for_http_status(cluster, MANY_ROUTES - 1, 404);
+        std::thread::sleep(SETTLING);
     }
     setup.cluster.finish();
 
