@@ -106,9 +106,11 @@ async fn watch<C: Future>(
     let mut closing = false;
     while timeout(limits.tick, connection.as_mut()).await.is_err() {
         let now = Instant::now();
-        let (busy, unread) = (client.requests.load(Relaxed) > 0, client.unread.load(Relaxed) > 0);
+        let requests = client.requests.load(Relaxed);
+        let busy = requests > 0;
         let previous = std::mem::replace(&mut progress, client.progress.load(Relaxed));
-        if progress != previous || (busy && !unread) {
+        // One paused download must not close the other streams of an HTTP/2 connection.
+        if progress != previous || client.unread.load(Relaxed) < requests {
             active_at = now;
         }
         let quiet = now - active_at;

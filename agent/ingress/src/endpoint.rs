@@ -166,7 +166,9 @@ impl Lease {
                 Sender::Http2(shared.clone())
             })
         } else {
-            std::iter::from_fn(|| pool.http1.pop()).find(|it| it.0.is_ready()).map(|it| Sender::Http1(it.0))
+            let mut idle = std::iter::from_fn(|| pool.http1.pop());
+            idle.find(|(it, used)| it.is_ready() && used.elapsed() < IDLE_TIMEOUT)
+                .map(|it| Sender::Http1(it.0))
         };
         self.sender.is_some()
     }

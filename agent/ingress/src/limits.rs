@@ -21,6 +21,8 @@ pub struct Limits {
     /// The longest pause of an upload before the response starts, or of a client that reads a response.
     pub stall: Duration,
     pub connect: Duration,
+    /// A request without response headers after this time counts against its revision in a canary update.
+    pub slow_response: Duration,
     /// How long a backend gets no requests after a failed connection attempt.
     pub ejection: Duration,
     /// How long an idle HTTP/1 connection stays open while the proxy drains.
@@ -44,6 +46,7 @@ impl Limits {
         keep_alive: Duration::from_secs(75),
         stall: Duration::from_secs(60),
         connect: Duration::from_secs(2),
+        slow_response: Duration::from_secs(5),
         ejection: Duration::from_secs(3),
         drain_idle: Duration::from_secs(5),
         drain: Duration::from_secs(600),

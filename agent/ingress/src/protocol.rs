@@ -95,6 +95,10 @@ pub struct Traffic {
     /// By the time until the response headers: see [`LATENCY_BOUNDS_MS`]. Not cumulative.
     pub latency: [u64; 12],
     pub latency_sum_micros: u64,
+    /// Connections that a backend refused, on a route with a canary.
+    pub refused: u64,
+    /// Requests that reached [`crate::Limits::slow_response`] without response headers, on a route with a canary.
+    pub stalled: u64,
     /// The mean number of requests in flight or waiting for a backend, in thousandths. Open streams count.
     pub concurrency_millis: u64,
 }

@@ -55,6 +55,14 @@ impl Meter {
         });
     }
 
+    pub fn count_refused(&self, thread: usize, revision: u64) {
+        self.update(thread, revision, Instant::now(), |it| it.traffic.refused += 1);
+    }
+
+    pub fn count_stalled(&self, thread: usize, revision: u64) {
+        self.update(thread, revision, Instant::now(), |it| it.traffic.stalled += 1);
+    }
+
     fn update(&self, thread: usize, revision: u64, now: Instant, change: impl FnOnce(&mut Counts)) {
         let mut shard = self.shards[thread].0.lock();
         let index = shard.iter().position(|it| it.traffic.revision == revision).unwrap_or_else(|| {
@@ -80,6 +88,8 @@ impl Meter {
                 sum.responses.iter_mut().zip(part.responses).for_each(|(sum, it)| *sum += it);
                 sum.latency.iter_mut().zip(part.latency).for_each(|(sum, it)| *sum += it);
                 sum.latency_sum_micros += part.latency_sum_micros;
+                sum.refused += part.refused;
+                sum.stalled += part.stalled;
                 sum.concurrency_millis += (busy.as_micros() * 1_000 / period.as_micros().max(1)) as u64;
                 counts.open > 0
             });

@@ -103,7 +103,12 @@ mod tests {
     #[test]
     fn requests_become_counters_and_a_cumulative_histogram() {
         let latency = [1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-        let requests = Requests { responses: [0, 3, 0, 0, 1], latency, latency_sum_micros: 12_500_000 };
+        let requests = Requests {
+            responses: [0, 3, 0, 0, 1],
+            latency,
+            latency_sum_micros: 12_500_000,
+            ..Requests::default()
+        };
         let view = TrafficView {
             service: ServiceId::from_u128(1),
             service_name: "web".to_owned(),

@@ -8,7 +8,7 @@ fn web() -> ServiceId {
 fn requests(successes: u64, errors: u64) -> Requests {
     let mut latency = [0; 12];
     (latency[0], latency[11]) = (successes, errors);
-    Requests { responses: [0, successes, 0, 0, errors], latency, latency_sum_micros: 0 }
+    Requests { responses: [0, successes, 0, 0, errors], latency, ..Requests::default() }
 }
 
 fn record(store: &TrafficStore, step: u32, revisions: impl IntoIterator<Item = (u64, Requests)>) {

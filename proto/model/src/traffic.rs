@@ -27,6 +27,10 @@ pub struct Requests {
     /// By the time until the response headers: see [`Requests::LATENCY_BOUNDS_MS`]. Not cumulative.
     pub latency: [u64; 12],
     pub latency_sum_micros: u64,
+    /// Connections that a task refused. Counted only during a canary update.
+    pub refused: u64,
+    /// Requests that have waited 5 s for the response headers, finished or not. Counted only during a canary update.
+    pub stalled: u64,
 }
 
 impl Requests {
@@ -35,6 +39,11 @@ impl Requests {
 
     pub fn total(&self) -> u64 {
         self.responses.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// Includes what may never become a response.
+    pub fn attempts(&self) -> u64 {
+        self.total().saturating_add(self.refused).saturating_add(self.stalled)
     }
 
     /// Responses with a 5xx status.
@@ -55,10 +64,10 @@ impl Requests {
     }
 
     pub fn add(&mut self, other: &Self) {
-        let own = self.responses.iter_mut().chain(&mut self.latency).chain([&mut self.latency_sum_micros]);
-        for (sum, count) in
-            own.zip(other.responses.iter().chain(&other.latency).chain([&other.latency_sum_micros]))
-        {
+        let own = [&mut self.latency_sum_micros, &mut self.refused, &mut self.stalled];
+        let own = self.responses.iter_mut().chain(&mut self.latency).chain(own);
+        let others = [&other.latency_sum_micros, &other.refused, &other.stalled];
+        for (sum, count) in own.zip(other.responses.iter().chain(&other.latency).chain(others)) {
             *sum = sum.saturating_add(*count);
         }
     }

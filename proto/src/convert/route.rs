@@ -169,6 +169,8 @@ pub(super) fn traffic_report(report: wire::TrafficReport) -> Result<Vec<model::R
                 responses: it.responses.try_into().map_err(buckets)?,
                 latency: it.latency.try_into().map_err(buckets)?,
                 latency_sum_micros: it.latency_sum_micros,
+                refused: it.refused,
+                stalled: it.stalled,
             },
             concurrency_millis: it.concurrency_millis,
         })
@@ -185,6 +187,8 @@ pub(super) fn wire_traffic_report(routes: &[model::RouteTraffic]) -> wire::Traff
         responses: it.requests.responses.into(),
         latency: it.requests.latency.into(),
         latency_sum_micros: it.requests.latency_sum_micros,
+        refused: it.requests.refused,
+        stalled: it.requests.stalled,
         concurrency_millis: it.concurrency_millis,
     };
     wire::TrafficReport { routes: routes.iter().map(entry).collect() }

@@ -1,6 +1,7 @@
 //! Gets a response from a backend: holds the request, connects, retries and enforces the route's timeout.
 
-use std::pin::pin;
+use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use hyper::body::{Body, Incoming};
 use tokio::time::timeout;
 
 use super::record::Record;
+use crate::client::Client;
 use crate::endpoint::{Endpoint, Lease};
 use crate::routing::Route;
 use crate::upload::{Progress, Upload};
@@ -42,7 +44,11 @@ pub async fn forward(
         let copy = replayable.then(|| copy_head(&request));
         let limit = Duration::from_millis(route.spec.timeout_ms);
         let stall = record.client.shared.limits.stall;
-        let mut error = match within(lease.send(request), limit, stall, record.upload.as_deref()).await? {
+        let sent = {
+            let response = pin!(within(lease.send(request), limit, stall, record.upload.as_deref()));
+            counting_stall(response, &route, &record.client, record.revision()).await?
+        };
+        let mut error = match sent {
             Ok(response) => {
                 record.lease = Some(lease);
                 return Ok(response);
@@ -87,16 +93,9 @@ async fn acquire(
             shared.log.warn(format_args!("cannot connect to {}: {error}", lease.endpoint.address));
             lease.endpoint.eject(shared.limits.ejection);
             // The other version answers instead, which would hide a canary that does not listen.
-            if let Some(canary) =
-                route.spec.canary.filter(|it| it.revision == route.spec.backends[index].revision)
-            {
-                route.meter.count(
-                    thread,
-                    canary.revision,
-                    Instant::now(),
-                    StatusCode::BAD_GATEWAY.as_u16(),
-                    Duration::ZERO,
-                );
+            // Other errors come from the network, and are not the version's fault.
+            if route.spec.canary.is_some() && error.kind() == io::ErrorKind::ConnectionRefused {
+                route.meter.count_refused(thread, record.revision());
             }
         }
         // Created before the table is read, so that no change is missed.
@@ -145,6 +144,22 @@ fn copy_head(request: &Request<Upload>) -> Request<Upload> {
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
     copy
+}
+
+/// Responses are counted when they end, which is too late for a canary that hangs.
+async fn counting_stall<F: Future>(
+    mut response: Pin<&mut F>,
+    route: &Route,
+    client: &Client,
+    revision: u64,
+) -> F::Output {
+    if route.spec.canary.is_some() {
+        match timeout(client.shared.limits.slow_response, response.as_mut()).await {
+            Ok(response) => return response,
+            Err(_) => route.meter.count_stalled(client.thread, revision),
+        }
+    }
+    response.await
 }
 
 /// Waits for `response` until `limit` after the end of the upload. The upload may pause for `stall` at a time.

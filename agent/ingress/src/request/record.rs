@@ -121,9 +121,10 @@ impl Record {
         }
     }
 
-    /// An incomplete response is the backend's failure, unless the client's upload failed first.
+    /// An incomplete response is the backend's failure, unless the client's upload failed or the task was stopped.
     pub fn break_off(&mut self) {
-        self.failed |= self.upload.as_ref().is_none_or(|it| it.failure().is_none());
+        let is_stopped = self.lease.as_ref().is_some_and(|it| it.endpoint.is_removed());
+        self.failed |= !is_stopped && self.upload.as_ref().is_none_or(|it| it.failure().is_none());
     }
 
     fn check_grpc(&mut self, headers: &HeaderMap) {
@@ -131,7 +132,7 @@ impl Record {
             headers.get(&GRPC_STATUS).is_some_and(|it| GRPC_SERVER_ERRORS.iter().any(|code| it == code));
     }
 
-    fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.backend.map_or(0, |it| it.revision)
     }
 

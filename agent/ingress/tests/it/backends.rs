@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use swarm_ingress::Limits;
 use swarm_ingress::protocol::{Backend, Canary, Route};
 use tokio::net::TcpSocket;
@@ -106,5 +108,48 @@ async fn a_canary_that_refuses_connections_is_counted_as_failing() {
     };
     let mut ingress = Ingress::start(QUICK, vec![route]).await;
     has(&ingress.get("a", "/", "").await, "revision: 1");
-    ingress.counts(2, [0, 0, 0, 0, 1]).await;
+    ingress.reports(|it| (it.revision, it.refused, it.responses) == (2, 1, [0; 5])).await;
+}
+
+#[tokio::test]
+async fn a_canary_that_hangs_is_counted_before_the_request_ends() {
+    let (listener, backend) = listen(2).await;
+    let route = Route { canary: Some(Canary { revision: 2, percent: 100 }), ..route("a", "/", &[backend]) };
+    let mut ingress = Ingress::start(Limits { slow_response: SHORT, ..QUICK }, vec![route]).await;
+    let mut client = ingress.open(GET).await;
+    let mut server = accept(&listener).await.0;
+    ingress.reports(|it| (it.revision, it.stalled) == (2, 1)).await;
+    send(&mut server, OK).await;
+    has(&head(&mut client).await, " 200 ");
+}
+
+#[tokio::test]
+async fn a_stream_that_ends_with_its_stopped_task_is_not_a_server_error() {
+    let (listener, backend) = listen(1).await;
+    let mut ingress = Ingress::start(QUICK, vec![route("a", "/", &[backend])]).await;
+    for (is_removed, counts) in [(false, [0, 0, 0, 0, 1]), (true, [0, 1, 0, 0, 1])] {
+        let mut client = ingress.open(GET).await;
+        let mut server = accept(&listener).await.0;
+        send(&mut server, "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nx").await;
+        head(&mut client).await;
+        if is_removed {
+            ingress.route(vec![route("a", "/", &[])]).await;
+        }
+        drop(server);
+        ingress.counts(1, counts).await;
+    }
+}
+
+#[tokio::test]
+async fn a_connection_is_not_reused_when_its_backend_may_be_closing_it() {
+    let (listener, backend) = listen(1).await;
+    let no_sweep = Limits { tick: Duration::from_secs(60), ..QUICK };
+    let ingress = Ingress::start(no_sweep, vec![route("a", "/", &[backend])]).await;
+    let mut client = ingress.open(GET).await;
+    let mut first = accept(&listener).await.0;
+    send(&mut first, OK).await;
+    head(&mut client).await;
+    tokio::time::sleep(Duration::from_millis(1_600)).await;
+    send(&mut client, POST).await;
+    has(&accept(&listener).await.1, "POST /");
 }

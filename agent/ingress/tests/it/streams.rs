@@ -7,7 +7,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use swarm_ingress::Limits;
 use swarm_ingress::protocol::Route;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::*;
@@ -22,6 +22,40 @@ pub async fn http2(
     tokio::spawn(connection);
     let response = soon(sender.send_request(request.body(Full::<Bytes>::from(body)).unwrap())).await;
     soon(response.unwrap().collect()).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_refused_http2_upload_is_read_so_that_the_client_gets_the_status() {
+    let routes = vec![Route { max_body_bytes: Some(4), ..route("a", "/", &[echo(1).await]) }];
+    let ingress = Ingress::start(QUICK, routes).await;
+    let (mut sender, connection) =
+        h2::client::handshake(TcpStream::connect(ingress.http).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::post("http://a/").header("content-length", "10").body(()).unwrap();
+    let (response, mut upload) = sender.send_request(request, false).unwrap();
+    assert_eq!(soon(response).await.unwrap().status(), 413);
+    let reset = tokio::time::timeout(SHORT, std::future::poll_fn(|context| upload.poll_reset(context))).await;
+    assert!(reset.is_err(), "curl reports a reset instead of the status: {reset:?}");
+    upload.send_data(Bytes::from_static(&[0; 10]), true).unwrap();
+}
+
+#[tokio::test]
+async fn a_paused_download_does_not_close_the_other_streams_of_its_connection() {
+    let (listener, backend) = listen(1).await;
+    let ingress = Ingress::start(Limits { stall: SHORT, ..QUICK }, vec![route("a", "/", &[backend])]).await;
+    let (mut sender, connection) =
+        h2::client::handshake(TcpStream::connect(ingress.http).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let mut get = || sender.send_request(Request::get("http://a/").body(()).unwrap(), true).unwrap().0;
+    let poll = get();
+    let mut poll_server = accept(&listener).await.0;
+    let _paused = get();
+    let mut file_server = accept(&listener).await.0;
+    send(&mut file_server, "HTTP/1.1 200 OK\r\n\r\n").await;
+    let fill = async { while file_server.write_all(&[0; 1 << 16]).await.is_ok() {} };
+    assert!(tokio::time::timeout(SHORT * 4, fill).await.is_err(), "the download was closed");
+    send(&mut poll_server, OK).await;
+    assert_eq!(soon(poll).await.unwrap().status(), 200);
 }
 
 #[tokio::test]

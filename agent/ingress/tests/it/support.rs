@@ -73,15 +73,17 @@ impl Ingress {
         self.until(|it, _| (it.counted.get(&revision) == Some(&responses)).then_some(())).await;
     }
 
-    /// Waits until exactly one request was held for a whole report.
-    pub async fn holds_one(&mut self) {
-        self.until(|_, report| match report {
-            Report::Traffic(all) => {
-                all.iter().any(|it| (it.revision, it.concurrency_millis) == (0, 1_000)).then_some(())
-            }
-            Report::Applied { .. } => None,
+    /// Waits for a report with an entry like this.
+    pub async fn reports(&mut self, matches: impl Fn(&protocol::Traffic) -> bool) {
+        self.until(|_, report| {
+            matches!(report, Report::Traffic(all) if all.iter().any(&matches)).then_some(())
         })
         .await;
+    }
+
+    /// Waits until exactly one request was held for a whole report.
+    pub async fn holds_one(&mut self) {
+        self.reports(|it| (it.revision, it.concurrency_millis) == (0, 1_000)).await;
     }
 
     async fn until<T>(&mut self, found: impl Fn(&Self, Report) -> Option<T>) -> T {

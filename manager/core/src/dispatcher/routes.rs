@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    HostKeys, ManagerMessage, NodeId, Route, RouteBackend, RoutedService, RoutesApplied, RoutesDelta,
-    Service, ServiceId, Task, Timestamp,
+    CanaryWeight, HostKeys, ManagerMessage, NodeId, Route, RouteBackend, RoutedService, RoutesApplied,
+    RoutesDelta, Service, ServiceId, Task, Timestamp,
 };
 
 use super::mesh::MAX_DISTANCE;
 use super::versioned_table::{Recipient, Table};
 use crate::interface::{Effect, SessionId};
-use crate::orchestrator::{is_same, makes_same_tasks};
+use crate::orchestrator::{canary, is_same, makes_same_tasks};
 use crate::store::Store;
 
 /// Agents with an older state format cannot read the table.
@@ -187,9 +187,15 @@ fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
     let is_proven = |revision: &u64| {
         proven.zip(service.revisions.get(revision)).is_some_and(|(a, b)| makes_same_tasks(a, b))
     };
-    if revisions.keys().any(is_proven) {
-        revisions.retain(|own, effective| *effective == service.revision || is_proven(own));
+    let mut wanted = revisions.clone();
+    wanted.retain(|own, effective| *effective == service.revision || is_proven(own));
+    // They stay if the other tasks would get more than twice their load.
+    let remaining = tasks.iter().filter(|task| wanted.contains_key(&task.revision)).count();
+    if revisions.keys().any(is_proven) && remaining * 2 >= tasks.len() {
+        revisions = wanted;
     }
+    let new_tasks =
+        tasks.iter().filter(|task| revisions.get(&task.revision) == Some(&service.revision)).count();
     let backends = |route: &Route| {
         let backend = |task: &Arc<Task>| {
             let revision = *revisions.get(&task.revision)?;
@@ -201,7 +207,17 @@ fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
         tasks.iter().filter_map(backend).collect()
     };
     let routes = service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect();
-    RoutedService { routes, canary: service.canary_weight() }
+    RoutedService { routes, canary: canary_weight(service, new_tasks) }
+}
+
+/// Until all tasks of a step run, the new version gets no more than its share of the replicas.
+fn canary_weight(service: &Service, new_tasks: usize) -> Option<CanaryWeight> {
+    let (mut weight, total) = (service.canary_weight()?, service.replicas() as usize);
+    if service.canary_step().is_some_and(|step| new_tasks < canary::replicas(step, total)) {
+        let share = (new_tasks * 100).div_ceil(total.max(1));
+        weight.percent = weight.percent.min(u32::try_from(share).unwrap_or(u32::MAX));
+    }
+    Some(weight)
 }
 
 /// A task that the current revision does not replace counts as that revision.

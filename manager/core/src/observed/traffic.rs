@@ -33,8 +33,9 @@ pub struct CanarySample {
     pub revision: u64,
     pub percent: u32,
     pub since: Timestamp,
-    /// The last report with a request to the new version.
-    pub last: Timestamp,
+    /// The last report with a request to each version, or `since`.
+    pub last_new: Timestamp,
+    pub last_old: Timestamp,
     pub new: Requests,
     pub old: Requests,
 }
@@ -82,17 +83,26 @@ impl Traffic {
     }
 
     fn sample(&mut self, service: &Service, revision: u64, requests: &Requests, now: Timestamp) -> bool {
-        let Some(step) = service.canary_step().filter(|_| revision != 0 && requests.total() > 0) else {
+        let Some(step) = service.canary_step().filter(|_| revision != 0 && requests.attempts() > 0) else {
             return false;
         };
         if revision == service.revision {
             let (new, old) = Default::default();
-            let empty = CanarySample { revision, percent: step.percent, since: now, last: now, new, old };
+            let empty = CanarySample {
+                revision,
+                percent: step.percent,
+                since: now,
+                last_new: now,
+                last_old: now,
+                new,
+                old,
+            };
             let sample = self.samples.entry(service.id).or_insert(empty);
             sample.new.add(requests);
-            sample.last = now;
+            sample.last_new = now;
         } else if let Some(sample) = self.samples.get_mut(&service.id) {
             sample.old.add(requests);
+            sample.last_old = now;
         }
         self.samples.contains_key(&service.id)
     }

@@ -30,7 +30,7 @@ pub(super) enum Verdict {
 }
 
 /// How many of the replicas run the new version. Each version has at least one.
-pub(super) fn replicas(step: CanaryStep, total: usize) -> usize {
+pub(crate) fn replicas(step: CanaryStep, total: usize) -> usize {
     (total * step.percent as usize).div_ceil(100).min(total.saturating_sub(1)).max(1)
 }
 
@@ -64,7 +64,7 @@ pub(super) fn judge(
     };
     let sample =
         builder.canary_sample.filter(|it| (it.revision, it.percent) == (status.to_revision, step.percent));
-    if let Some(reason) = sample.and_then(|it| more_errors(&it).or_else(|| slower(&it))) {
+    if let Some(reason) = sample.and_then(|it| worse(&it)) {
         return Some(Verdict::Worse(reason));
     }
     let since = sample.map_or(step.since, |sample| sample.since.max(step.since));
@@ -83,7 +83,7 @@ pub(super) fn judge(
     let next = policy.steps.iter().find(|next| **next > percent);
     let has_passed = step.waits_for == CanaryWait::Promotion || sample.is_some_and(|it| has_enough(&it));
     match (has_passed, next) {
-        (false, _) if !builder.is_overdue(sample.map_or(since, |it| it.last), SILENCE) => None,
+        (false, _) if !builder.is_overdue(sample.map_or(since, |it| last_progress(&it)), SILENCE) => None,
         (false, _) => wait(
             CanaryWait::Traffic,
             format!("waiting for {MIN_REQUESTS} requests to each version; to continue without them"),
@@ -100,10 +100,25 @@ fn has_enough(sample: &CanarySample) -> bool {
     sample.new.total().min(sample.old.total()) >= MIN_REQUESTS
 }
 
-fn more_errors(sample: &CanarySample) -> Option<String> {
-    let comparison =
-        compare(sample, Requests::errors, ERROR_MARGIN).filter(|_| sample.new.errors() >= MIN_ERRORS)?;
-    Some(format!("the canary has more 5xx responses: {comparison}"))
+/// The earlier of the last requests to the versions that have too few.
+fn last_progress(sample: &CanarySample) -> Timestamp {
+    let versions = [(&sample.new, sample.last_new), (&sample.old, sample.last_old)];
+    let lacking = versions.into_iter().filter(|(requests, _)| requests.total() < MIN_REQUESTS);
+    lacking.map(|(_, last)| last).min().unwrap_or(sample.last_new)
+}
+
+fn worse(sample: &CanarySample) -> Option<String> {
+    type Count = fn(&Requests) -> u64;
+    let failures: [(&str, Count); 3] = [
+        ("5xx responses", Requests::errors),
+        ("refused connections", |it| it.refused),
+        ("requests without a response after 5 s", |it| it.stalled),
+    ];
+    let more = failures.into_iter().find_map(|(what, count)| {
+        let comparison = compare(sample, count, ERROR_MARGIN).filter(|_| count(&sample.new) >= MIN_ERRORS)?;
+        Some(format!("the canary has more {what}: {comparison}"))
+    });
+    more.or_else(|| slower(sample))
 }
 
 /// A slow request exceeds the bucket after that of the old version's 90th percentile, which is about twice as long.
@@ -116,7 +131,7 @@ fn slower(sample: &CanarySample) -> Option<String> {
 
 /// Describes the two rates if the new version's is higher by `margin`.
 fn compare(sample: &CanarySample, bad: impl Fn(&Requests) -> u64, margin: f64) -> Option<String> {
-    let [new, old] = [&sample.new, &sample.old].map(|requests| (bad(requests), requests.total()));
+    let [new, old] = [&sample.new, &sample.old].map(|requests| (bad(requests), requests.attempts()));
     let is_worse = confidence_interval(new).0 > confidence_interval(old).1 + margin;
     is_worse.then(|| format!("{} of {}, against {} of {} for the old version", new.0, new.1, old.0, old.1))
 }
@@ -141,9 +156,16 @@ mod tests {
             (requests.latency[0], requests.latency[7]) = (total - slow, slow);
             requests
         });
-        let sample =
-            CanarySample { revision: 2, percent: 5, since: Timestamp::ZERO, last: Timestamp::ZERO, new, old };
-        more_errors(&sample).or_else(|| slower(&sample)).is_some()
+        let sample = CanarySample {
+            revision: 2,
+            percent: 5,
+            since: Timestamp::ZERO,
+            last_new: Timestamp::ZERO,
+            last_old: Timestamp::ZERO,
+            new,
+            old,
+        };
+        worse(&sample).is_some()
     }
 
     #[test]
@@ -156,6 +178,23 @@ mod tests {
         assert!(!is_worse([500, 100, 0], [9_000, 1_800, 0]), "a shared database fails for both");
         assert!(!is_worse([50, 0, 50], [1_000, 0, 0]), "a cold start");
         assert!(!is_worse([100_000, 500, 5_000], [900_000, 0, 0]), "within the margins");
+    }
+
+    #[test]
+    fn a_version_fails_without_any_response() {
+        let reason = |new| {
+            let (old, at) =
+                (Requests { responses: [0, 500, 0, 0, 0], ..Requests::default() }, Timestamp::ZERO);
+            worse(&CanarySample { revision: 2, percent: 5, since: at, last_new: at, last_old: at, new, old })
+        };
+        let refuses = reason(Requests { refused: 5, ..Requests::default() }).unwrap();
+        assert_eq!(
+            refuses,
+            "the canary has more refused connections: 5 of 5, against 0 of 500 for the old version"
+        );
+        let hangs =
+            reason(Requests { responses: [0, 184, 0, 0, 0], stalled: 16, ..Requests::default() }).unwrap();
+        assert!(hangs.contains("without a response after 5 s: 16 of 200"), "{hangs}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_manager_core::api::{ApiError, PromoteService};
+use swarm_manager_core::api::{ApiError, PromoteService, RollbackService};
 use swarm_model::{
     CanaryPolicy, CanaryWait, FailureAction, ServiceMode, ServiceSpec, StackState, UpdateState, UpdateStatus,
 };
@@ -211,4 +211,57 @@ fn a_failed_canary_rolls_its_stack_back() {
     assert!(message.contains("more 5xx responses"), "{message}");
     assert_eq!(tags(&mut world, WEB), "1 1 1 1");
     assert_eq!(tags(&mut world, "shop_worker"), "1");
+}
+
+#[test]
+fn a_manual_rollback_of_a_canary_rolls_its_stack_back() {
+    let mut world = deploying(919, &web());
+    world.run_for(Duration::from_secs(30));
+    let version = get(&mut world, WEB).service.version;
+    world
+        .command(RollbackService { service: WEB.to_owned(), version, to_revision: None })
+        .expect("the rollback is accepted");
+    stacks::wait_for(&mut world, StackState::RolledBack);
+    assert_eq!(tags(&mut world, WEB), "1 1 1 1");
+}
+
+/// The first proxy's weight of the new version, and the revisions of its backends in ascending order.
+fn table(world: &World) -> (Option<u32>, Vec<u64>) {
+    let row = world.agents[0].routes.values().next().expect("the proxy has the route");
+    let mut revisions: Vec<u64> = row.routes[0].1.iter().map(|backend| backend.revision).collect();
+    revisions.sort_unstable();
+    (row.canary.map(|weight| weight.percent), revisions)
+}
+
+#[test]
+fn a_step_raises_the_weight_only_as_its_tasks_start() {
+    let spec = ServiceSpec { canary: web().canary.map(|it| CanaryPolicy { steps: vec![75], ..it }), ..web() };
+    let mut world = updating(920, 1, &spec);
+    for (tasks, percent) in [(1, 25), (2, 50), (3, 75)] {
+        world.run_until("another task serves", |world| {
+            table(world).1.iter().filter(|it| **it == 2).count() == tasks
+        });
+        assert_eq!(table(&world).0, Some(percent));
+    }
+}
+
+#[test]
+fn the_tasks_of_an_overtaken_update_leave_the_route_only_if_half_of_the_tasks_remain() {
+    for (percent, overtaken, kept) in [(50, "1 1 2 2", false), (75, "1 2 2 2", true)] {
+        let canary = web().canary.map(|it| CanaryPolicy { steps: vec![percent], ..it });
+        let mut world = updating(921, 1, &ServiceSpec { canary, ..web() });
+        world.run_for(Duration::from_secs(60));
+        assert_eq!(tags(&mut world, WEB), overtaken);
+        world.agents.iter_mut().for_each(|agent| agent.starts_at = world.now + Duration::from_secs(60));
+        update(&mut world, WEB, specs::with_image(&web(), "3"));
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(table(&world).1.contains(&2), kept, "{:?}", table(&world));
+    }
+}
+
+#[test]
+fn a_canary_asks_for_promotion_if_the_old_version_gets_no_requests() {
+    let mut world = updating(922, 1, &web());
+    Clients { only_revision: Some(2), ..Clients::default() }.run_for(&mut world, 60);
+    assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
 }

@@ -54,6 +54,8 @@ pub(super) fn traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraffic> {
                 responses: it.responses,
                 latency: it.latency,
                 latency_sum_micros: it.latency_sum_micros,
+                refused: it.refused,
+                stalled: it.stalled,
             },
             concurrency_millis: it.concurrency_millis,
         })

@@ -22,6 +22,8 @@ pub struct Clients {
     /// Fails 20% of its requests.
     pub failing_revision: Option<u64>,
     pub slow_revision: Option<u64>,
+    /// Gets every request, as when the other version is down.
+    pub only_revision: Option<u64>,
     /// This agent's proxy sends no reports.
     pub silent_proxy: Option<usize>,
     /// All requests so far.
@@ -59,7 +61,8 @@ impl Clients {
             for (route, backends) in &row.routes {
                 let mut revisions: BTreeMap<u64, Requests> = BTreeMap::new();
                 for _ in 0..REQUESTS {
-                    let revision = choose_revision(world, backends, row.canary);
+                    let revision =
+                        self.only_revision.unwrap_or_else(|| choose_revision(world, backends, row.canary));
                     let response = self.respond(world, revision);
                     revisions.entry(revision).or_default().add(&response);
                     self.sent.add(&response);
