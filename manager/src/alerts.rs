@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_manager_core::api::{GetOverview, GetSecrets, NoteAlertDelivery};
-use swarm_manager_core::interface::Leadership;
 use swarm_model::{AnnouncedProblem, Cluster, Principal, Secret};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::engine::Engine;
+use crate::leader_terms::each_term;
 use changes::{Changes, Status, Tracker};
 
 const POLL: Duration = Duration::from_secs(2);
@@ -26,14 +26,7 @@ const FAILURES_TO_REPORT: u32 = 3;
 
 /// Runs until the manager stops.
 pub async fn run(engine: Engine) {
-    let mut leadership = engine.leadership();
-    let is_leader = |now: &Leadership| matches!(now, Leadership::Leader { .. });
-    while let Ok(term) = leadership.wait_for(is_leader).await.map(|term| *term) {
-        tokio::select! {
-            () = run_as_leader(&engine) => return,
-            _ = leadership.wait_for(|now| *now != term) => {}
-        }
-    }
+    each_term(&engine, || run_as_leader(&engine)).await;
 }
 
 async fn run_as_leader(engine: &Engine) {

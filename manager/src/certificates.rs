@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager_core::api::{CertificateView, ListCertificates, NoteCertificate};
-use swarm_manager_core::interface::Leadership;
 use swarm_model::{CertificateSource, HostCertificate, Timestamp};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::engine::Engine;
+use crate::leader_terms::each_term;
 use records::Records;
 
 /// Between two reads of the records, however many audit events occur.
@@ -36,14 +36,7 @@ const MAX_OTHER_ATTEMPTS: usize = 64;
 
 /// Runs until the manager stops.
 pub async fn run(engine: Engine) {
-    let mut leadership = engine.leadership();
-    let is_leader = |now: &Leadership| matches!(now, Leadership::Leader { .. });
-    while let Ok(term) = leadership.wait_for(is_leader).await.map(|term| *term) {
-        tokio::select! {
-            () = run_as_leader(&engine) => return,
-            _ = leadership.wait_for(|now| *now != term) => {}
-        }
-    }
+    each_term(&engine, || run_as_leader(&engine)).await;
 }
 
 async fn run_as_leader(engine: &Engine) {

@@ -33,8 +33,10 @@ pub(super) async fn obtain(records: &Records, record: HostCertificate, directory
     if attempt.settings.source(&attempt.record.host) != attempt.source() {
         return;
     }
-    // A private CA may use other DNS servers than the leader.
-    if attempt.directory == AcmeSettings::LETS_ENCRYPT && attempt.record.order.is_none() {
+    // The CA may resolve a name that the leader cannot, so this check delays only a first, unrequested order.
+    let HostCertificate { issued, order, is_requested, .. } = &attempt.record;
+    if attempt.directory == AcmeSettings::LETS_ENCRYPT && issued.is_none() && order.is_none() && !is_requested
+    {
         let addresses = attempt.addresses().await;
         if addresses.resolved.is_empty() {
             return attempt.wait_for_dns(&addresses).await;
@@ -135,6 +137,9 @@ impl Attempt<'_> {
         let has_new_request = !self.record.is_requested && self.records.is_requested(&host).await;
         let source = self.source();
         self.records.fail(&mut self.record, source, &reason);
+        if let (AcmeError::Deferred(_, wait), Some(failure)) = (error, &mut self.record.failure) {
+            failure.retry_at = failure.retry_at.max(self.records.now() + *wait);
+        }
         self.record.is_requested = has_new_settings || has_new_request;
         self.records.put(self.record).await;
     }

@@ -1,5 +1,7 @@
 //! Why an ACME attempt failed.
 
+use std::time::Duration;
+
 use instant_acme::Problem;
 use swarm_pki::host_certificate::{CreateError, ReadError};
 
@@ -8,6 +10,9 @@ pub(super) enum AcmeError {
     /// The CA answered a request with an error. The order may still succeed.
     #[error("the CA refused a request")]
     Refused(Problem),
+    /// The same with a `Retry-After` header.
+    #[error("the CA refused a request")]
+    Deferred(Problem, Duration),
     /// With the error of the challenge or of the order.
     #[error("the CA marked the order as invalid")]
     Invalid(Option<Problem>),
@@ -44,6 +49,10 @@ impl From<instant_acme::Error> for AcmeError {
         match error {
             instant_acme::Error::Api(problem) if is_unknown_account(&problem) => Self::UnknownAccount,
             instant_acme::Error::Api(problem) => Self::Refused(problem),
+            instant_acme::Error::Other(other) => match other.downcast::<Self>() {
+                Ok(from_transport) => *from_transport,
+                Err(other) => Self::Request(instant_acme::Error::Other(other)),
+            },
             other => Self::Request(other),
         }
     }

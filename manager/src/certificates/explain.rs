@@ -41,7 +41,7 @@ pub(super) fn invalid_order(host: &str, problem: &Problem, addresses: &Addresses
 pub(super) fn failed_request(host: &str, error: &AcmeError) -> String {
     let text = printable(&chain(error), MAX_DETAIL_CHARS);
     match error {
-        AcmeError::Refused(problem) => {
+        AcmeError::Refused(problem) | AcmeError::Deferred(problem, _) => {
             with_report(&policy_advice(host, kind(problem)).unwrap_or(text), problem)
         }
         AcmeError::Request(_) if text.contains("invalid peer certificate") => {

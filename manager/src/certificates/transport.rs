@@ -1,14 +1,17 @@
 //! The HTTPS client for ACME. Unlike the library's client, it limits the size and the duration of responses.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Method, Request, Response, StatusCode};
+use http::header::RETRY_AFTER;
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client};
+
+use super::error::AcmeError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -16,6 +19,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// The URLs of accounts and orders are stored in the cluster's state.
 const MAX_LOCATION_BYTES: usize = 2_048;
+/// Let's Encrypt's longest rate limit lasts a week, but it refills continuously.
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(48);
 
 /// `roots` replace the system's roots.
 pub(super) fn account_builder(roots: Option<&str>) -> Result<AccountBuilder, Error> {
@@ -59,7 +64,8 @@ async fn send(client: Client, request: Request<BodyWrapper<Bytes>>) -> Result<By
         }
         body.extend_from_slice(&chunk);
     }
-    check_status(&method, response.status(), &body)?;
+    check_status(&method, response.status(), &body)
+        .map_err(|error| with_retry_after(error, response.headers(), SystemTime::now()))?;
     let (mut parts, ()) = Response::new(()).into_parts();
     parts.status = response.status();
     parts.headers = std::mem::take(response.headers_mut());
@@ -85,6 +91,20 @@ fn check_status(method: &Method, status: StatusCode, body: &[u8]) -> Result<(), 
     Err(Error::Api(Problem { status: Some(status.as_u16()), detail, ..problem }))
 }
 
+/// The library's error has no place for the header, so it carries an [`AcmeError`].
+fn with_retry_after(error: Error, headers: &HeaderMap, now: SystemTime) -> Error {
+    let parse = |text: &str| match text.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => httpdate::parse_http_date(text).ok()?.duration_since(now).ok(),
+    };
+    match (error, headers.get(RETRY_AFTER).and_then(|value| parse(value.to_str().ok()?))) {
+        (Error::Api(problem), Some(wait)) if matches!(problem.status, Some(429 | 503)) => {
+            Error::Other(Box::new(AcmeError::Deferred(problem, wait.min(MAX_RETRY_AFTER))))
+        }
+        (error, _) => error,
+    }
+}
+
 fn failed(error: reqwest::Error) -> Error {
     Error::Other(Box::new(error))
 }
@@ -96,6 +116,23 @@ fn invalid(text: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_after_is_read_in_both_forms_and_bounded() {
+        let wait = |value: &str| {
+            let error = check_status(&Method::POST, StatusCode::TOO_MANY_REQUESTS, b"{}").unwrap_err();
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
+            match AcmeError::from(with_retry_after(error, &headers, SystemTime::UNIX_EPOCH)) {
+                AcmeError::Deferred(_, wait) => Some(wait.as_secs()),
+                AcmeError::Refused(_) => None,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(wait("7200"), Some(7_200));
+        assert_eq!(wait("Thu, 01 Jan 1970 01:00:00 GMT"), Some(3_600));
+        assert_eq!(wait("18446744073709551615"), Some(48 * 3_600));
+        assert_eq!(wait("soon"), None);
+    }
 
     #[test]
     fn an_error_of_a_post_has_its_status_whatever_the_body() {
