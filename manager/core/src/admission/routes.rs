@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{FileKind, HostPort, PortSpec, Route, RouteTls, Service, ServiceSpec};
+use swarm_model::{ClusterEncryption, FileKind, HostPort, PortSpec, Route, RouteTls, Service, ServiceSpec};
 
 use super::file::not_found;
 use super::ports::ports_of_nodes;
@@ -134,4 +134,21 @@ fn check_same_certificate(route: &Route, spec: &ServiceSpec) -> Result<(), ApiEr
 pub(super) fn claimed_hosts(spec: &ServiceSpec, current: Option<&Service>) -> Vec<String> {
     let is_new = |route: &&Route| current.is_none_or(|own| !own.spec.routes.contains(route));
     spec.routes.iter().filter(is_new).map(|route| route.host.clone()).collect()
+}
+
+/// A warning if the service is about to have both routes and an encrypted network, which the proxy does not use.
+pub(super) fn plaintext_warning(store: &Store, spec: &ServiceSpec) -> Option<String> {
+    let is_encrypted = |name: &&String| store.network_called(name).is_some_and(|it| it.spec.encrypted);
+    let network = |spec: &ServiceSpec| {
+        spec.task.container.networks.keys().find(is_encrypted).filter(|_| !spec.routes.is_empty()).cloned()
+    };
+    let is_known = store.service_called(&spec.name).is_some_and(|current| network(&current.spec).is_some());
+    let network = network(spec).filter(|_| !is_known)?;
+    (store.cluster()?.encryption == ClusterEncryption::Off).then(|| {
+        format!(
+            "requests to the routes of service {} cross nodes unencrypted, although network {network} is \
+             encrypted; to encrypt them, run `swarmctl cluster update --encrypt-networks true`",
+            spec.name
+        )
+    })
 }

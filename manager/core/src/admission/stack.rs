@@ -16,7 +16,7 @@ use swarm_model::{
 
 use super::file::CreateFile;
 use super::volume::{ANONYMOUS_LABEL, RemoveVolume};
-use super::{Admission, Command, Decision};
+use super::{Admission, Command, Decision, routes};
 use crate::store::{Store, stack_of};
 use crate::views::{ApiError, ChangeAct, DeploymentView, Kind, StackChange, lookup};
 
@@ -80,6 +80,8 @@ impl Command for DeployStack {
         let volumes = trial.volumes(volumes)?;
         let files = trial.files(files)?;
         let services = trial.tried_again(services);
+        let plaintext = services.iter().filter_map(|spec| routes::plaintext_warning(&trial.store, spec));
+        trial.warnings.extend(plaintext);
         let services = trial.services(services, &files)?;
         let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
         trial.end(Ending { dry_run, keep_failed, ..Ending::of(revision) })

@@ -8,9 +8,7 @@ use swarm_model::{TaskId, Timestamp};
 
 use super::routes::Routes;
 
-/// For the proxies to acknowledge the table without the task.
-const ACKNOWLEDGE_LIMIT: Duration = Duration::from_secs(2);
-/// For its requests to finish.
+/// For the proxies to remove the task, and for its requests to finish.
 pub(crate) const DRAIN_LIMIT: Duration = Duration::from_secs(30);
 /// The same for a service's last task, because new requests wait for its successor meanwhile.
 const LAST_TASK_LIMIT: Duration = Duration::from_secs(5);
@@ -23,7 +21,6 @@ struct Drain {
     /// Set when the table can first be sent.
     since: Option<Timestamp>,
     limit: Duration,
-    is_removed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +31,7 @@ impl Drains {
     pub fn hold(&mut self, task: TaskId, address: Ipv4Addr, routes: &Routes, is_last: bool) {
         let (version, limit) =
             (routes.version_of_changes(), if is_last { LAST_TASK_LIMIT } else { DRAIN_LIMIT });
-        self.0.entry(task).or_insert(Drain { address, version, since: None, limit, is_removed: false });
+        self.0.entry(task).or_insert(Drain { address, version, since: None, limit });
     }
 
     pub fn is_held(&self, task: TaskId) -> bool {
@@ -46,19 +43,27 @@ impl Drains {
     }
 
     /// Returns the tasks that may stop now.
-    pub fn open(&mut self, routes: &Routes, now: Timestamp) -> Vec<TaskId> {
-        let acknowledged = routes.acknowledged_by_all();
+    ///
+    /// `misses_agent`: a node's proxy may be serving while its agent is not connected, e.g. after a leader change.
+    /// Its requests are then unknown.
+    pub fn open(
+        &mut self,
+        routes: &Routes,
+        misses_agent: impl FnOnce() -> bool,
+        now: Timestamp,
+    ) -> Vec<TaskId> {
+        if self.0.is_empty() {
+            return Vec::new();
+        }
+        let acknowledged = if misses_agent() { 0 } else { routes.acknowledged_by_all() };
         let is_over = |_: &TaskId, drain: &mut Drain| {
-            let waited = now.since(*drain.since.get_or_insert(now));
-            drain.is_removed |= acknowledged >= drain.version || waited >= ACKNOWLEDGE_LIMIT;
-            waited >= drain.limit || drain.is_removed && !routes.is_draining(drain.address)
+            now.since(*drain.since.get_or_insert(now)) >= drain.limit
+                || acknowledged >= drain.version && !routes.is_draining(drain.address)
         };
         self.0.extract_if(.., is_over).map(|(task, _)| task).collect()
     }
 
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let deadline =
-            |it: &Drain| Some(it.since? + if it.is_removed { it.limit } else { ACKNOWLEDGE_LIMIT });
-        self.0.values().filter_map(deadline).min()
+        self.0.values().filter_map(|drain| Some(drain.since? + drain.limit)).min()
     }
 }

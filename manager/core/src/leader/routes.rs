@@ -16,7 +16,8 @@ impl Leader {
             mesh.offered(backends, |(address, _)| *address).into_iter().map(|(_, task)| task).collect()
         };
         self.routes.flush(now, store, &offered, effects);
-        for task in self.gates.requests.open(&self.routes, now) {
+        let misses_agent = || self.observed.fleet.misses_agent();
+        for task in self.gates.requests.open(&self.routes, misses_agent, now) {
             self.mark_assignment(task, store);
         }
     }

@@ -524,6 +524,15 @@ impl Fleet {
         self.sessions.keys().copied()
     }
 
+    /// Whether a node's agent is disconnected or silent, but neither overdue nor on an unreachable host.
+    pub fn misses_agent(&self) -> bool {
+        self.members.values().filter(|it| it.state != NodeState::Down).any(|it| match it.silence {
+            Silence::Nothing => it.session.is_none(),
+            Silence::Agent => true,
+            Silence::AgentOverdue | Silence::Host | Silence::Held => false,
+        })
+    }
+
     /// Nodes that may still say what runs there.
     pub fn unknown(&self) -> impl Iterator<Item = NodeId> {
         self.unknown.iter().copied().filter(|node| self.silence(*node) < Silence::Host)

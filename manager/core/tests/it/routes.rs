@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use swarm_manager_core::api::CreateService;
-use swarm_model::TaskState;
+use swarm_model::{NetworkSpec, TaskState};
 
 use crate::lifecycle::{create, update};
 use crate::sim::{World, specs};
@@ -25,16 +25,76 @@ fn containers(world: &World) -> usize {
     tasks.filter(|held| held.state == TaskState::Running).count()
 }
 
+/// The same with three managers. The proxy is on a fourth node without tasks, whose index is returned.
+fn scaled_down_with_idle_node(seed: u64) -> (World, usize) {
+    let (mut world, spec) = (World::with_agents(seed, 3, 4), specs::routed("web", 3, "/"));
+    create(&mut world, &spec);
+    world.run_until("every proxy has three backends", |world| {
+        world.agents.iter().all(|agent| agent.backends().len() == 3)
+    });
+    let idle = world.agents.iter().position(|agent| agent.tasks().is_empty()).expect("a node has no task");
+    world.agents[idle].busy_backends = world.agents[idle].backends();
+    update(&mut world, "web", specs::with_replicas(&spec, 2));
+    world.run_for(Duration::from_secs(1));
+    (world, idle)
+}
+
+/// Returns after the leader has had time to stop the drained task.
+fn finish_requests(world: &mut World, agent: usize) {
+    world.agents[agent].busy_backends.clear();
+    let applied = world.agents[agent].routes_applied();
+    world.say(agent, applied);
+    world.run_for(Duration::from_millis(100));
+}
+
 #[test]
 fn a_task_stops_only_after_its_requests_have_finished() {
     let mut world = scaled_down(930);
     world.run_for(Duration::from_secs(10));
     assert!(world.agents.iter().all(|agent| agent.backends().len() == 2));
     assert_eq!(containers(&world), 3);
-    world.agents[0].busy_backends.clear();
-    let applied = world.agents[0].routes_applied();
-    world.say(0, applied);
-    world.run_for(Duration::from_millis(100));
+    finish_requests(&mut world, 0);
+    assert_eq!(containers(&world), 2);
+}
+
+#[test]
+fn a_drain_waits_for_an_agent_that_reconnects_late() {
+    for changes_leader in [true, false] {
+        let (mut world, proxy) = scaled_down_with_idle_node(934);
+        world.stop_agent(proxy);
+        if changes_leader {
+            let leader = world.leader().expect("the cluster has a leader");
+            world.crash(leader);
+        }
+        world.run_for(Duration::from_secs(8));
+        assert_eq!(containers(&world), 3, "changes_leader: {changes_leader}");
+        world.restart_agent(proxy);
+        world.run_for(Duration::from_secs(5));
+        assert_eq!(containers(&world), 3, "changes_leader: {changes_leader}");
+        finish_requests(&mut world, proxy);
+        assert_eq!(containers(&world), 2, "changes_leader: {changes_leader}");
+    }
+}
+
+#[test]
+fn a_drain_does_not_wait_for_an_unreachable_host() {
+    let (mut world, proxy) = scaled_down_with_idle_node(935);
+    world.vanish(proxy);
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(containers(&world), 2);
+}
+
+#[test]
+fn a_drain_waits_for_a_proxy_that_is_slow_to_apply_the_table() {
+    let (mut world, spec) = (World::with_agents(936, 1, 3), specs::routed("web", 3, "/"));
+    create(&mut world, &spec);
+    world.run_until("the proxy has three backends", |world| world.agents[0].backends().len() == 3);
+    world.agents[0].is_deaf = true;
+    update(&mut world, "web", specs::with_replicas(&spec, 2));
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(containers(&world), 3);
+    world.agents[0].is_deaf = false;
+    finish_requests(&mut world, 0);
     assert_eq!(containers(&world), 2);
 }
 
@@ -66,4 +126,19 @@ fn only_services_of_one_stack_share_a_host() {
     let error = world.command(stacks::asked(&blog)).expect_err("the host belongs to another stack");
     let cause = error.source().expect("the error has a cause").to_string();
     assert!(cause.starts_with("host shop.example.com is already in use by service \"shop_"), "{cause}");
+}
+
+#[test]
+fn a_route_to_an_encrypted_network_causes_one_warning() {
+    for encrypted in [true, false] {
+        let mut world = World::with_agents(937, 1, 1);
+        let mut web = specs::routed("shop_web", 1, "/");
+        web.task.container.networks = [("shop_net".to_owned(), [].into())].into();
+        let mut shop = specs::stack("shop", &[&web]);
+        shop.networks =
+            vec![NetworkSpec { name: "shop_net".to_owned(), encrypted, ..NetworkSpec::default() }];
+        let mut warnings = || world.command(stacks::asked(&shop)).expect("the stack is valid").warnings;
+        assert_eq!(warnings().join("").contains("shop_web cross nodes unencrypted"), encrypted);
+        assert_eq!(warnings(), [""; 0]);
+    }
 }
