@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use swarm_manager::engine::Engine;
 use swarm_manager_core::api::{
-    GetFile, GetNetwork, GetNode, GetSecrets, GetService, GetStack, GetVolume, ListOperators, ReadSecret,
+    GetFile, GetNetwork, GetNode, GetSecrets, GetService, GetStack, GetVolume, ListCertificates,
+    ListOperators, ReadSecret,
 };
 use swarm_model::{
-    ClusterEncryption, Command, Condition, ContainerSpec, EndpointMode, FailureAction, FileKind, FileTarget,
-    HealthCheck, HealthTest, Hook, Limits, MountKind, OnNodeLoss, OperatorRole, Overlap, PortMode, Protocol,
-    Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, SessionAffinity, Traffic,
-    UpdateOrder, UpdatePolicy, VolumeScope,
+    CanaryPolicy, CertificateSource, ClusterEncryption, Command, Condition, ContainerSpec, EndpointMode,
+    FailureAction, FileKind, FileTarget, HealthCheck, HealthTest, Hook, Limits, MountKind, OnNodeLoss,
+    OperatorRole, Overlap, PortMode, Protocol, Resources, RestartCondition, RestartPolicy, RouteTls,
+    ServiceMode, ServiceSpec, SessionAffinity, Traffic, UpdateOrder, UpdatePolicy, VolumeScope,
 };
 
 const fn seconds(count: u64) -> Duration {
@@ -33,6 +34,7 @@ pub async fn check(engine: &Engine, format: u32) {
         check_mounts(&service.spec.task.container, prefix);
         if format >= 13 {
             check_format_13(engine, prefix, number).await;
+            check_routes(engine, prefix).await;
         }
     }
 }
@@ -71,6 +73,26 @@ async fn check_format_13(engine: &Engine, prefix: &str, number: u16) {
     assert_eq!(port.host_ips, [std::net::Ipv4Addr::LOCALHOST]);
     let first = number * 1000 + 81;
     assert_eq!((port.published, port.published_range), (Some(first), Some((first, first + 8))));
+}
+
+async fn check_routes(engine: &Engine, prefix: &str) {
+    let spec = &engine.query(GetService(format!("{prefix}-routed"))).await.unwrap().service.spec;
+    let route = |port| spec.routes.iter().find(|route| route.port == port).unwrap();
+    let (api, plain) = (route(8080), route(81));
+    assert_eq!((api.address(), &api.tls), (format!("{prefix}.test/api"), &RouteTls::Auto));
+    assert_eq!((api.timeout, api.max_body_bytes), (seconds(17), Some(1 << 20)));
+    assert!(api.strip_path && api.h2c && !plain.strip_path && !plain.h2c);
+    assert_eq!((&plain.tls, plain.timeout), (&RouteTls::Off, seconds(60)));
+    assert_eq!(
+        spec.canary,
+        Some(CanaryPolicy { steps: vec![10, 40], interval: seconds(18), is_manual: true })
+    );
+    let autoscale = spec.autoscale.as_ref().unwrap();
+    assert_eq!((autoscale.min, autoscale.max, autoscale.concurrency), (2, 7, Some(19)));
+    let certificates = engine.query(ListCertificates).await.unwrap();
+    let record = &certificates.iter().find(|view| view.record.host == api.host).unwrap().record;
+    assert_eq!(record.issued.as_ref().unwrap().source, CertificateSource::Local);
+    assert!(engine.query(GetSecrets).await.unwrap().issuers.local_ca.is_some());
 }
 
 async fn check_files(engine: &Engine, prefix: &str) {
