@@ -7,6 +7,7 @@
 
 mod database;
 mod error;
+mod write_marker;
 
 use std::fs;
 use std::io;
@@ -17,6 +18,7 @@ use tracing::{info, warn};
 
 use database::{Database, SEGMENT_BYTES};
 pub use error::CheckpointError;
+use write_marker::{Write, WriteMarker};
 
 use crate::durable_directories::{make_directory, sync_directory};
 use crate::error_text::chain;
@@ -30,6 +32,7 @@ const TEMPORARY: &str = "copy.tmp";
 pub struct CheckpointStore {
     first: Database,
     second: Database,
+    marker: WriteMarker,
 }
 
 impl CheckpointStore {
@@ -59,6 +62,12 @@ impl CheckpointStore {
         let open = |path: &Path| Database::open(path, segment_bytes, key);
         for path in [&first_path, &second_path] {
             Database::give_way(path);
+        }
+        if let Some(write) = WriteMarker::read(directory)
+            && let Err(error) = discard_write(directory, write, open)
+        {
+            warn!(error = chain(&error), "cannot undo an interrupted checkpoint; trying both of its copies");
+            remove_directory(&directory.join(TEMPORARY)).map_err(io("repair"))?;
         }
         // While the first one is opened, and written by that, the second one is left alone; and the other way round.
         let first = match open(&first_path) {
@@ -94,10 +103,11 @@ impl CheckpointStore {
                 (open(&first_path)?, open(&second_path)?)
             }
         };
+        let marker = WriteMarker::cleared(directory)?;
         first.reserve();
         second.reserve();
         let state = first.read()?;
-        Ok((Self { first, second }, state))
+        Ok((Self { first, second, marker }, state))
     }
 
     /// Adds one checkpoint; durable when this returns.
@@ -105,8 +115,7 @@ impl CheckpointStore {
     /// # Errors
     /// The disk refused. The checkpoint before it stands.
     pub fn write(&mut self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
-        self.first.write(checkpoint)?;
-        self.second.write(checkpoint)
+        self.change_both(|copy| copy.write(checkpoint))
     }
 
     /// Replaces everything, for a snapshot received from another manager; durable when this returns.
@@ -114,9 +123,42 @@ impl CheckpointStore {
     /// # Errors
     /// As [`CheckpointStore::write`].
     pub fn replace(&mut self, state: &CheckpointState) -> Result<(), CheckpointError> {
-        self.first.replace(state)?;
-        self.second.replace(state)
+        self.change_both(|copy| copy.replace(state))
     }
+
+    fn change_both(
+        &mut self,
+        change: impl Fn(&mut Database) -> Result<(), CheckpointError>,
+    ) -> Result<(), CheckpointError> {
+        self.marker.set(Some(Write { copy: 0, other_index: index_of(&self.second) }))?;
+        change(&mut self.first)?;
+        self.marker.set(Some(Write { copy: 1, other_index: index_of(&self.first) }))?;
+        change(&mut self.second)?;
+        self.marker.set(None)
+    }
+}
+
+fn index_of(database: &Database) -> u64 {
+    database.head().map_or(0, |head| head.index)
+}
+
+/// Replaces the copy that was being written, without opening it. Keeps it if the other copy is damaged.
+fn discard_write(
+    directory: &Path,
+    write: Write,
+    open: impl Fn(&Path) -> Result<Database, CheckpointError>,
+) -> Result<(), CheckpointError> {
+    let [torn, other] = [write.copy, 1 - write.copy].map(|copy| directory.join(COPIES[usize::from(copy)]));
+    let temporary = directory.join(TEMPORARY);
+    let failed = |source| CheckpointError::Io { action: "repair", path: directory.to_owned(), source };
+    // Opening writes to a database, so the only good copy is checked through a duplicate.
+    remove_directory(&temporary).and_then(|()| copy_files(&other, &temporary)).map_err(failed)?;
+    if index_of(&open(&temporary)?) != write.other_index {
+        let what = "its last checkpoint is missing".to_owned();
+        return Err(CheckpointError::Damaged { path: other, what });
+    }
+    tell_of_repair(&CheckpointError::Unfinished { path: torn.clone() });
+    copy_directory(&other, &temporary, &torn).map_err(failed)
 }
 
 fn tell_of_repair(error: &CheckpointError) {

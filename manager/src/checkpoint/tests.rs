@@ -138,6 +138,8 @@ struct Witness {
     /// Everything as it was at each step.
     moments: Vec<[Seen; 2]>,
     owed: Vec<usize>,
+    /// The write marker at each step. It is always synced.
+    markers: Vec<Vec<u8>>,
     acknowledged: usize,
 }
 
@@ -153,6 +155,7 @@ impl Witness {
         }
         self.moments.push(self.copies.clone());
         self.owed.push(self.acknowledged);
+        self.markers.push(fs::read(path.with_file_name(write_marker::FILE)).expect("the marker exists"));
     }
 }
 
@@ -237,6 +240,7 @@ fn a_power_cut_anywhere_leaves_the_last_checkpoint_or_the_next() {
         for (moment, (copies, owed)) in witness.moments.iter().zip(&witness.owed).enumerate() {
             let left = copies.each_ref().map(|seen| seen.after_cut(&mut random));
             let directory = laid_out(left.each_ref());
+            fs::write(directory.path().join(write_marker::FILE), &witness.markers[moment]).expect("written");
             let state =
                 opened(&directory).unwrap_or_else(|error| panic!("moment {moment}: {}", chain(&error)));
             let next = (owed + 1).min(states.len() - 1);
@@ -245,6 +249,45 @@ fn a_power_cut_anywhere_leaves_the_last_checkpoint_or_the_next() {
                 "seed {seed}, moment {moment}: index {:?} instead of {owed}",
                 state.map(|state| state.index)
             );
+        }
+    }
+}
+
+/// The files of a copy with one checkpoint.
+fn copy_at(index: u64, key: &DataKey) -> Files {
+    let directory = scratch();
+    let (mut store, _) = CheckpointStore::open_with(directory.path(), SEGMENT, key).expect("opens");
+    store.write(&checkpoint(index, vec![object("a", 10)], &[])).expect("written");
+    drop(store);
+    files(&directory.path().join(COPIES[0]))
+}
+
+/// The index that opens after a write to `written` was interrupted, while `other` had index 5.
+fn index_after_interruption(copy: u8, written: &Files, other: &Files) -> u64 {
+    let directory = laid_out(if copy == 0 { [written, other] } else { [other, written] });
+    let marker = WriteMarker::cleared(directory.path()).expect("created");
+    marker.set(Some(Write { copy, other_index: 5 })).expect("written");
+    let index = opened(&directory).expect("opens").expect("a checkpoint").index;
+    assert!(WriteMarker::read(directory.path()).is_none() && !directory.path().join(TEMPORARY).exists());
+    index
+}
+
+#[test]
+fn a_copy_that_was_being_written_is_not_opened() {
+    // Opening this copy would fail the start.
+    let unusable = copy_at(9, &DataKey::generate());
+    for copy in 0..2 {
+        assert_eq!(index_after_interruption(copy, &unusable, &copy_at(5, &KEY)), 5);
+    }
+}
+
+#[test]
+fn a_copy_that_was_being_written_is_kept_if_the_other_is_damaged() {
+    let mut garbled = copy_at(5, &KEY);
+    garbled.get_mut("db").expect("there").fill(0xa5);
+    for other in [garbled, copy_at(4, &KEY), Files::new()] {
+        for copy in 0..2 {
+            assert_eq!(index_after_interruption(copy, &copy_at(9, &KEY), &other), 9);
         }
     }
 }

@@ -1,0 +1,58 @@
+//! A small file that names the copy being written, so that a copy torn by a power failure need not be opened.
+//!
+//! sled can loop forever on a torn file. The marker is overwritten in place, so it needs no free disk space.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::CheckpointError;
+use crate::durable_directories::sync_directory;
+
+pub const FILE: &str = "writing";
+
+/// A write that has started and not finished.
+#[derive(Debug, Clone, Copy)]
+pub struct Write {
+    /// 0 or 1.
+    pub copy: u8,
+    /// The index of the other copy's checkpoint, or 0.
+    pub other_index: u64,
+}
+
+#[derive(Debug)]
+pub struct WriteMarker {
+    path: PathBuf,
+    file: File,
+}
+
+impl WriteMarker {
+    /// `None` also if the file is missing or invalid.
+    pub fn read(directory: &Path) -> Option<Write> {
+        let mut bytes = [0; 9];
+        File::open(directory.join(FILE)).ok()?.read_exact_at(&mut bytes, 0).ok()?;
+        let [copy, index @ ..] = bytes;
+        (copy < 2).then_some(Write { copy, other_index: u64::from_be_bytes(index) })
+    }
+
+    /// Creates or clears the marker.
+    pub fn cleared(directory: &Path) -> Result<Self, CheckpointError> {
+        let path = directory.join(FILE);
+        let file = File::options().write(true).create(true).truncate(false).open(&path);
+        let file = file.and_then(|file| sync_directory(directory).map(|()| file));
+        let marker = Self { file: file.map_err(|source| failed(&path, source))?, path };
+        marker.set(None).map(|()| marker)
+    }
+
+    /// Durable when this returns.
+    pub fn set(&self, write: Option<Write>) -> Result<(), CheckpointError> {
+        let Write { copy, other_index } = write.unwrap_or(Write { copy: u8::MAX, other_index: 0 });
+        let written = self.file.write_all_at(&[&[copy][..], &other_index.to_be_bytes()].concat(), 0);
+        written.and_then(|()| self.file.sync_data()).map_err(|source| failed(&self.path, source))
+    }
+}
+
+fn failed(path: &Path, source: io::Error) -> CheckpointError {
+    CheckpointError::Io { action: "write", path: path.to_owned(), source }
+}
