@@ -167,6 +167,7 @@ fn revision(number: u64, revision: &StackRevision) -> v1::stack::Revision {
         at: revision.at.as_micros(),
         by: revision.by.as_ref().map(|Actor { name, .. }| name.clone()).unwrap_or_default(),
         summary: match revision.back_to {
+            Some(before) if revision.summary.is_empty() => format!("rollback to revision {before}"),
             Some(before) => format!("rollback to revision {before}: {}", revision.summary),
             None => revision.summary.clone(),
         },

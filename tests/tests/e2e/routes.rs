@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use swarm_tests::e2e::{
     Cluster, Options, RouteClient, RouteLoad, binary, demo_image, eventually, kill, proxy_pids,
 };
@@ -150,5 +151,20 @@ fn a_new_leader_lets_requests_finish() {
     assert!(response.status == 200 && response.body.contains("version=1"), "{response:?}");
     cluster.restart(1);
     cluster.wait_voting(3);
+    cluster.finish();
+}
+
+#[test]
+fn a_hung_proxy_is_replaced() {
+    let cluster = start(Options { nodes: 1, ..Options::default() });
+    run(&cluster, "service create --name web --stop-signal KILL --route shop.test:80 demo:1");
+    https(&cluster, 1);
+    let hung = proxy_pids(&cluster, 1);
+    kill_process(Pid::from_raw(hung[0]).unwrap(), Signal::STOP).unwrap();
+    eventually("another proxy runs", || match proxy_pids(&cluster, 1) {
+        new if new.len() == 1 && new != hung => Ok(()),
+        other => Err(format!("{other:?}{}", cluster.logs())),
+    });
+    assert!(https(&cluster, 1).wait("/").contains("version=1"));
     cluster.finish();
 }

@@ -39,6 +39,30 @@ fn a_failing_canary_is_rolled_back_and_a_good_one_waits_for_promotion() {
 }
 
 #[test]
+fn a_canary_that_fails_right_after_a_deployment_returns_to_that_deployment() {
+    let cluster = start("--replicas 1");
+    let file = cluster.directory().join("compose.yaml");
+    let up = |environment: &str| {
+        let web = format!(
+            "image: 'demo:1', environment: {{{environment}}}, stop_signal: KILL, deploy: {{replicas: 2}}, \
+             x-swarm: {{routes: ['app.test:80,tls=off'], canary: {{steps: [50], interval: 1s}}}}"
+        );
+        std::fs::write(&file, format!("name: app\nservices:\n  web: {{{web}}}\n"))
+            .expect("the file is written");
+        cluster.ctl(&["up", "-f", &file.display().to_string()])
+    };
+    let app = || RouteClient::http(cluster.address(1), "app.test");
+    assert_eq!(up("VERSION: a").code, 0);
+    let load = RouteLoad::start((0..4).map(|_| app()), "/");
+    assert_eq!(up("VERSION: b").code, 0);
+    let failed = up("VERSION: c, FAIL_PERCENT: 50");
+    assert_eq!(failed.code, 4, "{failed:?}");
+    load.stop();
+    assert!(app().wait("/").contains("version=b"));
+    cluster.finish();
+}
+
+#[test]
 fn concurrent_requests_scale_a_service_up_and_down() {
     let cluster = start("--autoscale min=1,max=3,concurrency=2,scale-down-after=2s");
     let scalings = || {

@@ -29,6 +29,12 @@ pub(super) enum Verdict {
     Worse(String),
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct StepTasks {
+    pub all_new_run: bool,
+    pub any_old_runs: bool,
+}
+
 /// How many of the replicas run the new version. Each version has at least one.
 pub(crate) fn replicas(step: CanaryStep, total: usize) -> usize {
     (total * step.percent as usize).div_ceil(100).min(total.saturating_sub(1)).max(1)
@@ -51,11 +57,11 @@ pub(crate) fn promoted(status: &UpdateStatus, how: &str) -> UpdateStatus {
     }
 }
 
-/// `None`: nothing changes. `is_running`: all of the step's tasks run.
+/// `None`: nothing changes.
 pub(super) fn judge(
     (name, policy): (&str, Option<&CanaryPolicy>),
     status: &UpdateStatus,
-    is_running: bool,
+    tasks: StepTasks,
     builder: &mut PlanBuilder<'_>,
 ) -> Option<Verdict> {
     let step = status.canary?;
@@ -68,7 +74,7 @@ pub(super) fn judge(
         return Some(Verdict::Worse(reason));
     }
     let since = sample.map_or(step.since, |sample| sample.since.max(step.since));
-    if !is_running || !builder.is_overdue(since, policy.interval) {
+    if !tasks.all_new_run || !builder.is_overdue(since, policy.interval) {
         return None;
     }
     let percent = step.percent;
@@ -84,6 +90,9 @@ pub(super) fn judge(
     let has_passed = step.waits_for == CanaryWait::Promotion || sample.is_some_and(|it| has_enough(&it));
     match (has_passed, next) {
         (false, _) if !builder.is_overdue(sample.map_or(since, |it| last_progress(&it)), SILENCE) => None,
+        (false, _) if !tasks.any_old_runs && !policy.is_manual && sample.is_some_and(|it| works(&it.new)) => {
+            Some(Verdict::Next(promoted(status, "because no task of the old version is running")))
+        }
         (false, _) => wait(
             CanaryWait::Traffic,
             format!("waiting for {MIN_REQUESTS} requests to each version; to continue without them"),
@@ -98,6 +107,12 @@ pub(super) fn judge(
 
 fn has_enough(sample: &CanarySample) -> bool {
     sample.new.total().min(sample.old.total()) >= MIN_REQUESTS
+}
+
+/// The test for a version that has none to compare with.
+fn works(requests: &Requests) -> bool {
+    let failures = requests.errors().saturating_add(requests.refused).saturating_add(requests.stalled);
+    requests.total() >= MIN_REQUESTS && failures as f64 <= requests.attempts() as f64 * ERROR_MARGIN
 }
 
 /// The earlier of the last requests to the versions that have too few.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use swarm_model::{CanaryStep, FailureAction, Service, UpdateOrder, UpdateState, UpdateStatus, legacy_text};
 
 use super::attempt::Attempt;
-use super::canary::{self, Verdict};
+use super::canary::{self, StepTasks, Verdict};
 use super::eviction;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
@@ -122,7 +122,8 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuild
         let is_running = progress.is_idle() && progress.waiting.len() <= kept_by_canary(step, progress);
         let may_continue = !progress.has_failed(&policy) || policy.failure_action == FailureAction::Continue;
         let spec = &target.service.spec;
-        match canary::judge((&spec.name, spec.canary.as_ref()), status, is_running, builder) {
+        let tasks = StepTasks { all_new_run: is_running, any_old_runs: progress.has_running_old_task };
+        match canary::judge((&spec.name, spec.canary.as_ref()), status, tasks, builder) {
             Some(Verdict::Worse(reason)) => return Some(rollback(target, &reason, status, builder)),
             Some(Verdict::Next(status)) if may_continue => return Some(Next::Status(status)),
             Some(Verdict::Next(_)) | None => {}

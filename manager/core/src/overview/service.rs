@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, Task, TaskState,
-    Timestamp, UpdateState, UpdateStatus, legacy_text,
+    DesiredState, NodeId, PortMode, PortRange, PortSpec, Protocol, Resources, Service, StackState, Task,
+    TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
 use super::slot::{Found, Judge, Verdict, Why};
@@ -332,7 +332,14 @@ fn under_way(
         (false, true) => format!("updating to {version}"),
         (false, false) => "is being updated".to_owned(),
     };
-    let undo = (!is_back).then(|| Remedy::anywhere(format!("swarmctl service rollback {name}")));
+    // Rolling back only the service would leave its stack's deployment failed.
+    let stack = stack_of(&service.spec.labels).filter(|_| service.canary_step().is_some());
+    let stack = stack.and_then(|name| view.store.stack(name));
+    let command = match stack.filter(|it| it.status.state == StackState::Deploying && it.proven.is_some()) {
+        Some(stack) => format!("swarmctl stack rollback {}", stack.name),
+        None => format!("swarmctl service rollback {name}"),
+    };
+    let undo = (!is_back).then(|| Remedy::anywhere(command));
     let (progress, expected_end) = match service.canary_step() {
         Some(_) => (vec![update.message.clone()], None),
         None => progress(view, service, update, counts),

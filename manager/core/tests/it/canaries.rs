@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use swarm_manager_core::api::{ApiError, PromoteService, RollbackService};
+use swarm_manager_core::api::{ApiError, GetOverview, PromoteService};
 use swarm_model::{
-    CanaryPolicy, CanaryWait, FailureAction, ServiceMode, ServiceSpec, StackState, UpdateState, UpdateStatus,
+    CanaryPolicy, CanaryWait, FailureAction, RestartCondition, ServiceMode, ServiceSpec, StackState,
+    UpdateState, UpdateStatus,
 };
 
 use crate::lifecycle::{create, get, update};
@@ -214,15 +215,12 @@ fn a_failed_canary_rolls_its_stack_back() {
 }
 
 #[test]
-fn a_manual_rollback_of_a_canary_rolls_its_stack_back() {
+fn status_offers_to_roll_back_the_whole_stack_during_a_step() {
     let mut world = deploying(919, &web());
     world.run_for(Duration::from_secs(30));
-    let version = get(&mut world, WEB).service.version;
-    world
-        .command(RollbackService { service: WEB.to_owned(), version, to_revision: None })
-        .expect("the rollback is accepted");
-    stacks::wait_for(&mut world, StackState::RolledBack);
-    assert_eq!(tags(&mut world, WEB), "1 1 1 1");
+    let overview = world.query(GetOverview::default()).expect("it is answered").expect("it is new").overview;
+    let undo = overview.under_way.iter().find(|it| it.subject.name == WEB).and_then(|it| it.undo.as_ref());
+    assert_eq!(undo.map(|it| it.command.as_str()), Some("swarmctl stack rollback shop"));
 }
 
 /// The first proxy's weight of the new version, and the revisions of its backends in ascending order.
@@ -264,4 +262,21 @@ fn a_canary_asks_for_promotion_if_the_old_version_gets_no_requests() {
     let mut world = updating(922, 1, &web());
     Clients { only_revision: Some(2), ..Clients::default() }.run_for(&mut world, 60);
     assert_eq!(step(&mut world), Some((5, CanaryWait::Traffic)));
+}
+
+#[test]
+fn a_working_version_is_promoted_if_the_old_version_is_down() {
+    for (failing_revision, expected) in [(None, "2 2 2 2"), (Some(2), "2")] {
+        let mut spec = web();
+        spec.task.restart.condition = RestartCondition::None;
+        let mut world = updating(923, 1, &spec);
+        world.run_for(Duration::from_secs(10));
+        for task in world.running(WEB).into_iter().filter(|it| it.task.revision == 1) {
+            let agent = world.agents.iter_mut().find(|agent| Some(agent.node) == task.task.node);
+            agent.expect("the task has a node").end(task.task.id, 1);
+        }
+        world.run_for(Duration::from_secs(3));
+        Clients { failing_revision, ..Clients::default() }.run_for(&mut world, 90);
+        assert_eq!(tags(&mut world, WEB), expected);
+    }
 }

@@ -167,6 +167,9 @@ async fn settle(
 ) -> Result<Option<v1::Stack>> {
     let name = stack.name.clone();
     let services = awaited(client, &stack, rollout).await?;
+    // A canary that fails right after this deployment returns to it only if the managers have finished it.
+    let has_canary = services.iter().any(|it| it.spec.as_ref().is_some_and(|spec| spec.canary.is_some()));
+    let until = if has_canary { Until::Monitored } else { rollout.until };
     let subject = Subject { name: name.clone(), hint: format!("swarmctl stack ps {name}") };
     let mut watching = Watching::begin(client, services, Goal::Updated, subject, wait).await?;
     let mut asked = Instant::now();
@@ -218,7 +221,7 @@ async fn settle(
         has_settled = false;
         while !has_settled && asked.elapsed() < ASK_EVERY {
             watching.next().await?;
-            has_settled = rollout.until == Until::Settled
+            has_settled = until == Until::Settled
                 && stack.state() == State::Deploying
                 && watching.has_settled()
                 && !watching.has_rolled_back(begun);

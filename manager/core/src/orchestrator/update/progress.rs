@@ -20,6 +20,8 @@ const DEADLINE: Duration = Duration::from_secs(10 * 60);
 pub(in super::super) struct Progress {
     /// Positions of those that still are to be replaced.
     pub waiting: Vec<usize>,
+    /// One of those has a task that may be running.
+    pub has_running_old_task: bool,
     total: usize,
     /// Begun, and not running.
     begun: usize,
@@ -91,7 +93,10 @@ impl Progress {
     fn count(&mut self, at: usize, slot: &Slot<'_>, stage: Stage) {
         match stage {
             Stage::Untouched => {}
-            Stage::Waiting => self.waiting.push(at),
+            Stage::Waiting => {
+                self.waiting.push(at);
+                self.has_running_old_task |= slot.attempts.iter().any(Attempt::may_run);
+            }
             Stage::Begun => self.begun += 1,
             Stage::Unclear => self.unclear += 1,
             Stage::Running(since) => self.running.push(since),
