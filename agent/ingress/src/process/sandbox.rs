@@ -68,7 +68,7 @@ pub fn enter(namespace: OwnedFd, log_directory: &Path) -> anyhow::Result<()> {
     unistd::setgroups(&[]).context("cannot drop supplementary groups")?;
     unistd::setgid(Gid::from_raw(NOBODY)).context("cannot change the group")?;
     unistd::setuid(Uid::from_raw(NOBODY)).context("cannot change the user")?;
-    // A hung proxy would outlive its supervisor and keep the ports. `setuid` clears this setting.
+    // A hung proxy would outlive its supervisor and keep the ports. `setuid` would clear this setting.
     set_parent_process_death_signal(Some(Signal::KILL)).context("cannot set the parent death signal")?;
     rustix::thread::set_no_new_privs(true).context("cannot set no_new_privs")?;
     restrict_system_calls().context("cannot install the seccomp filter")
