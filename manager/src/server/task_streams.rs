@@ -263,7 +263,8 @@ impl TaskStreamCalls {
         });
         let stopping = self.operations.stopping.clone();
         let stops = stream::once(async move { stopping.is_cancelled() }).filter_map(move |stops| {
-            let text = format!("the manager that relays this connection is shutting down; {broken}");
+            let text =
+                format!("swarmd is shutting down on the manager that relays this connection; {broken}");
             std::future::ready(stops.then(|| Err(Status::unavailable(text))))
         });
         says.take_until(self.operations.stopping.clone().cancelled_owned()).chain(stops).boxed()
