@@ -1,10 +1,9 @@
 //! The HTTPS client for ACME. Unlike the library's client, it limits the size and the duration of responses.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::RETRY_AFTER;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, Error, HttpClient, Problem};
@@ -65,7 +64,7 @@ async fn send(client: Client, request: Request<BodyWrapper<Bytes>>) -> Result<By
         body.extend_from_slice(&chunk);
     }
     check_status(&method, response.status(), &body)
-        .map_err(|error| with_retry_after(error, response.headers(), SystemTime::now()))?;
+        .map_err(|error| with_retry_after(error, response.headers()))?;
     let (mut parts, ()) = Response::new(()).into_parts();
     parts.status = response.status();
     parts.headers = std::mem::take(response.headers_mut());
@@ -92,14 +91,10 @@ fn check_status(method: &Method, status: StatusCode, body: &[u8]) -> Result<(), 
 }
 
 /// The library's error has no place for the header, so it carries an [`AcmeError`].
-fn with_retry_after(error: Error, headers: &HeaderMap, now: SystemTime) -> Error {
-    let parse = |text: &str| match text.parse() {
-        Ok(seconds) => Some(Duration::from_secs(seconds)),
-        Err(_) => httpdate::parse_http_date(text).ok()?.duration_since(now).ok(),
-    };
-    match (error, headers.get(RETRY_AFTER).and_then(|value| parse(value.to_str().ok()?))) {
+fn with_retry_after(error: Error, headers: &HeaderMap) -> Error {
+    match (error, swarm_image::retry_after(headers, MAX_RETRY_AFTER)) {
         (Error::Api(problem), Some(wait)) if matches!(problem.status, Some(429 | 503)) => {
-            Error::Other(Box::new(AcmeError::Deferred(problem, wait.min(MAX_RETRY_AFTER))))
+            Error::Other(Box::new(AcmeError::Deferred(problem, wait)))
         }
         (error, _) => error,
     }
@@ -115,14 +110,17 @@ fn invalid(text: String) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use http::header::{DATE, RETRY_AFTER};
+
     use super::*;
 
     #[test]
     fn retry_after_is_read_in_both_forms_and_bounded() {
         let wait = |value: &str| {
             let error = check_status(&Method::POST, StatusCode::TOO_MANY_REQUESTS, b"{}").unwrap_err();
-            let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            match AcmeError::from(with_retry_after(error, &headers, SystemTime::UNIX_EPOCH)) {
+            let headers = [(RETRY_AFTER, value), (DATE, "Thu, 01 Jan 1970 00:00:00 GMT")];
+            let headers = HeaderMap::from_iter(headers.map(|(name, text)| (name, text.parse().unwrap())));
+            match AcmeError::from(with_retry_after(error, &headers)) {
                 AcmeError::Deferred(_, wait) => Some(wait.as_secs()),
                 AcmeError::Refused(_) => None,
                 other => panic!("{other:?}"),

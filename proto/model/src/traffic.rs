@@ -41,7 +41,7 @@ impl Requests {
         self.responses.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Includes what may never become a response.
+    /// Responses, refused connections and stalled requests. A stalled request counts again when it ends.
     pub fn attempts(&self) -> u64 {
         self.total().saturating_add(self.refused).saturating_add(self.stalled)
     }

@@ -57,5 +57,5 @@ pub use layer::{
 mod registry;
 pub use registry::{
     Access, Credentials, Progress, Registry, RegistryCache, RegistryError, RegistryOptions, Resolved,
-    Timeouts, certificate_verifier, registry_domain,
+    Timeouts, certificate_verifier, registry_domain, retry_after,
 };

@@ -32,6 +32,7 @@ use crate::{ContentStore, Descriptor, Digest, ImageManifest, Parts, Platform, Re
 pub use access::{Access, Credentials, registry_domain};
 pub use cache::RegistryCache;
 pub use error::RegistryError;
+pub use retry_after::retry_after;
 pub use tls::certificate_verifier;
 
 /// How registries are reached.

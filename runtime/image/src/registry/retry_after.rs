@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use reqwest::header::HeaderMap;
 use reqwest::{Response, StatusCode};
 
 use super::RegistryError;
@@ -9,11 +10,6 @@ use super::http::header;
 
 /// A wrong header must not block an image for days.
 const MAX_DELAY: Duration = Duration::from_hours(1);
-/// The year starts in March here, which makes the leap day its last day.
-const MONTHS: [&str; 12] =
-    ["Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec", "Jan", "Feb"];
-/// From 1 March of the year 0 to 1 January 1970, both included.
-const DAYS_TO_EPOCH: u64 = 719_469;
 
 /// A response with status 429 or 5xx.
 #[derive(Debug)]
@@ -25,10 +21,9 @@ pub(super) struct Busy {
 impl Busy {
     pub(super) fn of(response: &Response) -> Option<Self> {
         let status = response.status();
-        (status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()).then(|| {
-            let value = header(response.headers(), "retry-after");
-            let now = header(response.headers(), "date").and_then(date).unwrap_or_else(SystemTime::now);
-            Self { status: status.as_u16(), retry_after: value.and_then(|value| delay(value, now)) }
+        (status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()).then(|| Self {
+            status: status.as_u16(),
+            retry_after: retry_after(response.headers(), MAX_DELAY),
         })
     }
 
@@ -38,24 +33,22 @@ impl Busy {
     }
 }
 
-fn delay(value: &str, now: SystemTime) -> Option<Duration> {
+/// The delay that a response's `Retry-After` header asks for, at most `limit`. A date is compared with the server's clock.
+pub fn retry_after(headers: &HeaderMap, limit: Duration) -> Option<Duration> {
+    let now = header(headers, "date").and_then(date).unwrap_or_else(SystemTime::now);
+    delay(header(headers, "retry-after")?, now, limit)
+}
+
+fn delay(value: &str, now: SystemTime, limit: Duration) -> Option<Duration> {
     let delay = match value.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => date(value)?.duration_since(now).unwrap_or_default(),
     };
-    Some(delay.min(MAX_DELAY))
+    Some(delay.min(limit))
 }
 
-/// Parses an HTTP date, e.g. `Thu, 29 Feb 2024 12:00:30 GMT`.
 fn date(text: &str) -> Option<SystemTime> {
-    let fields: Vec<&str> = text.split([' ', ':']).collect();
-    let [_, day, month, year, hour, minute, second, "GMT"] = fields[..] else { return None };
-    let number = |text: &str| text.parse::<u16>().ok().map(u64::from);
-    let month = MONTHS.iter().position(|name| *name == month)? as u64;
-    let year = number(year)?.checked_sub(month / 10)?;
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + number(day)?;
-    let hours = days.checked_sub(DAYS_TO_EPOCH)? * 24 + number(hour)?;
-    Some(SystemTime::UNIX_EPOCH + Duration::from_secs((hours * 60 + number(minute)?) * 60 + number(second)?))
+    httpdate::parse_http_date(text).ok()
 }
 
 #[cfg(test)]
@@ -74,7 +67,7 @@ mod tests {
             ("Sat, 01 Jan 0000 00:00:00 GMT", None),
             ("-1", None),
         ] {
-            assert_eq!(delay(value, now), seconds.map(Duration::from_secs), "{value}");
+            assert_eq!(delay(value, now, MAX_DELAY), seconds.map(Duration::from_secs), "{value}");
         }
     }
 }
