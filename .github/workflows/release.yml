@@ -9,7 +9,25 @@ permissions:
   contents: read
 
 jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+      - name: Check that the tag matches the crate version
+        if: github.ref_type == 'tag'
+        run: |
+          version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "::error::tag $GITHUB_REF_NAME does not match version $version in Cargo.toml; the tag must be v$version"
+            exit 1
+          fi
+
+  audit:
+    uses: ./.github/workflows/audit.yml
+
   linux:
+    needs: version
     runs-on: ubuntu-24.04
     # Programs built on Debian 12 also run on Ubuntu 22.04 and RHEL 9.
     container: rust:1.95-bookworm
@@ -28,6 +46,7 @@ jobs:
           path: target/packages/swarm*
 
   macos:
+    needs: version
     runs-on: macos-15
     timeout-minutes: 60
     steps:
@@ -44,7 +63,7 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [linux, macos]
+    needs: [audit, linux, macos]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
