@@ -401,6 +401,9 @@ impl Build {
                 if !copy.sources.is_empty() {
                     let source = self.open(&copy.from, done, scratch)?;
                     for found in copy::select(&source, copy, &|| self.proceed())? {
+                        for parent in found.parents() {
+                            digester.add_parent(&source, parent)?;
+                        }
                         digester.add(&source, &found.path, &copy::excluded(copy)?)?;
                     }
                 }

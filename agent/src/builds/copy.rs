@@ -31,6 +31,16 @@ pub(super) struct Selected {
     kept: Option<PathBuf>,
 }
 
+impl Selected {
+    /// The source directories that `--parents` recreates above the copy, outermost first.
+    pub fn parents(&self) -> Vec<&Path> {
+        let depth = self.kept.as_ref().map_or(0, |kept| kept.components().count());
+        let mut parents: Vec<&Path> = self.path.ancestors().take(depth).skip(1).collect();
+        parents.reverse();
+        parents
+    }
+}
+
 /// What the instruction takes, in the order in which it is written. An error of `proceed` ends the search.
 pub(super) fn select(
     root: &MergedLayers,
@@ -222,8 +232,13 @@ fn put(
     let target = Path::new(&copy.target);
     if let Some(kept) = &selected.kept {
         let parent = selected.path.parent().unwrap_or(Path::new(""));
-        let directory =
-            make_directories(copier.target, &target.join(kept.parent().unwrap_or(kept)), &copier.dress)?;
+        let mut path = target.to_owned();
+        let mut directory = make_directories(copier.target, &path, &copier.dress)?;
+        for parent in selected.parents() {
+            path.extend(parent.components().next_back());
+            directory =
+                copier.copy_parent(&open(source, parent, OFlags::RDONLY | OFlags::DIRECTORY)?, &path)?;
+        }
         let Some(name) = kept.file_name() else {
             let from = open(source, &selected.path, OFlags::RDONLY | OFlags::DIRECTORY)?;
             return Ok(copier.copy_content(&from, &directory)?);

@@ -114,6 +114,15 @@ impl<P: Fn() -> io::Result<()>> Digester<P> {
         }
     }
 
+    /// Adds a directory's mode, owner and attributes, without its contents.
+    pub fn add_parent(&mut self, root: impl AsFd, path: &Path) -> io::Result<()> {
+        let directory = open(&root, path, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        let Stat { st_mode, st_uid, st_gid, .. } = fstat(&directory)?;
+        let attributes = digest_of_attributes(&directory)?;
+        self.digests.push(format!("{}\0{st_mode:o} {st_uid} {st_gid} {attributes}", path.display()));
+        Ok(())
+    }
+
     fn add_content(
         &mut self,
         directory: &OwnedFd,
@@ -331,6 +340,16 @@ impl<P: Fn() -> io::Result<()>> Copier<'_, P> {
     /// What is in a directory, into one that is there.
     pub fn copy_content(&mut self, from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
         self.content(from, to, "", 0)
+    }
+
+    /// Opens the directory `path` in the target. A missing directory is created with the mode, owner and attributes of `from`.
+    pub fn copy_parent(&self, from: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+        if let Ok(existing) = open(self.target, path, OFlags::RDONLY | OFlags::DIRECTORY) {
+            return Ok(existing);
+        }
+        let created = make_directories(self.target, path, &self.dress)?;
+        self.dress(&created, &fstat(from)?, from)?;
+        Ok(created)
     }
 
     fn content(&mut self, from: &OwnedFd, to: &OwnedFd, relative: &str, level: u32) -> io::Result<()> {

@@ -3,6 +3,7 @@
 //! The cases are outside data, in `build/cases` below `SWARM_SHARED`. `SWARM_BUILD_CASE` selects one by name.
 
 mod derived;
+mod links;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use swarm_model::ImageRef;
 use swarm_test_support::shared_data;
 use tempfile::TempDir;
 
+use self::links::Links;
 use self::tree::Tree;
 use crate::builds::{Builder, Built, with_builder};
 use crate::host::rich_image;
@@ -31,8 +33,15 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ),
     // A mount point leaves no directory, as in Docker 23 and later.
     ("MountTmpfs", "mytmp is missing"),
-    // A defect: `--parents` gives a parent directory the default mode. BuildKit copies the mode of the source's directory.
-    ("copy--parents-limit-parent-directories", "parents/y is dir 755 (0, 0), not dir 775 (0, 0)"),
+    // Buildah lets a symbolic link and a directory replace each other. Docker's builder fails too; see `recorded.json`.
+    (
+        "replace-directory-with-symlink-subdir",
+        "Dockerfile: line 3: [2/2] COPY tree2/ /tree/: /maybe-directory: cannot copy to non-directory",
+    ),
+    (
+        "replace-symlink-with-directory-subdir",
+        "Dockerfile: line 3: [2/2] COPY tree1/ /tree/: /maybe-directory: a directory with the same name already exists at the destination",
+    ),
     // The test's base image is a busybox: it has no Windows user, no bash, and a simpler adduser.
     (
         "DefaultPathEnvOnWindows",
@@ -51,15 +60,6 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     // The rest end as they do with Docker's builder, because their contexts are incomplete. These lack a compiled program.
     ("mount-targets-new", NO_PROGRAM),
     ("mount-targets-old", NO_PROGRAM),
-    // These have a regular file in place of a symbolic link.
-    (
-        "replace-directory-with-symlink-subdir",
-        "Dockerfile: line 3: [2/2] COPY tree2/ /tree/: /maybe-directory: cannot copy to non-directory",
-    ),
-    (
-        "replace-symlink-with-directory-subdir",
-        "Dockerfile: line 3: [2/2] COPY tree1/ /tree/: /maybe-directory: a directory with the same name already exists at the destination",
-    ),
     // Its file was not renamed after the first build.
     ("WildcardRenameCache-2", "the build succeeded"),
 ];
@@ -88,6 +88,7 @@ enum Check {
 #[test]
 fn what_other_builders_build_comes_out_the_same() {
     let Some(cases) = shared_data("build/cases") else { return };
+    let links = Links::read(cases.parent().unwrap());
     let entries = |folder: &str| fs::read_dir(cases.join(folder)).unwrap().map(|entry| entry.unwrap().path());
     let mut all: Vec<PathBuf> = entries("buildkit").chain(entries("buildah")).collect();
     let only = std::env::var("SWARM_BUILD_CASE").ok();
@@ -100,7 +101,7 @@ fn what_other_builders_build_comes_out_the_same() {
         let (mut wrong, mut counts) = (Vec::new(), BTreeMap::<Check, usize>::new());
         for case in &all {
             let name = case.file_name().unwrap().to_str().unwrap();
-            match check(&builder, &base, case, name).await {
+            match check(&builder, &base, &links, case, name).await {
                 Ok(checks) => checks.into_iter().for_each(|check| *counts.entry(check).or_default() += 1),
                 Err(difference) => wrong.push(format!("{name}: {difference}")),
             }
@@ -119,10 +120,16 @@ fn what_other_builders_build_comes_out_the_same() {
 }
 
 /// Builds a case. Returns the checks that it passed, at least one, or how it differs.
-async fn check(builder: &Builder, base: &ImageRef, case: &Path, name: &str) -> Result<Vec<Check>, String> {
+async fn check(
+    builder: &Builder,
+    base: &ImageRef,
+    links: &Links,
+    case: &Path,
+    name: &str,
+) -> Result<Vec<Check>, String> {
     let expected = read_json(&case.join("case.json")).unwrap();
     let context = tempfile::tempdir().unwrap();
-    let (built, events) = match request(builder, base, case, &expected, &context) {
+    let (built, events) = match request(builder, base, links, case, &expected, &context) {
         Ok(request) => builder.try_build(request).await,
         Err(error) => (Err(BuildError::Image(error.to_string())), Vec::new()),
     };
@@ -203,6 +210,7 @@ fn read_json(path: &Path) -> Option<Value> {
 fn request(
     builder: &Builder,
     base: &ImageRef,
+    links: &Links,
     case: &Path,
     expected: &Value,
     context: &TempDir,
@@ -211,10 +219,7 @@ fn request(
         let object = expected[name].as_object().unwrap().iter();
         object.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
     };
-    let dockerfile = case.join(expected["dockerfile"].as_str().unwrap());
-    let text = fs::read_to_string(&dockerfile).unwrap();
-    // What was a link there is a file with its target here.
-    let text = fs::read_to_string(dockerfile.with_file_name(text.trim())).unwrap_or(text);
+    let text = links.read_to_string(&case.join(expected["dockerfile"].as_str().unwrap()));
     let mut request = builder.request(&text);
     request.request.target = expected["target"].as_str().map(str::to_owned);
     request.request.arguments = texts("build_args");
@@ -230,7 +235,7 @@ fn request(
     let ignore = fs::read_to_string(case.join("context/.dockerignore")).unwrap_or_default();
     // Before they were collected.
     let modes = if case.parent().unwrap().ends_with("buildkit") { [0o700, 0o600] } else { [0o775, 0o664] };
-    copy(&case.join("context"), context.path(), "", &Ignore::parse(&ignore)?, modes);
+    copy(&case.join("context"), context.path(), "", &Ignore::parse(&ignore)?, links, modes);
     request.context = context.path().to_owned();
     let mut planned = request.request.clone();
     planned.platform = swarm_image::Platform::current().to_string();
@@ -241,30 +246,28 @@ fn request(
     Ok(request)
 }
 
-fn copy(from: &Path, to: &Path, below: &str, ignore: &Ignore, modes: [u32; 2]) {
+fn copy(from: &Path, to: &Path, below: &str, ignore: &Ignore, links: &Links, modes: [u32; 2]) {
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         let relative = if below.is_empty() { name.clone() } else { format!("{below}/{name}") };
         let (source, target) = (entry.path(), to.join(&name));
         let is_left_out = ignore.excludes(&relative);
-        if source.is_dir() {
+        if let Some(link) = links.target(&source) {
+            if !is_left_out {
+                symlink(link, &target).unwrap();
+            }
+        } else if source.is_dir() {
             if is_left_out && !ignore.may_include_below(&relative) {
                 continue;
             }
             fs::create_dir(&target).unwrap();
             fs::set_permissions(&target, fs::Permissions::from_mode(modes[0])).unwrap();
-            copy(&source, &target, &relative, ignore, modes);
+            copy(&source, &target, &relative, ignore, links, modes);
             if is_left_out && fs::read_dir(&target).unwrap().next().is_none() {
                 fs::remove_dir(&target).unwrap();
             }
         } else if !is_left_out {
-            let content = fs::read(&source).unwrap();
-            let link = std::str::from_utf8(&content).ok().filter(|it| !it.is_empty() && !it.contains('\n'));
-            if let Some(link) = link.filter(|link| name != *link && source.with_file_name(link).exists()) {
-                symlink(link, &target).unwrap();
-                continue;
-            }
-            fs::write(&target, content).unwrap();
+            fs::write(&target, fs::read(&source).unwrap()).unwrap();
             let is_program = source.metadata().unwrap().mode() & 0o100 != 0;
             let mode = modes[1] | if is_program { 0o111 } else { 0 };
             fs::set_permissions(&target, fs::Permissions::from_mode(mode)).unwrap();

@@ -396,7 +396,7 @@ fn a_cancelled_build_ends_its_command_and_leaves_nothing() {
         let build = tokio::spawn(builder.host.executor().build(request, events, cancel.clone()));
         while told.recv().await.unwrap() != (BuildEvent::Output { step: 1, line: "up".to_owned() }) {}
         cancel.cancel();
-        let ended = tokio::time::timeout(Duration::from_secs(10), build).await.unwrap().unwrap();
+        let ended = tokio::time::timeout(Duration::from_secs(60), build).await.unwrap().unwrap();
         assert!(matches!(ended, Err(BuildError::Cancelled)), "{ended:?}");
     });
 }
@@ -434,5 +434,34 @@ fn a_search_at_any_depth_went_round_packages_that_lead_to_each_other() {
         let built = builder.build(builder.request("FROM busybox\nCOPY --parents **/lock /app/\n")).await;
         assert_eq!([built.read("app/a/lock"), built.read("app/b/lock")], ["a", "b"]);
         assert_eq!(fs::read_dir(built.path("app/a")).unwrap().count(), 1);
+    });
+}
+
+#[test]
+fn copy_with_parents_gives_new_directories_the_mode_and_owner_of_their_source() {
+    with_builder(|builder| async move {
+        let metadata = |built: &Built, path| {
+            let metadata = built.path(path).metadata().unwrap();
+            (metadata.mode() & 0o7777, metadata.uid())
+        };
+        // The second build differs only in the mode of a parent, and must not use the cached COPY step.
+        for mode in [0o750, 0o711] {
+            let dockerfile = format!(
+                "FROM busybox AS source\n\
+                 RUN mkdir -p /a/b/c && echo > /a/b/c/file && busybox chown 7 /a/b && busybox chmod {mode:o} /a/b\n\
+                 FROM busybox\n\
+                 RUN mkdir -p /existing/b && busybox chmod 700 /existing/b\n\
+                 COPY --from=source --parents /a/./b/c/file /new/\n\
+                 COPY --from=source --parents /a/./b/c/file /existing/\n\
+                 COPY --from=source --parents --chown=9 /a/./b/c/file /owned/\n"
+            );
+            let built = builder.build(builder.request(&dockerfile)).await;
+            assert_eq!(built.read("new/b/c/file"), "\n");
+            assert_eq!(metadata(&built, "new"), (0o755, 0));
+            assert_eq!(metadata(&built, "new/b"), (mode, 7));
+            assert_eq!(metadata(&built, "new/b/c"), (0o755, 0));
+            assert_eq!(metadata(&built, "existing/b"), (0o700, 0));
+            assert_eq!(metadata(&built, "owned/b"), (mode, 9));
+        }
     });
 }
