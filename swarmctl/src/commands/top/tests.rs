@@ -187,13 +187,23 @@ fn something_is_found_by_what_it_is_called_like() {
 }
 
 #[test]
-fn no_size_of_a_terminal_is_too_small_or_too_large() {
+fn every_terminal_size_shows_the_header_and_the_status_line_if_they_fit() {
     for (width, height) in [(0, 0), (1, 1), (7, 3), (30, 200), (79, 24), (100, 24), (400, 5), (500, 150)] {
         for overview in [cluster::prod(), cluster::fleet(), v1::ClusterOverview::default()] {
             let mut state = state(overview, width, height);
             for keys in ["tab", "enter", "?", "esc / web", "esc esc 1"] {
                 press(&mut state, keys);
-                frame(&state);
+                let frame = frame(&state);
+                let lines: Vec<&str> = frame.lines().collect();
+                let context = format!("{width}x{height} after {keys:?}:\n{frame}");
+                if width >= 30 {
+                    assert!(lines[0].starts_with(" prod") && lines[0].ends_with("live"), "{context}");
+                }
+                if width >= 79 {
+                    assert_eq!(lines.len(), height, "{context}");
+                    let exits = ["q quit", "Esc back", "[y/n]"];
+                    assert!(exits.iter().any(|exit| lines[height - 1].ends_with(exit)), "{context}");
+                }
             }
         }
     }
