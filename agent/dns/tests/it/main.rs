@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -13,8 +13,12 @@ use hickory_proto::rr::{Name, RecordType};
 use swarm_dns::{Answering, Asker, Names, SearchDomains, Upstream};
 use swarm_model::{Endpoint, NetworkId, NetworkTable, ServiceId};
 use swarm_network::NameSockets;
+use tokio::task::spawn_blocking;
+use tokio::time::advance;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Slightly more than the delay after which the next upstream server is queried.
+const FALLBACK_STEP: Duration = Duration::from_millis(1_100);
 
 /// A network of tasks with these names, addressed in their order.
 fn network(tasks: &[&str]) -> BTreeMap<NetworkId, Arc<NetworkTable>> {
@@ -174,23 +178,51 @@ async fn a_short_name_is_asked_elsewhere_with_each_search_domain() {
     assert_eq!(ask(desk.address, "missing.").metadata.response_code, ResponseCode::NXDomain);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Keeps tokio's paused clock from advancing by itself, which it does only while no blocking task runs.
+fn hold_clock() -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    spawn_blocking(move || dropped.recv());
+    guard
+}
+
+/// Waits until a datagram has arrived, and leaves it in the socket.
+async fn wait_for_datagram(socket: &UdpSocket) {
+    let socket = socket.try_clone().unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    spawn_blocking(move || socket.peek(&mut [0; 512])).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_name_that_is_asked_elsewhere_waits_for_a_slow_first_server() {
+    let _clock = hold_clock();
     let (slow, fallback, desk) = (Desk::new(&["files.corp.test"]), Desk::new(&[]), Desk::new(&[]));
-    let _fallback = fallback.answer(Upstream::Nobody);
     let _answering = desk.answer(given(&[slow.address, fallback.address]));
     let asked = begin(desk.address, "files.corp.test.");
-    tokio::time::sleep(Duration::from_millis(2200)).await;
+    wait_for_datagram(&slow.sockets.udp).await;
+    advance(FALLBACK_STEP).await;
+    wait_for_datagram(&fallback.sockets.udp).await;
+    let _fallback = fallback.answer(Upstream::Nobody);
+    // The fallback server responds to the forwarded query before it responds to this one.
+    wait_for_datagram(&begin(fallback.address, "files.corp.test.")).await;
+    advance(FALLBACK_STEP).await;
     let _slow = slow.answer(Upstream::Nobody);
+    wait_for_datagram(&asked).await;
     assert_eq!(address(&end(&asked)), "10.128.0.2");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Resolvers wait for 5 s, so the third server must be queried before the first two have timed out.
+#[tokio::test(start_paused = true)]
 async fn a_name_is_asked_elsewhere_when_the_first_servers_are_silent() {
-    let (silent, fallback, desk) = (Desk::new(&[]), Desk::new(&["example.org"]), Desk::new(&[]));
+    let _clock = hold_clock();
+    let (silent, fallback, desk) =
+        ([Desk::new(&[]), Desk::new(&[])], Desk::new(&["example.org"]), Desk::new(&[]));
     let _fallback = fallback.answer(Upstream::Nobody);
-    let _answering = desk.answer(given(&[silent.address, silent.address, fallback.address]));
+    let _answering = desk.answer(given(&[silent[0].address, silent[1].address, fallback.address]));
     let asked = begin(desk.address, "example.org.");
-    asked.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    for server in &silent {
+        wait_for_datagram(&server.sockets.udp).await;
+        advance(FALLBACK_STEP).await;
+    }
+    wait_for_datagram(&asked).await;
     assert_eq!(address(&end(&asked)), "10.128.0.2");
 }

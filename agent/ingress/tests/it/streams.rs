@@ -1,4 +1,5 @@
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -116,12 +117,12 @@ async fn bodies_stream_both_ways_and_a_removed_backend_drains_until_they_end() {
 #[tokio::test]
 async fn an_upload_may_take_longer_than_every_time_limit() {
     let (listener, backend) = listen(1).await;
-    let routes = vec![Route { timeout_ms: 500, ..route("a", "/", &[backend]) }];
-    let ingress = Ingress::start(Limits { stall: 3 * SHORT, ..QUICK }, routes).await;
-    let mut client = ingress.open("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 16\r\n\r\n").await;
+    let routes = vec![Route { timeout_ms: 3_000, ..route("a", "/", &[backend]) }];
+    let ingress = Ingress::start(Limits { stall: Duration::from_secs(3), ..QUICK }, routes).await;
+    let mut client = ingress.open("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 72\r\n\r\n").await;
     let mut server = accept(&listener).await.0;
     let mut pace = tokio::time::interval(SHORT / 4);
-    for _ in 0..16 {
+    for _ in 0..72 {
         pace.tick().await;
         send(&mut client, "x").await;
         read_until(&mut server, "x").await;
@@ -131,16 +132,27 @@ async fn an_upload_may_take_longer_than_every_time_limit() {
 }
 
 #[tokio::test]
-async fn a_draining_proxy_serves_one_more_request_and_closes_idle_connections() {
-    let limits = Limits { drain_idle: 4 * SHORT, ..QUICK };
-    let ingress = Ingress::start(limits, vec![route("a", "/", &[echo(1).await])]).await;
+async fn a_draining_proxy_serves_one_more_request() {
+    let ingress = Ingress::start(QUICK, vec![route("a", "/", &[echo(1).await])]).await;
     let request = "HEAD / HTTP/1.1\r\nhost: a\r\n\r\n";
-    let (mut busy, mut idle) = (ingress.open(request).await, ingress.open(request).await);
-    tokio::join!(head(&mut busy), head(&mut idle));
+    let mut client = ingress.open(request).await;
+    head(&mut client).await;
     ingress.drain.cancel();
     soon(async { while TcpStream::connect(ingress.http).await.is_ok() {} }).await;
-    send(&mut busy, request).await;
-    has(&rest(&mut busy).await, "connection: close");
-    assert_eq!(rest(&mut idle).await, "");
+    // The proxy checks the connection several times before the next request.
+    tokio::time::sleep(SHORT).await;
+    send(&mut client, request).await;
+    has(&rest(&mut client).await, "connection: close");
+    soon(ingress.serving).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_draining_proxy_closes_idle_connections() {
+    let limits = Limits { drain_idle: SHORT, ..QUICK };
+    let ingress = Ingress::start(limits, vec![route("a", "/", &[echo(1).await])]).await;
+    let mut client = ingress.open("HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    head(&mut client).await;
+    ingress.drain.cancel();
+    assert_eq!(rest(&mut client).await, "");
     soon(ingress.serving).await.unwrap();
 }

@@ -13,11 +13,22 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 pub const SHORT: Duration = Duration::from_millis(200);
-pub const QUICK: Limits = Limits { tick: Duration::from_millis(20), ..Limits::DEFAULT };
+/// Longer than any test runs.
+pub const LONG: Duration = Duration::from_secs(3_600);
+/// A request or connection times out only by a limit that its test sets.
+pub const QUICK: Limits = Limits {
+    tick: Duration::from_millis(20),
+    hold: LONG,
+    handshake: LONG,
+    keep_alive: LONG,
+    stall: LONG,
+    drain_idle: LONG,
+    ..Limits::DEFAULT
+};
 pub const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(10), future).await.expect("timed out")
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("timed out")
 }
 
 pub struct Ingress {

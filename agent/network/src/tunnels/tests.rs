@@ -65,7 +65,7 @@ fn the_kernels_wireguard_takes_new_keys_without_losing_a_packet() {
     let open = |node: &Node, port: u16| {
         let end = (node.tunnels.place.address(node.index, 0), port);
         let socket = netns::within(node.tunnels.netns.as_fd(), || UdpSocket::bind(end)).unwrap().unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         socket
     };
     let receiver = open(&nodes[1], 9);

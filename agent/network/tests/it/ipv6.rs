@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use swarm_model::in_ipv6;
 use swarm_network::{DevNetwork, Overlay, Protocol};
-use swarm_test_support::require_program;
+use swarm_test_support::{require_program, wait_until};
 
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, eventually, host_port,
-    with_adapted_nodes,
+    Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, host_port, with_adapted_nodes,
 };
 
 const PORT: u16 = 8080;
@@ -124,7 +123,7 @@ fn published_ports_answer_at_every_address_of_every_node() {
         let before = world.node(2).repairs();
         run(&world.hosts, 2, "ip -6 rule del pref 1000; ip -6 route flush table all proto 83");
         let is_whole = || world.node(2).differences().is_ok_and(|left| left.is_empty());
-        eventually("the node's network is whole again", || world.node(2).repairs() > before && is_whole());
+        wait_until("the node's network is whole again", || world.node(2).repairs() > before && is_whole());
         world.publish(PORT, &[&there]);
         assert_eq!(world.at_client(|| ask((of(NODES, 1), PORT)))[0].name, "there");
     });

@@ -6,10 +6,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use swarm_network::{DevError, DevNetwork, NodeNetwork, Protocol, TaskError};
+use swarm_test_support::wait_until;
 
 use crate::world::{
-    Connection, PATIENCE, TASK_PORT, World, devices, eventually, host_port, isolated, task_address, tcp,
-    unique_name, with_nodes,
+    Connection, PATIENCE, TASK_PORT, World, devices, host_port, isolated, task_address, tcp, unique_name,
+    with_nodes,
 };
 
 const PORT: u16 = 8080;
@@ -129,7 +130,7 @@ fn detaching_frees_the_address_at_once_and_leaves_nothing() {
         next.server = None;
         world.node(1).detach("web.2").unwrap();
         drop((task, next));
-        eventually("the devices are gone", || leftovers(world, 1) == before);
+        wait_until("the devices are gone", || leftovers(world, 1) == before);
     });
 }
 
@@ -194,7 +195,7 @@ fn a_development_network_runs_processes_and_leaves_nothing() {
         assert!(matches!(DevNetwork::create(&name, 2), Err(DevError::Exists { .. })));
         let mut child = network.spawn(2, Command::new("sleep").arg("60").stdin(Stdio::null())).unwrap();
         let pid = i32::try_from(child.id()).unwrap();
-        eventually("the process is inside", || DevNetwork::processes(&name).unwrap() == [(2, pid)]);
+        wait_until("the process is inside", || DevNetwork::processes(&name).unwrap() == [(2, pid)]);
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(DevNetwork::processes(&name).unwrap().is_empty());

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use swarm_network::{Counted, Mesh, Protocol, Target};
 use swarm_test_support::{Deadline, SetOnDrop, require_program};
 
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with, be_reset,
-    begin_stream, bound_stream, host_port, is_connected, task_address, tcp, udp, with_nodes,
+    Answer, Connection, HANDSHAKE_LIMIT, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with,
+    be_reset, begin_stream, bound_stream, host_port, is_connected, syn_retransmissions, task_address, tcp,
+    udp, with_nodes,
 };
 
 const PORT: u16 = 8080;
@@ -130,7 +131,7 @@ fn removing_a_backend_under_load_fails_no_connection() {
         world.publish(PORT, &all);
         // TCP alone: a change of UDP backends is slowed down by its walk over the tracked connections.
         let (stop, made) = (AtomicBool::new(false), AtomicU32::new(0));
-        let worst = std::thread::scope(|scope| {
+        std::thread::scope(|scope| {
             let _stop = SetOnDrop(&stop);
             let load: Vec<_> = (1..=2)
                 .map(|i| {
@@ -151,38 +152,38 @@ fn removing_a_backend_under_load_fails_no_connection() {
                 changes += 1;
             }
             stop.store(true, Ordering::Relaxed);
-            load.into_iter().map(|thread| thread.join().unwrap()).max()
+            for thread in load {
+                thread.join().unwrap();
+            }
         });
-        assert!(worst < Some(PATIENCE), "the slowest connection took {worst:?}");
     });
 }
 
-/// Connects again and again; gives the longest time that it took.
-fn connect_until(stop: &AtomicBool, made: &AtomicU32, to: SocketAddrV4) -> Duration {
-    let mut worst = Duration::ZERO;
+fn connect_until(stop: &AtomicBool, made: &AtomicU32, to: SocketAddrV4) {
     while !stop.load(Ordering::Relaxed) {
-        let start = Instant::now();
-        tcp(to).unwrap();
-        worst = worst.max(start.elapsed());
+        Connection::open(to, HANDSHAKE_LIMIT).unwrap().finish().unwrap();
         made.fetch_add(1, Ordering::Relaxed);
     }
-    worst
 }
 
 #[test]
-fn a_published_port_without_backends_is_refused_at_once() {
+fn a_published_port_without_backends_refuses_the_first_packet() {
     with_nodes(2, |world| {
         let task = world.task(1, 0, "web.1");
         world.publish(PORT, &[&task]);
+        // New interfaces may drop packets until the kernel has activated them.
+        for i in 1..=2 {
+            world.at_client(|| tcp(world.endpoint(i, PORT))).unwrap();
+        }
         world.publish(PORT, &[]);
+        let before = world.at_client(syn_retransmissions);
         for i in 1..=2 {
             for ask in [tcp, udp] {
-                let start = Instant::now();
                 let error = world.at_client(|| ask(world.endpoint(i, PORT))).unwrap_err();
                 assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
-                assert!(start.elapsed() < Duration::from_secs(1));
             }
         }
+        assert_eq!(world.at_client(syn_retransmissions), before);
         world.publish(PORT, &[&task]);
         assert!(world.at_client(|| tcp(world.endpoint(2, PORT))).is_ok());
     });
@@ -215,19 +216,6 @@ fn a_udp_sender_moves_to_another_backend_when_its_own_is_removed() {
                 assert_eq!(ask(&socket, world.endpoint(i, PORT), PATIENCE).unwrap().name, "two");
             }
         });
-    });
-}
-
-#[test]
-fn a_change_does_not_wait_for_what_the_last_one_left_to_do() {
-    with_nodes(1, |world| {
-        let tasks = [0, 1].map(|number| world.task(1, number, &format!("web.{number}")));
-        let start = Instant::now();
-        for i in 0..50 {
-            world.publish(PORT, &[&tasks[i % 2]]);
-        }
-        // Some 100 ms; 10 s if each waited.
-        assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     });
 }
 

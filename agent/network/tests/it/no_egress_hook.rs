@@ -5,8 +5,9 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::process::Command;
 
 use swarm_network::{NodeNetwork, Overlay};
+use swarm_test_support::wait_until;
 
-use crate::world::{Server, World, devices, eventually, isolated, tcp, udp, with_adapted_nodes, within};
+use crate::world::{Server, World, devices, isolated, tcp, udp, with_adapted_nodes, within};
 
 const PORT: u16 = 8080;
 
@@ -41,7 +42,7 @@ fn replies_return_by_routing_rules_that_are_repaired_and_removed() {
         world.publish(PORT, &[&task]);
         check_every_node(world);
         assert_eq!(world.shell(1, "ip rule del pref 999"), Some(0));
-        eventually("the rule is restored", || world.node(1).differences().unwrap().is_empty());
+        wait_until("the rule is restored", || world.node(1).differences().unwrap().is_empty());
         check_every_node(world);
         let node = world.nodes.remove(&1).unwrap();
         world.at_node(1, || node.teardown()).unwrap();

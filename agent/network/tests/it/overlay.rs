@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use swarm_network::{Counted, Overlay};
-use swarm_test_support::{SetOnDrop, require_program};
+use swarm_test_support::{SetOnDrop, require_program, wait_until};
 
 use crate::world::{
-    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, be_reset, bound_stream, eventually,
-    tcp, udp, with_nodes, within,
+    Answer, Connection, PATIENCE, SILENCE, TASK_PORT, Task, World, ask, be_reset, bound_stream,
+    syn_retransmissions, tcp, udp, with_nodes, within,
 };
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 2);
@@ -132,17 +132,16 @@ fn a_service_address_leads_to_its_tasks_evenly() {
 }
 
 #[test]
-fn a_service_without_tasks_refuses_at_once() {
+fn a_service_without_tasks_refuses_the_first_packet() {
     with_mesh(1, |world| {
         let mut net = Net::new(NUMBER);
         let client = net.task(world, 1, 0);
         net.serve(world, &[]);
         let refused = |answer: io::Result<Answer>| answer.unwrap_err().kind();
-        let begun = Instant::now();
         assert_eq!(refused(client.within(|| tcp(to(SERVICE)))), io::ErrorKind::ConnectionRefused);
         // The kernel's word for a datagram that cannot be sent.
         assert_eq!(refused(client.within(|| udp(to(SERVICE)))), io::ErrorKind::PermissionDenied);
-        assert!(begun.elapsed() < Duration::from_secs(1));
+        assert_eq!(client.within(syn_retransmissions), 0);
         net.serve(world, &[0]);
         assert_eq!(client.within(|| tcp(to(SERVICE))).unwrap().name, "1.0");
     });
@@ -228,7 +227,7 @@ fn a_task_that_flushed_its_tables_stayed_without_service_addresses() {
         assert!(vpn.within(|| shell("nft flush ruleset")));
         // Has the node look at everything now, not within half a minute.
         assert_eq!(world.shell(1, "ip rule del pref 1000"), Some(0));
-        eventually("it is mended", || world.node(1).examine_overlay(NUMBER).unwrap().differences.is_empty());
+        wait_until("it is mended", || world.node(1).examine_overlay(NUMBER).unwrap().differences.is_empty());
         assert_eq!(vpn.within(|| tcp(to(SERVICE))).unwrap().name, "1.0");
     });
 }
@@ -420,9 +419,8 @@ fn a_network_that_is_gone_leaves_nothing() {
         world.node(1).detach("1.0").unwrap();
         world.node(1).apply_overlay(NUMBER, None).unwrap();
         world.node(1).apply_overlay(NUMBER, None).unwrap();
-        let begun = Instant::now();
-        world.node(1).apply_overlay(NUMBER, Some(&net.overlay)).unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(1), "its number is free");
+        // The kernel rejects a second VXLAN interface with the same number.
+        world.node(1).apply_overlay(NUMBER, Some(&net.overlay)).expect("the network's number is free");
     });
 }
 

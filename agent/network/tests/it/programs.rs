@@ -3,8 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use swarm_network::{Protocol, TaskError};
+use swarm_test_support::wait_until;
 
-use crate::world::{Server, eventually, host_port, tcp, udp, with_nodes};
+use crate::world::{Server, host_port, tcp, udp, with_nodes};
 
 const PORT: u16 = 22;
 
@@ -22,7 +23,7 @@ fn a_port_that_a_program_has_is_left_to_it() {
             }
         }
         drop(sshd);
-        eventually("the port serves the cluster once it is free", || {
+        wait_until("the port serves the cluster once it is free", || {
             world.at_client(|| tcp(world.endpoint(1, PORT))).is_ok_and(|answer| answer.name == "web.1")
         });
     });
@@ -66,7 +67,7 @@ fn a_program_that_narrows_its_bind_keeps_loopback_and_leaves_the_rest() {
         world.publish(PORT, &[&task]);
         drop(database);
         let _database = Server::start_at(netns, "database", (Ipv4Addr::LOCALHOST, PORT));
-        eventually("the world gets the service", || {
+        wait_until("the world gets the service", || {
             world.at_client(|| tcp(world.endpoint(1, PORT))).is_ok_and(|answer| answer.name == "web.1")
         });
         let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT);
@@ -131,7 +132,7 @@ fn a_user_who_was_first_on_loopback_keeps_the_port_while_the_program_restarts() 
         std::thread::sleep(std::time::Duration::from_millis(2_200));
         let refused = world.at_node(1, || tcp(inside)).map(|answer| answer.name);
         assert_eq!(refused.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionRefused));
-        eventually("it is the service's once the program stays away", || {
+        wait_until("it is the service's once the program stays away", || {
             world.at_node(1, || tcp(inside)).is_ok()
         });
     });

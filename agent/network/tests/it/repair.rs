@@ -1,9 +1,9 @@
 //! Other software on the same machine takes away what the node's network consists of.
 
 use swarm_network::Protocol;
-use swarm_test_support::require_program;
+use swarm_test_support::{require_program, wait_until};
 
-use crate::world::{World, eventually, host_port, tcp, with_adapted_nodes, with_nodes};
+use crate::world::{World, host_port, tcp, with_adapted_nodes, with_nodes};
 
 const PORT: u16 = 8080;
 
@@ -23,7 +23,7 @@ fn check(world: &World, damages: &[&str]) {
         }
         for (node, before) in [1, 2].into_iter().zip(before) {
             let is_whole = || world.node(node).differences().is_ok_and(|left| left.is_empty());
-            eventually(damage, || world.node(node).repairs() > before && is_whole());
+            wait_until(damage, || world.node(node).repairs() > before && is_whole());
         }
         for endpoint in [world.endpoint(1, PORT), world.endpoint(2, PORT), world.endpoint(2, 9000)] {
             let answer = world.at_client(|| tcp(endpoint));
@@ -100,7 +100,7 @@ fn what_a_node_does_itself_is_nothing_to_repair() {
         }
         run(world, 1, "ip rule add pref 5000 lookup main; ip rule del pref 5000");
         run(world, 1, "ip rule del pref 1000");
-        eventually("the rule is back", || world.node(1).repairs() > 0);
+        wait_until("the rule is back", || world.node(1).repairs() > 0);
         assert_eq!(world.node(1).repairs(), 1);
     });
 }

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -16,8 +16,10 @@ use swarm_network::{
     DevNetwork, FirewallSocket, HostPort, Mesh, NodeNetwork, NodeNetworkConfig, Protocol, Target,
 };
 
-/// More than any answer in this small internet takes; hit only where something is blocked.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+/// Bounds a wait that hangs.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+/// For a TCP handshake on a working path. It involves no process, and allows for retransmissions after 1 s and 3 s.
+pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// How long a test waits for an answer that must not come.
 pub const SILENCE: Duration = Duration::from_millis(300);
 /// The port that every task serves, TCP and UDP.
@@ -376,13 +378,12 @@ pub fn udp(to: SocketAddrV4) -> io::Result<Answer> {
     ask(&socket, to, PATIENCE)
 }
 
-/// Waits for a state of the world.
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 4 * PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "still not so: {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+/// The number of SYN packets that were sent again in the calling thread's namespace.
+pub fn syn_retransmissions() -> u64 {
+    let text = std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap();
+    let mut rows = text.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
+    let mut counters = rows.next().unwrap().zip(rows.next().unwrap());
+    counters.find(|(name, _)| *name == "TCPSynRetrans").unwrap().1.parse().unwrap()
 }
 
 /// Names of the devices in the calling thread's namespace.
@@ -398,8 +399,9 @@ pub fn bound_stream(from: SocketAddrV4, to: SocketAddrV4) -> io::Result<TcpStrea
     let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Inet, SockType::Stream, flags, None)?;
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
-    let patience = TimeVal::new(PATIENCE.as_secs().cast_signed(), 0);
-    setsockopt(&socket, sockopt::SendTimeout, &patience)?;
+    // Shorter than the 10 s for which conntrack keeps a reset connection by default.
+    let limit = TimeVal::new(HANDSHAKE_LIMIT.as_secs().cast_signed(), 0);
+    setsockopt(&socket, sockopt::SendTimeout, &limit)?;
     use std::os::fd::AsRawFd;
     bind(socket.as_raw_fd(), &SockaddrIn::from(from))?;
     connect(socket.as_raw_fd(), &SockaddrIn::from(to))?;
