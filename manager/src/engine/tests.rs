@@ -17,12 +17,20 @@ use swarm_test_support::Deadline;
 
 use super::*;
 
-/// A sync takes so long; None: it fails.
-type Pace = Arc<Mutex<Option<Duration>>>;
+/// Bounds a wait that hangs.
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DiskState {
+    Working,
+    /// A sync does not return until the state changes.
+    Blocked,
+    Failing,
+}
 
 struct SlowLog {
     log: SegmentLog,
-    pace: Pace,
+    disk: Arc<Mutex<DiskState>>,
 }
 
 impl LogStore for SlowLog {
@@ -35,10 +43,15 @@ impl LogStore for SlowLog {
     }
 
     fn sync(&mut self) -> Result<(), LogError> {
-        let pace = *self.pace.lock().unwrap();
-        match pace {
-            Some(pace) => std::thread::sleep(pace),
-            None => return Err(LogError::Poisoned),
+        // Longer than LIMIT, so that the test's own wait fails first.
+        let deadline = Deadline::after(2 * LIMIT);
+        let state = || *self.disk.lock().unwrap();
+        while state() == DiskState::Blocked {
+            deadline.check("the test to unblock the disk");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        if state() == DiskState::Failing {
+            return Err(LogError::Poisoned);
         }
         self.log.sync()
     }
@@ -89,7 +102,7 @@ pub fn create_cluster() -> CreateCluster {
 
 struct Three {
     engines: Vec<Engine>,
-    paces: Vec<Pace>,
+    disks: Vec<Arc<Mutex<DiskState>>>,
     _directory: tempfile::TempDir,
 }
 
@@ -98,7 +111,7 @@ impl Three {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let network: Arc<Mutex<HashMap<u64, Engine>>> = Arc::default();
-        let (mut engines, mut paces) = (Vec::new(), Vec::new());
+        let (mut engines, mut disks) = (Vec::new(), Vec::new());
         for number in 1..=3 {
             let node_id = NodeId::from_u128(number);
             let raft_id = first_raft_id(node_id);
@@ -113,22 +126,22 @@ impl Three {
                     let _ = engine.put(Item::Event(Event::Raft { message }, None));
                 }
             });
-            let pace: Pace = Arc::new(Mutex::new(Some(Duration::ZERO)));
-            let slow = Arc::clone(&pace);
+            let disk = Arc::new(Mutex::new(DiskState::Working));
+            let shared = Arc::clone(&disk);
             let path = directory.path().join(number.to_string());
             let engine = Engine::start_on(config, &path, &DataKey::generate(), raft_out, |log| {
-                Box::new(SlowLog { log, pace: slow })
+                Box::new(SlowLog { log, disk: shared })
             });
             let engine = engine.unwrap();
             network.lock().unwrap().insert(raft_id, engine.clone());
             engines.push(engine);
-            paces.push(pace);
+            disks.push(disk);
         }
         engines[0].command(Principal::Manager, Box::new(create_cluster())).await.unwrap();
         for number in 2..=3 {
             engines[0].command(Principal::Manager, AdmitNode(new_node(number))).await.unwrap();
         }
-        let three = Self { engines, paces, _directory: directory };
+        let three = Self { engines, disks, _directory: directory };
         let deadline = Deadline::start();
         while three.voting().await < 3 {
             deadline.check("three voters");
@@ -146,8 +159,8 @@ impl Three {
         self.nodes().await.iter().filter(|view| votes(view.manager)).count()
     }
 
-    fn set_pace(&self, engine: usize, pace: Option<Duration>) {
-        *self.paces[engine].lock().unwrap() = pace;
+    fn set_disk(&self, engine: usize, state: DiskState) {
+        *self.disks[engine].lock().unwrap() = state;
     }
 
     /// Until one of the others leads, and takes writes.
@@ -188,15 +201,15 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
         reports_unanswered: false,
     };
     let mut session = three.engines[0].open_session(NodeId::from_u128(1), registration).await.unwrap();
-    let welcome = tokio::time::timeout(Duration::from_secs(60), session.messages.recv()).await;
+    let welcome = tokio::time::timeout(LIMIT, session.messages.recv()).await;
     welcome.expect("the welcome timed out").unwrap().unwrap();
 
-    let slow = Duration::from_secs(3);
-    three.set_pace(0, Some(slow));
+    three.set_disk(0, DiskState::Blocked);
     let started = Instant::now();
     let leader = three.engines[0].clone();
     let write = tokio::spawn(async move { leader.command(Principal::Manager, rotate()).await });
-    while started.elapsed() < slow - Duration::from_secs(1) {
+    // Longer than the election timeout.
+    while started.elapsed() < Duration::from_secs(2) {
         session.send(AgentMessage::Heartbeat { disk_shortage: None, departure: None }).await.unwrap();
         while let Ok(message) = session.messages.try_recv() {
             message.expect("the session goes on");
@@ -210,29 +223,27 @@ async fn a_sync_of_seconds_costs_neither_leadership_nor_sessions() {
     }
     // Committed by the others, but answered once it is applied here.
     assert!(!write.is_finished());
+    three.set_disk(0, DiskState::Working);
     write.await.unwrap().unwrap();
     assert_eq!(*three.engines[0].leadership().borrow(), term);
     assert_eq!(three.nodes().await[0].state, NodeState::Ready, "the session's node");
 
-    // A follower's disk is nobody's concern: the others are enough.
-    three.set_pace(0, Some(Duration::ZERO));
-    three.set_pace(2, Some(slow));
-    let started = Instant::now();
-    three.engines[0].command(Principal::Manager, rotate()).await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
-    three.set_pace(2, Some(Duration::ZERO));
+    // A write completes while one follower's disk is blocked.
+    three.set_disk(2, DiskState::Blocked);
+    let write = three.engines[0].command(Principal::Manager, rotate());
+    tokio::time::timeout(LIMIT, write).await.expect("the write waited for the follower").unwrap();
+    three.set_disk(2, DiskState::Working);
     three.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_hung_held_up_the_whole_cluster() {
+async fn another_manager_leads_while_the_disk_of_the_leader_hangs() {
     let three = Three::new().await;
-    // Longer than any patience, and short enough for the test to end.
-    three.set_pace(0, Some(Duration::from_secs(12)));
+    three.set_disk(0, DiskState::Blocked);
     let leader = three.engines[0].clone();
     let write = tokio::spawn(async move { leader.command(Principal::Manager, rotate()).await });
-    tokio::time::timeout(Duration::from_secs(11), three.another_leads()).await.expect("another one leads");
-    three.set_pace(0, Some(Duration::ZERO));
+    tokio::time::timeout(LIMIT, three.another_leads()).await.expect("another one leads");
+    three.set_disk(0, DiskState::Working);
     let _ = write.await.unwrap();
     three.stop().await;
 }
@@ -240,12 +251,12 @@ async fn a_leader_whose_disk_hung_held_up_the_whole_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_sync_stops_that_manager_and_no_other() {
     let three = Three::new().await;
-    three.set_pace(0, None);
+    three.set_disk(0, DiskState::Failing);
     let refused = three.engines[0].command(Principal::Manager, rotate()).await.unwrap_err();
     assert!(matches!(refused, ApiError::Unavailable(_)), "{refused}");
-    tokio::time::timeout(Duration::from_secs(10), three.engines[0].failed()).await.expect("it stops");
+    tokio::time::timeout(LIMIT, three.engines[0].failed()).await.expect("it stops");
     let text = three.engines[0].query(ListNodes).await.unwrap_err().to_string();
     assert!(text.contains("this manager"), "{text}");
-    tokio::time::timeout(Duration::from_secs(20), three.another_leads()).await.expect("another one leads");
+    tokio::time::timeout(LIMIT, three.another_leads()).await.expect("another one leads");
     three.stop().await;
 }

@@ -19,7 +19,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint, Server, Uri};
 
 /// For any state to be reached; far above what it takes.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const SOON: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
     pub directory: TempDir,

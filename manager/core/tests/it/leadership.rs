@@ -90,6 +90,20 @@ fn the_heirs_of_a_crashed_leader_do_not_split_their_votes() {
     }
 }
 
+/// The election timeout is at least 600 ms. The time is simulated.
+#[test]
+fn a_leader_that_steps_down_is_replaced_without_an_election_timeout() {
+    for (seed, managers) in (340..350).zip([3, 5].into_iter().cycle()) {
+        let mut world = World::with_agents(seed, managers, 1);
+        let old = world.leader().unwrap();
+        world.step_down(old);
+        let took =
+            world.run_until("another manager leads", |world| world.leader().is_some_and(|it| it != old));
+        assert!(took < Duration::from_millis(100), "seed {seed}: {took:?}");
+        settle_and_compare(&mut world);
+    }
+}
+
 /// It took them for new: a crash after days had the back-off of a crash loop, and made an update fail.
 #[test]
 fn a_new_leader_knows_how_long_tasks_have_run() {

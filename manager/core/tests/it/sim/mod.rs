@@ -194,6 +194,12 @@ impl World {
         }
     }
 
+    /// The manager transfers leadership, as it does before a graceful shutdown.
+    pub fn step_down(&mut self, index: usize) {
+        self.note(format!("manager {index} steps down"));
+        self.deliver(index, Event::StepDown);
+    }
+
     /// SIGSTOP, and SIGCONT after a while: it wakes before it reads what came meanwhile.
     pub fn pause(&mut self, index: usize, time: Duration) {
         self.note(format!("manager {index} is stopped for {time:?}"));
