@@ -88,9 +88,9 @@ fn a_container_runs_logs_ends_and_leaves_nothing() {
 }
 
 async fn wait_until(mut condition: impl FnMut() -> bool) {
-    let begin = Instant::now();
+    let deadline = Deadline::start();
     while !condition() {
-        assert!(begin.elapsed() < crate::manager::LIMIT, "it never came to that");
+        deadline.check("the condition");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -168,9 +168,9 @@ fn a_container_whose_record_was_lost_is_taken_over_with_its_network() {
         session.assign(vec![server.clone()]).await;
         wait_until(|| record.exists()).await;
         let address = std::net::SocketAddr::from((server.address, 80));
-        let begin = Instant::now();
+        let deadline = Deadline::start();
         while let Err(error) = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(100)) {
-            assert!(begin.elapsed() < Duration::from_secs(5), "{address}: {error}");
+            deadline.check(&format!("a connection to {address}: {error}"));
         }
         assert!(std::path::Path::new(&format!("/proc/{}", pid.unwrap())).exists());
         agent.leave().await.unwrap();

@@ -5,11 +5,12 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use swarm_agent::Agent;
 use swarm_model::{Assignment, ImageRef, PortMode, PortSpec, Protocol, TaskState};
+use swarm_test_support::Deadline;
 
 use crate::containers::{id, open, task};
 use crate::host::{Host, busybox_image, on_host};
@@ -90,9 +91,9 @@ fn check(lasting: bool) {
         // Whoever holds them is ended, and followed by another one.
         let [holder] = holders(&host)[..] else { panic!("{:?}", holders(&host)) };
         kill_process(Pid::from_raw(holder).unwrap(), Signal::TERM).unwrap();
-        let begin = Instant::now();
+        let deadline = Deadline::start();
         while holders(&host).is_empty() || holders(&host) == [holder] {
-            assert!(begin.elapsed() < LIMIT, "there is no other holder");
+            deadline.check("another holder");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         agent.stop().await;

@@ -135,7 +135,7 @@ fn hooks_run_in_the_container() {
         let mut session = open(&mut manager).await;
         let script = "trap 'echo caught; exit 0' INT; while :; do sleep 0.05; done";
         let mut hooked = checked(task(1, &image, script), HealthTest::Command(shell("cat /tmp/begun")));
-        let hook = |line| Some(Hook { command: shell(line), timeout: Duration::from_secs(10) });
+        let hook = |line| Some(Hook { command: shell(line), timeout: Duration::from_secs(60) });
         let container = &mut Arc::make_mut(&mut hooked.spec).container;
         container.post_start = hook("sleep 0.1; echo yes > /tmp/begun");
         container.pre_stop = hook("echo about to stop > /proc/1/fd/1");

@@ -139,8 +139,8 @@ fn in_every_hierarchy(name: &str) -> Vec<PathBuf> {
     all.map(|hierarchy| hierarchy.join(name)).filter(|path| path.is_dir()).collect()
 }
 
-/// Bounds every `await` of a test. The longest test runs more than a hundred builds.
-const TEST_LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
+/// Bounds every `await` of a test, before nextest kills it. The longest test runs more than a hundred builds.
+const TEST_LIMIT: std::time::Duration = std::time::Duration::from_secs(540);
 
 /// Runs a test on a host of its own.
 pub fn on_host<F: Future<Output = ()>>(test: impl FnOnce(Arc<Host>) -> F + Send) {

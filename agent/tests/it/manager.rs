@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub const CLUSTER: ClusterId = ClusterId::from_u128(11);
 pub const NODE: NodeId = NodeId::from_u128(12);
 /// Nothing here takes longer unless it hangs.
-pub const LIMIT: Duration = Duration::from_secs(30);
+pub const LIMIT: Duration = Duration::from_secs(60);
 
 pub struct Manager {
     pub address: SocketAddr,

@@ -3,18 +3,19 @@
 use std::fs;
 use std::net::{SocketAddr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use swarm_agent::{ExpectedVolume, Moves, NODE_PORT};
 use swarm_model::{ClusterId, MAX_CERTIFICATE_LIFE, MoveKey, NodeId, NodeRole};
 use swarm_network::{AddressPlan, NodeNetworkConfig};
 use swarm_pki::{Authority, NodeIdentity, NodeKey, Peers, SigningRequest};
+use swarm_test_support::Deadline;
 use swarm_volume::{Options, SendError, Sender};
 use tokio_util::sync::CancellationToken;
 
 use crate::containers::open;
 use crate::host::on_host;
-use crate::manager::{LIMIT, Manager};
+use crate::manager::Manager;
 
 fn key(volume: &str) -> MoveKey {
     MoveKey { id: 7, volume: volume.to_owned() }
@@ -106,11 +107,11 @@ fn a_node_serves_others_as_soon_as_it_has_its_network() {
         let plan = AddressPlan::new(NodeNetworkConfig::DEFAULT_POOL).unwrap();
         let address = SocketAddrV4::new(plan.service_address(1), NODE_PORT).into();
         let other = peers(&authority, 1);
-        let begin = Instant::now();
+        let deadline = Deadline::start();
         // An attempt from before the address was there waits for an answer that never comes.
         let attempt = || tokio::time::timeout(Duration::from_millis(500), other.connect(node(2), address));
         while !matches!(attempt().await, Ok(Ok(_))) {
-            assert!(begin.elapsed() < LIMIT, "nobody answers");
+            deadline.check("a connection to the node");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         other.connect(node(3), address).await.unwrap_err();

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use swarm_test_support::Deadline;
 use swarm_tests::e2e::{Cluster, Options, demo_image, eventually, try_get};
 
 use crate::operators::{Laptop, managers, token};
@@ -39,10 +40,11 @@ fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
 fn survives(cluster: &mut Cluster, voters: u16, change: impl FnOnce(&mut Cluster)) {
     let ids = cluster.ctl_ok(&["node", "ls", "-q"]);
     change(cluster);
-    let changed = Instant::now();
+    let (changed, deadline) = (Instant::now(), Deadline::after(LIMIT));
     eventually("the nodes are back", || {
-        assert!(changed.elapsed() < LIMIT, "{:?}", members(cluster, voters));
-        members(cluster, voters)
+        let members = members(cluster, voters);
+        deadline.check(&format!("the nodes to be back: {members:?}"));
+        members
     });
     println!("back after {:?}", changed.elapsed());
     eventually("traffic flows", || traffic(cluster));

@@ -10,7 +10,7 @@ use serde_json::Value;
 use swarm_tests::e2e::{Cluster, Options, busybox_image, eventually};
 
 const SECRET: &str = "t0ps3cret";
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns HTTP 503 until `accepts` is set.
 #[derive(Default)]

@@ -167,7 +167,7 @@ struct KeptConnection(std::io::BufReader<std::net::TcpStream>);
 impl KeptConnection {
     fn open(address: std::net::SocketAddrV4) -> Self {
         let stream = std::net::TcpStream::connect(address).expect("a published port");
-        stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a limit");
+        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a limit");
         Self(std::io::BufReader::new(stream))
     }
 

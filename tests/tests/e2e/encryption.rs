@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use swarm_network::datagrams_within;
@@ -170,7 +170,7 @@ struct Client {
 }
 
 impl Client {
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const PATIENCE: Duration = Duration::from_secs(60);
     const PAUSE: Duration = Duration::from_millis(10);
 
     fn begin(to: SocketAddrV4) -> Self {
@@ -228,13 +228,15 @@ struct Stream {
     ended: Arc<AtomicBool>,
     sender: JoinHandle<u32>,
     receiver: JoinHandle<u32>,
+    /// Tells the receiver how many datagrams were sent.
+    total: mpsc::Sender<u32>,
 }
 
 impl Stream {
     /// Slow enough for a machine that does something else for half a second.
     const PAUSE: Duration = Duration::from_millis(5);
-    /// After the last one was sent.
-    const PATIENCE: Duration = Duration::from_secs(1);
+    /// How often the receiver checks whether the stream has ended.
+    const POLL: Duration = Duration::from_millis(100);
 
     /// `from` and `to`: a process of the task, and its address.
     fn begin(from: (i32, Ipv4Addr), to: (i32, Ipv4Addr)) -> Self {
@@ -246,9 +248,9 @@ impl Stream {
         };
         let (sender, receiver) = (open(from), open(to));
         let end = (to.1, receiver.local_addr().expect("a port").port());
-        receiver.set_read_timeout(Some(Self::PATIENCE)).expect("a limit");
+        receiver.set_read_timeout(Some(Self::POLL)).expect("a limit");
         let ended = Arc::new(AtomicBool::new(false));
-        let (until, over) = (Arc::clone(&ended), Arc::clone(&ended));
+        let (until, (total, totals)) = (Arc::clone(&ended), mpsc::channel());
         let sender = std::thread::spawn(move || {
             let mut sent = 0;
             while !until.load(Ordering::Relaxed) {
@@ -259,24 +261,28 @@ impl Stream {
             sent
         });
         let receiver = std::thread::spawn(move || {
-            let mut received = 0;
+            let (mut received, mut end) = (0, None);
             loop {
-                let is_over = over.load(Ordering::Relaxed);
+                end = end
+                    .or_else(|| totals.try_recv().ok().map(|sent| (sent, Instant::now() + Client::PATIENCE)));
                 match receiver.recv(&mut [0; 16]) {
                     Ok(_) => received += 1,
-                    Err(_) if is_over => return received,
-                    // The sender has no processor.
+                    Err(_) if end.is_some_and(|(sent, limit)| received >= sent || Instant::now() > limit) => {
+                        return received;
+                    }
                     Err(_) => {}
                 }
             }
         });
-        Self { ended, sender, receiver }
+        Self { ended, sender, receiver, total }
     }
 
     /// How many were sent, and received.
     fn end(self) -> (u32, u32) {
         self.ended.store(true, Ordering::Relaxed);
-        (self.sender.join().expect("the sender ends"), self.receiver.join().expect("the receiver ends"))
+        let sent = self.sender.join().expect("the sender ends");
+        self.total.send(sent).expect("the receiver runs");
+        (sent, self.receiver.join().expect("the receiver ends"))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::docker_commands::Project;
 use crate::operators::{Laptop, managers, token};
 
 const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A busybox command that prints the input of [`udp_received`].
 pub const UDP_RECEIVED: [&str; 4] = ["busybox", "grep", "^Udp: [0-9]", "/proc/net/snmp"];

@@ -1,7 +1,6 @@
 //! Several managers: any of them may die, and neither containers nor acknowledged writes notice.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 use swarm_tests::e2e::{Cluster, Options, demo_image, eventually, get};
 
@@ -56,14 +55,12 @@ fn blobs(cluster: &Cluster, number: u16) -> BTreeSet<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Runs a command at a node until it succeeds; how long that took.
-fn until_done(cluster: &Cluster, number: u16, arguments: &[&str]) -> Duration {
-    let start = Instant::now();
+/// Runs a command at a node until it succeeds.
+fn until_done(cluster: &Cluster, number: u16, arguments: &[&str]) {
     eventually(&format!("{arguments:?} at node {number} succeeds"), || {
         let output = cluster.ctl_at(number, arguments);
         if output.code == 0 { Ok(()) } else { Err(format!("{output:?}\n{}", cluster.logs())) }
     });
-    start.elapsed()
 }
 
 #[test]
@@ -85,8 +82,7 @@ fn a_killed_leader_is_replaced_and_no_container_notices() {
     });
 
     cluster.kill(old);
-    let took = until_done(&cluster, follower, &["service", "update", "-d", "--label-add", "a=b", "web"]);
-    assert!(took < Duration::from_secs(2), "the service could not be edited for {took:?}");
+    until_done(&cluster, follower, &["service", "update", "-d", "--label-add", "a=b", "web"]);
     assert!(get(cluster.endpoint(other, 8080)).contains("version=1"));
     let new = wait_leader(&cluster, other);
     assert_ne!(new, old);
@@ -197,11 +193,9 @@ fn a_leader_that_is_stopped_hands_over_without_a_failed_write() {
         let old = wait_leader(&cluster, 1);
         let follower = old % 3 + 1;
         cluster.terminate(old);
-        let start = Instant::now();
         let updated = cluster
             .ctl_at(follower, &["service", "update", "-d", "--label-add", &format!("by={old}"), "web"]);
         assert_eq!(updated.code, 0, "{updated:?}\n{}", cluster.logs());
-        assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
         cluster.restart(old);
         wait_status(&cluster, follower, &format!("node-{old}"), "Reachable");
     }

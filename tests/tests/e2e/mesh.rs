@@ -107,8 +107,8 @@ fn the_doctor_of_networks_names_who_is_cut_off_and_what_a_kernel_refuses() {
 /// A connection to a program that echoes, and the first that this has got.
 fn first_bytes(to: SocketAddrV4, sent: &[u8], count: usize) -> Result<(TcpStream, Vec<u8>), String> {
     let talk = || {
-        let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(3))?;
-        stream.set_read_timeout(Some(Duration::from_secs(3)))?;
+        let mut stream = TcpStream::connect_timeout(&to.into(), Duration::from_secs(60))?;
+        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
         stream.write_all(sent)?;
         let mut bytes = vec![0; count];
         stream.read_exact(&mut bytes).map(|()| (stream, bytes))

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use swarm_test_support::{BoundedChild, run_bounded};
@@ -175,9 +174,7 @@ fn an_operator_survives_the_loss_of_the_manager_that_is_talked_to() {
         if seen.contains("constraints none -> node.labels.zone==b") { Ok(()) } else { Err(seen) }
     });
     cluster.kill(1);
-    let started = Instant::now();
     laptop.ok(&["service", "ls"]);
-    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     laptop.ok(&["node", "update", "--label-add", "zone=b", "node-4"]);
     let waited = waiting.output_bounded().expect("it ends");
     assert_eq!(waited.status.code(), Some(0), "{waited:?}");

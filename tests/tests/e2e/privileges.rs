@@ -131,7 +131,7 @@ fn raw_packets_do_not_bypass_network_isolation() {
     create(&cluster, "free", "");
     create(&cluster, "witness", "--publish 9000:9000/udp");
     let witness = inside(&cluster, "witness", || UdpSocket::bind("0.0.0.0:9000")).expect("the port is free");
-    witness.set_read_timeout(Some(Duration::from_secs(30))).expect("the timeout is set");
+    witness.set_read_timeout(Some(Duration::from_secs(60))).expect("the timeout is set");
     let address = |service| -> Ipv4Addr { cluster.running(service)[0].address.parse().expect("an address") };
     let (confined, free) = (address("confined"), address("free"));
     let (published, direct) = (cluster.endpoint(1, 9000), SocketAddrV4::new(address("witness"), 9000));

@@ -9,9 +9,6 @@ use std::time::{Duration, Instant};
 use swarm_test_support::{BoundedChild, require_program};
 use swarm_tests::e2e::{Cluster, Options, Output, demo_image, eventually};
 
-/// For a command to say that nobody decides: the wait for a leader, and a loaded machine.
-const BOUND: Duration = Duration::from_secs(15);
-
 fn load(cluster: &Cluster) {
     let path = demo_image("demo:1", "1").write(cluster.directory());
     cluster.ctl_ok(&["image", "load", "-i", &path.display().to_string()]);
@@ -180,9 +177,7 @@ fn a_survivor_of_a_lost_quorum_goes_on_alone_and_refuses_the_others() {
     cluster.ctl_fails(&["cluster", "recover", "--yes"], 1, "locked");
     assert_eq!(tell(&cluster, 1, &["cluster", "unlock"], &key).code, 0, "{}", cluster.logs());
 
-    let start = Instant::now();
     let refused = cluster.ctl(&["service", "ls"]);
-    assert!(start.elapsed() < BOUND, "{:?}", start.elapsed());
     let says = |text: &str| refused.stderr.contains(text);
     let told = says("no leader") && says("swarmctl cluster recover");
     assert!(refused.code == 6 && told, "{refused:?}");

@@ -103,7 +103,7 @@ impl Live {
                 let rest = self.1.split_off(at + text.len());
                 return std::mem::replace(&mut self.1, rest);
             }
-            let read = timeout(Duration::from_secs(10), self.0.read(&mut piece)).await;
+            let read = timeout(Duration::from_secs(60), self.0.read(&mut piece)).await;
             let read = read.unwrap_or_else(|_| panic!("no {text:?} in {:?}", self.1)).expect("it goes on");
             assert!(read > 0, "it ended before {text:?}: {}", self.1);
             self.1.push_str(&String::from_utf8_lossy(&piece[..read]));
