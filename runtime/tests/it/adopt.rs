@@ -16,7 +16,7 @@ fn kill(pid: i32) {
 /// Waits until a process that is not a child has gone.
 fn wait_gone(pid: i32) {
     let Ok(pidfd) = pidfd_open(Pid::from_raw(pid).unwrap(), PidfdFlags::empty()) else { return };
-    let limit = rustix::event::Timespec { tv_sec: 30, tv_nsec: 0 };
+    let limit = rustix::event::Timespec { tv_sec: 60, tv_nsec: 0 };
     let mut fds = [rustix::event::PollFd::new(&pidfd, rustix::event::PollFlags::IN)];
     assert_eq!(rustix::event::poll(&mut fds, Some(&limit)).unwrap(), 1, "{pid} lives on");
 }

@@ -21,11 +21,7 @@ fn waiting(host: &Host, id: &str) -> Container {
 
 /// Waits until a process of the host has gone.
 fn wait_gone(pid: i32) {
-    let begin = std::time::Instant::now();
-    while Path::new(&format!("/proc/{pid}")).exists() {
-        assert!(begin.elapsed().as_secs() < 30, "{pid} lives on");
-        std::thread::sleep(std::time::Duration::from_millis(2));
-    }
+    wait_until(&format!("process {pid} to exit"), || !Path::new(&format!("/proc/{pid}")).exists());
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! Limits that are really enforced.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use swarm_runtime::Resources;
+use swarm_runtime::logs::Stream;
+use swarm_runtime::{Resources, Signal};
+use swarm_test_support::{Deadline, wait_until};
 
 use crate::support::Host;
 
@@ -46,15 +48,21 @@ fn a_fork_bomb_is_capped() {
 #[test]
 fn cpu_time_is_capped() {
     let host = Host::new();
-    let mut spec = host.shell("burn", "while :; do :; done");
+    let script = "cd /sys/fs/cgroup; cd cpu || cd cpu,cpuacct
+        trap 'echo quota $(cat cpu.max || cat cpu.cfs_quota_us cpu.cfs_period_us)' TERM
+        echo ready; while :; do :; done";
+    let mut spec = host.shell("burn", script);
     spec.resources = Resources { cpu_nanos: Some(200_000_000), ..Resources::default() };
     let container = host.runtime.start(spec).unwrap();
-    let (begin, used) = (Instant::now(), container.stats().unwrap().cpu_nanos);
-    // Not logic: the span over which CPU time is measured.
-    std::thread::sleep(std::time::Duration::from_millis(1500));
-    let used = container.stats().unwrap().cpu_nanos - used;
-    let share = used as f64 / begin.elapsed().as_nanos() as f64;
-    assert!((0.1..0.3).contains(&share), "{share} CPUs");
+    // The shim sets the quota after the command has started, and before `start` returns.
+    host.wait_for_line("burn", "ready");
+    container.signal(Signal::TERM).unwrap();
+    host.wait_for_line("burn", "quota");
+    assert_eq!(host.read_log("burn", Stream::Stdout), "ready\nquota 20000 100000\n");
+    let (begin, before) = (Instant::now(), container.stats().unwrap().cpu_nanos);
+    wait_until("300 ms of CPU time", || container.stats().unwrap().cpu_nanos - before >= 300_000_000);
+    // At 0.2 CPUs this takes 1.5 s, and longer on a busy machine.
+    assert!(begin.elapsed() >= Duration::from_secs(1), "{:?}", begin.elapsed());
     host.runtime.remove("burn").unwrap();
 }
 
@@ -116,7 +124,7 @@ fn processes_are_told_as_the_container_knows_them() {
     let container = host.runtime.start(spec).unwrap();
     host.wait_for_line("processes", "ready");
     assert_eq!(container.stats().unwrap().memory_limit_bytes, Some(64 << 20));
-    let begin = Instant::now();
+    let deadline = Deadline::start();
     let processes = loop {
         let processes = container.processes().unwrap();
         // One may change its user and its command while it is looked at.
@@ -124,7 +132,7 @@ fn processes_are_told_as_the_container_knows_them() {
         if sleeps == 2 && processes.len() == 2 && processes.iter().any(|process| process.uid == 33) {
             break processes;
         }
-        assert!(begin.elapsed().as_secs() < 60, "{processes:?}");
+        deadline.check(&format!("two sleeping processes: {processes:?}"));
     };
     let told: Vec<_> = processes.iter().map(|it| (it.pid == 1, it.uid, it.command.as_str())).collect();
     assert_eq!(told, [(true, 0, "sleep 600"), (false, 33, "sleep 601")]);

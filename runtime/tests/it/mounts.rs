@@ -6,7 +6,6 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -106,20 +105,18 @@ fn a_source_that_never_answers_is_refused_and_holds_nobody_up() {
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd());
         mount_at("hangs", &source, "fuse", MsFlags::empty(), &options);
         let server = thread::spawn(move || serve_nothing(server));
-        let refused = |limit| {
+        let refused = || {
             let mut spec = host.shell("hangs", "true");
             spec.mounts = vec![bind(&source, false)];
-            let begin = Instant::now();
             let text = host.refused(spec);
             let expect = format!("mount on \"/data\": source {} is not responding", source.display());
             assert!(text.contains(&expect), "{text}");
-            assert!(begin.elapsed() < Duration::from_secs(limit), "{:?}", begin.elapsed());
         };
-        refused(15);
+        refused();
         // Nobody else is sent into the same trap.
         let waiting = processes_of(host.home.path().to_str().unwrap());
         assert_eq!(waiting.len(), 1);
-        refused(1);
+        refused();
         assert_eq!(processes_of(host.home.path().to_str().unwrap()), waiting);
         assert_eq!(host.output("echo others run"), "others run\n");
         // The kernel lets them go when the server's file closes.

@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use swarm_runtime::Signal;
 use swarm_runtime::oci::{Containers, CreateOptions, ExecOptions, Process, Status, default_config};
+use swarm_test_support::wait_until;
 
 use crate::support::{fork_child, make_layer};
 
@@ -51,11 +50,7 @@ impl Bundle {
     }
 
     fn wait(&self, id: &str, status: Status) {
-        let begin = Instant::now();
-        while self.containers.state(id).unwrap().status != status {
-            assert!(begin.elapsed() < Duration::from_secs(30), "{id} is never {status}");
-            sleep(Duration::from_millis(5));
-        }
+        wait_until(&format!("{id} to be {status}"), || self.containers.state(id).unwrap().status == status);
     }
 }
 
@@ -99,14 +94,9 @@ fn a_bundle_is_created_started_visited_and_deleted() {
         bundle.call(|containers| containers.exec("one", &process, &ExecOptions::default()).map(drop)),
         ""
     );
-    let begin = Instant::now();
-    while fs::read_to_string(bundle.file("visit")).unwrap_or_default() != "1 /tmp\n" {
-        assert!(
-            begin.elapsed() < Duration::from_secs(30),
-            "the filter let it make a directory, or it never ran"
-        );
-        sleep(Duration::from_millis(5));
-    }
+    wait_until("the command to report that the filter rejected mkdir", || {
+        fs::read_to_string(bundle.file("visit")).unwrap_or_default() == "1 /tmp\n"
+    });
     bundle.containers.kill("one", Signal::KILL, false).unwrap();
     bundle.wait("one", Status::Stopped);
     assert!(

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use swarm_runtime::logs::{ReadOptions, Stream};
 use swarm_runtime::{Container, ContainerSpec, Exit, Outcome, Runtime, RuntimeConfig, StartError};
+use swarm_test_support::Deadline;
 use tempfile::TempDir;
 
 /// How long anything may take that a test waits for.
@@ -105,14 +106,14 @@ impl Host {
     /// Waits until a container has printed a line that holds `text`.
     pub fn wait_for_line(&self, id: &str, text: &str) {
         let mut reader = self.runtime.log_reader(id, ReadOptions::default());
-        let begin = std::time::Instant::now();
+        let deadline = Deadline::start();
         loop {
             for entry in reader.read_batch().unwrap() {
                 if String::from_utf8_lossy(&entry.bytes).contains(text) {
                     return;
                 }
             }
-            assert!(begin.elapsed().as_secs() < 60, "{id} never printed {text:?}");
+            deadline.check(&format!("{id} to print {text:?}"));
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
     }

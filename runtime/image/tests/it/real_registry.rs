@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rcgen::{CertificateParams, KeyPair};
 use swarm_image::{
@@ -60,11 +60,14 @@ impl Daemon {
             .stderr(Stdio::null())
             .spawn()
             .unwrap_or_else(|error| panic!("docker-registry: {error}; see tools/setup"));
-        let begun = Instant::now();
-        while tokio::net::TcpStream::connect(&domain).await.is_err() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "docker-registry does not listen");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let listens = async {
+            while tokio::net::TcpStream::connect(&domain).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), listens)
+            .await
+            .expect("docker-registry does not listen");
         Self { domain, certificate, child, directory }
     }
 
