@@ -4,6 +4,7 @@
 //! cluster must be whole as every manager sees it, for operators of either version.
 
 mod contents;
+mod routes;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use crate::chaos::clients::Clients;
 use crate::chaos::{MANAGERS, NODES, Noticed, PORT, SERVICE, deploy, unnoticed, unnoticed_by_clients};
 use crate::e2e::{Cluster, Options as ClusterOptions, binary, eventually, try_get};
 use contents::Contents;
+use routes::Routes;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
@@ -31,6 +33,8 @@ const THERE_AND_BACK: [(u16, Version); 6] =
     [(1, This), (2, This), (4, This), (2, Earlier), (4, Earlier), (1, Earlier)];
 const MOST: [(u16, Version); 4] = [(3, This), (1, This), (4, This), (5, This)];
 const LAST: (u16, Version) = (2, This);
+/// With an unchanged state format, a manager can still be downgraded after the last upgrade.
+const LATE_DOWNGRADE: [(u16, Version); 2] = [(1, Earlier), (1, This)];
 
 /// For so long a leader of the first versions waits for a daemon that restarts, less the time that its agent takes to connect.
 const EARLIER_PATIENCE: Duration = Duration::from_secs(2);
@@ -80,15 +84,24 @@ fn upgrade(
     if options.from_format < 13 {
         check_new_client(cluster)?;
     }
+    let has_routes = options.from_format >= routes::SINCE_FORMAT;
+    let mut routes = has_routes.then(|| Routes::create(cluster, &from.join("swarmctl"))).transpose()?;
     let clients = Clients::start(cluster)?;
     let mut upgraded = BTreeSet::new();
+    let mut run_step = |cluster: &mut Cluster, step: (u16, Version)| {
+        let report = replace(cluster, &clients, from, step, &mut upgraded)?;
+        if let Some(routes) = &mut routes {
+            routes.check_replaced(cluster, step.0).with_context(|| report.clone())?;
+        }
+        anyhow::Ok(report)
+    };
     for step in THERE_AND_BACK.into_iter().chain(MOST) {
-        tell(&replace(cluster, &clients, from, step, &mut upgraded)?);
+        tell(&run_step(cluster, step)?);
     }
     if options.from_format < LIMITED_SINCE_FORMAT {
         check_refused(cluster)?;
     }
-    tell(&replace(cluster, &clients, from, LAST, &mut upgraded)?);
+    tell(&run_step(cluster, LAST)?);
     eventually("what is new is possible after the last upgrade", || {
         let output = cluster.ctl(&LIMITED);
         if output.code == 0 { Ok(()) } else { Err(output.stderr) }
@@ -96,6 +109,14 @@ fn upgrade(
     if options.from_format < STATE_FORMAT {
         unnoticed(cluster, &clients, |cluster| refuses_to_go_back(cluster, from))
             .context("an earlier swarmd on a state that it cannot read")?;
+    } else {
+        for step in LATE_DOWNGRADE {
+            tell(&run_step(cluster, step)?);
+        }
+    }
+    if let Some(routes) = routes {
+        let requests = routes.finish(cluster)?;
+        tell(&format!("routes: {requests} HTTPS requests, none failed; the certificates are unchanged"));
     }
     let counts = clients.stop()?;
     tell(&format!("intact after the upgrade: {}", contents.check(cluster)?.join(", ")));

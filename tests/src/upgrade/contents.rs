@@ -13,6 +13,8 @@ use crate::e2e::{Cluster, busybox_image, eventually};
 const NODE: u16 = 4;
 /// Every release with this format or a later one supports all of the data.
 const COMPLETE_SINCE_FORMAT: u32 = 12;
+/// This format added defaults to the services of a stack.
+const STACK_DEFAULTS_SINCE_FORMAT: u32 = 13;
 
 /// Writes a random value to the volume on the first start only, and prints it.
 const SCRIPT: &str = "[ -e /data/id ] || { cat /proc/sys/kernel/random/uuid >/data/id; chown 1000:1001 /data/id; }; \
@@ -23,6 +25,8 @@ const CONFIG: &str = "the config\n";
 /// What was stored.
 #[derive(Debug)]
 pub struct Contents {
+    /// The state format of the earlier version.
+    format: u32,
     /// Each service, with the value in its volume.
     services: Vec<(&'static str, String)>,
     has_files: bool,
@@ -72,13 +76,13 @@ impl Contents {
             run(&["stack", "deploy", "-c", &path(cluster, "compose.yaml"), "shop"])?;
             services.push(("shop_db", first_line(cluster, "shop_db")));
         }
-        Ok(Self { services, has_files, has_backup, has_stack })
+        Ok(Self { format, services, has_files, has_backup, has_stack })
     }
 
     /// Checks the data in the running containers and in new ones. Returns what was checked.
     pub fn check(self, cluster: &Cluster) -> anyhow::Result<Vec<&'static str>> {
         if self.has_stack {
-            check_plan(cluster)?;
+            check_plan(cluster, self.format)?;
         }
         for (service, id) in &self.services {
             // Shims from before secrets do not support exec.
@@ -138,8 +142,8 @@ impl Contents {
     }
 }
 
-/// The stack differs from its Compose file only in the defaults that format 13 added.
-fn check_plan(cluster: &Cluster) -> anyhow::Result<()> {
+/// The stack matches its Compose file, except for the defaults that a version before format 13 did not set.
+fn check_plan(cluster: &Cluster, format: u32) -> anyhow::Result<()> {
     const DEFAULTS: [&str; 7] = [
         "keep-unhealthy",
         "primary-network",
@@ -151,7 +155,8 @@ fn check_plan(cluster: &Cluster) -> anyhow::Result<()> {
     ];
     let plan =
         cluster.ctl(&["stack", "plan", "-c", &path(cluster, "compose.yaml"), "--format", "json", "shop"]);
-    ensure!(plan.code == 0 || plan.code == 2, "stack plan failed: {plan:?}");
+    let may_differ = format < STACK_DEFAULTS_SINCE_FORMAT;
+    ensure!(plan.code == 0 || (plan.code == 2 && may_differ), "unexpected stack plan: {plan:?}");
     for line in plan.stdout.lines() {
         let change: serde_json::Value = serde_json::from_str(line)?;
         let fields = change["Fields"].as_array().map_or(&[][..], Vec::as_slice);
