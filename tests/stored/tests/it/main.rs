@@ -3,6 +3,7 @@
 
 mod manager;
 mod meaning;
+mod released_formats;
 
 use swarm_model::STATE_FORMAT;
 

@@ -87,6 +87,9 @@ async fn check_routes(engine: &Engine, prefix: &str) {
         spec.canary,
         Some(CanaryPolicy { steps: vec![10, 40], interval: seconds(18), is_manual: true })
     );
+    assert_eq!(spec.task.container.docker_api, Some(swarm_model::DockerApiAccess::ReadOnly));
+    let log_driver = spec.task.container.log_driver.as_ref().unwrap();
+    assert_eq!((&*log_driver.name, &*log_driver.options["tag"]), ("syslog", "routed"));
     let autoscale = spec.autoscale.as_ref().unwrap();
     assert_eq!((autoscale.min, autoscale.max, autoscale.concurrency), (2, 7, Some(19)));
     let certificates = engine.query(ListCertificates).await.unwrap();
