@@ -4,6 +4,8 @@
 //! problems. A message is recorded after its delivery, so it is repeated if the leader fails between the two.
 
 mod changes;
+#[cfg(test)]
+mod interface_tests;
 mod message;
 pub mod webhook;
 

@@ -8,6 +8,8 @@ mod events;
 mod exec;
 mod files;
 mod images;
+#[cfg(test)]
+mod interface_tests;
 mod lifecycle;
 mod logs;
 mod networks;

@@ -5,6 +5,8 @@
 mod anonymous_volumes;
 mod build;
 mod draft;
+#[cfg(test)]
+mod interface_tests;
 mod key_support;
 mod load_policy;
 mod local_files;

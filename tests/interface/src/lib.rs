@@ -9,7 +9,7 @@
 //! RECORD_INTERFACE=RELEASE cargo test --workspace compatible_with_releases
 //! ```
 //!
-//! Recording never overwrites a file.
+//! Recording never overwrites a file. `releases.rs` lists the parts that each release must have.
 //!
 //! The snapshot of 62fcdcf has only the protobuf descriptors and the names in `swarmctl`'s help. It omits what b05ddb37
 //! had given another meaning: `--host` after `service create` and `run`, and the name of the protobuf field
@@ -18,8 +18,11 @@
 
 pub mod command_line;
 pub mod json;
+pub mod metrics;
 #[cfg(test)]
 mod protobuf;
+#[cfg(test)]
+mod releases;
 mod snapshot;
 
 pub use snapshot::{Error, Facts, check, check_with};

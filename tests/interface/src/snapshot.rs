@@ -59,7 +59,7 @@ pub(crate) fn contains(current: &Facts, fact: &str) -> Result<(), String> {
     }
 }
 
-fn releases() -> PathBuf {
+pub(crate) fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
 
@@ -81,7 +81,7 @@ fn compare(
         let file = format!("{release}/{part}.txt");
         let text = match fs::read_to_string(releases.join(&file)) {
             Ok(text) => text,
-            // A release can be older than a part.
+            // A release can be older than a part. The test in `releases.rs` detects a missing file.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => return Err(Error(format!("cannot read {file}: {error}"))),
         };
@@ -104,7 +104,7 @@ fn compare(
     }
 }
 
-fn file_names(directory: &Path) -> BTreeSet<String> {
+pub(crate) fn file_names(directory: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     entries.map(|entry| entry.expect("a directory entry").file_name().to_string_lossy().into()).collect()
 }
@@ -142,16 +142,5 @@ mod tests {
         write(release.path(), "part", &facts(&["a"])).unwrap();
         write(release.path(), "part", &facts(&["b"])).unwrap_err();
         assert_eq!(fs::read_to_string(release.path().join("part.txt")).unwrap(), "a\n");
-    }
-
-    /// Catches a recording that failed halfway, e.g. without root.
-    #[test]
-    fn later_releases_have_all_parts() {
-        let parts = file_names(&releases().join("b05ddb37"));
-        for release in file_names(&releases()).iter().filter(|release| *release != "62fcdcf") {
-            let recorded = file_names(&releases().join(release));
-            let missing: Vec<_> = parts.difference(&recorded).collect();
-            assert!(missing.is_empty(), "release {release} lacks {missing:?}");
-        }
     }
 }

@@ -1,7 +1,8 @@
-//! Compares JSON output, table headers, exit codes and HTTP routes with the snapshots in `tests/interface`.
+//! Compares JSON output, table headers, exit codes, HTTP routes and metrics with the snapshots in `tests/interface`.
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod exit_codes;
+mod metrics;
 mod objects;
 mod output;
 mod routes;
@@ -15,8 +16,9 @@ use swarm_tests::e2e::{Cluster, Options, Output, binary, eventually};
 fn cluster_interface_is_compatible_with_releases() {
     let devices = objects::device_descriptions();
     let swarmd = format!(
-        "--label disk=ssd --node-generic-resource licence=4 --cdi-spec-dir {}",
-        devices.path().display()
+        "--label disk=ssd --node-generic-resource licence=4 --cdi-spec-dir {} --metrics-listen 0.0.0.0:{}",
+        devices.path().display(),
+        metrics::PORT
     );
     let swarmd = shlex::split(&swarmd).unwrap();
     let mut cluster = Cluster::with(Options { nodes: 2, swarmd, registry: true, ..Options::default() });
@@ -30,9 +32,16 @@ fn cluster_interface_is_compatible_with_releases() {
     cluster.crash_host(2);
     exit_codes.extend(exit_codes::of_operations(&cluster));
     json.extend(output::after_failover(&cluster));
+    let metrics = metrics::of(&cluster);
     exit_codes.extend(exit_codes::of_locked_manager(&mut cluster));
 
-    let parts = [("json", json), ("tables", tables), ("exit-codes", exit_codes), ("routes", routes)];
+    let parts = [
+        ("json", json),
+        ("tables", tables),
+        ("exit-codes", exit_codes),
+        ("routes", routes),
+        ("metrics", metrics),
+    ];
     let errors = parts.iter().filter_map(|(part, facts)| check(part, facts).err());
     let errors: Vec<_> = errors.map(|error| format!("{error:?}")).collect();
     // Dropped first, because a panic would append the daemons' logs.

@@ -4,6 +4,7 @@
 
 mod cases;
 mod cluster;
+mod interface;
 mod load_policy;
 mod peer;
 mod routes;

@@ -61,9 +61,13 @@ const SETUP: &[&str] = &[
     "service create -d --name web --constraint node.hostname==node-1 --label a=b --network front \
      --publish 8080:80 --publish 5353:53/udp --generic-resource licence=1 --gpus 1 --stop-signal KILL \
      --mount source=archived,target=/archived --update-monitor 1s --route web.localhost:80 \
+     --label swarm.metrics.port=80 --label swarm.metrics.path=/stats \
      --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
     "service create -d --name job --mode replicated-job --constraint node.hostname==node-1 busybox:1 true",
     "service create -d --name updating --constraint node.hostname==node-1 --stop-signal KILL busybox:1",
+    "service create -d --name canary --replicas 2 --constraint node.hostname==node-1 --stop-signal KILL \
+     --route canary.localhost:80,tls=off --canary steps=50,interval=1h,promote=manual \
+     busybox:1 busybox httpd -f -p 80",
     "up -d",
     // These services have no task, or no node for it.
     "service create -d --name unplaced --reserve-memory 9000G busybox:1",
@@ -91,6 +95,13 @@ const SETUP: &[&str] = &[
      --restart-condition on-failure --restart-delay 1s --restart-max-attempts 1 --restart-window 1s \
      --update-failure-action continue --update-order stop-first --update-max-failure-ratio 0.5 \
      --rollback-failure-action pause --health-http 80/ --post-start true --pre-stop true busybox:1 1000",
+    "service create -d --name routed --constraint node.labels.zone==none --replicas 2 \
+     --route routed.localhost/api:80,strip-path,protocol=h2c,timeout=1s,max-body=1m \
+     --autoscale min=2,max=3,cpu=0.5,concurrency=1 --canary steps=50 --log-driver syslog --log-opt tag=a \
+     --mount type=bind,source=/var/run/docker.sock,target=/var/run/docker.sock --docker-api read-only busybox:1",
+    "service create -d --name single --constraint node.labels.zone==none --placement-group group \
+     --mount type=bind,source=/srv/new,target=/new,bind-create-src --publish 127.0.0.1:8084-8085:80 \
+     --network front --primary-network front --restart-in-place --restart-backoff-reset 1s --keep-unhealthy busybox:1",
     "service create -d --name carrier --replicas 0 busybox:1",
     "service create -d --name sidecar --replicas 0 --network service:carrier busybox:1",
     "service create -d --name unbalanced --replicas 0 --network back --endpoint-mode dnsrr \
@@ -127,6 +138,8 @@ pub fn create(cluster: &Cluster) {
     run_ok(cluster, "service update -d --constraint-rm node.hostname==node-2 db");
     cluster.wait_running("updating", 1);
     run_ok(cluster, "service update -d --update-monitor 1h --env-add A=b updating");
+    cluster.wait_running("canary", 2);
+    run_ok(cluster, "service update -d --env-add A=b canary");
     cluster.wait_running("web", 1);
     run_ok(cluster, "service update --env-add A=b web");
     let backups = directory.join("backups");
@@ -139,6 +152,7 @@ pub fn create(cluster: &Cluster) {
 
     wait_for(cluster, "task inspect web.1", "/Status/Health/Log/0");
     wait_for(cluster, "task inspect job.1", "/Status/ContainerStatus/ExitCode");
+    wait_for(cluster, "service inspect canary", "/UpdateStatus/Canary");
     wait_for(cluster, "volume inspect data", "/WarmCopies/Copies/0/CopiedAt");
     wait_for(cluster, "volume inspect archived", "/Copies/0/SizeBytes");
     wait_for(cluster, "volume inspect moving", "/Move/Round");

@@ -67,7 +67,10 @@ pub fn after_failover(cluster: &Cluster) -> Facts {
 fn json_of(cluster: &Cluster, command: &str, arguments: &str, enumerated: &[&str]) -> Facts {
     let output = run(cluster, &format!("{command} --format json {arguments}"));
     assert!(!output.stdout.is_empty(), "swarmctl {command} {arguments} printed nothing: {output:?}");
-    json::facts(&format!("swarmctl {command}"), &output.stdout, enumerated)
+    let mut facts = json::facts(&format!("swarmctl {command}"), &output.stdout, enumerated);
+    // The results of a node's health checks depend on the host and on timing.
+    facts.retain(|fact| !fact.contains(".Conditions[].State can be"));
+    facts
 }
 
 pub fn of_oci_runtime(cluster: &Cluster) -> Facts {

@@ -1,0 +1,33 @@
+//! Collects the metrics and the service discovery responses of the leader.
+
+use swarm_interface::{Facts, json, metrics};
+use swarm_tests::e2e::{Cluster, RouteClient, eventually, get_path};
+
+pub const PORT: u16 = 9323;
+
+const DISCOVERY_PATHS: &[&str] = &[
+    "/discovery/managers",
+    "/discovery/managers?port=1",
+    "/discovery/nodes",
+    "/discovery/nodes?port=1",
+    "/discovery/tasks?network=front",
+];
+
+pub fn of(cluster: &Cluster) -> Facts {
+    let get = |path| get_path(cluster.endpoint(1, PORT), path);
+    // A route has series only after its first request, whatever the status of the response.
+    let mut client = RouteClient::https(cluster, 1, "web.localhost");
+    eventually("the proxy responds", || client.get("/"));
+    let mut facts = eventually("every metric has a series", || {
+        let scrape = get("/metrics")?;
+        // Without a response from the core, the leader reports only its Raft state.
+        if scrape.contains("swarm_problems") { metrics::facts(&scrape) } else { Err(scrape) }
+    });
+    for path in DISCOVERY_PATHS {
+        let targets = eventually(&format!("{path} lists a target"), || {
+            get(path).and_then(|body| if body == "[]" { Err(body) } else { Ok(body) })
+        });
+        facts.extend(json::facts(&format!("GET {path}"), &targets, &[]));
+    }
+    facts
+}
