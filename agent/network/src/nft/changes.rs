@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Element;
+use super::{Chain, Element, Table, Transaction};
+use crate::netlink::{NetlinkError, Socket};
 
 /// Elements to delete and to add, by set.
 #[derive(Debug, Default)]
@@ -16,6 +17,31 @@ pub struct Changes {
 impl Changes {
     pub fn is_empty(&self) -> bool {
         self.delete.is_empty() && self.add.is_empty()
+    }
+
+    /// Adds `chains` to `table`, then changes all elements in one transaction. `table_of` gives the table of a set.
+    ///
+    /// The chains need their own transaction. A packet uses the rules of the generation in which it entered a base chain,
+    /// but the elements of the newest generation. It could follow a new element into a chain that is still empty for it,
+    /// and pass untranslated: a TCP client would be refused, and a UDP sender would stay without a backend.
+    pub fn commit<'a>(
+        &self,
+        socket: &mut Socket,
+        table: &Table,
+        chains: impl IntoIterator<Item = Chain>,
+        table_of: impl Fn(&str) -> &'a Table,
+    ) -> Result<(), NetlinkError> {
+        let mut transaction = Transaction::new();
+        chains.into_iter().for_each(|chain| transaction.add_chain(table, &chain));
+        transaction.commit(socket)?;
+        let mut transaction = Transaction::new();
+        for (set, elements) in &self.delete {
+            transaction.delete_elements(table_of(set), set, elements);
+        }
+        for (set, elements) in &self.add {
+            transaction.add_elements(table_of(set), set, elements);
+        }
+        transaction.commit(socket)
     }
 
     pub fn replace(&mut self, set: &'static str, old: Option<Element>, new: Option<Element>) {

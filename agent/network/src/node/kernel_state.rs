@@ -120,15 +120,10 @@ impl State {
         if changes.is_empty() {
             return Ok(());
         }
-        let mut transaction = Transaction::new();
-        for &count in changes.counts.difference(&self.chains) {
-            transaction.add_chain(&self.inet, &ruleset::pick_chain(count, self.tunnel.parameters.ipv6));
-        }
-        for (&set, elements) in &changes.delete {
-            transaction.delete_elements(self.table_of(set), set, elements);
-        }
-        self.add_all(&mut transaction, changes);
-        if let Err(error) = transaction.commit(&mut self.netfilter) {
+        let ipv6 = self.tunnel.parameters.ipv6;
+        let chains = changes.counts.difference(&self.chains).map(|&count| ruleset::pick_chain(count, ipv6));
+        let table_of = |set: &str| table_of(set, &self.inet, &self.netdev);
+        if let Err(error) = changes.commit(&mut self.netfilter, &self.inet, chains, table_of) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
                 "cannot apply a change to swarmd's nftables rules; reloading all of them instead"
@@ -158,25 +153,14 @@ impl State {
         for &count in &changes.counts {
             transaction.add_chain(&self.inet, &ruleset::pick_chain(count, self.tunnel.parameters.ipv6));
         }
-        self.add_all(&mut transaction, &changes);
+        for (set, elements) in &changes.add {
+            transaction.add_elements(table_of(set, &self.inet, &self.netdev), set, elements);
+        }
         transaction.commit(&mut self.netfilter)?;
         self.chains = changes.counts;
         self.structure = self.structure()?;
         self.stale = false;
         Ok(())
-    }
-
-    fn add_all(&self, transaction: &mut Transaction, changes: &Changes) {
-        for (&set, elements) in &changes.add {
-            transaction.add_elements(self.table_of(set), set, elements);
-        }
-    }
-
-    fn table_of(&self, set: &str) -> &Table {
-        match family_of(set) {
-            Family::Inet | Family::Ipv4 => &self.inet,
-            Family::Netdev => &self.netdev,
-        }
     }
 
     /// Ports of the sockets that change things, as the kernel names them in its notices.
@@ -215,6 +199,13 @@ impl State {
         }
         self.route.execute(batch)?;
         Ok(())
+    }
+}
+
+fn table_of<'a>(set: &str, inet: &'a Table, netdev: &'a Table) -> &'a Table {
+    match family_of(set) {
+        Family::Inet | Family::Ipv4 => inet,
+        Family::Netdev => netdev,
     }
 }
 

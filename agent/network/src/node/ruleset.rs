@@ -6,8 +6,8 @@
 //! What changes (backends, nodes, targets) is in sets and maps, so that a change costs microseconds and a packet costs the
 //! same with one port or ten thousand. A published port leads to the chain for its number of backends, which picks one
 //! of the port's slots at random. Transactions are not atomic for a packet that does two lookups, so a pick that hits a
-//! slot that has just gone falls back to slot 0, and a packet that finds none at all is dropped, never let through
-//! without its address translated.
+//! slot that has just gone falls back to slot 0. A packet that finds no slot, or that misses its port while the table is
+//! replaced, is dropped, so that the client sends it again. It is never let through without its address translated.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -49,6 +49,9 @@ pub const UNSERVED: &str = "unserved";
 pub const TARGETS: &str = "targets";
 /// Ports of this node alone to a task's port.
 pub const HOST_PORTS: &str = "host_ports";
+/// The keys of [`PUBLISHED`] and of [`HOST_PORTS`]. Before Linux 6.5, a rule cannot test whether a map has a key.
+pub const PUBLISHED_KEYS: &str = "published_keys";
+pub const HOST_PORT_KEYS: &str = "host_port_keys";
 /// Published ports that are open only at certain addresses.
 pub const RESTRICTED: &str = "restricted";
 /// The addresses at which those ports are open.
@@ -207,6 +210,7 @@ pub fn inet_table(parameters: &Parameters) -> Table {
             mangle_prerouting(),
             nat_prerouting(parameters),
             nat_output(parameters),
+            untranslated(parameters),
             input(parameters),
             output(parameters),
             forward(parameters),
@@ -231,6 +235,8 @@ fn inet_sets() -> Vec<Set> {
         set(UNSERVED, &[Protocol, Port], SetValue::None),
         set(TARGETS, &[Ipv4, Protocol, Port], SetValue::None),
         set(HOST_PORTS, &[Protocol, Port], SetValue::Fields(&[Ipv4, Port])),
+        set(PUBLISHED_KEYS, &[Protocol, Port], SetValue::None),
+        set(HOST_PORT_KEYS, &[Protocol, Port], SetValue::None),
         set(RESTRICTED, &[Protocol, Port], SetValue::None),
         set(RESTRICTED_IPV4, &[Protocol, Port, Ipv4], SetValue::None),
         set(RESTRICTED_IPV6, &[Protocol, Port, Ipv6], SetValue::None),
@@ -322,6 +328,25 @@ fn nat_output(parameters: &Parameters) -> Chain {
         parameters.rule().local_destination().verdict_by_port(PUBLISHED),
     ];
     Chain::base("nat_output", "nat", HookPoint::Output, -100, rules)
+}
+
+/// Drops the first packet of a connection that the NAT chains should have sent to a task, but missed during a transaction.
+/// The host would refuse a TCP client, and conntrack would keep a UDP sender away from the tasks for as long as it sends.
+fn untranslated(parameters: &Parameters) -> Chain {
+    let missed =
+        |keys| parameters.rule().state(&[State::New]).port_in(Equal, keys).local_destination().drop();
+    let rules = [
+        rule().state(&[State::Established, State::Related]).accept(),
+        // Another program's table has redirected the packet to this port.
+        rule().translated().accept(),
+        // The NAT chains make these three exceptions.
+        rule().udp_to(parameters.vxlan_port).accept(),
+        parameters.rule().destination_is_loopback().port_in(Equal, LOOPBACK_PROGRAMS).accept(),
+        parameters.at_other_address().accept(),
+        missed(PUBLISHED_KEYS),
+        missed(HOST_PORT_KEYS),
+    ];
+    Chain::base("untranslated", "filter", HookPoint::Input, -1, rules)
 }
 
 fn input(parameters: &Parameters) -> Chain {

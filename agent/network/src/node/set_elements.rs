@@ -7,8 +7,9 @@ use swarm_model::Protocol;
 
 use super::host_ips::Restrictions;
 use super::ruleset::{
-    BACKENDS, BY_CLIENT, CONFINED, HOST_ACCESS, HOST_PORTS, LOOPBACK_PROGRAMS, NODES, OPEN_TO_TASKS,
-    PEER_MAC, PEER_MARK, PEER_ZONE, PUBLISHED, TARGETS, UNSERVED, pick_chain_name,
+    BACKENDS, BY_CLIENT, CONFINED, HOST_ACCESS, HOST_PORT_KEYS, HOST_PORTS, LOOPBACK_PROGRAMS, NODES,
+    OPEN_TO_TASKS, PEER_MAC, PEER_MARK, PEER_ZONE, PUBLISHED, PUBLISHED_KEYS, TARGETS, UNSERVED,
+    pick_chain_name,
 };
 use crate::address_plan::{mark, tunnel_mac};
 use crate::ip_protocol::{number, protocol};
@@ -124,6 +125,8 @@ impl Changes {
         let unserved = |set: Option<&[SocketAddrV4]>| set?.is_empty().then(|| port_element(port));
         if before.map(<[_]>::len) != after.map(<[_]>::len) {
             self.replace(PUBLISHED, chain(before), chain(after));
+            let key = |set| chain(set).map(|_| port_element(port));
+            self.replace(PUBLISHED_KEYS, key(before), key(after));
             self.counts.extend(after.and_then(picked));
             self.replace(UNSERVED, unserved(before), unserved(after));
         }
@@ -144,6 +147,7 @@ impl Changes {
     pub fn host_port(&mut self, port: Port, before: Option<SocketAddrV4>, after: Option<SocketAddrV4>) {
         let element = |target| Element { key: port_key(port), value: ElementValue::Bytes(endpoint(target)) };
         self.replace(HOST_PORTS, before.map(element), after.map(element));
+        self.replace(HOST_PORT_KEYS, before.map(|_| port_element(port)), after.map(|_| port_element(port)));
     }
 }
 
@@ -272,7 +276,7 @@ mod tests {
     fn the_last_backend_makes_the_port_unserved() {
         let mut changes = Changes::default();
         changes.port(PORT, false, Some(&backends(1)), Some(&[]));
-        assert_eq!(count(&changes.delete), [(BACKENDS, 1), (PUBLISHED, 1)]);
+        assert_eq!(count(&changes.delete), [(BACKENDS, 1), (PUBLISHED, 1), (PUBLISHED_KEYS, 1)]);
         assert_eq!(count(&changes.add), [(UNSERVED, 1)]);
         let mut changes = Changes::default();
         changes.port(PORT, false, Some(&[]), None);

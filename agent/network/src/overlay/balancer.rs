@@ -8,7 +8,7 @@ use swarm_model::{MAX_BACKENDS, Protocol};
 
 use super::Services;
 use super::balancer_rules::{
-    self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVICES,
+    self, BACKENDS, CONNECTIONS, DATAGRAMS, IPV6_SUBNETS, REFUSED, SERVED, SERVED_KEYS, SERVICES,
 };
 use crate::backend_slots;
 use crate::conntrack;
@@ -152,16 +152,9 @@ impl Balancer {
         if changes.is_empty() {
             return Ok(());
         }
-        let mut transaction = Transaction::new();
-        for &count in changes.counts.difference(&self.chains) {
-            transaction.add_chain(&self.table, &balancer_rules::pick_chain(count));
-        }
-        changes.delete.iter().for_each(|(set, elements)| {
-            transaction.delete_elements(&self.table, set, elements);
-        });
-        changes.add.iter().for_each(|(set, elements)| transaction.add_elements(&self.table, set, elements));
+        let chains = changes.counts.difference(&self.chains).map(|&count| balancer_rules::pick_chain(count));
         // A task may flush its own tables: then they are made anew.
-        if transaction.commit(&mut self.netfilter).is_err() {
+        if changes.commit(&mut self.netfilter, &self.table, chains, |_| &self.table).is_err() {
             return self.reload();
         }
         self.chains.extend(&changes.counts);
@@ -221,6 +214,8 @@ fn change(changes: &mut Changes, address: Ipv4Addr, before: Option<&[Ipv4Addr]>,
         (!list.is_empty()).then(|| Element { key: address.octets().to_vec(), value })
     };
     changes.replace(SERVED, served(before), served(after));
+    let key = |list| served(list).map(|_| member(address));
+    changes.replace(SERVED_KEYS, key(before), key(after));
     changes.counts.extend(Some(after.len()).filter(|&count| count > 0));
 }
 
@@ -278,7 +273,7 @@ mod tests {
     fn a_service_without_tasks_keeps_its_address() {
         let mut changes = Changes::default();
         change(&mut changes, SERVICE, Some(&tasks(1)), Some(&[]));
-        assert_eq!(counts(&changes.delete), [(BACKENDS, 1), (SERVED, 1)]);
+        assert_eq!(counts(&changes.delete), [(BACKENDS, 1), (SERVED, 1), (SERVED_KEYS, 1)]);
         assert!(changes.add.is_empty());
     }
 }

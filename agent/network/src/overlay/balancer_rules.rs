@@ -17,6 +17,8 @@ use crate::nft::{Chain, Family, Field, Ownership, Set, SetValue, TABLE, Table};
 
 /// Service address to the chain for its number of backends.
 pub const SERVED: &str = "served";
+/// The keys of [`SERVED`].
+pub const SERVED_KEYS: &str = "served_keys";
 /// Service address and slot to a task.
 pub const BACKENDS: &str = "backends";
 /// All service addresses. Nobody has one: what still goes there is refused.
@@ -53,7 +55,13 @@ pub fn table() -> Table {
             own().verdict_by_destination(SERVED),
         ]
     };
-    let refuse = || [own().destination_in(Equal, SERVICES).count_destination(REFUSED).reject()];
+    let refuse = || {
+        [
+            // The NAT chain missed this packet during a transaction. The client sends it again.
+            own().destination_in(Equal, SERVED_KEYS).drop(),
+            own().destination_in(Equal, SERVICES).count_destination(REFUSED).reject(),
+        ]
+    };
     Table {
         family: Family::Inet,
         name: TABLE.to_owned(),
@@ -61,6 +69,7 @@ pub fn table() -> Table {
         ownership: Ownership::Shared,
         sets: vec![
             set(SERVED, &[Ipv4], SetValue::Verdict),
+            set(SERVED_KEYS, &[Ipv4], SetValue::None),
             set(BACKENDS, &[Ipv4, Index], SetValue::Fields(&[Ipv4])),
             set(SERVICES, &[Ipv4], SetValue::None),
             set(DATAGRAMS, &[Ipv4], SetValue::Noted),

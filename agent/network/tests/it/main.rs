@@ -13,5 +13,6 @@ mod no_egress_hook;
 mod overlay;
 mod programs;
 mod repair;
+mod table_changes;
 mod tools;
 mod world;

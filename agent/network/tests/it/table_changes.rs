@@ -1,0 +1,153 @@
+//! No change of the nftables tables makes a packet miss its address translation.
+//!
+//! A packet is exposed to a transaction for about two microseconds. So a sender floods one address while the tables change
+//! many times. Its datagrams are dropped after their translation, which makes each of them a new connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use swarm_network::{Overlay, Protocol};
+use swarm_test_support::{SetOnDrop, require_program, run_bounded, wait_until};
+
+use crate::world::{Task, World, host_port, with_nodes, within};
+
+const PORT: u16 = 8080;
+const NETWORK: u16 = 1;
+const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 2);
+const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 10);
+/// Each number of backends has a chain, which is created at its first use.
+const BACKEND_COUNTS: u8 = 200;
+const RESTARTS: u8 = 60;
+
+/// The address that the sender floods.
+#[derive(Debug, Clone, Copy)]
+enum Destination {
+    PublishedPort,
+    HostPort,
+    ServiceAddress,
+}
+
+/// One node with one task, which is the backend of the host port and the client of the service address.
+struct Scene<'a> {
+    world: &'a mut World,
+    destination: Destination,
+    task: Task,
+    /// Keeps the overlay network across a restart, as a shim does.
+    overlay: Option<OwnedFd>,
+}
+
+impl Scene<'_> {
+    fn set_backends(&mut self, count: u8) {
+        let backends = (1..=count).map(|number| Ipv4Addr::new(10, 128, 1, number));
+        let node = self.world.node(1);
+        match self.destination {
+            Destination::PublishedPort => {
+                let backend = |number: u8| SocketAddrV4::new(self.task.address, number.into());
+                let mut mesh = self.world.mesh(PORT, &[]);
+                mesh.ports = [((Protocol::Udp, PORT), (1..=count).map(backend).collect())].into();
+                node.apply_mesh(&mesh).unwrap();
+            }
+            Destination::HostPort => node.set_host_ports("web.1", &[host_port(Protocol::Udp, PORT)]).unwrap(),
+            Destination::ServiceAddress => {
+                let overlay = Overlay {
+                    subnet: "10.128.0.0/22".parse().unwrap(),
+                    ipv6_subnet: None,
+                    encrypted: false,
+                    mtu: None,
+                    endpoints: [(CLIENT, 1)].into(),
+                    services: BTreeMap::from([(SERVICE, backends.collect())]),
+                    by_client: BTreeSet::new(),
+                };
+                node.apply_overlay(NETWORK, Some(&overlay)).unwrap();
+                self.overlay = Some(node.join("web.1", NETWORK, CLIENT).unwrap());
+            }
+        }
+    }
+
+    fn restart_daemon(&mut self) {
+        self.world.nodes.clear();
+        self.world.open(1);
+        let node = self.world.node(1);
+        if let Some(overlay) = self.overlay.take() {
+            node.adopt_overlay(overlay).unwrap();
+        }
+        node.adopt("web.1", self.task.address, self.task.netns.try_clone().unwrap()).unwrap();
+        self.set_backends(1);
+    }
+
+    /// The namespace whose tables translate the destination.
+    fn translator(&self) -> BorrowedFd<'_> {
+        match self.destination {
+            Destination::PublishedPort | Destination::HostPort => self.world.hosts.netns_fd(1).unwrap(),
+            Destination::ServiceAddress => self.task.netns.as_fd(),
+        }
+    }
+
+    fn nft(&self, script: &str) -> String {
+        let output = within(self.translator(), || run_bounded(Command::new("nft").arg(script))).unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The number of ICMP "destination unreachable" errors that the translating namespace has sent.
+    fn refusals(&self) -> u64 {
+        let snmp =
+            within(self.translator(), || std::fs::read_to_string("/proc/thread-self/net/snmp")).unwrap();
+        let mut rows = snmp.lines().filter(|line| line.starts_with("Icmp: ")).map(|line| line.split(' '));
+        let mut columns = rows.next().unwrap().zip(rows.next().unwrap());
+        columns.find(|(name, _)| *name == "OutDestUnreachs").unwrap().1.parse().unwrap()
+    }
+}
+
+fn check(destination: Destination, changes: impl FnOnce(&mut Scene<'_>) + Send) {
+    if !require_program("nft") {
+        return;
+    }
+    with_nodes(1, |world| {
+        world.apply(&world.mesh(PORT + 1, &[]));
+        let task = world.task(1, 0, "web.1");
+        let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+        let (socket, to) = match destination {
+            Destination::PublishedPort | Destination::HostPort => {
+                (world.at_client(bind), world.endpoint(1, PORT))
+            }
+            Destination::ServiceAddress => (task.within(bind), SocketAddrV4::new(SERVICE, PORT)),
+        };
+        let mut scene = Scene { world, destination, task, overlay: None };
+        scene.set_backends(1);
+        scene.nft(
+            "table inet sink { chain sink { type filter hook postrouting priority 0; \
+             meta l4proto udp ct status dnat counter drop; }; }",
+        );
+        let stop = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let _stop = SetOnDrop(&stop);
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    // A datagram that is dropped in the sender's own namespace is an error.
+                    let _ = socket.send_to(b"x", to);
+                }
+            });
+            wait_until("translated datagrams", || !scene.nft("list table inet sink").contains("packets 0 "));
+            changes(&mut scene);
+        });
+        assert_eq!(scene.refusals(), 0, "{destination:?}");
+    });
+}
+
+#[test]
+fn no_packet_is_refused_while_backends_are_added() {
+    for destination in [Destination::PublishedPort, Destination::ServiceAddress] {
+        check(destination, |scene| (2..=BACKEND_COUNTS).for_each(|count| scene.set_backends(count)));
+    }
+}
+
+#[test]
+fn no_packet_is_refused_while_the_daemon_restarts() {
+    for destination in [Destination::PublishedPort, Destination::HostPort, Destination::ServiceAddress] {
+        check(destination, |scene| (0..RESTARTS).for_each(|_| scene.restart_daemon()));
+    }
+}
