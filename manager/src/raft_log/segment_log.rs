@@ -117,7 +117,7 @@ impl<D: Disk> SegmentLog<D> {
         let name = name(current.number);
         let bytes = current.file.read_all().map_err(|source| io(&self.disk, "read", &name, source))?;
         let tail = bytes.get(usize::try_from(current.end).unwrap_or(usize::MAX)..).unwrap_or_default();
-        let Some(dirty) = tail.iter().rposition(|byte| *byte != 0) else { return Ok(()) };
+        let Some(dirty) = last_nonzero(tail) else { return Ok(()) };
         let mark = frame::header_mark(current.end);
         let mut wipe = || {
             if mark < bytes.len() as u64 {
@@ -401,4 +401,11 @@ fn name(number: u64) -> String {
 
 fn io<D: Disk>(disk: &D, action: &'static str, name: &str, source: std::io::Error) -> LogError {
     LogError::Io { action, path: disk.path(name), source }
+}
+
+/// Compares whole blocks first, because the unused part of a segment is megabytes of zeros.
+fn last_nonzero(bytes: &[u8]) -> Option<usize> {
+    static ZEROS: [u8; 512] = [0; 512];
+    let block = bytes.chunks(ZEROS.len()).rposition(|block| *block != ZEROS[..block.len()])?;
+    bytes[..bytes.len().min((block + 1) * ZEROS.len())].iter().rposition(|byte| *byte != 0)
 }
