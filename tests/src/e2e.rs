@@ -25,4 +25,4 @@ pub use leaks::cgroups_of;
 pub use process::{binary, kill, require_root, signal};
 pub use registry::{Registry, USER};
 pub use routes::{RouteClient, RouteLoad, RouteResponse, proxy_pids};
-pub use wait::eventually;
+pub use wait::{back_off, eventually};

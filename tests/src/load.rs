@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use parking_lot::Mutex;
 use swarm_model::STATE_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::services_client::ServicesClient;
@@ -23,6 +24,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// One call: a manager that hangs must not hold its client for ever.
 const CALL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
+/// The pause of a paced writer.
+pub const PACE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_millis(5);
 
 /// What all writers together did.
@@ -34,6 +37,8 @@ pub struct Tally {
     /// Reads of a value that nobody wrote.
     pub invented: AtomicU64,
     pub stop: AtomicBool,
+    /// From this time on, each writer pauses between its writes. `None`: writers never pause.
+    pub paced_from: Mutex<Option<Instant>>,
 }
 
 /// One client with a service of its own.
@@ -67,6 +72,9 @@ impl Writer {
                     tally.acknowledged.fetch_add(1, Ordering::Relaxed);
                 }
                 Err(_) => self.look(&tally).await,
+            }
+            if tally.paced_from.lock().is_some_and(|from| from <= Instant::now()) {
+                tokio::time::sleep(PACE).await;
             }
         }
         let end = Instant::now() + LIMIT;

@@ -38,6 +38,7 @@ use std::ffi::OsString;
 
 pub(crate) use client::{end, spawn};
 pub use fd_holder::{Held, Holder};
+pub use program_copy::copy_program;
 pub(crate) use program_copy::{Program, run_protected};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use sessions::conversation::converse;

@@ -35,7 +35,7 @@ pub struct Program {
 impl Program {
     /// Copies the program into a directory and mounts the copy. Needs Linux 5.12.
     pub fn open(path: &Path, directory: &Path) -> io::Result<Self> {
-        let copy = copy(path, directory).unwrap_or_else(|error| {
+        let copy = copy_program(path, directory).unwrap_or_else(|error| {
             // A full disk must not keep the daemon from starting.
             tracing::warn!(%error, "cannot copy the swarmd binary; container supervisor processes run from the original file, \
                 so it cannot be overwritten in place while containers run");
@@ -73,8 +73,12 @@ pub fn run_protected() -> io::Result<()> {
     Err(Command::new(program).arg0(name).args(arguments).exec())
 }
 
-/// The copy of this version; made where there is none of this boot, as a power cut may have left half of an older one.
-fn copy(path: &Path, directory: &Path) -> io::Result<PathBuf> {
+/// Returns the copy of `path` in `directory`, and removes other copies. A copy from an earlier boot is not reused,
+/// because a power cut may have left it incomplete.
+///
+/// # Errors
+/// The program cannot be read, or the directory cannot be written.
+pub fn copy_program(path: &Path, directory: &Path) -> io::Result<PathBuf> {
     let mut program = File::open(path)?;
     let found = program.metadata()?;
     let version = format!("{:x}-{:x}-{:x}", found.len(), found.mtime(), found.mtime_nsec());

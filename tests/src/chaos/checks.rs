@@ -7,11 +7,10 @@ use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
 use super::{MANAGERS, NODES, REPLICAS, SERVICE};
-use crate::e2e::Cluster;
+use crate::e2e::{Cluster, back_off};
 
 /// For a healed cluster to be whole. The figures are the benchmarks' matter; this only tells slow from never.
 const LIMIT: Duration = Duration::from_secs(90);
-const POLL: Duration = Duration::from_millis(50);
 
 /// Which container runs each task of the service: process numbers on this machine by task.
 pub fn containers(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, i32>> {
@@ -70,10 +69,10 @@ pub fn wait_named(cluster: &Cluster, at: u16, node: u16) -> anyhow::Result<()> {
 }
 
 fn patiently<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let end = Instant::now() + LIMIT;
+    let start = Instant::now();
     loop {
         match attempt() {
-            Err(_) if Instant::now() < end => std::thread::sleep(POLL),
+            Err(_) if start.elapsed() < LIMIT => back_off(start),
             result => return result,
         }
     }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use tokio::runtime::Runtime;
@@ -11,9 +12,11 @@ use tokio::task::JoinHandle;
 use super::traffic::Traffic;
 use super::{MANAGERS, NODES, PORT};
 use crate::e2e::Cluster;
-use crate::load::{Tally, Writer};
+use crate::load::{PACE, Tally, Writer};
 
 const WRITERS: usize = 6;
+/// How long the writers run at full speed when a fault begins or ends. Between those times they are paced.
+const BURST: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Clients {
@@ -37,6 +40,12 @@ impl Clients {
         let writers = (0..WRITERS).map(writer).collect();
         let traffic = Traffic::start((1..=NODES).map(|number| cluster.endpoint(number, PORT)).collect());
         Ok(Self { runtime, tally, writers, traffic })
+    }
+
+    /// Makes the writers run at full speed for a moment, so that a fault meets writes in every stage.
+    pub fn burst(&self) {
+        *self.tally.paced_from.lock() = Some(Instant::now() + PACE + BURST);
+        std::thread::sleep(PACE);
     }
 
     /// That were acknowledged.

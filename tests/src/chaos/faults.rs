@@ -9,8 +9,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_model::MANAGER_PORT;
 
+use super::clients::Clients;
 use super::outages::Scene;
-use super::traffic::Traffic;
 use super::{MANAGERS, NODES, checks};
 use crate::e2e::Cluster;
 
@@ -121,14 +121,17 @@ impl Fault {
     pub(super) fn strike(
         self,
         cluster: &mut Cluster,
-        traffic: &Traffic,
+        clients: &Clients,
         random: &mut StdRng,
     ) -> anyhow::Result<()> {
         let leader = checks::wait_leader(cluster, 1..=MANAGERS, None)?;
+        clients.burst();
         match self.outage() {
-            Some(outage) => outage(Scene { cluster, traffic, random, leader }),
-            None => self.strike_briefly(cluster, leader, random),
+            Some(outage) => outage(Scene { cluster, traffic: &clients.traffic, random, leader })?,
+            None => self.strike_briefly(cluster, leader, random)?,
         }
+        clients.burst();
+        Ok(())
     }
 
     fn strike_briefly(self, cluster: &mut Cluster, leader: u16, random: &mut StdRng) -> anyhow::Result<()> {

@@ -127,9 +127,9 @@ fn one(
     random: &mut StdRng,
 ) -> anyhow::Result<Duration> {
     let took = if fault.is_of_the_control_plane() {
-        unnoticed(cluster, clients, |cluster| fault.strike(cluster, &clients.traffic, random))?
+        unnoticed(cluster, clients, |cluster| fault.strike(cluster, clients, random))?
     } else {
-        fault.strike(cluster, &clients.traffic, random)?;
+        fault.strike(cluster, clients, random)?;
         let lifted = Instant::now();
         checks::wait_whole(cluster)?;
         lifted.elapsed()

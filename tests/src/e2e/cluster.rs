@@ -1,6 +1,7 @@
 //! A cluster of hosts on this machine: made, commanded, looked at, taken away. What befalls it: `faults.rs`.
 
 mod faults;
+mod shim_program;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -142,6 +143,9 @@ impl Cluster {
             if let Some(programs) = &cluster.options.programs {
                 let swarmd = programs.join("swarmd");
                 cluster.install(number, &swarmd);
+            } else if cluster.node(number).disk.is_none() {
+                shim_program::link_into(&cluster.data(number), &test_directory())
+                    .expect("a link to the shims' program");
             }
             cluster.restart(number);
         }

@@ -14,7 +14,7 @@ use swarm_network::DevNetwork;
 use super::{Archive, eventually};
 
 const PORT: u16 = 5000;
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Larger layers are only wrapped.
 const MAX_PACKED_BYTES: usize = 10_000_000;

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-const POLL: Duration = Duration::from_millis(20);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// Generous: it only bounds how long a failing test hangs on a slow machine.
 const LIMIT: Duration = Duration::from_secs(180);
 
@@ -11,12 +12,20 @@ const LIMIT: Duration = Duration::from_secs(180);
 /// # Panics
 /// With the last refusal, when it takes unreasonably long.
 pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let end = Instant::now() + LIMIT;
+    let start = Instant::now();
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(refusal) if Instant::now() > end => panic!("{what} did not happen in {LIMIT:?}: {refusal}"),
-            Err(_) => std::thread::sleep(POLL),
+            Err(refusal) if start.elapsed() > LIMIT => {
+                panic!("{what} did not happen in {LIMIT:?}: {refusal}")
+            }
+            Err(_) => back_off(start),
         }
     }
+}
+
+/// Sleeps before the next poll of a wait that began at `start`. Most polls start `swarmctl`, so a long wait polls less
+/// often and leaves the processor to other tests.
+pub fn back_off(start: Instant) {
+    std::thread::sleep((start.elapsed() / 4).clamp(MIN_PAUSE, MAX_PAUSE));
 }

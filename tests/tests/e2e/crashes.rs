@@ -259,11 +259,11 @@ fn a_node_that_is_cut_off_from_all_others_serves_what_it_has() {
     let before = cluster.running("web");
     cluster.cut_off(2);
     cluster.cut_off(3);
-    std::thread::sleep(Duration::from_secs(4));
-    for _ in 0..20 {
-        let answer = try_get(cluster.endpoint(1, 8080));
-        assert!(answer.as_ref().is_ok_and(|answer| answer.contains("version=1")), "{answer:?}");
-    }
+    // With all three backends in its table, the node would serve 20 requests in a row once in three billion times.
+    let answers: Vec<String> = eventually("node 1 uses only its own task", || {
+        (0..20).map(|_| try_get(cluster.endpoint(1, 8080))).collect()
+    });
+    assert!(answers.iter().all(|answer| answer.contains("version=1")), "{answers:?}");
     cluster.reconnect(2);
     cluster.reconnect(3);
     cluster.wait_node(2, "Ready");
