@@ -230,7 +230,8 @@ pub fn note(senders: &mut Senders, port: Port, before: Option<&[SocketAddrV4]>, 
         Protocol::Tcp => senders.unanswered_by.extend(gone),
         Protocol::Udp => {
             senders.translated_to.extend(gone);
-            if before.is_none() {
+            // The node's own senders get a conntrack entry even while the port refuses them.
+            if before.is_none_or(<[_]>::is_empty) {
                 senders.untranslated.insert(port.1);
             }
         }

@@ -210,7 +210,8 @@ pub fn inet_table(parameters: &Parameters) -> Table {
             mangle_prerouting(),
             nat_prerouting(parameters),
             nat_output(parameters),
-            untranslated(parameters),
+            untranslated(parameters, "untranslated_input", HookPoint::Input),
+            untranslated(parameters, "untranslated_output", HookPoint::Output),
             input(parameters),
             output(parameters),
             forward(parameters),
@@ -332,21 +333,22 @@ fn nat_output(parameters: &Parameters) -> Chain {
 
 /// Drops the first packet of a connection that the NAT chains should have sent to a task, but missed during a transaction.
 /// The host would refuse a TCP client, and conntrack would keep a UDP sender away from the tasks for as long as it sends.
-fn untranslated(parameters: &Parameters) -> Chain {
+/// The drop must come before conntrack confirms the connection, which for the node's own packets is before the input hook.
+fn untranslated(parameters: &Parameters, name: &str, hook: HookPoint) -> Chain {
     let missed =
         |keys| parameters.rule().state(&[State::New]).port_in(Equal, keys).local_destination().drop();
     let rules = [
         rule().state(&[State::Established, State::Related]).accept(),
-        // Another program's table has redirected the packet to this port.
+        // Another program's table may have redirected the packet to this port.
         rule().translated().accept(),
-        // The NAT chains make these three exceptions.
+        // The NAT chains leave these packets to the host on purpose.
         rule().udp_to(parameters.vxlan_port).accept(),
         parameters.rule().destination_is_loopback().port_in(Equal, LOOPBACK_PROGRAMS).accept(),
-        parameters.at_other_address().accept(),
+        parameters.at_other_address().unmarked(DEV_PROXY).accept(),
         missed(PUBLISHED_KEYS),
         missed(HOST_PORT_KEYS),
     ];
-    Chain::base("untranslated", "filter", HookPoint::Input, -1, rules)
+    Chain::base(name, "filter", hook, -1, rules)
 }
 
 fn input(parameters: &Parameters) -> Chain {

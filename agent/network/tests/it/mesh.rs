@@ -273,6 +273,18 @@ fn a_udp_sender_from_before_the_port_was_published_is_served() {
 }
 
 #[test]
+fn a_udp_sender_on_the_node_is_served_once_the_port_has_a_backend() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "one");
+        world.publish(PORT, &[]);
+        let socket = world.at_node(1, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
+        assert!(ask(&socket, world.endpoint(1, PORT), SILENCE).is_err());
+        world.publish(PORT, &[&task]);
+        assert_eq!(ask(&socket, world.endpoint(1, PORT), PATIENCE).unwrap().name, "one");
+    });
+}
+
+#[test]
 fn one_client_port_through_two_nodes_to_one_task_makes_two_connections() {
     with_nodes(3, |world| {
         let task = world.task(3, 0, "web.1");

@@ -25,9 +25,15 @@ const RESTARTS: u8 = 60;
 /// The address that the sender floods.
 #[derive(Debug, Clone, Copy)]
 enum Destination {
-    PublishedPort,
-    HostPort,
+    PublishedPort(Sender),
+    HostPort(Sender),
     ServiceAddress,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Sender {
+    OtherHost,
+    SameNode,
 }
 
 /// One node with one task, which is the backend of the host port and the client of the service address.
@@ -44,13 +50,15 @@ impl Scene<'_> {
         let backends = (1..=count).map(|number| Ipv4Addr::new(10, 128, 1, number));
         let node = self.world.node(1);
         match self.destination {
-            Destination::PublishedPort => {
+            Destination::PublishedPort(_) => {
                 let backend = |number: u8| SocketAddrV4::new(self.task.address, number.into());
                 let mut mesh = self.world.mesh(PORT, &[]);
                 mesh.ports = [((Protocol::Udp, PORT), (1..=count).map(backend).collect())].into();
                 node.apply_mesh(&mesh).unwrap();
             }
-            Destination::HostPort => node.set_host_ports("web.1", &[host_port(Protocol::Udp, PORT)]).unwrap(),
+            Destination::HostPort(_) => {
+                node.set_host_ports("web.1", &[host_port(Protocol::Udp, PORT)]).unwrap()
+            }
             Destination::ServiceAddress => {
                 let overlay = Overlay {
                     subnet: "10.128.0.0/22".parse().unwrap(),
@@ -81,7 +89,7 @@ impl Scene<'_> {
     /// The namespace whose tables translate the destination.
     fn translator(&self) -> BorrowedFd<'_> {
         match self.destination {
-            Destination::PublishedPort | Destination::HostPort => self.world.hosts.netns_fd(1).unwrap(),
+            Destination::PublishedPort(_) | Destination::HostPort(_) => self.world.hosts.netns_fd(1).unwrap(),
             Destination::ServiceAddress => self.task.netns.as_fd(),
         }
     }
@@ -90,6 +98,12 @@ impl Scene<'_> {
         let output = within(self.translator(), || run_bounded(Command::new("nft").arg(script))).unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn wait_for_translated_datagram(&self) {
+        let counters = || self.nft("list table inet sink");
+        let before = counters();
+        wait_until(&format!("a translated datagram to {:?}", self.destination), || counters() != before);
     }
 
     /// The number of ICMP "destination unreachable" errors that the translating namespace has sent.
@@ -111,9 +125,10 @@ fn check(destination: Destination, changes: impl FnOnce(&mut Scene<'_>) + Send) 
         let task = world.task(1, 0, "web.1");
         let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let (socket, to) = match destination {
-            Destination::PublishedPort | Destination::HostPort => {
-                (world.at_client(bind), world.endpoint(1, PORT))
-            }
+            Destination::PublishedPort(sender) | Destination::HostPort(sender) => match sender {
+                Sender::OtherHost => (world.at_client(bind), world.endpoint(1, PORT)),
+                Sender::SameNode => (world.at_node(1, bind), world.endpoint(1, PORT)),
+            },
             Destination::ServiceAddress => (task.within(bind), SocketAddrV4::new(SERVICE, PORT)),
         };
         let mut scene = Scene { world, destination, task, overlay: None };
@@ -131,23 +146,29 @@ fn check(destination: Destination, changes: impl FnOnce(&mut Scene<'_>) + Send) 
                     let _ = socket.send_to(b"x", to);
                 }
             });
-            wait_until("translated datagrams", || !scene.nft("list table inet sink").contains("packets 0 "));
+            scene.wait_for_translated_datagram();
             changes(&mut scene);
+            // A sender with an untranslated conntrack entry never reaches a backend again.
+            scene.wait_for_translated_datagram();
         });
         assert_eq!(scene.refusals(), 0, "{destination:?}");
     });
 }
 
 #[test]
-fn no_packet_is_refused_while_backends_are_added() {
-    for destination in [Destination::PublishedPort, Destination::ServiceAddress] {
+fn no_sender_is_refused_or_cut_off_while_backends_are_added() {
+    let published = [Sender::OtherHost, Sender::SameNode].map(Destination::PublishedPort);
+    for destination in published.into_iter().chain([Destination::ServiceAddress]) {
         check(destination, |scene| (2..=BACKEND_COUNTS).for_each(|count| scene.set_backends(count)));
     }
 }
 
 #[test]
-fn no_packet_is_refused_while_the_daemon_restarts() {
-    for destination in [Destination::PublishedPort, Destination::HostPort, Destination::ServiceAddress] {
+fn no_sender_is_refused_or_cut_off_while_the_daemon_restarts() {
+    let ports = [Sender::OtherHost, Sender::SameNode]
+        .into_iter()
+        .flat_map(|sender| [Destination::PublishedPort(sender), Destination::HostPort(sender)]);
+    for destination in ports.chain([Destination::ServiceAddress]) {
         check(destination, |scene| (0..RESTARTS).for_each(|_| scene.restart_daemon()));
     }
 }
