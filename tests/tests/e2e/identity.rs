@@ -47,7 +47,7 @@ async fn refusals(channel: &Channel) -> Vec<Result<(), Status>> {
 }
 
 #[test]
-fn a_removed_node_is_refused_at_once_and_stops_its_tasks() {
+fn a_removed_node_is_disconnected_and_refused_and_stops_its_tasks() {
     let mut cluster = Cluster::with(Options { nodes: 4, managers: 3, ..Options::default() });
     load(&cluster);
     cluster.ctl_ok(&["service", "create", "--name", "web", "--replicas", "4", "demo:1"]);

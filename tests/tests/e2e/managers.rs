@@ -189,16 +189,24 @@ fn managers_are_demoted_removed_and_leave() {
 fn a_leader_that_is_stopped_hands_over_without_a_failed_write() {
     let mut cluster = managers(3, 3);
     cluster.ctl_ok(&["service", "create", "-d", "--name", "web", "--replicas", "1", "demo:1"]);
+    let mut transfers = 0;
     for _ in 0..3 {
         let old = wait_leader(&cluster, 1);
         let follower = old % 3 + 1;
+        let log = cluster.log(old);
+        let step_downs =
+            || std::fs::read_to_string(&log).expect("a log").matches("is no longer the leader").count();
+        let before = step_downs();
         cluster.terminate(old);
+        transfers += step_downs() - before;
         let updated = cluster
             .ctl_at(follower, &["service", "update", "-d", "--label-add", &format!("by={old}"), "web"]);
         assert_eq!(updated.code, 0, "{updated:?}\n{}", cluster.logs());
         cluster.restart(old);
         wait_status(&cluster, follower, &format!("node-{old}"), "Reachable");
     }
+    // A leader exits without its successor if a busy machine delays the transfer.
+    assert!(transfers > 0, "every leader led until it exited{}", cluster.logs());
     cluster.finish();
 }
 
