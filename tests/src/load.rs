@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use swarm_model::STATE_FORMAT;
 use swarm_proto::v1;
 use swarm_proto::v1::services_client::ServicesClient;
+use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use crate::bench::operator::{Operator, service_spec};
@@ -25,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const CALL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 /// The pause of a paced writer.
-pub const PACE: Duration = Duration::from_millis(200);
+const PACE: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(5);
 
 /// What all writers together did.
@@ -38,7 +39,16 @@ pub struct Tally {
     pub invented: AtomicU64,
     pub stop: AtomicBool,
     /// From this time on, each writer pauses between its writes. `None`: writers never pause.
-    pub paced_from: Mutex<Option<Instant>>,
+    paced_from: Mutex<Option<Instant>>,
+    wake: Notify,
+}
+
+impl Tally {
+    /// Makes the writers run at full speed for `duration`, and pause between their writes after that.
+    pub fn burst(&self, duration: Duration) {
+        *self.paced_from.lock() = Some(Instant::now() + duration);
+        self.wake.notify_waiters();
+    }
 }
 
 /// One client with a service of its own.
@@ -74,7 +84,7 @@ impl Writer {
                 Err(_) => self.look(&tally).await,
             }
             if tally.paced_from.lock().is_some_and(|from| from <= Instant::now()) {
-                tokio::time::sleep(PACE).await;
+                let _ = tokio::time::timeout(PACE, tally.wake.notified()).await;
             }
         }
         let end = Instant::now() + LIMIT;

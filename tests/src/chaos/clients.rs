@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use tokio::runtime::Runtime;
@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::traffic::Traffic;
 use super::{MANAGERS, NODES, PORT};
 use crate::e2e::Cluster;
-use crate::load::{PACE, Tally, Writer};
+use crate::load::{Tally, Writer};
 
 const WRITERS: usize = 6;
 /// How long the writers run at full speed when a fault begins or ends. Between those times they are paced.
@@ -42,10 +42,11 @@ impl Clients {
         Ok(Self { runtime, tally, writers, traffic })
     }
 
-    /// Makes the writers run at full speed for a moment, so that a fault meets writes in every stage.
+    /// Makes the writers run at full speed for a moment. Returns once they have picked up speed, so that a fault meets
+    /// writes in every stage.
     pub fn burst(&self) {
-        *self.tally.paced_from.lock() = Some(Instant::now() + PACE + BURST);
-        std::thread::sleep(PACE);
+        self.tally.burst(BURST);
+        std::thread::sleep(BURST / 10);
     }
 
     /// That were acknowledged.

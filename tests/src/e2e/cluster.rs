@@ -258,9 +258,8 @@ impl Cluster {
     pub fn ctl_command(&self, number: u16, arguments: &[&str]) -> Command {
         let mut command = self.command_to(&binary("swarmctl"), number);
         match arguments {
-            // How long new tasks are watched: the default of five seconds would be most of the tests' time.
-            ["service", "create", rest @ ..] if !rest.contains(&"--update-monitor") => {
-                command.args(["service", "create", "--update-monitor", "1s"]).args(rest)
+            ["service", "create", rest @ ..] => {
+                command.args(["service", "create"]).args(short_timers(rest)).args(rest)
             }
             _ => command.args(arguments),
         };
@@ -549,6 +548,20 @@ impl Drop for Cluster {
         self.nodes.clear();
         let _ = std::fs::remove_dir_all(&self.root);
     }
+}
+
+/// Flags for `service create` that shorten the waits which its `arguments` do not choose.
+fn short_timers(arguments: &[&str]) -> Vec<&'static str> {
+    let mut flags = Vec::new();
+    if !arguments.contains(&"--update-monitor") {
+        flags.extend(["--update-monitor", "1s"]);
+    }
+    // The default command of this image ignores SIGTERM, so each stop would take the whole grace period.
+    let only_sleeps = arguments.last().is_some_and(|last| last.starts_with("busybox:"));
+    if only_sleeps && !arguments.iter().any(|it| it.starts_with("--stop-") || it.starts_with("--pre-stop")) {
+        flags.extend(["--stop-grace-period", "1s"]);
+    }
+    flags
 }
 
 /// On a file system that overlays can have their upper layer on, which the build's is.

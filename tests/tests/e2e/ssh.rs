@@ -30,7 +30,7 @@ fn deploy(servers: &Servers) {
 
 #[test]
 fn an_interrupted_create_is_completed_by_running_it_again() {
-    let servers = Servers::start(4);
+    let servers = Servers::start(4).with_fast_checksums();
     let (laptop, package) = (&servers.laptop, servers.package(1));
     laptop.refused(&["cluster", "create", &package, "s1"], 6, "Host key verification failed");
     laptop.refused(
@@ -98,7 +98,7 @@ fn an_interrupted_create_is_completed_by_running_it_again() {
 
 #[test]
 fn an_upgrade_keeps_tasks_and_stops_at_the_first_unhealthy_node() {
-    let servers = Servers::start(3);
+    let servers = Servers::start(3).with_fast_checksums();
     let laptop = &servers.laptop;
     laptop.ok(&["cluster", "create", TRUST, &servers.package(1), "s1", "s2", "s3"]);
     laptop.ok(&["cluster", "update", "--autolock=true"]);
@@ -143,7 +143,7 @@ fn packages_contain_everything_and_the_tarball_runs_an_application() {
     let servers = Servers::start(1);
     let tool = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/package");
     servers.shell(&format!(
-        "'{tool}' --output out --programs '{}'",
+        "'{tool}' --fast --output out --programs '{}'",
         binary("swarmd").parent().unwrap().display()
     ));
     assert_eq!(servers.shell("cd out; sha256sum --check SHA256SUMS").matches(": OK").count(), 3);

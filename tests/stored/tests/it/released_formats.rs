@@ -25,7 +25,7 @@ fn list_path(format: u32) -> PathBuf {
 }
 
 fn released_formats() -> Vec<u32> {
-    let later = (FIRST_LISTED_FORMAT + 1..=STATE_FORMAT).filter(|format| list_path(*format).exists());
+    let later = (FIRST_LISTED_FORMAT..=STATE_FORMAT).skip(1).filter(|format| list_path(*format).exists());
     std::iter::once(FIRST_LISTED_FORMAT).chain(later).collect()
 }
 

@@ -26,7 +26,8 @@ impl Servers {
         let root = servers.path("").display().to_string();
         // swarmctl must verify host keys in spite of this configuration.
         let mut config = format!(
-            "User root\nIdentityFile {root}key\nUserKnownHostsFile {root}known_hosts\nStrictHostKeyChecking no\n"
+            "User root\nIdentityFile {root}key\nUserKnownHostsFile {root}known_hosts\nStrictHostKeyChecking no\n\
+             Ciphers aes128-gcm@openssh.com\n"
         );
         for number in 1..=count {
             config += &format!("Host s{number}\nHostName {}\n", servers.cluster.address(number));
@@ -37,6 +38,15 @@ impl Servers {
             format!("#!/bin/sh\necho \"$@\" >>{root}commands\nexec /usr/bin/ssh -F {root}config \"$@\"\n");
         program(&servers.cluster.directory().join("laptop/bin/ssh"), &ssh);
         servers
+    }
+
+    /// Replaces `sha256sum`, which takes most of the time of an installation from a debug build. OpenSSL uses the
+    /// processor's SHA instructions.
+    pub fn with_fast_checksums(self) -> Self {
+        for number in 1..=self.cluster.network().nodes() {
+            program(&self.local(number, "sbin/sha256sum"), "#!/bin/sh\nexec openssl dgst -sha256 -r\n");
+        }
+        self
     }
 
     fn boot(&mut self, number: u16) {
