@@ -409,6 +409,12 @@ impl RuleBuilder {
         self.add("ct status dnat", has_bits(status, DESTINATION_TRANSLATED))
     }
 
+    /// Conntrack has stored the connection, so its address translation is fixed.
+    pub fn confirmed(self) -> Self {
+        const IPS_CONFIRMED: u32 = 1 << 3;
+        self.add("ct status confirmed", has_bits(make::conntrack(Conntrack::Status, A), IPS_CONFIRMED))
+    }
+
     /// The connection's mark has one of these bits.
     pub fn connection_mark(self, bits: u32) -> Self {
         self.add(format!("ct mark & {bits:#x} != 0"), has_bits(make::conntrack(Conntrack::Mark, A), bits))

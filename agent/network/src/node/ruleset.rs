@@ -338,7 +338,8 @@ fn untranslated(parameters: &Parameters, name: &str, hook: HookPoint) -> Chain {
     let missed =
         |keys| parameters.rule().state(&[State::New]).port_in(Equal, keys).local_destination().drop();
     let rules = [
-        rule().state(&[State::Established, State::Related]).accept(),
+        // Dropping a later packet would not change its connection, and a local sender would get EPERM.
+        rule().confirmed().accept(),
         // Another program's table may have redirected the packet to this port.
         rule().translated().accept(),
         // The NAT chains leave these packets to the host on purpose.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use swarm_network::{Counted, Mesh, Protocol, Target};
-use swarm_test_support::{Deadline, SetOnDrop, require_program};
+use swarm_test_support::{Deadline, SetOnDrop, require_program, wait_until};
 
 use crate::world::{
     Answer, Connection, HANDSHAKE_LIMIT, PATIENCE, SILENCE, Server, TASK_PORT, Task, World, ask, ask_with,
@@ -281,6 +281,33 @@ fn a_udp_sender_on_the_node_is_served_once_the_port_has_a_backend() {
         assert!(ask(&socket, world.endpoint(1, PORT), SILENCE).is_err());
         world.publish(PORT, &[&task]);
         assert_eq!(ask(&socket, world.endpoint(1, PORT), PATIENCE).unwrap().name, "one");
+    });
+}
+
+#[test]
+fn a_udp_sender_on_the_node_can_send_while_backends_come_and_go() {
+    with_nodes(1, |world| {
+        let task = world.task(1, 0, "one");
+        world.publish(PORT, &[]);
+        let socket = world.at_node(1, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
+        let (to, stop, sent) = (world.endpoint(1, PORT), AtomicBool::new(false), AtomicU32::new(0));
+        std::thread::scope(|scope| {
+            let _stop = SetOnDrop(&stop);
+            let sender = scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    socket.send_to(b"x", to).unwrap();
+                    sent.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            for backends in [&[][..], &[&task]].into_iter().cycle().take(20) {
+                world.publish(PORT, backends);
+                // The second datagram starts after the change, so the sender has a conntrack entry during the next one.
+                let enough = sent.load(Ordering::Relaxed) + 2;
+                wait_until("two datagrams", || {
+                    sent.load(Ordering::Relaxed) >= enough || sender.is_finished()
+                });
+            }
+        });
     });
 }
 
