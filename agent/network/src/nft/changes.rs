@@ -1,4 +1,4 @@
-//! The difference of two states of the sets of a table, or of several.
+//! The difference between two states of nftables sets, and the order in which it is committed to the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -49,7 +49,7 @@ pub const UNSERVED: &str = "unserved";
 pub const TARGETS: &str = "targets";
 /// Ports of this node alone to a task's port.
 pub const HOST_PORTS: &str = "host_ports";
-/// The keys of [`PUBLISHED`] and of [`HOST_PORTS`]. Before Linux 6.5, a rule cannot test whether a map has a key.
+/// The keys of [`PUBLISHED`] and of [`HOST_PORTS`]. On older kernels, a rule cannot test whether a map has a key.
 pub const PUBLISHED_KEYS: &str = "published_keys";
 pub const HOST_PORT_KEYS: &str = "host_port_keys";
 /// Published ports that are open only at certain addresses.
