@@ -130,6 +130,19 @@ impl TaskStatus {
     }
 }
 
+impl From<&TaskStatus> for Outcome {
+    fn from(status: &TaskStatus) -> Self {
+        Self {
+            state: status.state,
+            exit_code: status.exit_code,
+            oom_killed: status.oom_killed,
+            reason: status.error.clone(),
+            at: status.at,
+            ran_since: None,
+        }
+    }
+}
+
 impl Task {
     /// Whether it may still run or be made to run: not ended, and wanted.
     pub fn is_live(&self) -> bool {
