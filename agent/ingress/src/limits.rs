@@ -21,7 +21,8 @@ pub struct Limits {
     /// The longest pause of an upload before the response starts, or of a client that reads a response.
     pub stall: Duration,
     pub connect: Duration,
-    /// A request without response headers after this time counts against its revision in a canary update.
+    /// A request without response headers after this time counts against its revision in a canary update. A
+    /// request that waits for a backend is reported at this interval.
     pub slow_response: Duration,
     /// How long a backend gets no requests after a failed connection attempt.
     pub ejection: Duration,

@@ -99,6 +99,13 @@ pub struct Traffic {
     pub refused: u64,
     /// Requests that reached [`crate::Limits::slow_response`] without response headers, on a route with a canary.
     pub stalled: u64,
+    /// The 5xx responses that the proxy generated itself, because no backend answered. Also part of `responses`.
+    #[serde(default)]
+    pub proxy_errors: u64,
+    /// Requests that could not be given to any backend: counted for every 5 s of waiting, and when the client leaves
+    /// meanwhile.
+    #[serde(default)]
+    pub held: u64,
     /// The mean number of requests in flight or waiting for a backend, in thousandths. Open streams count.
     pub concurrency_millis: u64,
 }

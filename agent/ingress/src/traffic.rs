@@ -25,6 +25,15 @@ struct Counts {
     changed_at: Instant,
 }
 
+/// How a request ended.
+#[derive(Clone, Copy)]
+pub struct Outcome {
+    pub status: u16,
+    pub latency: Duration,
+    /// The proxy generated a 5xx response itself.
+    pub is_proxy_error: bool,
+}
+
 impl Counts {
     fn advance(&mut self, now: Instant) {
         self.busy += now.saturating_duration_since(self.changed_at) * self.open;
@@ -45,13 +54,15 @@ impl Meter {
         self.update(thread, revision, now, |it| it.open -= 1);
     }
 
-    pub fn count(&self, thread: usize, revision: u64, now: Instant, status: u16, latency: Duration) {
+    pub fn count(&self, thread: usize, revision: u64, now: Instant, outcome: Outcome) {
+        let Outcome { status, latency, is_proxy_error } = outcome;
         let micros = latency.as_micros() as u64;
         let bucket = LATENCY_BOUNDS_MS.partition_point(|it| u64::from(*it) * 1_000 < micros);
         self.update(thread, revision, now, |it| {
             it.traffic.responses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
             it.traffic.latency[bucket] += 1;
             it.traffic.latency_sum_micros += micros;
+            it.traffic.proxy_errors += u64::from(is_proxy_error);
         });
     }
 
@@ -61,6 +72,10 @@ impl Meter {
 
     pub fn count_stalled(&self, thread: usize, revision: u64) {
         self.update(thread, revision, Instant::now(), |it| it.traffic.stalled += 1);
+    }
+
+    pub fn count_held(&self, thread: usize, revision: u64) {
+        self.update(thread, revision, Instant::now(), |it| it.traffic.held += 1);
     }
 
     fn update(&self, thread: usize, revision: u64, now: Instant, change: impl FnOnce(&mut Counts)) {
@@ -90,6 +105,8 @@ impl Meter {
                 sum.latency_sum_micros += part.latency_sum_micros;
                 sum.refused += part.refused;
                 sum.stalled += part.stalled;
+                sum.held += part.held;
+                sum.proxy_errors += part.proxy_errors;
                 sum.concurrency_millis += (busy.as_micros() * 1_000 / period.as_micros().max(1)) as u64;
                 counts.open > 0
             });

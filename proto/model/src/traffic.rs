@@ -31,6 +31,11 @@ pub struct Requests {
     pub refused: u64,
     /// Requests that have waited 5 s for the response headers, finished or not. Counted only during a canary update.
     pub stalled: u64,
+    /// The 5xx responses that the proxy generated itself, because no backend answered. Also part of `responses`.
+    pub proxy_errors: u64,
+    /// Requests that could not be given to any backend: counted for every 5 s of waiting, and when the client leaves
+    /// meanwhile.
+    pub held: u64,
 }
 
 impl Requests {
@@ -64,9 +69,16 @@ impl Requests {
     }
 
     pub fn add(&mut self, other: &Self) {
-        let own = [&mut self.latency_sum_micros, &mut self.refused, &mut self.stalled];
+        let own = [
+            &mut self.latency_sum_micros,
+            &mut self.refused,
+            &mut self.stalled,
+            &mut self.proxy_errors,
+            &mut self.held,
+        ];
         let own = self.responses.iter_mut().chain(&mut self.latency).chain(own);
-        let others = [&other.latency_sum_micros, &other.refused, &other.stalled];
+        let others =
+            [&other.latency_sum_micros, &other.refused, &other.stalled, &other.proxy_errors, &other.held];
         for (sum, count) in own.zip(other.responses.iter().chain(&other.latency).chain(others)) {
             *sum = sum.saturating_add(*count);
         }

@@ -171,6 +171,8 @@ pub(super) fn traffic_report(report: wire::TrafficReport) -> Result<Vec<model::R
                 latency_sum_micros: it.latency_sum_micros,
                 refused: it.refused,
                 stalled: it.stalled,
+                proxy_errors: it.proxy_errors,
+                held: it.held,
             },
             concurrency_millis: it.concurrency_millis,
         })
@@ -189,6 +191,8 @@ pub(super) fn wire_traffic_report(routes: &[model::RouteTraffic]) -> wire::Traff
         latency_sum_micros: it.requests.latency_sum_micros,
         refused: it.requests.refused,
         stalled: it.requests.stalled,
+        proxy_errors: it.requests.proxy_errors,
+        held: it.requests.held,
         concurrency_millis: it.concurrency_millis,
     };
     wire::TrafficReport { routes: routes.iter().map(entry).collect() }

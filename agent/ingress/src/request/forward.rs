@@ -40,6 +40,7 @@ pub async fn forward(
     let mut failed = None;
     for _ in 0..MAX_ATTEMPTS {
         let mut lease = acquire(&mut route, target.bucket, failed.as_ref(), record).await?;
+        record.is_held = false;
         address(&mut request, target, &route).ok_or(StatusCode::BAD_REQUEST)?;
         let copy = replayable.then(|| copy_head(&request));
         let limit = Duration::from_millis(route.spec.timeout_ms);
@@ -79,6 +80,7 @@ async fn acquire(
     let client = record.client.clone();
     let (shared, thread) = (&client.shared, client.thread);
     let (mut held, mut waiting_since) = (None, None);
+    let mut next_count = shared.limits.slow_response;
     loop {
         if let Some(index) = route.choose(bucket, avoid, thread)
             && let Some(mut lease) = route.endpoints[index].lease(thread)
@@ -98,12 +100,17 @@ async fn acquire(
                 route.meter.count_refused(thread, record.revision());
             }
         }
+        record.is_held = true;
         // Created before the table is read, so that no change is missed.
         let changed = shared.table_changed.notified();
         let status =
             if record.backend.is_some() { StatusCode::BAD_GATEWAY } else { StatusCode::SERVICE_UNAVAILABLE };
         *route = shared.routing.load().successor(route).ok_or(status)?.clone();
         let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+        if waited >= next_count {
+            route.meter.count_held(thread, record.revision());
+            next_count = waited + shared.limits.slow_response;
+        }
         let remaining = shared.limits.hold.checked_sub(waited).ok_or(status)?;
         if route.endpoints.iter().any(|it| it.is_usable()) {
             continue;
@@ -116,7 +123,7 @@ async fn acquire(
             record.assign(None);
         }
         let pause = if route.endpoints.is_empty() { remaining } else { remaining.min(EJECTION_POLL) };
-        let _ = timeout(pause, changed).await;
+        let _ = timeout(pause.min(next_count.saturating_sub(waited)), changed).await;
     }
 }
 

@@ -49,6 +49,7 @@ pub async fn serve(
             Err(status)
         }
     };
+    record.is_proxy_error = result.as_ref().is_err_and(StatusCode::is_server_error);
     let mut response = result.unwrap_or_else(|status| text(status, format!("{status}\n")));
     record.respond(&response);
     *response.version_mut() = Version::HTTP_11;

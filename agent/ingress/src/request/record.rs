@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::endpoint::Lease;
 use crate::protocol::Backend;
 use crate::routing::Route;
-use crate::traffic::Permit;
+use crate::traffic::{Outcome, Permit};
 use crate::upload::Progress;
 
 /// The status that nginx logs if the client leaves before the response.
@@ -39,6 +39,10 @@ pub struct Record {
     /// The client's and the backend's side of an accepted WebSocket.
     pub upgrades: Option<(OnUpgrade, OnUpgrade)>,
     pub bytes: u64,
+    /// The request found no backend or could not connect, and has no connection yet.
+    pub is_held: bool,
+    /// The proxy generated a 5xx response itself.
+    pub is_proxy_error: bool,
     started: Instant,
     method: Method,
     uri: Uri,
@@ -80,6 +84,8 @@ impl Record {
             upload: None,
             upgrades: None,
             bytes: 0,
+            is_held: false,
+            is_proxy_error: false,
             started: Instant::now(),
             method: request.method().clone(),
             uri: request.uri().clone(),
@@ -165,7 +171,12 @@ impl Drop for Record {
         let duration = now - self.started;
         if let Some(route) = &self.route {
             let status = if self.failed { SERVER_ERROR } else { self.status };
-            route.meter.count(thread, self.revision(), now, status, self.latency.unwrap_or(duration));
+            let latency = self.latency.unwrap_or(duration);
+            let outcome = Outcome { status, latency, is_proxy_error: self.is_proxy_error };
+            route.meter.count(thread, self.revision(), now, outcome);
+            if self.is_held && self.latency.is_none() {
+                route.meter.count_held(thread, self.revision());
+            }
             if let Some(revision) = self.open_for {
                 route.meter.close(thread, revision, now);
             }

@@ -43,6 +43,62 @@ async fn a_refusing_backend_is_ejected_and_holding_is_bounded() {
 }
 
 #[tokio::test]
+async fn only_the_proxys_own_server_errors_count_as_proxy_errors() {
+    let (listener, backend) = listen(1).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let refusing = Backend { address: socket.local_addr().unwrap().to_string().parse().unwrap(), ..backend };
+    let routes = vec![
+        route("a", "/", &[backend]),
+        route("refusing", "/", &[refusing]),
+        route("missing", "/", &[]),
+        Route { timeout_ms: 50, ..route("hanging", "/", &[backend]) },
+        Route { https: true, ..route("redirect", "/", &[]) },
+        Route { max_body_bytes: Some(1), ..route("small", "/", &[]) },
+    ];
+    let mut ingress = Ingress::start(Limits { hold: SHORT, ..QUICK }, routes).await;
+
+    has(&ingress.get("redirect", "/", "").await, " 308 ");
+    has(&ingress.get("small", "/", "content-length: 2\r\n").await, " 413 ");
+    ingress.counts(0, [0, 0, 1, 1, 0]).await;
+    let client = ingress.open(GET).await;
+    let mut server = accept(&listener).await.0;
+    drop(client);
+    rest(&mut server).await;
+    let mut client = ingress.open(GET).await;
+    let mut server = accept(&listener).await.0;
+    send(&mut server, "HTTP/1.1 502 Bad Gateway\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").await;
+    has(&head(&mut client).await, " 502 ");
+    ingress.counts(1, [0, 0, 0, 1, 1]).await;
+    assert_eq!(ingress.proxy_errors, 0);
+
+    let mut client = ingress.open(POST).await;
+    drop(accept(&listener).await);
+    has(&head(&mut client).await, " 502 ");
+    has(&ingress.get("refusing", "/", "").await, " 502 ");
+    has(&ingress.get("hanging", "/", "").await, " 504 ");
+    ingress.counts(1, [0, 0, 0, 1, 4]).await;
+    has(&ingress.get("missing", "/", "").await, " 503 ");
+    ingress.counts(0, [0, 0, 1, 1, 1]).await;
+    assert_eq!(ingress.proxy_errors, 4);
+}
+
+#[tokio::test]
+async fn a_held_request_is_reported_while_it_waits_and_when_its_client_leaves() {
+    let routes = || vec![route("a", "/", &[])];
+    let mut ingress = Ingress::start(Limits { slow_response: SHORT, ..QUICK }, routes()).await;
+    let _waiting = ingress.open(GET).await;
+    for _ in 0..2 {
+        ingress.reports(|it| it.held > 0 && it.responses == [0; 5]).await;
+    }
+    let mut ingress = Ingress::start(Limits { slow_response: LONG, ..QUICK }, routes()).await;
+    let client = ingress.open(GET).await;
+    ingress.holds_one().await;
+    drop(client);
+    ingress.reports(|it| (it.held, it.proxy_errors) == (1, 0)).await;
+}
+
+#[tokio::test]
 async fn only_idempotent_requests_without_a_body_are_sent_twice() {
     let (listener, backend) = listen(1).await;
     let ingress = Ingress::start(QUICK, vec![route("a", "/", &[backend])]).await;

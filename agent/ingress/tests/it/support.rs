@@ -37,6 +37,8 @@ pub struct Ingress {
     pub drain: CancellationToken,
     pub serving: JoinHandle<()>,
     pub logs: tempfile::TempDir,
+    /// The sum of the reports so far.
+    pub proxy_errors: u64,
     control: UnixStream,
     /// The sums of the reports so far: revision and responses.
     counted: std::collections::BTreeMap<u64, [u64; 5]>,
@@ -59,7 +61,7 @@ impl Ingress {
         let drain = CancellationToken::new();
         let listeners = Listeners { http: plain, https: tls, control: accepted };
         let serving = tokio::spawn(proxy.unwrap().serve(listeners, drain.clone()));
-        Self { http, https, drain, serving, logs, control, counted: Default::default() }
+        Self { http, https, drain, serving, logs, proxy_errors: 0, control, counted: Default::default() }
     }
 
     pub async fn route(&mut self, routes: Vec<Route>) -> Vec<Ipv4Addr> {
@@ -103,6 +105,7 @@ impl Ingress {
                 let report = protocol::read(&mut self.control).await.unwrap();
                 if let Report::Traffic(all) = &report {
                     for traffic in all {
+                        self.proxy_errors += traffic.proxy_errors;
                         let sums = self.counted.entry(traffic.revision).or_default();
                         sums.iter_mut().zip(traffic.responses).for_each(|(sum, it)| *sum += it);
                     }

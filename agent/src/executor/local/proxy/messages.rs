@@ -56,6 +56,8 @@ pub(super) fn traffic(routes: Vec<protocol::Traffic>) -> Vec<RouteTraffic> {
                 latency_sum_micros: it.latency_sum_micros,
                 refused: it.refused,
                 stalled: it.stalled,
+                proxy_errors: it.proxy_errors,
+                held: it.held,
             },
             concurrency_millis: it.concurrency_millis,
         })
