@@ -59,7 +59,7 @@ use crate::ssh::tunnel;
 /// # Errors
 /// What the operator is to be told, with the exit code.
 pub async fn run(cli: Cli) -> Result<ExitCode> {
-    let cli = Cli { command: cli.command.canonical(), ..cli };
+    let mut cli = Cli { command: cli.command.canonical(), ..cli };
     if let Command::Completion { shell } = cli.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Cli::command(), "swarmctl", &mut script);
@@ -97,6 +97,12 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             .map(|()| ExitCode::SUCCESS);
     }
     let target = target?;
+    if let Command::Service(command) = &mut cli.command
+        && let Some(until @ None) = command.wait_until_mut()
+        && cli.host.is_none()
+    {
+        *until = crate::context::wait_until(cli.context.as_deref())?;
+    }
     let client = Client::connect(&target).await?;
     let remote = match &target {
         Target::Managers(remote) => Some(remote),

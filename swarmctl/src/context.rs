@@ -1,5 +1,6 @@
 //! Contexts: names for clusters. Each is a file `contexts/NAME.json` with a socket, SSH hosts or addresses of managers; with
-//! addresses goes `contexts/NAME.pem`, the operator's key, certificate and the cluster's roots. `current` names the one
+//! addresses goes `contexts/NAME.pem`, the operator's key, certificate and the cluster's roots.
+//! `contexts/NAME.wait-until` is a separate file because older clients rewrite the JSON file. `current` names the one
 //! that is used where none is asked for. All under `$XDG_CONFIG_HOME/swarmctl`, else `~/.config/swarmctl`, for the
 //! owner only (`swarmd dev` writes a context named `dev` there).
 
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use swarm_model::OperatorRole;
 use swarm_pki::OperatorCredentials;
 
+use crate::cli::WaitUntil;
 use crate::failure::{Failure, Result};
 use crate::ssh::Destination;
 pub use storage::{Files, check_name};
@@ -111,6 +113,19 @@ pub fn target(host: Option<String>, context: Option<&str>) -> Result<Target> {
         Some(name) if name == LOCAL => Ok(Target::Socket(LOCAL_SOCKET.into())),
         Some(name) => Files::open()?.target(&name),
         None => unasked(),
+    }
+}
+
+/// The `--wait-until` setting of the given context, else of the current one.
+///
+/// # Errors
+/// The setting cannot be read.
+pub fn wait_until(context: Option<&str>) -> Result<Option<WaitUntil>> {
+    // Without a home directory, no context has settings.
+    let Ok(files) = Files::open() else { return Ok(None) };
+    match context {
+        Some(name) => files.wait_until(name),
+        None => files.wait_until(files.current()?.as_deref().unwrap_or(LOCAL)),
     }
 }
 

@@ -14,7 +14,7 @@ use swarm_proto::v1;
 use tokio::time::Interval;
 use tokio_stream::StreamMap;
 
-use crate::cli::WaitArgs;
+use crate::cli::{WaitArgs, WaitUntil};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::interrupt::interrupt;
@@ -38,13 +38,38 @@ const SETTLE: Duration = Duration::from_millis(250);
 /// The goal cannot be reached (with the tasks' own reason), was rolled back, or the time is over. Ctrl-C ends the
 /// waiting, not the operation.
 pub async fn wait(client: &Client, service: &v1::Service, goal: Goal, args: &WaitArgs) -> Result<()> {
+    wait_until(client, service, goal, args, WaitUntil::Monitored).await
+}
+
+/// Like [`wait`], but [`WaitUntil::Ready`] skips the last monitor period if no new task has restarted.
+///
+/// # Errors
+/// As [`wait`].
+pub async fn wait_until(
+    client: &Client,
+    service: &v1::Service,
+    goal: Goal,
+    args: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     let name = name_of(service);
     let subject = Subject { hint: hint(&name, goal), name };
     let mut watching = Watching::begin(client, vec![service.clone()], goal, subject, args).await?;
     loop {
         watching.next().await?;
-        if is_reached(&watching.pictures[0], goal)? {
+        let picture = &watching.pictures[0];
+        if is_reached(picture, goal)? {
             watching.finish();
+            return Ok(());
+        }
+        if until == WaitUntil::Ready && watching.is_quiet() && picture.is_ready_after(service) {
+            watching.finish();
+            if goal == Goal::Updated && !args.quiet {
+                let name = name_of(service);
+                eprintln!(
+                    "the new tasks are still monitored for failures; check the result with: swarmctl explain service {name}"
+                );
+            }
             return Ok(());
         }
     }
@@ -195,7 +220,11 @@ impl<'a> Watching<'a> {
 
     /// Whether all services are up, and nothing about them has changed for [`SETTLE`].
     pub fn has_settled(&self) -> bool {
-        self.settles_at().is_none_or(|at| at <= Instant::now()) && self.pictures.iter().all(Picture::is_up)
+        self.is_quiet() && self.pictures.iter().all(Picture::is_up)
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.settles_at().is_none_or(|at| at <= Instant::now())
     }
 
     fn settles_at(&self) -> Option<Instant> {

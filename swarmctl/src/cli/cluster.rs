@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs};
+use super::{
+    AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs, WaitUntil,
+};
 use crate::output::Format;
 use crate::parse;
 use crate::ssh::Destination;
@@ -47,19 +49,25 @@ pub enum ContextCommand {
         /// Token from swarmctl cluster operator-token
         #[arg(long, required_unless_present = "ssh", env = "SWARMCTL_TOKEN", hide_env_values = true)]
         token: Option<String>,
+        /// When service create, update, scale and rollback return in this context
+        #[arg(long, value_enum, value_name = "ready|monitored", hide_possible_values = true)]
+        wait_until: Option<WaitUntil>,
         /// Overwrite an existing context with this name
         #[arg(short, long)]
         force: bool,
     },
-    /// Replace the manager addresses or SSH hosts of a context
+    /// Change the manager addresses, SSH hosts or settings of a context
     Update {
         name: String,
         /// Manager addresses, tried in order [default port: the port saved in the context]
-        #[arg(long, required_unless_present = "ssh", value_delimiter = ',', value_name = "HOST[:PORT]")]
+        #[arg(long, required_unless_present_any = ["ssh", "wait_until"], value_delimiter = ',', value_name = "HOST[:PORT]")]
         manager: Vec<String>,
         /// Connect through SSH to the first of these nodes that is a manager; needs root or passwordless sudo
         #[arg(long, conflicts_with = "manager", value_delimiter = ',', value_name = "[USER@]HOST[:PORT]")]
         ssh: Vec<Destination>,
+        /// When service create, update, scale and rollback return in this context
+        #[arg(long, value_enum, value_name = "ready|monitored", hide_possible_values = true)]
+        wait_until: Option<WaitUntil>,
     },
     /// Set the current context; "default" is the swarmd on this machine
     Use { name: String },

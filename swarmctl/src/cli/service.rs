@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 use super::ListArgs;
 use crate::flags::{CreateFlags, UpdateFlags};
@@ -22,6 +22,38 @@ pub struct WaitArgs {
     pub timeout: Duration,
 }
 
+/// When a command that starts tasks returns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum WaitUntil {
+    /// All replicas have been ready for 250ms; the managers keep monitoring them
+    Ready,
+    /// The new tasks have run without failure for their update monitor period
+    #[default]
+    Monitored,
+}
+
+impl WaitUntil {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Monitored => "monitored",
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct UntilArgs {
+    /// Return when all replicas are ready, as up does, or after their monitor period [default: the context's setting, else monitored]
+    #[arg(long, value_enum, value_name = "ready|monitored", hide_possible_values = true)]
+    pub wait_until: Option<WaitUntil>,
+}
+
+impl UntilArgs {
+    pub fn get(&self) -> WaitUntil {
+        self.wait_until.unwrap_or_default()
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     /// Create a service and wait until all its tasks run
@@ -30,6 +62,8 @@ pub enum ServiceCommand {
         flags: Box<CreateFlags>,
         #[command(flatten)]
         wait: WaitArgs,
+        #[command(flatten)]
+        until: UntilArgs,
     },
     /// List services
     #[command(visible_alias = "list")]
@@ -58,6 +92,8 @@ pub enum ServiceCommand {
         targets: Vec<(String, String)>,
         #[command(flatten)]
         wait: WaitArgs,
+        #[command(flatten)]
+        until: UntilArgs,
     },
     /// Change a service with a rolling update
     Update {
@@ -66,6 +102,8 @@ pub enum ServiceCommand {
         flags: Box<UpdateFlags>,
         #[command(flatten)]
         wait: WaitArgs,
+        #[command(flatten)]
+        until: UntilArgs,
     },
     /// Roll a service back to an earlier revision
     Rollback {
@@ -75,6 +113,8 @@ pub enum ServiceCommand {
         to: Option<u64>,
         #[command(flatten)]
         wait: WaitArgs,
+        #[command(flatten)]
+        until: UntilArgs,
     },
     /// Skip the remaining steps of a canary update, so that the new version replaces all tasks
     Promote {
@@ -99,6 +139,25 @@ pub enum ServiceCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+}
+
+impl ServiceCommand {
+    /// The value of `--wait-until`, if the command has that option.
+    pub fn wait_until_mut(&mut self) -> Option<&mut Option<WaitUntil>> {
+        match self {
+            Self::Create { until, .. }
+            | Self::Scale { until, .. }
+            | Self::Update { until, .. }
+            | Self::Rollback { until, .. } => Some(&mut until.wait_until),
+            Self::Ls(_)
+            | Self::Ps { .. }
+            | Self::Inspect { .. }
+            | Self::Promote { .. }
+            | Self::Relocate { .. }
+            | Self::Logs(_)
+            | Self::Rm { .. } => None,
+        }
+    }
 }
 
 #[derive(Debug, Args)]

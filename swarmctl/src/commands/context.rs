@@ -20,7 +20,7 @@ use crate::ssh::Destination;
 pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
     let files = Files::open()?;
     match command {
-        ContextCommand::Create { name, manager, ssh, token, force } => {
+        ContextCommand::Create { name, manager, ssh, token, wait_until, force } => {
             check_name(&name)?;
             if !force && files.names()?.contains(&name) {
                 return Err(Failure::failed(format!("context {name:?} already exists"))
@@ -31,10 +31,23 @@ pub async fn run(asked: Option<&str>, command: ContextCommand) -> Result<()> {
             } else {
                 create_ssh(&files, &name, ssh).await?;
             }
+            files.set_wait_until(&name, wait_until)?;
             use_if_first(&files, &name)
         }
-        ContextCommand::Update { name, manager, ssh } if ssh.is_empty() => update(&files, &name, &manager),
-        ContextCommand::Update { name, ssh, .. } => update_ssh(&files, &name, ssh),
+        ContextCommand::Update { name, manager, ssh, wait_until } => {
+            if !ssh.is_empty() {
+                update_ssh(&files, &name, ssh)?;
+            } else if !manager.is_empty() {
+                update(&files, &name, &manager)?;
+            } else if name != LOCAL {
+                files.entry(&name)?;
+            }
+            if wait_until.is_some() {
+                files.set_wait_until(&name, wait_until)?;
+            }
+            println!("{name}");
+            Ok(())
+        }
         ContextCommand::Use { name } => {
             if name == LOCAL {
                 return files.set_current(None);
@@ -105,9 +118,7 @@ fn update_ssh(files: &Files, name: &str, ssh: Vec<Destination>) -> Result<()> {
         return Err(Failure::failed(format!("context {name:?} does not use SSH"))
             .next("swarmctl context create NAME --ssh USER@HOST"));
     };
-    files.save_entry(name, &Entry::Ssh { ssh, cluster })?;
-    println!("{name}");
-    Ok(())
+    files.save_entry(name, &Entry::Ssh { ssh, cluster })
 }
 
 fn use_if_first(files: &Files, name: &str) -> Result<()> {
@@ -131,9 +142,7 @@ fn update(files: &Files, name: &str, named: &[String]) -> Result<()> {
     }
     let port = managers.first().and_then(|first| port_of(first)).unwrap_or(MANAGER_PORT);
     let managers: Vec<String> = named.iter().map(|address| with_port(address, port)).collect();
-    files.save_managers(name, &managers)?;
-    println!("{name}");
-    Ok(())
+    files.save_managers(name, &managers)
 }
 
 fn refused(error: &EnrolError) -> Failure {
@@ -227,5 +236,6 @@ fn show(files: &Files, name: &str, format: Option<&Format>) -> Result<()> {
             object["Expires"] = Value::from(until(&credentials));
         }
     }
+    object["WaitUntil"] = Value::from(files.wait_until(name)?.unwrap_or_default().name());
     super::print_objects(vec![object], format)
 }

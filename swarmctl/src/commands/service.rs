@@ -11,7 +11,7 @@ use swarm_proto::v1;
 
 use super::task::print_tasks;
 use super::{each, logs, print_objects, relocate};
-use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
+use crate::cli::{ListArgs, ServiceCommand, WaitArgs, WaitUntil};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
@@ -26,7 +26,9 @@ const MAX_CONFLICTS: u32 = 5;
 
 pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
     match command {
-        ServiceCommand::Create { flags, wait } => create_and_wait(client, &flags, &wait).await,
+        ServiceCommand::Create { flags, wait, until } => {
+            create_and_wait(client, &flags, &wait, until.get()).await
+        }
         ServiceCommand::Ls(args) => list(client, &args, |_| true).await,
         ServiceCommand::Ps { services, list } => {
             let mut tasks = Vec::new();
@@ -49,9 +51,13 @@ pub async fn run(client: &Client, command: ServiceCommand) -> Result<()> {
             let profile = super::cluster::privileges(client).await?;
             print_objects(found.iter().map(|it| inspect::service(it, profile)).collect(), format.as_ref())
         }
-        ServiceCommand::Scale { targets, wait } => scale(client, &targets, &wait).await,
-        ServiceCommand::Update { service, flags, wait } => update(client, &service, &flags, &wait).await,
-        ServiceCommand::Rollback { service, to, wait } => rollback(client, &service, to, &wait).await,
+        ServiceCommand::Scale { targets, wait, until } => scale(client, &targets, &wait, until.get()).await,
+        ServiceCommand::Update { service, flags, wait, until } => {
+            update(client, &service, &flags, &wait, until.get()).await
+        }
+        ServiceCommand::Rollback { service, to, wait, until } => {
+            rollback(client, &service, to, &wait, until.get()).await
+        }
         ServiceCommand::Promote { service, wait } => promote(client, &service, &wait).await,
         ServiceCommand::Relocate { args, wait } => relocate::relocate(client, &args, &wait).await,
         ServiceCommand::Logs(args) => logs::run(client, args).await,
@@ -89,7 +95,12 @@ pub fn generated_name(image: &str) -> String {
     format!("{}-{:x}", if base.is_empty() { "service" } else { base }, nanos)
 }
 
-async fn create_and_wait(client: &Client, flags: &CreateFlags, wait: &WaitArgs) -> Result<()> {
+async fn create_and_wait(
+    client: &Client,
+    flags: &CreateFlags,
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     flags.check().map_err(Failure::usage)?;
     let mut spec = flags.spec();
     load_policy::check(&spec).map_err(Failure::usage)?;
@@ -98,10 +109,20 @@ async fn create_and_wait(client: &Client, flags: &CreateFlags, wait: &WaitArgs) 
     }
     let service = create(client, spec).await?;
     println!("{}", service.id);
-    follow(client, &service, Goal::Running, wait).await
+    follow_until(client, &service, Goal::Running, wait, until).await
 }
 
 async fn follow(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitArgs) -> Result<()> {
+    follow_until(client, service, goal, wait, WaitUntil::Monitored).await
+}
+
+async fn follow_until(
+    client: &Client,
+    service: &v1::Service,
+    goal: Goal,
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     if wait.detach {
         return Ok(());
     }
@@ -118,7 +139,7 @@ async fn follow(client: &Client, service: &v1::Service, goal: Goal, wait: &WaitA
         }
         return Ok(());
     }
-    progress::wait(client, service, goal, wait).await
+    progress::wait_until(client, service, goal, wait, until).await
 }
 
 fn waits_for_schedule(service: &v1::Service) -> bool {
@@ -185,7 +206,12 @@ async fn change_as(
     }
 }
 
-async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -> Result<()> {
+async fn scale(
+    client: &Client,
+    targets: &[(String, String)],
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     let mut counts = BTreeMap::new();
     for (name, count) in targets {
         let replicas: u32 = count
@@ -206,19 +232,25 @@ async fn scale(client: &Client, targets: &[(String, String)], wait: &WaitArgs) -
         changed.push(service);
     }
     for service in changed {
-        follow(client, &service, Goal::Running, wait).await?;
+        follow_until(client, &service, Goal::Running, wait, until).await?;
     }
     Ok(())
 }
 
-async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArgs) -> Result<()> {
+async fn update(
+    client: &Client,
+    name: &str,
+    flags: &UpdateFlags,
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     if flags.rollback {
         let spec = get(client, name).await?.spec.unwrap_or_default();
         if flags.changes(&spec) {
             return Err(Failure::usage("--rollback cannot be combined with other changes")
                 .next(format!("run swarmctl service rollback {name} first, then apply the other changes")));
         }
-        return rollback(client, name, None, wait).await;
+        return rollback(client, name, None, wait, until).await;
     }
     let mut without_effect = Vec::new();
     let edit = |spec: &mut v1::ServiceSpec| {
@@ -230,7 +262,7 @@ async fn update(client: &Client, name: &str, flags: &UpdateFlags, wait: &WaitArg
     println!("{name}");
     relocate::tell_of_constraints(client, &service).await?;
     let goal = if is_updating(&service) { Goal::Updated } else { Goal::Running };
-    follow(client, &service, goal, wait).await
+    follow_until(client, &service, goal, wait, until).await
 }
 
 /// Has a service run an image: in all slots at once, as fast as they are healthy, and back by itself if they are not.
@@ -260,7 +292,13 @@ pub async fn deploy(client: &Client, name: &str, image: &str, wait: &WaitArgs) -
     follow(client, &service, goal, wait).await
 }
 
-async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs) -> Result<()> {
+async fn rollback(
+    client: &Client,
+    name: &str,
+    to: Option<u64>,
+    wait: &WaitArgs,
+    until: WaitUntil,
+) -> Result<()> {
     let service = get(client, name).await?;
     let version = service.meta.map_or(0, |meta| meta.version);
     let request =
@@ -275,7 +313,7 @@ async fn rollback(client: &Client, name: &str, to: Option<u64>, wait: &WaitArgs)
     {
         eprintln!("{}", update.message);
     }
-    match follow(client, &service, Goal::Updated, wait).await {
+    match follow_until(client, &service, Goal::Updated, wait, until).await {
         // Here it is what was asked for.
         Err(failure) if failure.code == Code::RolledBack => Ok(()),
         other => other,

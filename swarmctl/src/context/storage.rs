@@ -5,15 +5,19 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use clap::ValueEnum;
 use swarm_compose::text_file;
 use swarm_pki::OperatorCredentials;
 
 use super::{Entry, LOCAL, Remote, Target, socket};
+use crate::cli::WaitUntil;
 use crate::failure::{Failure, Result};
 use crate::parse::similar;
 use crate::ssh::Destination;
 
 const CURRENT: &str = "current";
+/// The extension of the file with a context's `--wait-until` setting.
+const WAIT_UNTIL: &str = "wait-until";
 /// A context's files have a few KiB.
 const MAX_FILE_BYTES: usize = 64 << 10;
 
@@ -151,11 +155,40 @@ impl Files {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(self.missing(name)),
             removed => removed?,
         }
-        match fs::remove_file(self.path(name, "pem")) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
+        remove_if_present(&self.path(name, "pem"))?;
+        self.set_wait_until(name, None)?;
         if self.current()?.as_deref() == Some(name) { self.set_current(None) } else { Ok(()) }
+    }
+
+    /// The context's default for `--wait-until`.
+    ///
+    /// # Errors
+    /// The file cannot be read, or its value is invalid.
+    pub fn wait_until(&self, name: &str) -> Result<Option<WaitUntil>> {
+        let path = self.path(name, WAIT_UNTIL);
+        // Commands on the local socket work with an inaccessible home directory, e.g. after `sudo -u`.
+        if !path.exists() {
+            return Ok(None);
+        }
+        let parse = |text: String| {
+            WaitUntil::from_str(text.trim(), false).map_err(|_| {
+                Failure::failed(format!("invalid value {:?} in {}", text.trim(), path.display()))
+                    .next(format!("swarmctl context update {name} --wait-until ready|monitored"))
+            })
+        };
+        read(&path)?.map(parse).transpose()
+    }
+
+    /// `None` removes the setting.
+    ///
+    /// # Errors
+    /// The file cannot be written or removed.
+    pub fn set_wait_until(&self, name: &str, until: Option<WaitUntil>) -> Result<()> {
+        let file = Path::new("contexts").join(format!("{name}.{WAIT_UNTIL}"));
+        match until {
+            Some(until) => self.write(&file, &format!("{}\n", until.name())),
+            None => remove_if_present(&self.0.join(file)),
+        }
     }
 
     /// A secret of this user on this machine, made when it is first asked for. See `image build`.
@@ -220,6 +253,13 @@ pub fn check_name(name: &str) -> Result<()> {
         "a name must have at most 63 letters, digits, '-' or '_'; {LOCAL:?} is reserved for the \
              local swarmd"
     )))
+}
+
+fn remove_if_present(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

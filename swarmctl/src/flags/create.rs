@@ -108,7 +108,7 @@ mod tests {
         let line = "swarmctl service create --name web alpine ls -d --name x -H unix:///x -e A=1";
         let cli = Cli::parse_from(line.split(' '));
         let Command::Service(command) = cli.command else { panic!("another command") };
-        let ServiceCommand::Create { flags, wait } = *command else { panic!("another command") };
+        let ServiceCommand::Create { flags, wait, .. } = *command else { panic!("another command") };
         let container = flags.spec().task.and_then(|task| task.container).unwrap_or_default();
         assert_eq!((flags.image(), flags.name.as_deref()), ("alpine", Some("web")));
         assert_eq!(container.args.join(" "), "ls -d --name x -H unix:///x -e A=1");

@@ -148,13 +148,27 @@ impl Picture {
 
     /// Whether every slot is as it should be at the first attempt, and no old task is left.
     pub fn is_up(&self) -> bool {
-        let has_restarted =
-            |task: &v1::Task| task.restarts > 0 || restarts(task).is_some_and(|it| it.count > 0);
         let is_failing = self.service.update.as_ref().is_some_and(|update| {
             matches!(update.state(), State::Paused | State::RollbackStarted | State::RollbackPaused)
         });
         self.is_stopped()
             || !is_failing && self.whole() && !self.slots().into_iter().flatten().any(has_restarted)
+    }
+
+    /// Whether the change that returned `changed` is complete apart from its monitor period: all slots are ready, no old
+    /// task is left, and no task of that change has restarted.
+    pub fn is_ready_after(&self, changed: &v1::Service) -> bool {
+        let is_rollback = |service: &v1::Service| {
+            service.update.as_ref().is_some_and(|it| it.state() == State::RollbackStarted)
+        };
+        let since = changed.meta.map_or(0, |meta| meta.updated_at);
+        let is_suspect =
+            |task: &v1::Task| has_restarted(task) && task.meta.is_none_or(|it| it.created_at >= since);
+        // During an automatic rollback, the ready tasks are those of the previous version.
+        (is_rollback(changed) || !is_rollback(&self.service))
+            && self.canary_message().is_none()
+            && self.whole()
+            && !self.slots().into_iter().flatten().any(is_suspect)
     }
 
     /// Its tasks are to end.
@@ -443,6 +457,10 @@ fn restarts(task: &v1::Task) -> Option<v1::ContainerRestarts> {
     task.status.as_ref()?.restarts
 }
 
+fn has_restarted(task: &v1::Task) -> bool {
+    task.restarts > 0 || restarts(task).is_some_and(|it| it.count > 0)
+}
+
 fn wanted(task: &v1::Task) -> bool {
     task.desired <= v1::DesiredState::Running as i32
 }
@@ -505,6 +523,34 @@ mod tests {
         let world = world.task(2, v1::TaskState::Running, "", 0);
         assert_eq!(world.verdict(Duration::from_secs(4)), Verdict::Going);
         assert_eq!(world.verdict(Duration::from_secs(6)), Verdict::Reached);
+    }
+
+    #[test]
+    fn a_change_is_ready_when_its_own_tasks_run_at_the_first_attempt() {
+        use v1::TaskState::{Running, Starting};
+        let update = |state: State| Some(v1::UpdateStatus { state: state as i32, ..Default::default() });
+        let (updating, rollback) = (update(State::Updating), update(State::RollbackStarted));
+        let canary = updating.clone().map(|it| v1::UpdateStatus { canary: Some(Default::default()), ..it });
+        let outdated = updating.clone().map(|it| v1::UpdateStatus { to_revision: 2, ..it });
+        // The second task is created at the time that equals its restart count.
+        let cases = [
+            ("created", Running, 0, 0, &None, &None, true),
+            ("one task is not ready", Starting, 0, 0, &None, &None, false),
+            ("a new task restarted", Running, 1, 1, &None, &None, false),
+            ("an older task restarted", Running, 1, 2, &None, &None, true),
+            ("updated", Running, 0, 0, &updating, &updating, true),
+            ("old tasks still run", Running, 0, 0, &outdated, &outdated, false),
+            ("canary step", Running, 0, 0, &updating, &canary, false),
+            ("automatic rollback", Running, 0, 0, &updating, &rollback, false),
+            ("requested rollback", Running, 0, 0, &rollback, &rollback, true),
+        ];
+        for (case, state, restarts, updated_at, requested, current, is_ready) in cases {
+            let mut world = World::new(2).task(1, Running, "", 0).task(2, state, "", restarts);
+            world.0.service.update.clone_from(current);
+            let meta = Some(v1::Meta { updated_at, ..Default::default() });
+            let changed = v1::Service { meta, update: requested.clone(), ..Default::default() };
+            assert_eq!(world.0.is_ready_after(&changed), is_ready, "{case}");
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod moves;
 pub mod network;
 pub mod node_loss;
 pub mod overview;
+pub mod ready;
 pub mod scheduler;
 pub mod secret;
 pub mod shop;

@@ -4,7 +4,7 @@ use clap::{Parser, Subcommand};
 use swarm_runtime::allocator::Allocator;
 use swarm_tests::bench::{
     balance, build, commit, docker_api, exec, failover, fleet, idle, ingress, moves, network, node_loss,
-    overview, scheduler, secret, shop, spread, start, store, submit, up, volume,
+    overview, ready, scheduler, secret, shop, spread, start, store, submit, up, volume,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -67,6 +67,8 @@ enum Benchmark {
     Steady(fleet::steady::Options),
     /// `up` of many services of which nothing has changed, or of five services against Docker Compose (root)
     Up(up::Options),
+    /// `service create` and `update` of three replicas with `--wait-until ready`, against Docker Swarm (root)
+    Ready(ready::Options),
     /// The example's shop under load: deployments, lost hosts, a move of its database, a power cut; lost orders (root)
     Shop(shop::Options),
     #[command(hide = true)]
@@ -111,6 +113,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Ingress(options) => ingress::run(options)?,
         Benchmark::Steady(options) => fleet::steady::run(options)?,
         Benchmark::Up(options) => up::run(options)?,
+        Benchmark::Ready(options) => ready::run(options)?,
         Benchmark::Shop(options) => shop::run(options)?,
         Benchmark::FleetManager(options) => return fleet::serve(options),
     };
