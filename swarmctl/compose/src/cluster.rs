@@ -104,6 +104,8 @@ pub enum NoteSubject {
     /// A section of the Compose file, e.g. `services.web`, or `services` if several services are involved.
     Section(String),
     DataLoss,
+    /// An option that is probably ignored by mistake. No deployment shows such an option as a change.
+    Mistake,
 }
 
 /// What lies at a path where the command is typed, and what it is for a cluster.
@@ -195,6 +197,12 @@ impl Stack {
     pub fn new(project: &Project, around: &dyn Surroundings) -> Result<Self, Error> {
         let inactive = project.disabled.keys().map(|name| format!("{}_{name}", project.name)).collect();
         let mut stack = Self { inactive, ..Self::default() };
+        stack.notes.extend(project.misplaced.iter().map(|option| Note {
+            place: option.place.clone(),
+            key: option.key.clone(),
+            text: format!("ignored at {}; {}", option.place, option.fix),
+            subject: NoteSubject::Mistake,
+        }));
         let shared = Rc::new(shared_objects::read(project, &mut stack)?);
         let tree = LocalTree::new(project, around);
         let groups = placement_groups::find(project, &shared, &tree, &mut stack.notes);

@@ -21,6 +21,7 @@ mod yaml;
 // What it means.
 mod keys;
 pub mod load_policy_syntax;
+mod misplaced_options;
 pub mod route_syntax;
 mod shell_words;
 mod units;

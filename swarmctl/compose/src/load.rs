@@ -10,6 +10,7 @@ use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::{Filler, Variables};
 use crate::keys::{APPLICATION, SERVICE};
+use crate::misplaced_options::{self, Misplaced};
 use crate::value_kind::{Kind, Scope};
 use crate::yaml_node::{Map, Node, Replaces, Value, settle};
 use crate::{dotenv, paths, yaml};
@@ -32,6 +33,7 @@ pub struct Loader<'a> {
     pub budget: Budget,
     /// Variables that have no value, and no default.
     pub unset: RefCell<BTreeSet<String>>,
+    pub misplaced: RefCell<Vec<Misplaced>>,
 }
 
 /// The services of a file, as they stand there.
@@ -107,6 +109,9 @@ impl<'a> Loader<'a> {
     fn documents(&self, file: &Text, scope: &Scope<'_>) -> Result<Vec<Node>, Error> {
         let mut documents = self.raw_documents(file)?;
         documents.iter_mut().try_for_each(|document| self.fill(document, scope))?;
+        documents
+            .iter()
+            .for_each(|document| misplaced_options::find(document, &mut self.misplaced.borrow_mut()));
         Ok(documents)
     }
 

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::interpolate::Variables;
 use crate::keys::APPLICATION;
 use crate::load::{Loader, Text};
+use crate::misplaced_options::Misplaced;
 use crate::value_kind::{Form, Printed, Scope};
 use crate::yaml_node::{Map, Node, Value};
 use crate::{contradictions, environment, implied_defaults, paths, references};
@@ -54,6 +55,8 @@ pub struct Project {
     pub variables: Variables,
     /// Those that have no value and no default: they are empty.
     pub unset: BTreeSet<String>,
+    /// `x-swarm` options that have no effect where they are.
+    pub(crate) misplaced: Vec<Misplaced>,
 }
 
 /// Reads an application.
@@ -66,6 +69,7 @@ pub fn open(request: &Request, files: &dyn Files) -> Result<Project, Error> {
         directory: request.directory.clone(),
         budget: Budget::default(),
         unset: RefCell::default(),
+        misplaced: RefCell::default(),
     };
     let found = Found::new(request, &loader)?;
     let budget = &loader.budget;
@@ -84,6 +88,7 @@ pub fn open(request: &Request, files: &dyn Files) -> Result<Project, Error> {
         directory: scope.directory,
         variables: scope.variables,
         unset: BTreeSet::new(),
+        misplaced: loader.misplaced.take(),
     };
     project.apply_profiles();
     contradictions::check(&mut project)?;

@@ -5,6 +5,7 @@ use swarm_tests::e2e::{Cluster, busybox_image};
 const LOGGING: &str = "web.logging: ignored";
 const UPLOAD: &str = "./web.conf: uploaded with each deployment";
 const ALIAS: &str = "worker.container_name: used as a network alias";
+const MISPLACED: &str = "worker.deploy.x-swarm: ignored at ";
 const DATA_LOSS: &str = "changes to it are lost";
 
 fn compose(version: u32, worker_keys: &str) -> String {
@@ -40,7 +41,7 @@ fn up_prints_a_note_once_and_a_data_loss_warning_every_time() {
         arguments.extend_from_slice(flags);
         let output = cluster.ctl(&arguments);
         assert_eq!(output.code, 0, "{output:?}");
-        for note in [LOGGING, UPLOAD, ALIAS, DATA_LOSS] {
+        for note in [LOGGING, UPLOAD, ALIAS, MISPLACED, DATA_LOSS] {
             assert_eq!(output.stderr.contains(note), expected.contains(&note), "{note}: {output:?}");
         }
     };
@@ -63,5 +64,12 @@ fn up_prints_a_note_once_and_a_data_loss_warning_every_time() {
     check_up(&[], &[ALIAS, DATA_LOSS]);
 
     check_up(&["--dry-run"], &[LOGGING, UPLOAD, ALIAS, DATA_LOSS]);
+
+    // A misplaced option changes nothing, and still gets its note.
+    write(
+        "compose.yml",
+        &compose(2, "container_name: queue\n    deploy: {x-swarm: {keep_unhealthy: false}}"),
+    );
+    check_up(&["--quiet"], &[MISPLACED, DATA_LOSS]);
     cluster.finish();
 }

@@ -1,11 +1,14 @@
 //! `x-swarm` of a service: what Compose has no key for.
 
-use swarm_model::{DockerApiAccess, OnNodeLoss, Overlap, PortSpec, Schedule, SessionAffinity, Traffic};
+use swarm_model::{
+    DockerApiAccess, OnNodeLoss, Overlap, PortSpec, ReadinessPolicy, Schedule, SessionAffinity, Traffic,
+};
 
 use super::draft::Draft;
 use super::{load_policy, routes};
 use crate::error::Error;
-use crate::load_policy_syntax::scaling_to_zero;
+use crate::load_policy_syntax::{duration, scaling_to_zero};
+use crate::misplaced_options::OPTIONS;
 use crate::yaml_node::{Node, Value};
 
 /// `ours` is the `x-swarm` key of `service`.
@@ -22,6 +25,7 @@ pub fn apply(ours: &Node, service: &Node, draft: &mut Draft) -> Result<(), Error
             "routes" => routes::apply(node, service, draft),
             "autoscale" => load_policy::autoscale(node, &mut draft.member.spec),
             "canary" => load_policy::canary(node).map(|policy| draft.member.spec.canary = Some(policy)),
+            "readiness" => readiness(node).map(|policy| draft.member.spec.readiness = policy),
             "idle" => Err(scaling_to_zero().at(&node.place)),
             "session_affinity" => {
                 let affinities = [("none", SessionAffinity::None), ("client-ip", SessionAffinity::ClientIp)];
@@ -42,10 +46,7 @@ pub fn apply(ours: &Node, service: &Node, draft: &mut Draft) -> Result<(), Error
             }
             "keep_unhealthy" => switch(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => switch(node).map(|is_set| draft.member.spec.task.restart.in_place = is_set),
-            _ => Err(node.error("is an unknown key").advice(
-                "valid keys: schedule, ports, routes, autoscale, canary, session_affinity, on_node_loss, \
-                     keep_unhealthy, restart_in_place, docker_api",
-            )),
+            _ => Err(node.error("is an unknown key").advice(format!("valid keys: {}", OPTIONS.join(", ")))),
         };
         set.map_err(|error| error.within(key))?;
     }
@@ -57,6 +58,21 @@ pub fn switch(node: &Node) -> Result<bool, Error> {
         Value::Bool(value) => Ok(value),
         _ => one_of(node, &[("true", true), ("false", false)]),
     }
+}
+
+fn readiness(node: &Node) -> Result<ReadinessPolicy, Error> {
+    let (known, mut policy) = ("valid keys: timeout, ports", ReadinessPolicy::default());
+    for (key, node) in node.map().ok_or_else(|| node.error("must be a mapping").advice(known))? {
+        let set = match key.as_str() {
+            "timeout" => duration(&node.shown().unwrap_or_else(|| node.is_what()))
+                .map(|timeout| policy.timeout = Some(timeout))
+                .map_err(|error| error.at(&node.place)),
+            "ports" => switch(node).map(|checks| policy.skips_ports = !checks),
+            _ => Err(node.error("is an unknown key").advice(known)),
+        };
+        set.map_err(|error| error.within(key))?;
+    }
+    Ok(policy)
 }
 
 fn schedule(node: &Node) -> Result<Schedule, Error> {

@@ -6,7 +6,7 @@ use crate::budget::Budget;
 use crate::error::Error;
 use crate::interpolate::Variables;
 use crate::yaml_node::{Map, Node, Replaces, Value};
-use crate::{paths, shell_words, units};
+use crate::{misplaced_options, paths, shell_words, units};
 
 /// What a file is read with.
 #[derive(Clone)]
@@ -210,10 +210,10 @@ fn object(keys: &'static [Key], map: Map, scope: &Scope<'_>) -> Result<Map, Erro
 
 fn unknown(keys: &'static [Key], name: &str, node: &Node) -> Error {
     let near = keys.iter().map(|key| (strsim::damerau_levenshtein(key.name, name), key.name)).min();
-    let advice = match near {
+    let advice = misplaced_options::advice(name, node).unwrap_or_else(|| match near {
         Some((1..=2, near)) => format!("did you mean {near}?"),
         _ => format!("remove the key, or rename it to x-{name} if another tool reads it"),
-    };
+    });
     node.error(format!("has the unknown key {name:?}")).advice(advice)
 }
 

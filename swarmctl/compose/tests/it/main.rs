@@ -6,6 +6,7 @@ mod cases;
 mod cluster;
 mod interface;
 mod load_policy;
+mod misplaced_options;
 mod peer;
 mod routes;
 

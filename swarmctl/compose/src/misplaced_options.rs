@@ -1,0 +1,143 @@
+//! Finds `x-swarm` options that are misplaced or misspelled. Compose ignores every `x-` key, so they would otherwise be
+//! dropped silently.
+
+use std::collections::BTreeSet;
+
+use crate::value_kind::is_extension;
+use crate::yaml_node::{Node, Place};
+
+/// The keys of a service's `x-swarm`.
+pub const OPTIONS: &[&str] = &[
+    "schedule",
+    "ports",
+    "routes",
+    "readiness",
+    "autoscale",
+    "canary",
+    "session_affinity",
+    "on_node_loss",
+    "keep_unhealthy",
+    "restart_in_place",
+    "docker_api",
+];
+/// Options that are also keys of Compose or of other tools' extensions, and so indicate nothing without `x-swarm`.
+const GENERIC_OPTIONS: [&str; 2] = ["ports", "schedule"];
+const EXTENSION: &str = "x-swarm";
+/// Edits by which a misspelling may differ from [`EXTENSION`].
+const MAX_TYPOS: usize = 2;
+/// Findings per project.
+const MAX_FINDINGS: usize = 20;
+
+#[derive(Debug, Clone)]
+pub struct Misplaced {
+    pub place: Place,
+    /// E.g. `services.web.deploy.x-swarm`.
+    pub key: String,
+    pub fix: String,
+}
+
+/// Adds the findings in one YAML document, in which aliases are already expanded.
+pub fn find(document: &Node, found: &mut Vec<Misplaced>) {
+    visit(document, document, &mut Vec::new(), found);
+}
+
+/// The fix for an unknown key, which is an error, if the key is meant for `x-swarm`.
+pub fn advice(name: &str, node: &Node) -> Option<String> {
+    if OPTIONS.contains(&name) && name != "ports" {
+        return Some(format!("move the key under the service's {EXTENSION}: `{EXTENSION}: {{{name}: …}}`"));
+    }
+    let advice = || format!("write {EXTENSION}, in lowercase and directly under the service");
+    (is_misspelling(name, node) || prefixed_option(name).is_some()).then(advice)
+}
+
+fn visit<'a>(document: &Node, node: &'a Node, path: &mut Vec<&'a str>, found: &mut Vec<Misplaced>) {
+    node.list().iter().for_each(|item| visit(document, item, path, found));
+    for (name, value) in node.map().into_iter().flatten() {
+        // The entries of a top-level section have names that the author chose, and are not extensions.
+        if path.len() == 1 || !is_extension(name) {
+            path.push(name);
+            visit(document, value, path, found);
+            path.pop();
+        } else if found.len() < MAX_FINDINGS
+            && let Some(fix) = fix(path, name, value)
+            && found.iter().all(|other| other.place != value.place)
+            && !(path.is_empty() && is_used_as_anchor(document, value))
+        {
+            let key = [&path[..], &[name]].concat().join(".");
+            found.push(Misplaced { place: value.place.clone(), key, fix });
+        }
+    }
+}
+
+/// `None`: the extension `name` under `path` is in effect, or is meant for another tool.
+fn fix(path: &[&str], name: &str, value: &Node) -> Option<String> {
+    let (service, is_in_place) = match path {
+        ["services", service, below @ ..] => (format!("services.{service}"), below.is_empty()),
+        _ => ("the service that it is for".to_owned(), false),
+    };
+    let bare_option = name.strip_prefix("x-").and_then(option).filter(|it| !GENERIC_OPTIONS.contains(it));
+    if let Some(option) = prefixed_option(name).or(bare_option.filter(|_| path.first() == Some(&"services")))
+    {
+        return Some(format!("write `{EXTENSION}: {{{option}: …}}` directly under {service}"));
+    }
+    if children(value).next().is_none() || !is_misspelling(name, value) {
+        return None;
+    }
+    match (name == EXTENSION, is_in_place) {
+        (true, true) => None,
+        (true, false) => Some(format!("move it directly under {service}")),
+        (false, true) => Some(format!("rename it to {EXTENSION}")),
+        (false, false) => Some(format!("rename it to {EXTENSION} and move it directly under {service}")),
+    }
+}
+
+/// Whether the key is meant as `x-swarm`. A name that is only similar counts if the value contains an option.
+fn is_misspelling(name: &str, value: &Node) -> bool {
+    let (name, wanted) = (letters(name), letters(EXTENSION));
+    let typos = strsim::damerau_levenshtein(&name, &wanted);
+    let resembles =
+        |key: &String, option: &&str| strsim::damerau_levenshtein(&letters(key), &letters(option)) <= 1;
+    // Two edits also lead to ordinary words, e.g. `x-alarm`.
+    let is_evidence = |option: &&&str| typos <= 1 || !GENERIC_OPTIONS.contains(option);
+    let mut keys = value.map().into_iter().flat_map(|map| map.keys());
+    let is_similar = typos <= MAX_TYPOS || name.starts_with(&wanted);
+    typos == 0
+        || is_similar && keys.any(|key| OPTIONS.iter().filter(is_evidence).any(|it| resembles(key, it)))
+}
+
+/// The option in a key such as `x-swarm.routes` or `x-swarm-routes`.
+fn prefixed_option(name: &str) -> Option<&'static str> {
+    option(letters(name).strip_prefix(&letters(EXTENSION))?)
+}
+
+fn option(name: &str) -> Option<&'static str> {
+    OPTIONS.iter().copied().find(|option| letters(option) == letters(name))
+}
+
+/// Drops case and separators.
+fn letters(name: &str) -> String {
+    name.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase()).collect()
+}
+
+/// Whether an alias copied a part of a top-level block into a section. A copy keeps the place of its original.
+fn is_used_as_anchor(document: &Node, block: &Node) -> bool {
+    let mut places = BTreeSet::new();
+    any_below(block, &mut |node| {
+        places.insert((node.place.line, node.place.column));
+        false
+    });
+    let mut sections = document.map().into_iter().flatten().filter(|(name, _)| !is_extension(name));
+    // The alias of a scalar gets the place of its own key, so its use cannot be seen.
+    places.is_empty()
+        || sections.any(|(_, section)| {
+            any_below(section, &mut |it| places.contains(&(it.place.line, it.place.column)))
+        })
+}
+
+fn any_below(node: &Node, matches: &mut impl FnMut(&Node) -> bool) -> bool {
+    children(node).any(|child| matches(child) || any_below(child, matches))
+}
+
+fn children(node: &Node) -> impl Iterator<Item = &Node> {
+    node.map().into_iter().flat_map(|map| map.values()).chain(node.list())
+}
