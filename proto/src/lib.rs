@@ -19,6 +19,7 @@ pub const NO_MANAGER_TRAILER: &str = "swarm-no-manager";
 pub mod convert;
 mod labels;
 pub mod legacy;
+mod revision_status;
 
 pub mod backup;
 pub mod task_stream;

@@ -15,6 +15,9 @@ pub enum Failure {
     CommandNotFound { command: String, reason: String },
     #[error("cannot execute {command:?}: {reason}")]
     NotExecutable { command: String, reason: String },
+    /// The host could not execute the command at this moment, e.g. for lack of memory.
+    #[error("cannot execute {command:?}: {reason}")]
+    ExecUnavailable { command: String, reason: String },
     #[error("user {user:?}: {reason}")]
     User { user: String, reason: String },
     #[error("working directory {path:?}: {reason}")]
@@ -50,7 +53,7 @@ impl Failure {
     pub(crate) fn shell_code(&self) -> i32 {
         match self {
             Self::CommandNotFound { .. } => 127,
-            Self::NotExecutable { .. } => 126,
+            Self::NotExecutable { .. } | Self::ExecUnavailable { .. } => 126,
             Self::User { .. }
             | Self::Workdir { .. }
             | Self::Image { .. }

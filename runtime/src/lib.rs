@@ -41,6 +41,7 @@ mod hung_paths;
 mod process;
 mod shared_directories;
 mod signal;
+mod start_inputs;
 mod sys;
 
 pub use cgroup::{CgroupError, Usage};
@@ -62,4 +63,5 @@ pub use spec::{
     ContainerSpec, CopySpec, DEFAULT_PIDS_LIMIT, Device, EtcFiles, ExecSpec, Hook, Hooks, IfMissing,
     InvalidSpec, Mount, Network, Resources, Ulimit, WindowSize,
 };
+pub use start_inputs::StartInputs;
 pub use sys::has_mount_setattr;

@@ -353,7 +353,9 @@ fn write_config(bundle: &Path) -> anyhow::Result<i32> {
 fn words(error: &anyhow::Error) -> String {
     let known = match error.downcast_ref() {
         Some(oci::Error::Failed(Failure::CommandNotFound { .. })) => ": executable file not found in $PATH",
-        Some(oci::Error::Failed(Failure::NotExecutable { .. })) => ": permission denied",
+        Some(oci::Error::Failed(Failure::NotExecutable { .. } | Failure::ExecUnavailable { .. })) => {
+            ": permission denied"
+        }
         _ => "",
     };
     format!("{error:#}{known}")

@@ -20,6 +20,7 @@ use swarm_model::{
     Timestamp,
 };
 
+use crate::port_watch::Listeners;
 use crate::readiness::{Check, Occasion, Probe, ProbeResult, Readiness};
 use crate::restarts::Restarts;
 use crate::task_files::TaskFile;
@@ -125,12 +126,22 @@ pub struct TaskRecord {
     pub readiness: Option<Box<Readiness>>,
     #[serde(default, skip_serializing_if = "Restarts::is_empty")]
     pub restarts: Restarts,
+    /// The task has required ports, and has not been running since its container was prepared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_ports: bool,
 }
 
 impl TaskRecord {
     /// The record of a task that has not started.
     pub fn new(assignment: Arc<Assignment>) -> Self {
-        Self { assignment, ended: None, stopping_since: None, readiness: None, restarts: Restarts::default() }
+        Self {
+            assignment,
+            ended: None,
+            stopping_since: None,
+            readiness: None,
+            restarts: Restarts::default(),
+            awaits_ports: false,
+        }
     }
 }
 
@@ -241,6 +252,12 @@ pub enum Event {
         occasion: Occasion,
         result: ProbeResult,
     },
+    /// Answers [`Operation::FindListeners`].
+    ListenersFound {
+        task: TaskId,
+        pid: u32,
+        found: Listeners,
+    },
     /// An operator asks for a restart in place.
     RestartRequested {
         task: TaskId,
@@ -314,6 +331,8 @@ pub enum StartFailure {
     Refused(String),
     /// The task is a sidecar, and the container of its primary task is not running.
     NoPrimary(String),
+    /// The command is missing or cannot be executed, or the user does not exist, and no shared mount can change that.
+    Unstartable(String),
     /// Anything else: the image, the command, the host.
     Failed(String),
 }
@@ -401,6 +420,11 @@ pub enum Operation {
         assignment: Arc<Assignment>,
         occasion: Occasion,
         probe: Probe,
+    },
+    /// List the TCP listeners of the container whose init process has this PID.
+    FindListeners {
+        assignment: Arc<Assignment>,
+        pid: u32,
     },
     /// End that probe, with everything that it started.
     EndProbe {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use swarm_model::{Assignment, DesiredState, TaskState, TaskStatus, Timestamp};
 
 use crate::interface::TaskRecord;
+use crate::port_watch::PortWatch;
 use crate::readiness::Readiness;
 use crate::restarts::Restarts;
 
@@ -104,6 +105,9 @@ pub(crate) struct Entry {
     pub stopping_since: Option<Timestamp>,
     /// What its container has to show beyond that it runs; `None`: nothing.
     pub readiness: Option<Box<Readiness>>,
+    pub ports: PortWatch,
+    /// As in [`TaskRecord`].
+    pub awaits_ports: bool,
     /// What went wrong while it was stopped; empty: nothing.
     pub complaint: String,
     /// Its container is being started with ports that it has no more.
@@ -131,6 +135,8 @@ impl Entry {
             failures: 0,
             stopping_since: record.stopping_since,
             readiness: record.readiness.clone(),
+            ports: PortWatch::default(),
+            awaits_ports: record.awaits_ports,
             complaint: String::new(),
             has_other_ports: false,
             restarts: record.restarts,
@@ -215,6 +221,7 @@ impl Entry {
             stopping_since: self.stopping_since,
             readiness,
             restarts: self.restarts,
+            awaits_ports: self.awaits_ports,
         }
     }
 }
@@ -232,6 +239,8 @@ pub(crate) fn status(state: TaskState, at: Timestamp) -> TaskStatus {
         health: None,
         ran: None,
         denied_registry: None,
+        is_unstartable: false,
+        ports: None,
         restarts: None,
     }
 }

@@ -342,7 +342,7 @@ impl Query for ReadSecret {
 
     fn answer(self, input: &QueryInput<'_>) -> Result<Content, ApiError> {
         let secret = lookup::file(input.store, FileKind::Secret, &self.0)?;
-        Ok(secret.versions.last_key_value().map(|(_, version)| version.content.clone()).unwrap_or_default())
+        Ok(secret.at(0).map(|(_, version)| version.content.clone()).unwrap_or_default())
     }
 }
 
@@ -403,7 +403,12 @@ fn images_on(store: &Store, node: NodeId) -> impl Iterator<Item = &ImageRef> {
         tasks.filter_map(|task| store.service_record(task.service)?.service.revisions.get(&task.revision));
     let coming = store.volumes().filter(move |it| it.moving.as_ref().is_some_and(|moving| moving.to == node));
     let coming = coming.flat_map(|volume| store.services_mounting(&volume.name));
-    specs.chain(coming.map(|service| &service.spec)).map(|spec| &spec.task.container.image)
+    // A node pulls the next image before its old task stops.
+    let next = store
+        .tasks_on_node(node)
+        .filter(|task| task.is_live())
+        .filter_map(|task| store.service(task.service));
+    specs.chain(coming.chain(next).map(|service| &service.spec)).map(|spec| &spec.task.container.image)
 }
 
 /// Which of a node's tasks may go on writing to storage that several nodes share. The lease counts from when this is asked: a

@@ -25,8 +25,8 @@ impl Files for Operations {
     async fn get(&self, request: Request<v1::GetFileRequest>) -> Reply<v1::FileObject> {
         let request = request.into_inner();
         let found = self.query(GetFile(kind(request.kind())?, request.file)).await?;
-        let newest = found.file.versions.values().next_back().filter(|_| found.file.kind == FileKind::Config);
-        let content = newest.map(|version| version.content.0.clone()).unwrap_or_default();
+        let current = found.file.at(0).filter(|_| found.file.kind == FileKind::Config);
+        let content = current.map(|(_, version)| version.content.0.clone()).unwrap_or_default();
         Ok(Response::new(v1::FileObject { content, ..view(&found) }))
     }
 
@@ -54,7 +54,7 @@ impl Operations {
     /// The update's version check covers a change after this one.
     async fn check_content(&self, query: GetFile, expected: &Content) -> Result<(), Status> {
         let file = self.query(query).await?.file;
-        if file.at(0).is_some_and(|(_, newest)| newest.content == *expected) {
+        if file.at(0).is_some_and(|(_, current)| current.content == *expected) {
             return Ok(());
         }
         let (kind, name) = (file.kind, &file.name);
@@ -94,5 +94,6 @@ fn view(FileView { file, used_by }: &FileView) -> v1::FileObject {
         used_by: used_by.clone(),
         content: bytes::Bytes::new(),
         is_template: file.is_template(),
+        current_version: file.current(),
     }
 }

@@ -6,8 +6,9 @@ use swarm_manager_core::api::{
     ChangeAct, CreateFile, DeployStack, DeploymentView, GetStack, ListStacks, RemoveStack, RollbackStack,
     StackChange, StackSpec, StackView,
 };
-use swarm_model::{Actor, FileKind, StackRevision, StackState, legacy_text};
+use swarm_model::{FileKind, RevisionOutcome, Stack, StackRevision, StackState, legacy_text};
 use swarm_proto::v1;
+use swarm_proto::v1::stack::revision::Outcome;
 use swarm_proto::v1::stacks_server::Stacks;
 use tonic::{Request, Response, Status};
 
@@ -157,19 +158,35 @@ fn stack(view: &StackView) -> v1::Stack {
         failed_service: Some(
             legacy_text::failed_service(&stack.status.message).unwrap_or_default().to_owned(),
         ),
-        revisions: stack.revisions.iter().map(|(number, it)| revision(*number, it)).collect(),
+        revisions: stack.revisions.iter().map(|(number, it)| revision(stack, *number, it)).collect(),
     }
 }
 
-fn revision(number: u64, revision: &StackRevision) -> v1::stack::Revision {
+fn revision(stack: &Stack, number: u64, revision: &StackRevision) -> v1::stack::Revision {
+    let is_automatic_rollback = stack.is_automatic_rollback(number);
+    let author = revision.by.as_ref().filter(|_| !is_automatic_rollback);
+    let rollback = if is_automatic_rollback { "automatic rollback" } else { "rollback" };
+    let (outcome, reason) = match stack.outcome(number) {
+        None if number == stack.revision => (Outcome::Deploying, String::new()),
+        None => (Outcome::Unknown, String::new()),
+        Some(RevisionOutcome::Succeeded) => (Outcome::Succeeded, String::new()),
+        Some(RevisionOutcome::Failed { reason }) => (Outcome::Failed, reason),
+        Some(RevisionOutcome::Superseded { during_canary: false }) => (Outcome::Superseded, String::new()),
+        Some(RevisionOutcome::Superseded { during_canary: true }) => {
+            (Outcome::SupersededDuringCanary, String::new())
+        }
+    };
     v1::stack::Revision {
         number,
         at: revision.at.as_micros(),
-        by: revision.by.as_ref().map(|Actor { name, .. }| name.clone()).unwrap_or_default(),
+        by: author.map(|actor| actor.name.clone()).unwrap_or_default(),
         summary: match revision.back_to {
-            Some(before) if revision.summary.is_empty() => format!("rollback to revision {before}"),
-            Some(before) => format!("rollback to revision {before}: {}", revision.summary),
+            Some(before) if revision.summary.is_empty() => format!("{rollback} to revision {before}"),
+            Some(before) => format!("{rollback} to revision {before}: {}", revision.summary),
             None => revision.summary.clone(),
         },
+        outcome: outcome.into(),
+        reason,
+        is_automatic_rollback,
     }
 }

@@ -169,6 +169,7 @@ mod tests {
             reason: String::new(),
             at: Timestamp::ZERO,
             ran_since: None,
+            is_unstartable: false,
         });
         let task = Task {
             id: TaskId::from_u128(id),
@@ -187,6 +188,7 @@ mod tests {
             given_names: [].into(),
             networks: [].into(),
             network_of: None,
+            inherited_ports: [].into(),
             outcome,
         };
         let status = TaskStatus {
@@ -200,6 +202,8 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            is_unstartable: false,
+            ports: None,
             restarts: None,
         };
         TaskView {

@@ -32,6 +32,12 @@ pub struct FileObject {
     pub labels: BTreeMap<String, String>,
     /// By number, from 1 on.
     pub versions: BTreeMap<u64, FileVersion>,
+    /// An earlier version that a stack deployment or rollback returned to. It stands in for the newest one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<u64>,
+    /// `secret update` or `config update` created the newest version of a stack's file. The next deployment sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rotated: bool,
 }
 
 /// What is in a file since an update of it.
@@ -62,7 +68,7 @@ pub struct FileUse {
 pub struct FileKey {
     pub kind: FileKind,
     pub name: String,
-    /// Filled in by the managers; 0: the newest one.
+    /// Filled in by the managers; 0: the current one.
     pub version: u64,
 }
 
@@ -119,14 +125,20 @@ impl FileObject {
         self.versions.last_key_value().map_or(0, |(number, _)| *number)
     }
 
-    /// Whether what takes the place of its content is a template, too.
-    pub fn is_template(&self) -> bool {
-        self.versions.last_key_value().is_some_and(|(_, version)| version.is_template)
+    /// The version for every reader that names none.
+    pub fn current(&self) -> u64 {
+        self.restored.unwrap_or_else(|| self.newest())
     }
 
-    /// What who asks for a version gets: that one, or the one that took its place.
+    /// Whether what takes the place of its content is a template, too.
+    pub fn is_template(&self) -> bool {
+        self.at(0).is_some_and(|(_, version)| version.is_template)
+    }
+
+    /// What who asks for a version gets: that one, or the one that took its place. 0 is the current version.
     pub fn at(&self, version: u64) -> Option<(u64, &FileVersion)> {
-        let found = self.versions.range(version..).next().filter(|_| version > 0);
+        let version = if version == 0 { self.current() } else { version };
+        let found = self.versions.range(version..).next();
         found.or_else(|| self.versions.last_key_value()).map(|(number, found)| (*number, found))
     }
 

@@ -35,12 +35,14 @@ mod operator;
 mod placement;
 mod policy;
 mod port;
+mod readiness;
 mod resources;
 mod route;
 mod service;
 mod session;
 mod spec;
 mod stack;
+mod stack_history;
 mod task;
 mod task_state;
 mod template;
@@ -98,6 +100,7 @@ pub use port::{
     DataPort, FORMER_MANAGER_PORT, HostPort, MANAGER_PORT, MAX_BACKENDS, PortMode, PortNumbers, PortPolicy,
     PortRange, PortSpec, Protocol, SessionAffinity, Traffic,
 };
+pub use readiness::{PortStatus, ReadinessPolicy};
 pub use resources::{Limits, Resources};
 pub use route::{HostKeys, Route, RouteBackend, RouteTls, RoutedService, RoutesApplied, RoutesDelta};
 pub use service::{Service, ServiceSpec, UpdateState, UpdateStatus};
@@ -107,6 +110,7 @@ pub use session::{
 };
 pub use spec::{ContainerSpec, Device, ImageRef, Mount, MountKind, PullSource, SpecError, TaskSpec, Ulimit};
 pub use stack::{Stack, StackRevision, StackState, StackStatus, VolumeSpec};
+pub use stack_history::RevisionOutcome;
 pub use task::{ContainerRestarts, Outcome, Task, TaskStatus};
 pub use task_state::{DesiredState, StateOwner, TaskState};
 pub use template::{Lookup, TaskFacts, Template, TemplateError};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Actor, FileKey, NetworkSpec, ServiceSpec, Timestamp, VolumeScope};
+use crate::{Actor, FileKey, NetworkSpec, RevisionOutcome, ServiceSpec, Timestamp, VolumeScope};
 
 /// A stack as the managers hold it. Which objects belong to it their label says, [`Stack::LABEL`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Stack {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackRevision {
     pub at: Timestamp,
-    /// `None`: the managers went back to it.
+    /// `None` for an automatic rollback.
     pub by: Option<Actor>,
     /// What was changed, for the operator.
     pub summary: String,
@@ -42,6 +42,9 @@ pub struct StackRevision {
     pub volumes: BTreeMap<String, VolumeSpec>,
     /// Secrets and configs.
     pub files: Vec<FileKey>,
+    /// Recorded when the next revision replaces this one. Read it with [`Stack::outcome`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<RevisionOutcome>,
 }
 
 /// A volume as operators ask for it.
@@ -88,6 +91,8 @@ impl Stack {
     pub const PATH_LABEL: &str = "swarm.path";
     /// Revisions that `stack rollback` can return to.
     pub const MAX_REVISIONS: usize = 10;
+    /// The first state format that stores the outcomes of revisions, and the deployed versions of secrets and configs.
+    pub const HISTORY_FORMAT: u32 = 14;
 
     /// What is to be there; nothing once it is removed.
     pub fn current(&self) -> Option<&Arc<StackRevision>> {

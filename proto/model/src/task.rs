@@ -3,14 +3,15 @@
 //! With [`crate::RestartPolicy::in_place`], the agent restarts the task's container. The task then returns to
 //! [`TaskState::Starting`] with a higher [`ContainerRestarts::count`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DesiredState, GivenNames, HealthState, NetworkId, NodeId, ServiceId, TaskId, TaskState, Timestamp,
+    DesiredState, GivenNames, HealthState, NetworkId, NodeId, PortStatus, ServiceId, TaskId, TaskState,
+    Timestamp,
 };
 
 /// The replicated half: what was decided, and how it ended.
@@ -50,6 +51,9 @@ pub struct Task {
     /// Of a guest, its carrier: the task whose network it shares. Chosen when it is placed; `None`: there was none any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_of: Option<TaskId>,
+    /// The container ports on which its predecessor listened. The task must listen on them before it counts as running.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub inherited_ports: BTreeSet<u16>,
 }
 
 /// How a task ended.
@@ -66,6 +70,9 @@ pub struct Outcome {
     pub at: Timestamp,
     /// When it was first seen running; `None` if never.
     pub ran_since: Option<Timestamp>,
+    /// See [`TaskStatus::is_unstartable`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unstartable: bool,
 }
 
 /// The observed half: the newest report of the task's agent. Held by the leader, never replicated.
@@ -92,9 +99,16 @@ pub struct TaskStatus {
     /// Of a rejected task: the domain of the registry that denied access to the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub denied_registry: Option<String>,
+    /// The container did not start, and a retry cannot fix that: its command is missing or cannot be executed, or its
+    /// user does not exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unstartable: bool,
     /// `None`: the container has not exited under [`crate::RestartPolicy::in_place`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarts: Option<ContainerRestarts>,
+    /// `None`: the container is not running, or its agent is older than state format 14.
+    #[serde(skip)]
+    pub ports: Option<PortStatus>,
 }
 
 /// The in-place restarts of one task's container.
@@ -125,6 +139,8 @@ impl TaskStatus {
             health: None,
             ran: None,
             denied_registry: None,
+            is_unstartable: false,
+            ports: None,
             restarts: None,
         }
     }
@@ -139,6 +155,7 @@ impl From<&TaskStatus> for Outcome {
             reason: status.error.clone(),
             at: status.at,
             ran_since: None,
+            is_unstartable: status.is_unstartable,
         }
     }
 }

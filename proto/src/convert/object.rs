@@ -120,8 +120,10 @@ impl TryFrom<wire::TaskStatus> for model::TaskStatus {
             pid: Some(status.pid).filter(|pid| *pid != 0),
             ran: status.ran_micros.map(Duration::from_micros),
             health: health_state(status.health)?,
+            is_unstartable: status.is_unstartable,
             denied_registry: Some(bounded(status.denied_registry)).filter(|domain| !domain.is_empty()),
             restarts: status.restarts.map(Into::into),
+            ports: status.ports.map(TryInto::try_into).transpose()?,
         })
     }
 }
@@ -140,6 +142,8 @@ impl From<&model::TaskStatus> for wire::TaskStatus {
             health: wire_health_state(status.health),
             denied_registry: status.denied_registry.clone().unwrap_or_default(),
             restarts: status.restarts.map(Into::into),
+            ports: status.ports.as_ref().map(Into::into),
+            is_unstartable: status.is_unstartable,
         }
     }
 }
@@ -175,6 +179,8 @@ impl From<&model::Outcome> for wire::TaskStatus {
             health: wire_health_state(None),
             denied_registry: String::new(),
             restarts: None,
+            ports: None,
+            is_unstartable: outcome.is_unstartable,
         }
     }
 }

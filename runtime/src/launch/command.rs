@@ -25,18 +25,8 @@ pub struct Command {
 impl Command {
     pub fn new(args: &[String], environment: Vec<String>) -> Result<Self, Failure> {
         let command = args[0].clone();
-        let search_path = environment
-            .iter()
-            .rev()
-            .find_map(|entry| entry.strip_prefix("PATH="))
-            .unwrap_or(DEFAULT_PATH)
-            .to_owned();
-        let candidates = if command.contains('/') {
-            vec![command.clone()]
-        } else {
-            let directories = search_path.split(':').filter(|d| !d.is_empty());
-            directories.map(|directory| format!("{directory}/{command}")).collect()
-        };
+        let search_path = search_path(&environment).to_owned();
+        let candidates = candidates(&command, &search_path);
         Ok(Self {
             candidates: c_strings(candidates)?,
             arguments: c_strings(args.to_vec())?,
@@ -76,6 +66,19 @@ impl Command {
                     }
                 }
                 Err(Errno::ACCESS) => denied = Some(candidate.to_string_lossy().into_owned()),
+                Err(
+                    error @ (Errno::AGAIN
+                    | Errno::NOMEM
+                    | Errno::MFILE
+                    | Errno::NFILE
+                    | Errno::TXTBSY
+                    | Errno::IO),
+                ) => {
+                    return Failure::ExecUnavailable {
+                        command: self.command.clone(),
+                        reason: explain(error),
+                    };
+                }
                 Err(error) => return self.not_executable(&explain(error)),
                 Ok(never) => match never {},
             }
@@ -104,6 +107,19 @@ impl Command {
         let reason = format!("{reason}: no such file or directory");
         Failure::CommandNotFound { command: self.command.clone(), reason }
     }
+}
+
+pub fn search_path(environment: &[String]) -> &str {
+    environment.iter().rev().find_map(|entry| entry.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH)
+}
+
+/// The paths at which `command` is looked for, in order.
+pub fn candidates(command: &str, search_path: &str) -> Vec<String> {
+    if command.contains('/') {
+        return vec![command.to_owned()];
+    }
+    let directories = search_path.split(':').filter(|directory| !directory.is_empty());
+    directories.map(|directory| format!("{directory}/{command}")).collect()
 }
 
 fn errno(error: nix::errno::Errno) -> Errno {

@@ -5,7 +5,7 @@
 //! its own, so none is ever seen in the host's, and the memory that all this takes is gone when the command runs.
 
 pub(crate) mod blueprint;
-mod command;
+pub(crate) mod command;
 pub(crate) mod copy_files;
 mod detached_mounts;
 mod devices;

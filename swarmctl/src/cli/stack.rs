@@ -74,7 +74,7 @@ pub enum StackCommand {
         #[command(flatten)]
         lines: LogLines,
     },
-    /// Show the revisions of a stack and who deployed them
+    /// Show the revisions of a stack, who deployed them and whether they succeeded
     History {
         /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
@@ -86,7 +86,7 @@ pub enum StackCommand {
     Rollback {
         /// Stack name [default: the Compose project in this directory]
         name: Option<String>,
-        /// Revision to roll back to [default: the previous revision]
+        /// Revision to roll back to [default: the newest earlier revision that succeeded]
         #[arg(long, value_name = "REVISION")]
         to: Option<u64>,
         /// Only show what would change

@@ -117,8 +117,9 @@ async fn list(client: &Client, kind: v1::FileKind, args: &ListArgs) -> Result<()
     print(&rows, &args.format.format, &["ID", "NAME", "VERSION", "CREATED", "UPDATED", "USED BY"])
 }
 
-fn newest(file: &v1::FileObject) -> u64 {
-    file.versions.last().map_or(0, |version| version.number)
+fn current_version(file: &v1::FileObject) -> u64 {
+    let newest = file.versions.last().map_or(0, |version| version.number);
+    if file.current_version == 0 { newest } else { file.current_version }
 }
 
 fn row(file: &v1::FileObject, full: bool) -> Row {
@@ -126,7 +127,7 @@ fn row(file: &v1::FileObject, full: bool) -> Row {
     Row::default()
         .column("ID", "ID", short(&file.id, full))
         .column("NAME", "Name", file.name.clone())
-        .column("VERSION", "Version", newest(file))
+        .column("VERSION", "Version", current_version(file))
         .column("CREATED", "CreatedAt", ago(meta.created_at))
         .column("UPDATED", "UpdatedAt", ago(meta.updated_at))
         .column("USED BY", "UsedBy", file.used_by.join(", "))
@@ -141,7 +142,7 @@ fn show(file: &v1::FileObject) {
     println!("Labels:         {}", joined(&file.labels));
     println!("Created:        {}", rfc3339(meta.created_at));
     println!("Updated:        {}", rfc3339(meta.updated_at));
-    println!("Version:        {}", newest(file));
+    println!("Version:        {}", current_version(file));
     println!("Used by:        {}", file.used_by.join(", "));
     if file.kind() == v1::FileKind::Config {
         println!("Data:\n{}", String::from_utf8_lossy(&file.content));

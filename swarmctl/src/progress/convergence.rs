@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use swarm_proto::{legacy, v1};
 use v1::update_status::State;
 
+use super::readiness;
 use crate::flags::Mode;
 
 /// Failures in a row after which a slot is called broken.
@@ -53,11 +54,13 @@ pub struct Picture {
     removed: bool,
     tasks: BTreeMap<String, v1::Task>,
     changed: Instant,
+    began: Instant,
 }
 
 impl Picture {
     pub fn new(service: v1::Service) -> Self {
-        Self { service, synced: false, removed: false, tasks: BTreeMap::new(), changed: Instant::now() }
+        let now = Instant::now();
+        Self { service, synced: false, removed: false, tasks: BTreeMap::new(), changed: now, began: now }
     }
 
     pub fn apply(&mut self, event: v1::WatchEvent, now: Instant) {
@@ -247,7 +250,8 @@ impl Picture {
             Goal::Running if self.verifying(now) => Verdict::Going,
             Goal::Running if self.whole() => Verdict::Reached,
             Goal::Running => {
-                self.broken(now).or_else(|| self.stuck(now)).map_or(Verdict::Going, Verdict::Failed)
+                let failure = self.broken(now).or_else(|| self.stuck(now)).or_else(|| self.never_ready(now));
+                failure.map_or(Verdict::Going, Verdict::Failed)
             }
             Goal::Updated => self.update_verdict(now),
         }
@@ -309,7 +313,11 @@ impl Picture {
                 None => reason(last).to_owned(),
             };
             let times = if failures <= 1 { "once".to_owned() } else { format!("{failures} times") };
-            (looping || for_good).then(|| {
+            // A task that is starting may be on a node where the command works.
+            let is_unstartable = last.status.as_ref().is_some_and(|status| status.is_unstartable)
+                && last.revision == self.service.revision
+                && state(task) != v1::TaskState::Starting;
+            (looping || for_good || is_unstartable).then(|| {
                 format!("{}.{} terminated {times}, last reason: {why}", task.service_name, task.slot)
             })
         })
@@ -320,6 +328,12 @@ impl Picture {
         // The update that is being followed is about to replace tasks of earlier revisions.
         let current = self.tasks.values().filter(|task| task.revision == self.service.revision);
         current.filter(|task| state(task) == v1::TaskState::Starting).find_map(unhealthy_reason)
+    }
+
+    /// A task that still lacks a required port at the service's deadline. It keeps running.
+    fn never_ready(&self, now: Instant) -> Option<String> {
+        let is_late = now.duration_since(self.began) >= readiness::timeout(&self.service);
+        self.slots().into_iter().flatten().filter(|_| is_late).find_map(readiness::missing_port)
     }
 
     /// Nothing moves, and every slot that is missing waits for a node.
@@ -350,6 +364,9 @@ impl Picture {
 
     /// Why it does not move on: the first slot that is not done, and what it says.
     pub fn standstill(&self) -> Option<String> {
+        if let Some(reason) = self.slots().into_iter().flatten().find_map(readiness::missing_port) {
+            return Some(reason);
+        }
         // The old version is meant to keep running during a canary's steps.
         let is_kept =
             |task: &v1::Task| self.canary_message().is_some() && state(task) == v1::TaskState::Running;
@@ -622,6 +639,18 @@ mod tests {
             task.meta = Some(v1::Meta { created_at: 5, ..Default::default() });
         });
         assert_eq!(world.verdict(Duration::ZERO), Verdict::Going);
+    }
+
+    #[test]
+    fn only_a_permanent_start_failure_is_an_error_at_the_first_attempt() {
+        let failed = World::new(1).task(1, v1::TaskState::Failed, "command not found", 0);
+        let mut world = failed.task(1, v1::TaskState::Ready, "", 1);
+        assert_eq!(world.verdict(Duration::ZERO), Verdict::Going);
+        for status in world.0.tasks.values_mut().filter_map(|task| task.status.as_mut()) {
+            status.is_unstartable = status.state() == v1::TaskState::Failed;
+        }
+        let reason = "web.1 terminated once, last reason: command not found";
+        assert_eq!(world.verdict(Duration::ZERO), Verdict::Failed(reason.to_owned()));
     }
 
     #[test]

@@ -92,6 +92,13 @@ impl Cluster {
         self.told(client.explain(request)).await
     }
 
+    /// The revisions of a stack, oldest first. `None`: no manager responds, or the stack does not exist.
+    pub async fn revisions(&self, stack: &str) -> Option<Vec<v1::stack::Revision>> {
+        let mut stacks = v1::stacks_client::StacksClient::new(self.channel.clone());
+        let stack = self.told(stacks.get(v1::GetStackRequest { name: stack.to_owned() })).await.ok()?;
+        Some(stack.revisions)
+    }
+
     /// What to type on a server that is to join; `None`: this operator may not know, or nobody answers.
     pub async fn join_command(&self) -> Option<String> {
         let mut clusters = v1::clusters_client::ClustersClient::new(self.channel.clone());

@@ -37,6 +37,8 @@ pub struct Tab {
     /// Whether nothing ran when it was opened.
     began_empty: Option<bool>,
     story: Option<(Instant, v1::Explanation)>,
+    /// Of the stack that the tab shows.
+    revisions: Vec<v1::stack::Revision>,
 }
 
 impl Tab {
@@ -118,7 +120,7 @@ impl Site {
                 }
                 let Some((_, story)) = &tab.story else { return silence(live, known) };
                 match kind {
-                    ObjectKind::Stack => stack(&look, live, &tab.seen, name, story),
+                    ObjectKind::Stack => stack(&look, live, &tab.seen, name, story, &tab.revisions),
                     _ => object(&look, live, &tab.seen, story),
                 }
             }
@@ -135,6 +137,12 @@ impl Site {
             None => self.cluster.explain(kind, name).await,
             Some(why) => Err(Untold::Unanswered(why.to_string())),
         };
+        if kind == ObjectKind::Stack
+            && told.is_ok()
+            && let Some(revisions) = self.cluster.revisions(name).await
+        {
+            tab.revisions = revisions;
+        }
         let story = match told {
             Ok(story) => story,
             Err(Untold::Unanswered(_)) if tab.story.is_some() => return Ok(()),

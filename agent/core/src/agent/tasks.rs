@@ -81,7 +81,11 @@ impl AgentCore {
         };
         let ports_changed = (&entry.assignment.ports, &entry.assignment.route_ports)
             != (&assignment.ports, &assignment.route_ports);
+        let needs_scan = ports_changed || entry.assignment.required_ports != assignment.required_ports;
         if entry.order(assignment) {
+            if needs_scan && entry.phase == Phase::Running {
+                self.timers.set(Timer::Ports(task), now);
+            }
             entry.has_other_ports |= ports_changed && entry.phase == Phase::Starting;
             if ports_changed && entry.phase == Phase::Running {
                 self.operations.push(Operation::SetPorts(Arc::clone(&entry.assignment)));
@@ -303,7 +307,8 @@ impl AgentCore {
             (Phase::Preparing, Ok(check)) => {
                 entry.phase = Phase::Ready;
                 entry.readiness = Readiness::new(&entry.assignment.spec.container, check).map(Box::new);
-                if entry.readiness.is_some() {
+                entry.awaits_ports = !entry.assignment.required_ports.is_empty();
+                if entry.readiness.is_some() || entry.awaits_ports {
                     // Before it starts: the next process of this agent may be the one that has to know.
                     self.unsaved.insert(task);
                 }
@@ -356,13 +361,18 @@ impl AgentCore {
             Err(failure) => {
                 entry.phase = Phase::Ended;
                 self.marked.append(&mut self.blocked);
+                // A container that ran before may have damaged its writable layer, which a new task does not inherit.
+                let is_unstartable =
+                    matches!(failure, StartFailure::Unstartable(_)) && !entry.restarts.is_waiting();
                 let (state, error) = match failure {
                     StartFailure::Refused(error) | StartFailure::NoPrimary(error) => {
                         (TaskState::Rejected, error)
                     }
-                    StartFailure::Failed(error) => (TaskState::Failed, error),
+                    StartFailure::Unstartable(error) | StartFailure::Failed(error) => {
+                        (TaskState::Failed, error)
+                    }
                 };
-                self.rise(task, failed(state, now, error));
+                self.rise(task, TaskStatus { is_unstartable, ..failed(state, now, error) });
             }
         }
     }

@@ -77,6 +77,8 @@ impl Command for CreateFile {
             updated_at: admission.now,
             labels,
             versions: BTreeMap::new(),
+            restored: None,
+            is_rotated: false,
         };
         let content = NewContent { content, signal: None, is_template };
         Ok(Decision::one(Action::CreateFile { file: Box::new(file), content }, Subject::File(kind, id)))
@@ -186,7 +188,7 @@ impl Admission<'_> {
                 return Err(being_changed(&format!("{kind} {name}")));
             }
             if *version == 0 || *version > file.newest() {
-                *version = file.newest();
+                *version = file.current();
             }
         }
         self.check_templates(spec, None)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_model::{PortSpec, Service, ServiceSpec, UpdateState, UpdateStatus};
+use swarm_model::{PortSpec, Service, ServiceSpec, Task, TaskState, UpdateState, UpdateStatus};
 
 use super::ports::publish;
 use super::service::{check_version, propose_update};
@@ -26,6 +26,9 @@ impl Command for RollbackService {
         let service = lookup::service(admission.store, &self.service)?;
         check_version(service, self.version)?;
         let to = rollback_target(service, self.to_revision)?;
+        if self.to_revision.is_none() {
+            check_has_worked(admission.store, service, to)?;
+        }
         if let Some(spec) = service.revisions.get(&to) {
             admission.check_host_access(spec, Some(&service.spec))?;
             admission.check_volumes(spec, Some(service))?;
@@ -107,6 +110,32 @@ fn rollback_target(service: &Service, asked: Option<u64>) -> Result<u64, ApiErro
         return Err(ApiError::FailedPrecondition(reason));
     }
     Ok(before)
+}
+
+/// Refuses to replace a completed update with a revision of which no task worked. No update proves a service's first
+/// revision, and an update with the failure action `continue` completes anyway.
+fn check_has_worked(store: &Store, service: &Service, to: u64) -> Result<(), ApiError> {
+    let is_completed = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Completed);
+    let Some(spec) = service.revisions.get(&to).filter(|_| is_completed) else { return Ok(()) };
+    let tasks = || store.tasks_of_service(service.id).filter(|task| task.revision == to);
+    let may_have_worked = |task: &Arc<Task>| {
+        task.outcome.as_ref().is_none_or(|end| {
+            end.state == TaskState::Complete
+                || end.ran_since.is_some_and(|since| end.at.since(since) >= spec.update.monitor)
+        })
+    };
+    let ends = tasks().filter_map(|task| task.outcome.as_ref());
+    let failures = ends.filter(|end| matches!(end.state, TaskState::Failed | TaskState::Rejected));
+    let Some(failure) = failures.max_by_key(|end| end.at).filter(|_| !tasks().any(may_have_worked)) else {
+        return Ok(());
+    };
+    let name = &service.spec.name;
+    Err(ApiError::FailedPrecondition(format!(
+        "the previous revision of service {name:?}, {to}, failed: {}; to roll back anyway, specify a revision: \
+         swarmctl service rollback --to REVISION {name} (available revisions: {})",
+        failure.reason,
+        kept_revisions(service)
+    )))
 }
 
 fn rolled_back(service: &Service, from: u64) -> ApiError {

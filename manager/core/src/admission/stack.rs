@@ -3,6 +3,7 @@
 //! A deployment is admitted as its parts are, see [`trial`], and is one entry of the log.
 
 mod rollback;
+mod rollback_target;
 mod service_diff;
 mod trial;
 
@@ -78,11 +79,12 @@ impl Command for DeployStack {
         trial.remove_services(&services, |name| keep_removed || keep.iter().any(|kept| kept == name))?;
         let networks = trial.networks(networks)?;
         let volumes = trial.volumes(volumes)?;
-        let files = trial.files(files)?;
+        let files = trial.files(files, &services)?;
         let services = trial.tried_again(services);
         let plaintext = services.iter().filter_map(|spec| routes::plaintext_warning(&trial.store, spec));
         trial.warnings.extend(plaintext);
         let services = trial.services(services, &files)?;
+        let files = trial.with_kept_files(files);
         let revision = StackRevision { services, networks, volumes, files, ..trial.new_revision() };
         trial.end(Ending { dry_run, keep_failed, ..Ending::of(revision) })
     }

@@ -294,6 +294,8 @@ mod files {
             updated_at: at(0),
             labels: [].into(),
             versions: [].into(),
+            restored: None,
+            is_rotated: false,
         };
         let content = Content(vec![7; FileKind::Config.max_bytes()].into());
         Action::CreateFile {
@@ -319,6 +321,7 @@ mod files {
             place: Some((node(1), address(11))),
             not_before: None,
             restarts: 0,
+            inherited_ports: [].into(),
         });
         let first = [Action::CreateCluster(Box::new(cluster())), Action::CreateNode(Box::new(member(1)))];
         let service = Action::CreateService(Box::new(service));

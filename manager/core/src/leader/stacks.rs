@@ -17,12 +17,14 @@ use super::timers::Timer;
 use crate::admission::AnyCommand;
 use crate::admission::file::RemoveFile;
 use crate::admission::network::RemoveNetwork;
-use crate::orchestrator::{Remark, adds_slots, crash_reason};
+use crate::orchestrator::{
+    Remark, Run, adds_slots, crash_reason, has_autoscaled_minimum, is_one_shot, not_ready_reason, spelled_out,
+};
 use crate::store::{Action, Store, stack_of};
 
 /// Between two looks while a deployment is under way, or something waits to be removed.
 const PAUSE: Duration = Duration::from_millis(200);
-/// For the tasks of a new service to run, as for those of an update.
+/// The longest that a job, a node that is down or a finished canary holds a deployment open.
 const DEADLINE: Duration = Duration::from_secs(10 * 60);
 /// A new service whose tasks end so often in a row is broken: with the usual delays that shows after 75 s.
 const MAX_RESTARTS: u32 = 4;
@@ -124,7 +126,18 @@ impl Leader {
         tasks.any(|task| {
             let observed = self.observed.tasks.get(task.id);
             let is_slow = observed.is_some_and(|it| it.status.health.is_some() && it.crash.is_none());
-            is_slow && self.observed.is_kept_starting(task, store)
+            // Its update was paused so that it keeps running, or it has data.
+            let is_left_running = store.service(task.service).is_some_and(|it| {
+                it.spec.keeps_data() || it.update.as_ref().is_some_and(|it| it.state == UpdateState::Paused)
+            });
+            // An update that stops nothing for it rolls back by itself.
+            let has_predecessor = store
+                .tasks_of_slot(task.service, task.slot)
+                .any(|other| other.id != task.id && self.observed.serving.contains(other.id));
+            task.is_live()
+                && !has_predecessor
+                && (is_slow && self.observed.is_kept_starting(task, store)
+                    || is_left_running && self.observed.tasks.awaits_ports(task.id))
         })
     }
 
@@ -167,6 +180,15 @@ impl Leader {
                         && now.since(update.started_at) >= DEADLINE
                         && store.tasks_of_service(service.id).any(is_away);
                     return if waits { Progress::Done } else { Progress::UnderWay };
+                }
+                UpdateState::Paused
+                    if returns
+                        && is_one_shot(
+                            service,
+                            store.tasks_of_service(service.id).map(|it| Run::of_task(it)),
+                        ) =>
+                {
+                    return Progress::Done;
                 }
                 UpdateState::Paused | UpdateState::RollbackPaused if returns => {
                     return Progress::Failed(update.message.clone());
@@ -219,8 +241,9 @@ impl Leader {
             });
         // A new leader has to hear first what runs. One that waits for others has its time from when it begins.
         let since = stack.updated_at.max(self.observed.since);
+        let timeout = service.spec.readiness.timeout();
         let is_overdue = |begun: Timestamp| {
-            now.since(begun.max(since)) >= DEADLINE && !is_held_by_canary(stack, store, now)
+            now.since(begun.max(since)) >= timeout && !is_held_by_canary(stack, store, now)
         };
         let has_all = newest.len() as u64 >= wanted;
         // The autoscaler may have just added slots, late in a deployment that waits for a canary.
@@ -232,8 +255,10 @@ impl Leader {
                 && task.node.is_some_and(|node| self.observed.fleet.state(node) == NodeState::Down)
         };
         // Neither does it wait for a replica that its update left without a node.
+        let placed = newest.values().filter(|task| task.node.is_some()).count();
+        let has_enough = is_updated || has_autoscaled_minimum(service, placed);
         let is_unplaceable =
-            |task: &Task| is_updated && task.node.is_none() && self.plan.is_stuck(service.id);
+            |task: &Task| has_enough && task.node.is_none() && self.plan.is_stuck(service.id);
         for (slot, task) in newest.into_iter().filter(|(_, task)| !is_away(task) && !is_unplaceable(task)) {
             match self.progress_of_slot(service, task, store, now) {
                 Progress::Done => {}
@@ -242,6 +267,11 @@ impl Leader {
                     let works = self.observed.tasks.state(task.id) == Some(TaskState::Running);
                     let is_late = task.desired == DesiredState::Running && is_overdue(task.desired_since);
                     is_done = false;
+                    let waiting = self.observed.tasks.get(task.id).filter(|it| it.status.awaits_ports());
+                    if let Some(waiting) = waiting.filter(|_| is_late) {
+                        let reason = not_ready_reason(timeout, &waiting.status.message);
+                        return Progress::Failed(format!("slot {slot}: {reason}"));
+                    }
                     let is_kept = self.observed.is_kept_starting(task, store);
                     is_stuck |= is_late && !is_kept && !(works && service.spec.mode.is_job());
                 }
@@ -255,10 +285,8 @@ impl Leader {
                     || "run `swarmctl service ps` to see why".to_owned(),
                     |reason| reason.to_string(),
                 );
-                let minutes = DEADLINE.as_secs() / 60;
-                Progress::Failed(format!(
-                    "timed out after {minutes} minutes waiting for all tasks to run: {why}"
-                ))
+                let timeout = spelled_out(timeout);
+                Progress::Failed(format!("timed out after {timeout} waiting for all tasks to run: {why}"))
             }
             (false, false) => Progress::UnderWay,
         }
@@ -279,6 +307,13 @@ impl Leader {
             if let Some(crash) = crash.filter(|crash| crash.restarts.short_runs >= max_restarts) {
                 let times = crash.restarts.short_runs;
                 return Progress::Failed(format!("exited {times} times in a row: {}", crash_reason(&crash)));
+            }
+            let has_begun = observed.is_some_and(|it| it.status.state >= TaskState::Starting);
+            if let Some(last) = unstartable_predecessor(service, task, store)
+                && !has_begun
+                && self.has_reported(task)
+            {
+                return Progress::Failed(reason(last));
             }
             return match runs {
                 // A long one does not hold the deployment open: what fails hours later is no fault of it.
@@ -305,8 +340,17 @@ impl Leader {
         if outcome.state == TaskState::Complete && (ends || gave_up || service.spec.mode.is_job()) {
             return Progress::Done;
         }
-        if gave_up { Progress::Failed(reason(outcome)) } else { Progress::UnderWay }
+        let is_unstartable = outcome.is_unstartable && task.revision == service.revision;
+        if gave_up || is_unstartable { Progress::Failed(reason(outcome)) } else { Progress::UnderWay }
     }
+}
+
+/// The outcome of the slot's last task, if it shows that `task` cannot start either.
+fn unstartable_predecessor<'a>(service: &Service, task: &Task, store: &'a Store) -> Option<&'a Outcome> {
+    let ended = store.tasks_of_slot(service.id, task.slot).filter(|it| it.outcome.is_some());
+    let last = ended.max_by_key(|it| (it.created_at, it.id))?;
+    let is_current = last.revision == service.revision && task.revision == service.revision;
+    last.outcome.as_ref().filter(|outcome| outcome.is_unstartable && is_current)
 }
 
 fn reason(outcome: &Outcome) -> String {

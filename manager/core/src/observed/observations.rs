@@ -36,6 +36,10 @@ pub struct Crash {
 impl Crash {
     fn of(status: &TaskStatus, ran: Option<Duration>, at: Timestamp, before: Option<Self>) -> Option<Self> {
         let restarts = status.restarts.filter(|restarts| restarts.short_runs > 0)?;
+        // The crashes of a task that ended with its host have no date, and the last run was none of them.
+        if status.state == TaskState::Shutdown {
+            return None;
+        }
         let first_at = before.filter(|_| restarts.short_runs > 1).map_or(at, |before| before.first_at);
         // A running task reports the length of its current run.
         Some(Self { restarts, at, first_at, ran: ran.filter(|_| status.state == TaskState::Starting) })
@@ -69,6 +73,11 @@ impl Observations {
 
     pub fn is_unhealthy(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|observed| observed.status.health == Some(HealthState::Unhealthy))
+    }
+
+    /// See [`TaskStatus::awaits_ports`].
+    pub fn awaits_ports(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).is_some_and(|observed| observed.status.awaits_ports())
     }
 
     /// Whether the task's container has exited and waits for its restart in place.
@@ -155,6 +164,8 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            is_unstartable: false,
+            ports: None,
             restarts: None,
         }
     }

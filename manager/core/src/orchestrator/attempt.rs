@@ -107,7 +107,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Its container runs and has yet to become healthy: its agent knows how much time it has, and ends it after that.
+    /// Its container runs and has yet to become ready.
     pub fn is_proving(&self) -> bool {
         let proves = |status: &TaskStatus| status.state == TaskState::Starting && status.pid.is_some();
         self.is_live() && self.lost_since().is_none() && self.observed.is_some_and(|it| proves(it.status))
@@ -224,6 +224,7 @@ impl<'a> Attempt<'a> {
             state: TaskState::Orphaned,
             exit_code: None,
             oom_killed: false,
+            is_unstartable: false,
             reason: reason.to_owned(),
             at: builder.now,
             ran_since,

@@ -73,11 +73,10 @@ fn reported(attempt: &Attempt<'_>) -> Option<Outcome> {
     };
     Some(Outcome {
         state,
-        exit_code: observed.status.exit_code,
-        oom_killed: observed.status.oom_killed,
         reason,
         at: observed.since,
         ran_since: observed.ran_since,
+        ..observed.status.into()
     })
 }
 
@@ -163,6 +162,8 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            is_unstartable: false,
+            ports: None,
             restarts: None,
         };
         assert_eq!(reason(&status), expect);

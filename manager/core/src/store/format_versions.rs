@@ -55,11 +55,12 @@ use swarm_model::{
     JoinSecrets, Limits, LogDriver, Mount, MountKind, MoveStage, Network, NetworkId, NetworkSpec, Node,
     NodeId, NodeLoss, NodeRole, NodeSpec, OnNodeLoss, Operator, OperatorAccount, OperatorId, OperatorRole,
     Outcome, Overlap, Placement, Platform, PortMode, PortSpec, PrivilegeProfile, Protocol, PullSource,
-    RemovedNode, RemovedOperator, Resources, RestartCondition, RestartPolicy, RootRotation, Route, RouteTls,
-    Schedule, Secret, Service, ServiceId, ServiceMode, ServiceSpec, SessionAffinity, SpreadBy, Stack,
-    StackRevision, StackState, StackStatus, TakeOver, Task, TaskId, TaskSpec, TaskState, Timestamp, Traffic,
-    TunnelKey, Ulimit, UpdateOrder, UpdatePolicy, UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope,
-    VolumeSpec, WarmCopy, is_swarm_file_name, is_swarm_service_name,
+    ReadinessPolicy, RemovedNode, RemovedOperator, Resources, RestartCondition, RestartPolicy,
+    RevisionOutcome, RootRotation, Route, RouteTls, Schedule, Secret, Service, ServiceId, ServiceMode,
+    ServiceSpec, SessionAffinity, SpreadBy, Stack, StackRevision, StackState, StackStatus, TakeOver, Task,
+    TaskId, TaskSpec, TaskState, Timestamp, Traffic, TunnelKey, Ulimit, UpdateOrder, UpdatePolicy,
+    UpdateState, UpdateStatus, Volume, VolumeMove, VolumeScope, VolumeSpec, WarmCopy, is_swarm_file_name,
+    is_swarm_service_name,
 };
 
 use crate::store::{
@@ -296,8 +297,10 @@ structs! {
         #[since(13, "swarmctl stop")] stopped,
         #[since(13, "--route")] routes,
         #[since(13, "--autoscale")] autoscale,
-        #[since(13, "--canary")] canary
+        #[since(13, "--canary")] canary,
+        #[since(14, "--ready-timeout and --ready-ports")] readiness
     }
+    ReadinessPolicy { timeout, skips_ports }
     Dependency { condition, restart, required }
     Autoscale { min, max, cpu_nanos, concurrency, scale_down_after }
     CanaryPolicy { steps, interval, is_manual }
@@ -434,10 +437,14 @@ structs! {
         outcome,
         #[since(4, "--generic-resource")] given_names,
         #[since(8, "overlay network addresses")] networks,
-        #[since(10, "--network service:NAME")] network_of
+        #[since(10, "--network service:NAME")] network_of,
+        #[since(14, "the ports of a task's predecessor")] inherited_ports
     }
-    NewTask { id, service, slot, revision, desired, place, not_before, restarts }
-    Outcome { state, exit_code, oom_killed, reason, at, ran_since }
+    NewTask {
+        id, service, slot, revision, desired, place, not_before, restarts,
+        #[since(14, "the ports of a task's predecessor")] inherited_ports
+    }
+    Outcome { state, exit_code, oom_killed, reason, at, ran_since, #[since(14, "permanent start failures")] is_unstartable }
 }
 enums! {
     DesiredState { Ready, Running, Shutdown, Remove }
@@ -542,7 +549,7 @@ structs! {
 // Stacks.
 structs! {
     Stack { name, version, created_at, updated_at, revision, revisions, proven, status }
-    StackRevision { at, by, summary, back_to, services, networks, volumes, files }
+    StackRevision { at, by, summary, back_to, services, networks, volumes, files, #[since(14, "outcomes in stack history")] outcome }
     StackStatus { state, since, keep_failed, message }
     StackDeployment {
         #[since(13, "a name that Docker Swarm does not accept", is_new_name)] stack,
@@ -552,6 +559,7 @@ structs! {
 }
 enums! {
     StackState { Deploying, Done, Failed, RollingBack, RolledBack, Removing }
+    RevisionOutcome { Succeeded, Failed { reason }, Superseded { during_canary } }
 }
 
 // Routes and their certificates.
@@ -573,7 +581,9 @@ enums! {
 structs! {
     FileObject {
         #[since(13, "a name that Docker Swarm does not accept", is_new_file_name)] name,
-        id, kind, version, created_at, updated_at, labels, versions
+        id, kind, version, created_at, updated_at, labels, versions,
+        #[since(14, "rollbacks of secrets and configs")] restored,
+        #[since(14, "rollbacks of secrets and configs")] is_rotated
     }
     FileVersion { content, signal, created_at, is_template }
     NewContent { content, signal, is_template }
@@ -620,6 +630,10 @@ impl<T: Written> Written for Vec<T> {
 }
 
 impl Written for BTreeSet<NodeId> {
+    fn hold_back(&mut self, _: &mut Held) {}
+}
+
+impl Written for BTreeSet<u16> {
     fn hold_back(&mut self, _: &mut Held) {}
 }
 

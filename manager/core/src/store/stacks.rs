@@ -34,6 +34,15 @@ impl Store {
         files.filter(|key| key.kind == file.kind && key.name == file.name).map(|key| key.version)
     }
 
+    /// Whether `secret update` or `config update` set the current version of a stack's file.
+    pub fn is_rotated(&self, file: &FileObject) -> bool {
+        let is_newer = |stack: &Arc<Stack>| {
+            file.version > stack.version && file.at(0).is_some_and(|(_, it)| it.created_at > stack.updated_at)
+        };
+        let stack = stack_of(&file.labels).and_then(|name| self.stack(name));
+        file.restored.is_none() && (file.is_rotated || stack.is_some_and(is_newer))
+    }
+
     /// Services that were removed, and of which tasks are left.
     pub fn ending_services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.tables.services.values().filter(|record| record.removed).map(|record| &record.service)

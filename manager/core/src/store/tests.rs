@@ -106,6 +106,7 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         routes: Vec::new(),
         autoscale: None,
         canary: None,
+        readiness: swarm_model::ReadinessPolicy::default(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -198,6 +199,8 @@ impl Chaos {
                     updated_at: Timestamp::ZERO,
                     labels: BTreeMap::new(),
                     versions: BTreeMap::new(),
+                    restored: None,
+                    is_rotated: false,
                 };
                 Action::CreateFile { file: Box::new(object), content: self.content() }
             }
@@ -287,6 +290,7 @@ impl Chaos {
                     place,
                     not_before: None,
                     restarts: 0,
+                    inherited_ports: [].into(),
                 })
             }
             10 => {
@@ -303,6 +307,7 @@ impl Chaos {
                     reason: String::new(),
                     at: Timestamp::ZERO,
                     ran_since: None,
+                    is_unstartable: false,
                 };
                 Action::FinishTask { task: self.task(), outcome }
             }
@@ -405,6 +410,7 @@ fn a_clock_that_was_ahead_and_is_right_again_holds_nothing_back() {
             place: None,
             not_before,
             restarts: 1,
+            inherited_ports: [].into(),
         };
         vec![Action::CreateTask(task)]
     };
@@ -441,6 +447,7 @@ fn revisions_in_use_are_kept_beyond_the_limit() {
         place: None,
         not_before: None,
         restarts: 0,
+        inherited_ports: [].into(),
     };
     apply(&mut store, Action::CreateTask(task));
     for revision in 2..=15 {
@@ -497,6 +504,7 @@ fn a_task_costs_little_memory_in_the_log() {
         place: Some((NodeId::from_u128(u128::MAX / 7), Ipv4Addr::new(10, 192, 4, 11))),
         not_before: None,
         restarts: 0,
+        inherited_ports: [].into(),
     };
     let many = Payload { at: Timestamp::ZERO, by: None, actions: vec![Action::CreateTask(task); 1_000] };
     assert!(many.encode().len() < 200_000, "{}", many.encode().len());

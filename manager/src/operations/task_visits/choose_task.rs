@@ -137,6 +137,7 @@ mod tests {
             given_names: [].into(),
             networks: [].into(),
             network_of: None,
+            inherited_ports: [].into(),
         };
         let status = TaskStatus {
             state,
@@ -149,6 +150,8 @@ mod tests {
             health: None,
             ran: None,
             denied_registry: None,
+            is_unstartable: false,
+            ports: None,
             restarts: None,
         };
         TaskView {

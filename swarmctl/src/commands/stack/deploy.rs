@@ -90,7 +90,7 @@ pub async fn deploy(client: &Client, args: &DeployArgs, services: &[String], unt
         print_changes::brief(&spec.name, &changes).iter().for_each(|line| eprintln!("{line}"));
     }
     if wait.quiet {
-        notes.retain(|note| note.subject == cluster::NoteSubject::DataLoss);
+        notes.retain(|note| !matches!(note.subject, cluster::NoteSubject::Section(_)));
     } else if current.is_some() {
         notes.retain(|note| note_filter::should_print(note, &spec.name, &changes));
     }
@@ -180,7 +180,21 @@ pub async fn prerequisites(
         let rollout = Rollout { changes: &answer.changes, overtakes: false, until };
         progress::rolled_out(client, stack, &rollout, wait).await?;
     }
+    use_deployed_files(client, &mut own).await?;
     Ok(own)
+}
+
+/// Gives `own` the versions of secrets and configs that its deployed service has. Other files get their current version.
+async fn use_deployed_files(client: &Client, own: &mut v1::ServiceSpec) -> Result<()> {
+    let services = client.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
+    let deployed = services.into_iter().filter_map(|service| service.spec).find(|spec| spec.name == own.name);
+    let deployed = deployed.and_then(|spec| spec.task?.container).unwrap_or_default().files;
+    for file in &mut own.task.get_or_insert_default().container.get_or_insert_default().files {
+        if let Some(same) = deployed.iter().find(|it| it.kind == file.kind && it.source == file.source) {
+            file.version = same.version;
+        }
+    }
+    Ok(())
 }
 
 /// A one-off container gets its own anonymous volumes, so that two databases never open the same files.

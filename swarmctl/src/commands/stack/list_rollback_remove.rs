@@ -44,13 +44,17 @@ pub fn history(stack: &v1::Stack, format: &Format) -> Result<()> {
         Row::default()
             .column("REVISION", "Revision", format!("{}{current}", revision.number))
             .column("DEPLOYED", "DeployedSince", ago(revision.at))
-            .column("BY", "By", if revision.by.is_empty() { "the managers" } else { &revision.by })
+            .column("BY", "By", revision.author())
             .column("CHANGES", "Changes", revision.summary.clone())
+            .column("STATUS", "Status", revision.status())
+            .field("Outcome", revision.outcome_name())
+            .field("Reason", revision.reason.clone())
+            .field("Automatic", revision.is_automatic_rollback)
             .field("DeployedAt", rfc3339(revision.at))
             .field("Number", revision.number)
     };
     let rows: Vec<Row> = stack.revisions.iter().rev().map(row).collect();
-    print(&rows, format, &["REVISION", "DEPLOYED", "BY", "CHANGES"])
+    print(&rows, format, &["REVISION", "DEPLOYED", "BY", "CHANGES", "STATUS"])
 }
 
 pub async fn roll_back(

@@ -1,6 +1,6 @@
 //! A stack: its services, each above those that it needs.
 
-use maud::html;
+use maud::{Markup, html};
 use swarm_proto::v1;
 use swarm_proto::v1::{ObjectKind, ServiceSummary};
 
@@ -8,9 +8,17 @@ use super::Screen;
 use crate::parts::{
     Live, Look, Mark, Seen, changes, copied, graph, named, problems, small, summed, under_way, verdict,
 };
+use crate::text::plain;
 use crate::view::encoded;
 
-pub fn stack(look: &Look<'_>, live: &mut Live, seen: &Seen, name: &str, story: &v1::Explanation) -> Screen {
+pub fn stack(
+    look: &Look<'_>,
+    live: &mut Live,
+    seen: &Seen,
+    name: &str,
+    story: &v1::Explanation,
+    revisions: &[v1::stack::Revision],
+) -> Screen {
     let services: Vec<&ServiceSummary> =
         look.overview.services.iter().filter(|it| it.stack == name).collect();
     let is_part = |subject: &v1::Subject| match subject.kind() {
@@ -39,6 +47,7 @@ pub fn stack(look: &Look<'_>, live: &mut Live, seen: &Seen, name: &str, story: &
             div.column {
                 (problems(look, live, seen, has_part))
                 (under_way(look, live, is_going))
+                (live.part(history(look, revisions)))
                 (changes(look, live, |event| match event.kind() {
                     ObjectKind::Service => services.iter().any(|it| it.name == event.name),
                     kind => kind == ObjectKind::Stack && event.name == name,
@@ -50,4 +59,25 @@ pub fn stack(look: &Look<'_>, live: &mut Live, seen: &Seen, name: &str, story: &
     let path = vec![(name.to_owned(), format!("/stack/{}", encoded(name)))];
     let command = format!("swarmctl stack ps {name}");
     Screen { name: name.to_owned(), mark, path, command, asked: String::new(), main }
+}
+
+/// The rows of `stack history`.
+fn history(look: &Look<'_>, revisions: &[v1::stack::Revision]) -> Markup {
+    html! {
+        section #revisions hidden[revisions.is_empty()] {
+            h2 { "Revisions" }
+            ol.events {
+                @for revision in revisions.iter().rev() {
+                    li {
+                        time { (look.clock.time(revision.at)) }
+                        span title=(revision.author()) { (revision.author()) }
+                        span {
+                            "Revision " (revision.number) ": " (revision.status())
+                            br; span.soft { (plain(&revision.summary)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
 }

@@ -358,6 +358,56 @@ impl v1::events_server::Events for Made {
     }
 }
 
+impl v1::stacks_server::Stacks for Made {
+    async fn get(&self, _: Request<v1::GetStackRequest>) -> Result<Response<v1::Stack>, Status> {
+        use v1::stack::revision::Outcome;
+        let revision =
+            |number, by: &str, summary: &str, outcome: Outcome, reason: &str| v1::stack::Revision {
+                number,
+                at: now(),
+                by: by.to_owned(),
+                summary: summary.to_owned(),
+                outcome: outcome.into(),
+                reason: reason.to_owned(),
+                is_automatic_rollback: by.is_empty(),
+            };
+        let revisions = vec![
+            revision(1, "ann", "+ shop_web", Outcome::Succeeded, ""),
+            revision(2, "ann", "~ shop_web", Outcome::Failed, "shop_web: <exit code 3>"),
+            revision(3, "", "automatic rollback to revision 1", Outcome::Succeeded, ""),
+        ];
+        Ok(Response::new(v1::Stack { revision: 3, revisions, ..Default::default() }))
+    }
+
+    async fn list(
+        &self,
+        _: Request<v1::ListStacksRequest>,
+    ) -> Result<Response<v1::ListStacksResponse>, Status> {
+        Err(Status::unimplemented("the dashboard lists no stacks"))
+    }
+
+    async fn deploy(
+        &self,
+        _: Request<v1::DeployStackRequest>,
+    ) -> Result<Response<v1::DeployStackResponse>, Status> {
+        Err(Status::unimplemented("the sample cluster is read-only"))
+    }
+
+    async fn rollback(
+        &self,
+        _: Request<v1::RollbackStackRequest>,
+    ) -> Result<Response<v1::DeployStackResponse>, Status> {
+        Err(Status::unimplemented("the sample cluster is read-only"))
+    }
+
+    async fn remove(
+        &self,
+        _: Request<v1::RemoveStackRequest>,
+    ) -> Result<Response<v1::RemoveStackResponse>, Status> {
+        Err(Status::unimplemented("the sample cluster is read-only"))
+    }
+}
+
 impl v1::logs_server::Logs for Made {
     type SubscribeStream = Answers<v1::LogEntry>;
 
@@ -393,6 +443,7 @@ pub async fn serve(overview: watch::Receiver<v1::ClusterOverview>) -> Channel {
     let server = Server::builder()
         .add_service(v1::overview_server::OverviewServer::new(made.clone()))
         .add_service(v1::events_server::EventsServer::new(made.clone()))
+        .add_service(v1::stacks_server::StacksServer::new(made.clone()))
         .add_service(v1::logs_server::LogsServer::new(made))
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);

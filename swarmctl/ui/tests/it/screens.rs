@@ -128,6 +128,18 @@ async fn the_first_line_is_the_answer_and_a_problem_has_its_command() {
 }
 
 #[tokio::test]
+async fn a_stack_page_lists_its_revisions_with_their_outcomes() {
+    let page = Browser::open(sample_cluster::shop()).await.get("/stack/shop").await.body;
+    for part in [
+        "Revision 2: failed: shop_web: &lt;exit code 3&gt;",
+        "the managers",
+        "automatic rollback to revision 1",
+    ] {
+        assert!(page.contains(part), "no {part}\n{page}");
+    }
+}
+
+#[tokio::test]
 async fn read_only_operators_see_no_run() {
     let browser = Browser::open_as(OperatorRole::ReadOnly, sample_cluster::shop()).await;
     for path in ["/", "/service/shop_worker", "/node/ams-09", "/stack/shop", "/find?q=swarmctl+node+ls"] {

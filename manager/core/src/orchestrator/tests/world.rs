@@ -311,6 +311,7 @@ impl World {
                     given_names: [].into(),
                     networks: [].into(),
                     network_of: None,
+                    inherited_ports: [].into(),
                 };
                 assert!(self.tasks.insert(*id, task).is_none(), "an id was drawn twice");
                 let number = self.created.entry(*slot).or_default();
@@ -474,6 +475,8 @@ pub fn status(state: TaskState, exit_code: Option<i32>, error: &str) -> TaskStat
         health: None,
         ran: None,
         denied_registry: None,
+        is_unstartable: false,
+        ports: None,
         restarts: None,
     }
 }

@@ -50,6 +50,7 @@ impl Store {
             let used = if new.signal.is_some() { BTreeSet::new() } else { self.versions_in_use(&file) };
             file.versions.retain(|number, _| used.contains(number));
             file.versions.insert(number, version(stamp, new));
+            (file.restored, file.is_rotated) = (None, false);
         }
         let file = FileObject { version: stamp.index, updated_at: stamp.at, labels, ..file };
         self.tables.files.put(Arc::new(file));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use swarm_model::{
-    PortSpec, Service, ServiceId, Stack, StackRevision, StackState, StackStatus, Timestamp, UpdateState,
-    UpdateStatus,
+    FileKey, PortSpec, RevisionOutcome, Service, ServiceId, Stack, StackRevision, StackState, StackStatus,
+    Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::{ApplyError, Changed, Result, Stamp};
@@ -29,17 +29,25 @@ impl Store {
             return Err(ApplyError::OutOfSequence { given: base, current });
         }
         self.note_what_worked(&name);
+        let records_history = self.format() >= Stack::HISTORY_FORMAT;
+        if records_history {
+            self.record_outcomes(&name, &status);
+            self.record_rotations(&name);
+        }
         for part in &parts {
             if let Action::UpdateService(update) = part {
                 self.free_ports(update.service, &update.ports);
             }
         }
         self.reserve_addresses(revision.iter().flat_map(|revision| revision.services.values()));
-        let changes = parts
+        let mut changes: Vec<Changed> = parts
             .into_iter()
             .map(|part| self.apply_one(stamp, part))
             .collect::<std::result::Result<_, _>>()?;
         self.indexes.reserved_addresses.clear();
+        if let Some(revision) = revision.as_ref().filter(|_| records_history) {
+            changes.extend(revision.files.iter().filter_map(|key| self.make_current(stamp, key)));
+        }
         let mut stack = self.stack(&name).map_or_else(
             || Stack {
                 name,
@@ -67,6 +75,50 @@ impl Store {
         Ok(Changed::Stack(changes))
     }
 
+    /// Stores what only the stack's status shows, before the `next` status replaces it.
+    fn record_outcomes(&mut self, name: &str, next: &StackStatus) {
+        let Some(before) = self.stack(name).cloned() else { return };
+        let mut stack = Stack::clone(&before);
+        for (&number, revision) in stack.revisions.iter_mut().filter(|(_, it)| it.outcome.is_none()) {
+            let revision = Arc::make_mut(revision);
+            revision.outcome = if number != before.revision {
+                before.outcome(number)
+            } else if next.state == StackState::RollingBack {
+                Some(RevisionOutcome::Failed { reason: next.message.clone() })
+            } else {
+                let mut services = revision.services.keys().filter_map(|name| self.service_called(name));
+                let during_canary = services.any(|service| service.canary_step().is_some());
+                before.outcome(number).or(Some(RevisionOutcome::Superseded { during_canary }))
+            };
+            if before.is_automatic_rollback(number) {
+                revision.by = None;
+            }
+        }
+        self.tables.stacks.put(Arc::new(stack));
+    }
+
+    /// Marks the secrets and configs that were updated since the last deployment, whose time is about to be replaced.
+    fn record_rotations(&mut self, name: &str) {
+        let own = self.files().filter(|file| stack_of(&file.labels) == Some(name));
+        let rotated: Vec<_> = own.filter(|file| !file.is_rotated && self.is_rotated(file)).cloned().collect();
+        for mut file in rotated {
+            Arc::make_mut(&mut file).is_rotated = true;
+            self.tables.files.put(file);
+        }
+    }
+
+    /// Makes a deployed version the one that its secret or config stands for.
+    fn make_current(&mut self, stamp: Stamp, key: &FileKey) -> Option<Changed> {
+        let mut file = Arc::clone(self.file_called(key.kind, &key.name)?);
+        let (version, _) = file.at(key.version).filter(|(version, _)| *version != file.current())?;
+        let changed = Arc::make_mut(&mut file);
+        changed.restored = Some(version).filter(|version| *version != changed.newest());
+        (changed.version, changed.updated_at) = (stamp.index, stamp.at);
+        let id = changed.id;
+        self.tables.files.put(file);
+        Some(Changed::File(id))
+    }
+
     /// Services may have been updated since they were deployed, as by a new password: the way back leads to that.
     fn note_what_worked(&mut self, name: &str) {
         let stack = self.stack(name).filter(|stack| stack.proven == Some(stack.revision));
@@ -80,7 +132,7 @@ impl Store {
         let present = self.services().filter(is_ours).filter(is_at_rest);
         revision.services.extend(present.map(|it| (it.spec.name.clone(), Arc::clone(&it.spec))));
         for file in &mut revision.files {
-            file.version = self.file_called(file.kind, &file.name).map_or(file.version, |it| it.newest());
+            file.version = self.file_called(file.kind, &file.name).map_or(file.version, |it| it.current());
         }
         if let Some(stack) = self.tables.stacks.get_mut(&name.to_owned()) {
             Arc::make_mut(stack).revisions.insert(number, Arc::new(revision));

@@ -88,6 +88,7 @@ mod tests {
             reason: String::new(),
             at: task.created_at,
             ran_since: None,
+            is_unstartable: false,
         });
     }
 

@@ -18,6 +18,9 @@ use swarm_model::{
 /// From one state of a task to the next.
 const STEP: Duration = Duration::from_millis(2);
 
+/// The error of every task whose image has the tag `no-command`.
+const NO_COMMAND: &str = "command not found";
+
 pub struct Held {
     pub assignment: Assignment,
     pub state: TaskState,
@@ -510,6 +513,8 @@ fn gone(at: Timestamp) -> TaskStatus {
         health: None,
         ran: None,
         denied_registry: None,
+        is_unstartable: false,
+        ports: None,
         restarts: None,
     }
 }
@@ -527,6 +532,8 @@ impl Held {
             health: self.health,
             ran: self.running_since.map(|since| at.since(since)),
             denied_registry: None,
+            is_unstartable: self.error == NO_COMMAND,
+            ports: None,
             restarts: None,
         }
     }
@@ -551,7 +558,9 @@ impl Held {
                 }
             }
             TaskState::Ready => {
-                if let Some(error) = fails {
+                if self.assignment.spec.container.image.name.ends_with(":no-command") {
+                    (self.state, self.error) = (TaskState::Failed, NO_COMMAND);
+                } else if let Some(error) = fails {
                     self.state = TaskState::Failed;
                     self.exit_code = Some(1);
                     self.error = error;

@@ -3,18 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_model::{FileKey, FileObject, ServiceSpec};
+use swarm_model::{FileKey, FileObject, ServiceSpec, Stack};
 
 use super::Trial;
 use crate::admission::Subject;
 use crate::admission::file::{CreateFile, UpdateFile};
 use crate::store::{Action, NewContent};
-use crate::views::lookup::uses_file;
+use crate::views::lookup::{is_tls_secret, uses_file};
 use crate::views::{ApiError, ChangeAct, FieldChange, StackChange};
 
 impl Trial<'_, '_> {
     /// With the versions that have what is wanted: a new one is made only for what no version has.
-    pub fn files(&mut self, wanted: Vec<CreateFile>) -> Result<Vec<FileKey>, ApiError> {
+    pub fn files(
+        &mut self,
+        wanted: Vec<CreateFile>,
+        services: &[ServiceSpec],
+    ) -> Result<Vec<FileKey>, ApiError> {
         let mut files = Vec::new();
         for mut create in wanted {
             self.mark(&mut create.labels);
@@ -22,7 +26,8 @@ impl Trial<'_, '_> {
             let version = match self.store.file_called(kind, &name).cloned() {
                 Some(known) => {
                     self.check_owner(kind.into(), &name, &known.labels)?;
-                    self.change_file(&known, create).map_err(|error| error.of(kind.into(), &name))?
+                    self.change_file(&known, create, services)
+                        .map_err(|error| error.of(kind.into(), &name))?
                 }
                 None => {
                     self.admit(create).map_err(|error| error.of(kind.into(), &name))?;
@@ -35,7 +40,12 @@ impl Trial<'_, '_> {
         Ok(files)
     }
 
-    fn change_file(&mut self, known: &FileObject, wanted: CreateFile) -> Result<u64, ApiError> {
+    fn change_file(
+        &mut self,
+        known: &FileObject,
+        wanted: CreateFile,
+        services: &[ServiceSpec],
+    ) -> Result<u64, ApiError> {
         let CreateFile { kind, name, labels, content, is_template } = wanted;
         let has_it = |version: &u64| {
             let version = known.versions.get(version);
@@ -44,7 +54,9 @@ impl Trial<'_, '_> {
         let stack = self.store.stack(&self.stack).and_then(|stack| stack.current());
         let in_use = stack.iter().flat_map(|revision| &revision.files);
         let in_use = in_use.filter(|key| key.kind == kind && key.name == name).map(|key| key.version);
-        if let Some(version) = in_use.chain(known.versions.keys().rev().copied()).find(has_it) {
+        let mut candidates =
+            [known.current()].into_iter().chain(in_use).chain(known.versions.keys().rev().copied());
+        if let Some(version) = candidates.find(has_it) {
             if known.labels != labels {
                 let update = UpdateFile {
                     kind,
@@ -57,18 +69,82 @@ impl Trial<'_, '_> {
                 self.admit(update)?;
                 self.changes.push(StackChange::of(ChangeAct::Update, kind.into(), name));
             }
-            return Ok(version);
+            // Only the services that stay as they are use the file, as with `compose run`.
+            let is_untouched = self.is_in_use(known) && !services.iter().any(|spec| needs(spec, known));
+            return Ok(if is_untouched { known.current() } else { self.restore(known, version, services) });
         }
         self.look(|admission| admission.check_content(known, &content, is_template, &labels))?;
         let content = Some(NewContent { content, signal: None, is_template });
         let update = Action::UpdateFile { file: known.id, base: known.version, labels, content };
         self.take(update, &Subject::File(kind, known.id))?;
-        self.claims.files.push((kind, name.clone()));
+        self.claims.files.push((kind, name));
         let next = known.newest() + 1;
-        let field = FieldChange::new("version", known.newest(), next);
-        let change = StackChange::of(ChangeAct::Update, kind.into(), name);
-        self.changes.push(StackChange { fields: vec![field], ..change });
+        self.warn_of_lost_rotation(known);
+        self.note_version(known, next);
         Ok(next)
+    }
+
+    /// The versions that a rollback to a revision with the files `old` deploys.
+    pub fn restore_files(&mut self, old: &[FileKey], services: &[ServiceSpec]) -> Vec<FileKey> {
+        let mut files = old.to_vec();
+        for key in &mut files {
+            let Some(known) = self.store.file_called(key.kind, &key.name).cloned() else { continue };
+            let version = known.at(key.version).map_or(key.version, |(version, _)| version);
+            key.version = self.restore(&known, version, services);
+        }
+        files
+    }
+
+    /// Adds the files of the services that a partial deployment keeps, so that a rollback to it restores them too.
+    pub fn with_kept_files(&self, mut files: Vec<FileKey>) -> Vec<FileKey> {
+        let is_listed =
+            |file: &FileObject| files.iter().any(|key| key.kind == file.kind && key.name == file.name);
+        let own = self.store.files().filter(|file| self.is_ours(&file.labels));
+        let kept = own.filter(|file| !is_listed(file) && self.is_in_use(file));
+        let kept: Vec<FileKey> = kept.map(|file| file.key(file.current())).collect();
+        files.extend(kept);
+        files
+    }
+
+    /// Returns to an existing `version`, and returns the version to deploy. A rotated file that no task mounts is kept,
+    /// because it is usually a renewed certificate.
+    fn restore(&mut self, known: &FileObject, version: u64, services: &[ServiceSpec]) -> u64 {
+        let (kind, name, current) = (known.kind, &known.name, known.current());
+        if version == current {
+            return version;
+        }
+        if self.store.is_rotated(known) && !services.iter().any(|spec| uses_file(spec, kind, name)) {
+            self.warnings.push(format!(
+                "keeping version {current} of {kind} {name}, which was set with `swarmctl {kind} update`; this \
+                 deployment has the older version {version}"
+            ));
+            return current;
+        }
+        self.warn_of_lost_rotation(known);
+        if self.store.format() >= Stack::HISTORY_FORMAT {
+            self.note_version(known, version);
+        }
+        version
+    }
+
+    fn warn_of_lost_rotation(&mut self, known: &FileObject) {
+        let (kind, name, current) = (known.kind, &known.name, known.current());
+        if self.admission.store.is_rotated(known) {
+            self.warnings.push(format!(
+                "this deployment undoes `swarmctl {kind} update {name}`: it replaces version {current} with other \
+                 contents. To keep the update, put its contents in the Compose project and run `swarmctl up`"
+            ));
+        }
+    }
+
+    fn note_version(&mut self, known: &FileObject, version: u64) {
+        let field = FieldChange::new("version", known.current(), version);
+        let change = StackChange::of(ChangeAct::Update, known.kind.into(), known.name.clone());
+        self.changes.push(StackChange { fields: vec![field], ..change });
+    }
+
+    fn is_in_use(&self, file: &FileObject) -> bool {
+        self.store.services_with_file(file.kind, &file.name).any(|service| needs(&service.spec, file))
     }
 
     /// Services that are not deployed now and use a secret or config of which there is a new version, with that.
@@ -98,4 +174,8 @@ impl Trial<'_, '_> {
         }
         following
     }
+}
+
+fn needs(spec: &ServiceSpec, file: &FileObject) -> bool {
+    uses_file(spec, file.kind, &file.name) || is_tls_secret(spec, file.kind, &file.name)
 }

@@ -1,0 +1,87 @@
+//! Chooses the revision that a stack rollback returns to.
+
+use swarm_model::{RevisionOutcome, Stack, StackRevision, StackState};
+
+use crate::views::ApiError;
+
+pub(super) struct Target<'a> {
+    pub number: u64,
+    pub revision: &'a StackRevision,
+    /// The revisions that were skipped, and any doubt about the chosen one.
+    pub warnings: Vec<String>,
+}
+
+pub(super) fn choose(stack: &Stack, requested: Option<u64>) -> Result<Target<'_>, ApiError> {
+    let name = &stack.name;
+    if stack.status.state == StackState::Removing {
+        return Err(ApiError::FailedPrecondition(format!("stack {name} is being removed; deploy it again")));
+    }
+    let number = requested.map_or_else(|| default_target(stack), Ok)?;
+    let Some(revision) = stack.revisions.get(&number) else {
+        return Err(ApiError::FailedPrecondition(format!(
+            "cannot roll back stack {name} to revision {number}; available revisions: {}",
+            available(stack)
+        )));
+    };
+    let skipped = earlier(stack).take_while(|it| requested.is_none() && *it > number);
+    let skipped =
+        skipped.filter_map(|it| Some(format!("skipping revision {it}, which {}", defect(stack, it)?)));
+    let doubt =
+        defect(stack, number).map(|defect| format!("rolling back to revision {number}, which {defect}"));
+    Ok(Target { number, revision, warnings: skipped.chain(doubt).collect() })
+}
+
+/// The newest earlier revision that is not known to be unproven.
+fn default_target(stack: &Stack) -> Result<u64, ApiError> {
+    let name = &stack.name;
+    let refusal = |problem: String| {
+        ApiError::FailedPrecondition(format!(
+            "stack {name} {problem}, specify a revision: swarmctl stack rollback --to REVISION {name} \
+             (available revisions: {})",
+            available(stack)
+        ))
+    };
+    // A script that rolls back after a failed deployment must not also undo the last working one.
+    if let Some(before) = stack.current().and_then(|current| current.back_to) {
+        return Err(refusal(format!("was already rolled back to revision {before}; to roll back again")));
+    }
+    if earlier(stack).next().is_none() {
+        return Err(ApiError::FailedPrecondition(format!(
+            "stack {name} has no earlier revision to roll back to"
+        )));
+    }
+    let succeeded = |number: &u64| matches!(stack.outcome(*number), None | Some(RevisionOutcome::Succeeded));
+    // `up` returns before the monitor period ends, so deployments in quick succession prove nothing.
+    let may_work =
+        |number: &u64| stack.outcome(*number) == Some(RevisionOutcome::Superseded { during_canary: false });
+    let found = earlier(stack).find(succeeded).or_else(|| earlier(stack).find(may_work));
+    found.ok_or_else(|| refusal("has no earlier revision that succeeded; to roll back anyway".to_owned()))
+}
+
+/// Newest first.
+fn earlier(stack: &Stack) -> impl Iterator<Item = u64> {
+    stack.revisions.range(..stack.revision).rev().map(|(number, _)| *number)
+}
+
+/// Completes the phrase "revision N, which".
+fn defect(stack: &Stack, number: u64) -> Option<String> {
+    Some(match stack.outcome(number)? {
+        RevisionOutcome::Succeeded => return None,
+        RevisionOutcome::Failed { reason } if reason.is_empty() => "failed".to_owned(),
+        RevisionOutcome::Failed { reason } => format!("failed: {reason}"),
+        RevisionOutcome::Superseded { during_canary: true } => "never passed its canary".to_owned(),
+        RevisionOutcome::Superseded { during_canary: false } => {
+            "was superseded before its deployment finished".to_owned()
+        }
+    })
+}
+
+fn available(stack: &Stack) -> String {
+    let label = |(&number, _)| match stack.outcome(number) {
+        None | Some(RevisionOutcome::Succeeded) => number.to_string(),
+        Some(RevisionOutcome::Failed { .. }) => format!("{number} (failed)"),
+        Some(RevisionOutcome::Superseded { .. }) => format!("{number} (superseded)"),
+    };
+    let labels: Vec<String> = stack.revisions.range(..stack.revision).map(label).collect();
+    if labels.is_empty() { "none".to_owned() } else { labels.join(", ") }
+}

@@ -1,0 +1,197 @@
+//! The outcomes of a stack's revisions, the revision that a rollback chooses, and failures that need no retry.
+
+use std::time::Duration;
+
+use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, RollbackService, RollbackStack};
+use swarm_model::{
+    Actor, CanaryPolicy, OperatorRole, Principal, RestartCondition, RevisionOutcome, ServiceMode,
+    ServiceSpec, StackState, UpdateState,
+};
+
+use crate::lifecycle;
+use crate::sim::{World, specs};
+use crate::stacks::{asked, deploy, deployed, get, wait_for};
+
+const WEB: &str = "shop_web";
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Good,
+    /// Fails and is rolled back automatically, which is another revision.
+    Bad,
+    /// Fails with `--keep-failed`.
+    Kept,
+    /// Is still being deployed at the next step.
+    Unfinished,
+    /// Still waits for its promotion at the next step.
+    Canary,
+}
+
+fn web(tag: &str) -> ServiceSpec {
+    (*specs::with_image(&specs::routed(WEB, 2, "/"), tag)).clone()
+}
+
+fn world_after(steps: &[Step]) -> World {
+    let mut world = World::with_agents(240, 1, 2);
+    world.by = Principal::Operator(Actor { name: "ann".to_owned(), role: OperatorRole::Admin });
+    for (number, step) in steps.iter().enumerate() {
+        let mut spec = web(if matches!(step, Step::Bad | Step::Kept) { "no-command" } else { "1" });
+        spec.task.container.env = vec![format!("STEP={number}")];
+        let canary = CanaryPolicy { steps: vec![50], interval: Duration::from_secs(10), is_manual: true };
+        spec.canary = matches!(step, Step::Canary).then_some(canary);
+        let keep_failed = matches!(step, Step::Kept);
+        world.command(DeployStack { keep_failed, ..asked(&specs::stack("shop", &[&spec])) }).unwrap();
+        match step {
+            Step::Good => wait_for(&mut world, StackState::Done),
+            Step::Bad => wait_for(&mut world, StackState::RolledBack),
+            Step::Kept => {
+                wait_for(&mut world, StackState::Failed);
+                world.run_for(Duration::from_secs(10));
+            }
+            Step::Unfinished => {}
+            Step::Canary => world.run_for(Duration::from_secs(5)),
+        }
+    }
+    world
+}
+
+pub fn roll_back(world: &mut World, to_revision: Option<u64>) -> Result<DeploymentView, ApiError> {
+    let name = "shop".to_owned();
+    world.command(RollbackStack { name, to_revision, version: None, dry_run: false, keep_failed: false })
+}
+
+fn history(world: &mut World) -> String {
+    let stack = get(world).stack;
+    let word = |number: &u64| match stack.outcome(*number) {
+        _ if stack.is_automatic_rollback(*number) => "automatic",
+        None => "deploying",
+        Some(RevisionOutcome::Succeeded) => "good",
+        Some(RevisionOutcome::Failed { reason }) => {
+            assert!(reason.contains("command not found"), "{reason}");
+            "failed"
+        }
+        Some(RevisionOutcome::Superseded { during_canary: false }) => "superseded",
+        Some(RevisionOutcome::Superseded { during_canary: true }) => "canary",
+    };
+    stack.revisions.keys().map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_rollback_returns_to_the_newest_revision_that_succeeded() {
+    use Step::{Bad, Canary, Good, Kept, Unfinished};
+    // The steps, the history, the revision that is chosen, and the number of warnings.
+    let table: [(&[Step], &str, Option<u64>, usize); 12] = [
+        (&[Good, Good], "good good", Some(1), 0),
+        (&[Good, Kept], "good failed", Some(1), 0),
+        (&[Good, Kept, Good], "good failed good", Some(1), 1),
+        (&[Good, Kept, Kept, Kept], "good failed failed failed", Some(1), 2),
+        (&[Good, Unfinished, Good], "good superseded good", Some(1), 1),
+        (&[Good, Canary, Good], "good canary good", Some(1), 1),
+        (&[Good, Canary], "good deploying", Some(1), 0),
+        (&[Good, Bad, Bad, Kept, Good], "good failed automatic failed automatic failed good", Some(5), 1),
+        (&[Good, Good, Bad], "good good failed automatic", None, 0),
+        (&[Kept, Good], "failed good", None, 0),
+        (&[Unfinished, Good], "superseded good", Some(1), 1),
+        (&[Unfinished, Kept, Good], "superseded failed good", Some(1), 2),
+    ];
+    for (steps, outcomes, chosen, warnings) in table {
+        let mut world = world_after(steps);
+        assert_eq!(history(&mut world), outcomes, "{steps:?}");
+        let result = roll_back(&mut world, None);
+        let Some(chosen) = chosen else {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("--to REVISION") && error.contains("(failed)"), "{steps:?}: {error}");
+            continue;
+        };
+        assert_eq!(result.unwrap().warnings.len(), warnings, "{steps:?}");
+        wait_for(&mut world, StackState::Done);
+        assert_eq!(get(&mut world).stack.current().unwrap().back_to, Some(chosen), "{steps:?}");
+    }
+}
+
+#[test]
+fn an_automatic_rollback_has_no_author() {
+    let stack = get(&mut world_after(&[Step::Good, Step::Bad, Step::Good])).stack;
+    let authors = stack.revisions.values().map(|revision| revision.by.as_ref().map(|by| by.name.as_str()));
+    assert_eq!(authors.collect::<Vec<_>>(), [Some("ann"), Some("ann"), None, Some("ann")]);
+}
+
+#[test]
+fn a_failed_revision_can_be_named_and_gets_a_warning() {
+    let mut world = world_after(&[Step::Good, Step::Kept, Step::Good]);
+    let warnings = roll_back(&mut world, Some(2)).unwrap().warnings;
+    assert!(
+        matches!(&warnings[..], [it] if it.starts_with("rolling back to revision 2, which failed: shop_web")),
+        "{warnings:?}"
+    );
+    assert_eq!(get(&mut world).stack.revisions[&4].back_to, Some(2));
+}
+
+#[test]
+fn a_service_does_not_roll_back_to_a_failed_revision_unless_it_is_named() {
+    let roll_back = |world: &mut World, to_revision| {
+        let version = lifecycle::get(world, WEB).service.version;
+        world.command(RollbackService { service: WEB.to_owned(), version, to_revision })
+    };
+    let update = |world: &mut World, tag: &str, state| {
+        lifecycle::update(world, WEB, web(tag).into());
+        world.run_until("the update ends", |world| {
+            lifecycle::get(world, WEB).service.update.as_ref().is_some_and(|it| it.state == state)
+        });
+    };
+    let mut world = World::with_agents(241, 1, 2);
+    lifecycle::create(&mut world, &web("no-command"));
+    world.run_for(Duration::from_secs(1));
+    update(&mut world, "2", UpdateState::Completed);
+    let error = roll_back(&mut world, None).unwrap_err().to_string();
+    assert!(error.contains("1, failed: command not found"), "{error}");
+
+    update(&mut world, "no-command", UpdateState::RollbackCompleted);
+    assert!(roll_back(&mut world, None).is_err());
+    update(&mut world, "3", UpdateState::Completed);
+    assert_eq!(roll_back(&mut world, None).unwrap().service.spec.task, web("2").task);
+    assert_eq!(roll_back(&mut world, Some(1)).unwrap().service.spec.task, web("no-command").task);
+}
+
+#[test]
+fn a_missing_command_fails_a_deployment_at_the_first_attempt() {
+    let job = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+    for mode in [
+        ServiceMode::Replicated { replicas: 1 },
+        ServiceMode::Replicated { replicas: 3 },
+        ServiceMode::Global,
+        job,
+    ] {
+        for is_first in [true, false] {
+            let mut world = World::with_agents(242, 1, 2);
+            let other = specs::service("shop_other", 1);
+            if !is_first {
+                deployed(&mut world, &specs::stack("shop", &[&other]));
+            }
+            let mut spec = ServiceSpec { mode, routes: Vec::new(), ..web("no-command") };
+            spec.task.restart.condition = RestartCondition::OnFailure;
+            // The second attempt would start later than this test ends.
+            spec.task.restart.delay = Duration::from_secs(60);
+            deploy(&mut world, &specs::stack("shop", &[&other, &spec]));
+            world.run_for(Duration::from_secs(5));
+            assert_eq!(
+                history(&mut world),
+                if is_first { "failed" } else { "good failed automatic" },
+                "{mode:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_service_that_crashes_at_first_keeps_its_retries() {
+    let mut world = World::with_agents(243, 1, 1);
+    world.agents[0].fails = Some("the database is not ready");
+    let mut spec = specs::service(WEB, 1);
+    spec.task.restart.delay = Duration::from_secs(5);
+    deploy(&mut world, &specs::stack("shop", &[&spec]));
+    world.run_for(Duration::from_secs(12));
+    assert_eq!(history(&mut world), "deploying");
+    world.agents[0].fails = None;
+    wait_for(&mut world, StackState::Done);
+}

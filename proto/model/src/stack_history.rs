@@ -1,0 +1,97 @@
+//! The outcome of each revision of a stack.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Stack, StackState};
+
+/// How the deployment of a revision ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RevisionOutcome {
+    /// All services ran for their monitor period.
+    Succeeded,
+    /// The reason is empty if it was not recorded.
+    Failed { reason: String },
+    /// The next deployment began before this one had succeeded or failed.
+    Superseded { during_canary: bool },
+}
+
+impl Stack {
+    /// `None`: the revision is still being deployed, or its outcome was not recorded and cannot be inferred.
+    pub fn outcome(&self, number: u64) -> Option<RevisionOutcome> {
+        if number != self.revision {
+            return self.revisions.get(&number)?.outcome.clone().or_else(|| self.inferred_outcome(number));
+        }
+        match self.status.state {
+            StackState::Done | StackState::RolledBack => Some(RevisionOutcome::Succeeded),
+            StackState::Failed => Some(RevisionOutcome::Failed { reason: self.status.message.clone() }),
+            StackState::Deploying | StackState::RollingBack | StackState::Removing => None,
+        }
+    }
+
+    /// For a revision that was replaced before state format 14.
+    fn inferred_outcome(&self, number: u64) -> Option<RevisionOutcome> {
+        if self.is_automatic_rollback(number + 1) {
+            let has_reason = number + 1 == self.revision;
+            let reason = if has_reason { self.status.message.clone() } else { String::new() };
+            Some(RevisionOutcome::Failed { reason })
+        } else if self.proven == Some(number) {
+            Some(RevisionOutcome::Succeeded)
+        } else {
+            (self.proven < Some(number)).then_some(RevisionOutcome::Superseded { during_canary: false })
+        }
+    }
+
+    /// Whether the managers created the revision because the one before it failed.
+    pub fn is_automatic_rollback(&self, number: u64) -> bool {
+        // Earlier releases stored the deployer as the author, so only the stack's state identifies their rollbacks.
+        let is_in_status = number == self.revision
+            && matches!(self.status.state, StackState::RollingBack | StackState::RolledBack);
+        self.revisions
+            .get(&number)
+            .is_some_and(|it| it.back_to.is_some() && (it.by.is_none() || is_in_status))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{Actor, OperatorRole, StackRevision, StackStatus, Timestamp};
+
+    /// Four revisions as earlier releases stored them. The last one returns to `back_to`.
+    fn released(state: StackState, proven: Option<u64>, back_to: Option<u64>) -> Stack {
+        let by = Some(Actor { name: "ann".to_owned(), role: OperatorRole::Admin });
+        let revision = |number| {
+            let back_to = back_to.filter(|_| number == 4);
+            (number, Arc::new(StackRevision { by: by.clone(), back_to, ..StackRevision::default() }))
+        };
+        let message = "web: exit code 3".to_owned();
+        Stack {
+            name: "shop".to_owned(),
+            version: 1,
+            created_at: Timestamp::ZERO,
+            updated_at: Timestamp::ZERO,
+            revision: 4,
+            revisions: (1..=4).map(revision).collect(),
+            proven,
+            status: StackStatus { state, since: Timestamp::ZERO, keep_failed: false, message },
+        }
+    }
+
+    #[test]
+    fn outcomes_of_released_revisions_are_inferred_only_where_they_are_certain() {
+        let succeeded = || Some(RevisionOutcome::Succeeded);
+        let failed = || Some(RevisionOutcome::Failed { reason: "web: exit code 3".to_owned() });
+        let superseded = || Some(RevisionOutcome::Superseded { during_canary: false });
+        for (stack, outcomes, is_automatic) in [
+            (released(StackState::Done, Some(4), None), [None, None, None, succeeded()], false),
+            (released(StackState::Done, Some(4), Some(2)), [None, None, None, succeeded()], false),
+            (released(StackState::RolledBack, Some(4), Some(2)), [None, None, failed(), succeeded()], true),
+            (released(StackState::Failed, Some(2), None), [None, succeeded(), superseded(), failed()], false),
+        ] {
+            assert_eq!([1, 2, 3, 4].map(|number| stack.outcome(number)), outcomes, "{stack:?}");
+            assert_eq!(stack.is_automatic_rollback(4), is_automatic, "{stack:?}");
+        }
+    }
+}

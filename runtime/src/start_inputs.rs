@@ -1,0 +1,121 @@
+//! Decides whether a retry can fix a failed start. An image never changes, but others can write to a mount.
+
+use std::path::{Component, Path, PathBuf};
+
+use crate::failure::Failure;
+use crate::launch::command::{candidates, search_path};
+use crate::spec::{ContainerSpec, Mount};
+
+/// Which of the files that a start needs can come from a shared mount.
+#[derive(Debug, Clone, Copy)]
+pub struct StartInputs {
+    is_command_shared: bool,
+    are_accounts_shared: bool,
+}
+
+impl StartInputs {
+    #[must_use]
+    pub fn of(spec: &ContainerSpec) -> Self {
+        let is_shared = |path: &str| {
+            let path = resolve(&spec.cwd, path);
+            spec.mounts
+                .iter()
+                .any(|mount| has_other_writers(mount) && path.starts_with(resolve("/", mount.target())))
+        };
+        let command = spec.args.first().map_or("", String::as_str);
+        Self {
+            is_command_shared: candidates(command, search_path(&spec.env)).iter().any(|path| is_shared(path)),
+            are_accounts_shared: is_shared("/etc/passwd") || is_shared("/etc/group"),
+        }
+    }
+
+    /// Whether every start of the same spec fails in this way.
+    #[must_use]
+    pub fn is_permanent(self, failure: &Failure) -> bool {
+        match failure {
+            Failure::CommandNotFound { .. } | Failure::NotExecutable { .. } => !self.is_command_shared,
+            Failure::User { .. } => !self.are_accounts_shared,
+            Failure::ExecUnavailable { .. }
+            | Failure::Workdir { .. }
+            | Failure::Image { .. }
+            | Failure::Mount { .. }
+            | Failure::Source { .. }
+            | Failure::Unanswered { .. }
+            | Failure::Setup { .. } => false,
+        }
+    }
+}
+
+fn has_other_writers(mount: &Mount) -> bool {
+    match mount {
+        // A relative source belongs to this container alone.
+        Mount::Bind { source, .. } => source.is_absolute(),
+        Mount::Nfs { .. } => true,
+        Mount::Tmpfs { .. } | Mount::Layers { .. } => false,
+    }
+}
+
+/// Makes `path` absolute without following symbolic links.
+fn resolve(cwd: &str, path: &str) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in Path::new("/").join(cwd).join(path).components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
+    }
+    resolved
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn inputs(command: &str, source: &str, target: &str) -> StartInputs {
+        let mount = Mount::Bind {
+            source: source.into(),
+            target: target.to_owned(),
+            readonly: true,
+            from_image: false,
+        };
+        StartInputs::of(&ContainerSpec {
+            args: vec![command.to_owned()],
+            env: vec!["PATH=/bin:/venv/bin".to_owned()],
+            cwd: "/app".to_owned(),
+            mounts: vec![mount],
+            ..ContainerSpec::default()
+        })
+    }
+
+    #[test]
+    fn a_command_is_retried_only_if_a_shared_mount_can_provide_it() {
+        for (command, source, target, is_permanent) in [
+            ("python", "/volume", "/data", true),
+            ("python", "/volume", "/bin/other", true),
+            ("python", "/volume", "/venv", false),
+            ("python", "/volume", "/bin/python", false),
+            ("python", "anonymous", "/venv", true),
+            ("./start", "/volume", "/app/", false),
+            ("../data/start", "/volume", "/data", false),
+            ("../start", "/volume", "/app", true),
+            ("/database/start", "/volume", "/data", true),
+        ] {
+            let (name, reason) = (command.to_owned(), String::new());
+            let missing = Failure::CommandNotFound { command: name.clone(), reason: reason.clone() };
+            for failure in [missing, Failure::NotExecutable { command: name, reason }] {
+                let found = inputs(command, source, target).is_permanent(&failure);
+                assert_eq!(found, is_permanent, "{command} with {source} at {target}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_unknown_user_is_permanent_and_a_busy_host_is_not() {
+        let user = Failure::User { user: "ann".to_owned(), reason: String::new() };
+        assert!(inputs("sh", "/volume", "/bin").is_permanent(&user));
+        assert!(!inputs("sh", "/etc/passwd", "/etc/passwd").is_permanent(&user));
+        let busy = Failure::ExecUnavailable { command: "sh".to_owned(), reason: String::new() };
+        assert!(!inputs("sh", "/volume", "/data").is_permanent(&busy));
+    }
+}
