@@ -27,9 +27,11 @@ mod docker_socket;
 mod error_text;
 mod executor;
 mod images;
+mod listeners;
 mod log_forwarding;
 mod logs;
 mod manager_connections;
+mod name_server;
 mod node_call;
 mod node_description;
 mod node_health;
@@ -43,7 +45,6 @@ mod status;
 mod task_streams;
 mod tunnel_check;
 mod volumes;
-mod wait_for_ports;
 
 pub use agent::{Agent, AgentConfig};
 pub use answers::Answers;
@@ -55,6 +56,7 @@ pub use executor::{
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};
+pub use name_server::process as dns_server;
 pub use node_description::describe;
 pub use node_health::mount_probe;
 pub use node_to_node::{BlockingStream, ExpectedVolume, Moves, NODE_PORT};

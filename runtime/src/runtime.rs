@@ -265,6 +265,14 @@ impl Runtime {
         Ok(found)
     }
 
+    /// Whether the container is known to have started since the host booted. A power cut may leave its state missing or empty.
+    pub fn started_in_this_boot(&self, id: &str) -> bool {
+        let state = State::read(&self.directory(id)).ok().flatten();
+        state.is_some_and(|state| {
+            state.shim.boot.is_none() || state.shim.boot == crate::process::this_boot().ok()
+        })
+    }
+
     fn find(&self, id: &str) -> io::Result<FoundState> {
         let directory = self.directory(id);
         if let Some(exit) = Exit::read(&directory)? {
@@ -429,6 +437,20 @@ impl Runtime {
             before.end()?;
         }
         Holder::start(&self.spawner, held, file, part)
+    }
+
+    /// Like [`Self::hold`], but earlier holders keep running.
+    ///
+    /// # Errors
+    /// As [`Self::hold`].
+    pub fn add_holder(&self, held: Held, file: BorrowedFd<'_>, part: &[&OsStr]) -> io::Result<Holder> {
+        Holder::start(&self.spawner, held, file, part)
+    }
+
+    /// All holders of this kind, including those of earlier daemons.
+    #[must_use]
+    pub fn holders(&self, held: Held) -> Vec<Holder> {
+        Holder::find_all(self.spawner.cgroup(), held).collect()
     }
 
     /// A path at which other root processes find the program that shims run, while this process lives.

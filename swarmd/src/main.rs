@@ -2,7 +2,8 @@
 //! and from then on runs the node's agent and, on managers, the manager.
 //!
 //! The same binary is the shim of each container (`swarmd shim`), keeps backups (`swarmd backup-worker`) and encrypts where the kernel cannot
-//! (`swarmd wireguard`), is the HTTP proxy (`swarmd ingress`), `swarmd dev` runs a throw-away cluster, and under the name
+//! (`swarmd wireguard`), is the HTTP proxy (`swarmd ingress`) and the DNS server
+//! (`swarmd dns-server`), `swarmd dev` runs a throw-away cluster, and under the name
 //! `swarm-runtime` it runs containers for other programs.
 #![forbid(unsafe_code)]
 
@@ -54,6 +55,9 @@ fn main() -> ExitCode {
     }
     if std::env::args_os().nth(1).is_some_and(|first| first == swarm_agent::mount_probe::ARGUMENT) {
         return swarm_agent::mount_probe::main();
+    }
+    if std::env::args_os().nth(1).is_some_and(|first| first == swarm_agent::dns_server::ARGUMENT) {
+        return swarm_agent::dns_server::main();
     }
     if let Some(arguments) = oci_runtime_cli::arguments() {
         return oci_runtime_cli::run(arguments);

@@ -17,7 +17,7 @@ use swarm_proto::v1;
 use crate::chaos::checks;
 use crate::chaos::clients::Clients;
 use crate::chaos::{MANAGERS, NODES, Noticed, PORT, SERVICE, deploy, unnoticed, unnoticed_by_clients};
-use crate::e2e::{Cluster, Options as ClusterOptions, binary, eventually, try_get};
+use crate::e2e::{Cluster, Options as ClusterOptions, binary, demo_image, eventually, try_get};
 use contents::Contents;
 use routes::Routes;
 
@@ -35,6 +35,9 @@ const MOST: [(u16, Version); 4] = [(3, This), (1, This), (4, This), (5, This)];
 const LAST: (u16, Version) = (2, This);
 /// With an unchanged state format, a manager can still be downgraded after the last upgrade.
 const LATE_DOWNGRADE: [(u16, Version); 2] = [(1, Earlier), (1, This)];
+
+/// Every release with this format or a later one has overlay networks.
+const DATABASE_SINCE_FORMAT: u32 = 12;
 
 /// For so long a leader of the first versions waits for a daemon that restarts, less the time that its agent takes to connect.
 const EARLIER_PATIENCE: Duration = Duration::from_secs(2);
@@ -79,7 +82,9 @@ fn upgrade(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<(u64, u64)> {
     let from = &*options.from;
-    deploy(cluster, &["--mount", "type=volume,source=data,target=/data"])?;
+    let has_database = options.from_format >= DATABASE_SINCE_FORMAT;
+    let database = if has_database { create_database(cluster) } else { &[] };
+    deploy(cluster, &[&["--mount", "type=volume,source=data,target=/data"], database].concat())?;
     let contents = Contents::create(cluster, &from.join("swarmctl"), options.from_format)?;
     if options.from_format < 13 {
         check_new_client(cluster)?;
@@ -114,6 +119,12 @@ fn upgrade(
             tell(&run_step(cluster, step)?);
         }
     }
+    if has_database {
+        unnoticed(cluster, &clients, |cluster| serves_without_daemon(cluster, &clients))?;
+        tell(
+            "names: each request resolved the database's name, also while a daemon was stopped; none failed",
+        );
+    }
     if let Some(routes) = routes {
         let requests = routes.finish(cluster)?;
         tell(&format!("routes: {requests} HTTPS requests, none failed; the certificates are unchanged"));
@@ -121,6 +132,25 @@ fn upgrade(
     let counts = clients.stop()?;
     tell(&format!("intact after the upgrade: {}", contents.check(cluster)?.join(", ")));
     Ok(counts)
+}
+
+/// Returns the flags with which the service resolves and queries the database for each request.
+fn create_database(cluster: &Cluster) -> &'static [&'static str] {
+    let image = demo_image("database:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    cluster.ctl_ok(&["network", "create", "backend"]);
+    let create = ["service", "create", "--name=db", "--network=backend", "database:1"];
+    cluster.ctl_ok(&create);
+    &["--network=backend", "--env=DATABASE=db:80"]
+}
+
+/// Containers that the earlier version started resolve names while their node's daemon is stopped.
+fn serves_without_daemon(cluster: &mut Cluster, clients: &Clients) -> anyhow::Result<()> {
+    cluster.terminate(NODES);
+    let is_served = clients.traffic.is_served();
+    cluster.restart(NODES);
+    ensure!(is_served, "a request failed while a daemon was stopped: {}", clients.traffic.last_failure());
+    Ok(())
 }
 
 /// One node gets the other version; what came of it, in words. `upgraded` are those that have this one.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use swarm_model::{NetworkId, NetworkTable};
 use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
 
 use cache::Cache;
 pub use forward::{PORT, Upstream, look_up};
@@ -35,6 +36,8 @@ pub struct Names {
     zones: RwLock<BTreeMap<NetworkId, Arc<Zone>>>,
     forwarded: Semaphore,
     cache: Cache,
+    /// Forwarded queries and TCP connections.
+    in_flight: TaskTracker,
 }
 
 impl Default for Names {
@@ -43,6 +46,7 @@ impl Default for Names {
             zones: RwLock::default(),
             forwarded: Semaphore::new(FORWARDED_AT_ONCE),
             cache: Cache::default(),
+            in_flight: TaskTracker::new(),
         }
     }
 }
@@ -57,6 +61,12 @@ impl Names {
         };
         let after = networks.iter().map(zone).collect();
         *self.zones.write() = after;
+    }
+
+    /// Waits until no forwarded query or TCP connection is left.
+    pub async fn drain(&self) {
+        self.in_flight.close();
+        self.in_flight.wait().await;
     }
 
     /// Of these networks, those that are known.

@@ -100,7 +100,7 @@ impl Desk {
                 Known::Elsewhere(message) => {
                     let (desk, socket, question) =
                         (Arc::clone(&self), Arc::clone(&socket), question.to_vec());
-                    tokio::spawn(async move {
+                    self.names.in_flight.spawn(async move {
                         if let Some(answer) = desk.forward(&message, &question, Transport::Udp).await {
                             let _ = socket.try_send_to(&answer, peer);
                         }
@@ -117,7 +117,7 @@ impl Desk {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let desk = Arc::clone(&self);
-                    tokio::spawn(async move {
+                    self.names.in_flight.spawn(async move {
                         // It ends with the asker, or when that says nothing.
                         let _ = desk.converse(stream).await;
                         drop(permit);

@@ -55,7 +55,7 @@ fn work(target: SocketAddr, end: Instant) -> Tally {
 }
 
 /// The answer's body, without the client's address.
-fn request(target: SocketAddr) -> std::io::Result<String> {
+pub fn request(target: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;

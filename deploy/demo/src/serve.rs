@@ -1,9 +1,10 @@
 //! The server, over TCP (HTTP) and UDP: one thread per connection, bounded; ends on SIGTERM after the requests in flight.
 //!
 //! For tests, `/sleep/MS` delays its response, and `FAIL_PERCENT` makes that share of requests fail, except `/health`.
+//! With `DATABASE=HOST:PORT`, each request resolves that name and succeeds only if a request to it does.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -104,7 +105,11 @@ fn converse(stream: &TcpStream) -> std::io::Result<()> {
         if let Some(millis) = path.strip_prefix("/sleep/").and_then(|millis| millis.parse().ok()) {
             std::thread::sleep(Duration::from_millis(millis).min(MAX_SLEEP));
         }
-        let status = if path != "/health" && is_failure() { "500 Internal Server Error" } else { "200 OK" };
+        let status = if path != "/health" && (is_failure() || is_database_down()) {
+            "500 Internal Server Error"
+        } else {
+            "200 OK"
+        };
         let close = wants_close || STOPPING.load(Ordering::Relaxed);
         let body = if path == "/health" {
             "ok\n".to_owned()
@@ -122,6 +127,12 @@ fn converse(stream: &TcpStream) -> std::io::Result<()> {
             return Ok(());
         }
     }
+}
+
+fn is_database_down() -> bool {
+    let Ok(database) = std::env::var("DATABASE") else { return false };
+    let address = database.to_socket_addrs().and_then(|mut all| all.next().ok_or(ErrorKind::NotFound.into()));
+    address.and_then(crate::load::request).inspect_err(|error| eprintln!("{database}: {error}")).is_err()
 }
 
 /// Spreads the failures evenly over the requests.

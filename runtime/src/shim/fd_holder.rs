@@ -15,7 +15,7 @@ use std::process::Command;
 
 use rustix::event::{PollFd, PollFlags, Timespec, pause, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
 
 use super::Spawner;
 use super::client::kill_and_wait;
@@ -32,10 +32,12 @@ pub enum Held {
     Tunnels,
     /// The network namespace of the HTTP proxy.
     Proxy,
+    /// The DNS server's connection to the daemon that started it.
+    DnsServer,
 }
 
 impl Held {
-    const ALL: [Self; 3] = [Self::Firewall, Self::Tunnels, Self::Proxy];
+    const ALL: [Self; 4] = [Self::Firewall, Self::Tunnels, Self::Proxy, Self::DnsServer];
 
     /// What the list of processes shows after the program's name, so that an operator knows what ending it does. The next
     /// daemon, maybe of another version, finds it by this.
@@ -44,6 +46,7 @@ impl Held {
             Self::Firewall => "(keeps the firewall's tables)",
             Self::Tunnels => "(keeps the encrypted tunnels)",
             Self::Proxy => "(supervises the HTTP proxy)",
+            Self::DnsServer => "(answers DNS queries)",
         }
     }
 }
@@ -61,11 +64,18 @@ pub struct Holder(OwnedFd);
 impl Holder {
     /// The one that this daemon or an earlier one has started.
     pub(crate) fn find(cgroup: &ShimCgroup, held: Held) -> Option<Self> {
-        cgroup.processes().into_iter().find_map(|number| {
-            let process = pidfd_open(Pid::from_raw(number)?, PidfdFlags::empty()).ok()?;
-            let title = fs::read(format!("/proc/{number}/cmdline")).ok()?;
-            title.starts_with(format!("swarm-shim {}", held.title()).as_bytes()).then_some(Self(process))
-        })
+        Self::find_all(cgroup, held).next()
+    }
+
+    /// There are several while one replaces another.
+    pub(crate) fn find_all(cgroup: &ShimCgroup, held: Held) -> impl Iterator<Item = Self> + use<> {
+        cgroup.processes().into_iter().filter_map(move |pid| Self::open(pid, held))
+    }
+
+    fn open(pid: i32, held: Held) -> Option<Self> {
+        let process = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+        let title = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        title.starts_with(format!("swarm-shim {}", held.title()).as_bytes()).then_some(Self(process))
     }
 
     /// Starts one with a copy of this file. It goes on as `part` of the program, if there is one.
@@ -77,7 +87,7 @@ impl Holder {
     ) -> io::Result<Self> {
         let (begun, until_begun) = pipe_with(PipeFlags::CLOEXEC)?;
         let arguments: Vec<OsString> = [held.title().as_ref()].iter().chain(part).map(Into::into).collect();
-        let (process, _) = spawner.fork(&arguments, file, &until_begun)?;
+        let (process, id) = spawner.fork(&arguments, file, &until_begun)?;
         drop(until_begun);
         let mut complaint = String::new();
         if poll(&mut [PollFd::new(&begun, PollFlags::IN)], Some(&BEGIN_WAIT))? > 0 {
@@ -91,7 +101,8 @@ impl Holder {
             ),
             complaint => io::Error::other(complaint),
         };
-        match Self::find(spawner.cgroup(), held).ok_or_else(lost).and_then(|found| found.file()) {
+        let found = Self::open(id.pid, held).filter(|_| spawner.cgroup().processes().contains(&id.pid));
+        match found.ok_or_else(lost).and_then(|found| found.file()) {
             Ok(_) => Ok(Self(process)),
             Err(error) => Self(process).end().and(Err(error)),
         }
@@ -108,6 +119,12 @@ impl Holder {
     /// Readable once the process has ended.
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
+    }
+
+    /// Sends SIGTERM without waiting.
+    pub fn terminate(&self) {
+        // This fails only if the process has exited.
+        let _ = pidfd_send_signal(&self.0, Signal::TERM);
     }
 
     /// Ends the process. If nobody else has the file, it is closed then.

@@ -11,22 +11,20 @@ use swarm_model::{Assignment, FileTarget, TaskFacts, TaskId};
 use swarm_network::{NodeNetwork, loopback_alone};
 use swarm_runtime::{
     Container, ContainerError, ContainerSpec, Failure, Network, Outcome, Runtime, Signal, StartError,
+    StartInputs,
 };
 
 use super::data_path::{publish, start_relays};
-use super::networks::{attach, hosts, join};
+use super::networks::{attach, hosts, join, serve_names};
 use super::{Local, LocalTask, answer_blocking, name, state_writer};
 use crate::container::{confidential, fill, given_files, resolv_conf, resolv_conf_with_names, stop_signal};
 use crate::error_text::chain;
 use crate::pidfd::ended;
-use crate::wait_for_ports::listening;
 
 pub(super) fn start(node: Arc<Local>, assignment: Arc<Assignment>, files: Vec<TaskFile>) {
     let work = node.work.clone();
     work.spawn(async move {
         let task = assignment.task;
-        let is_checked =
-            node.with_task(task, |local| local.prepared.as_ref().is_some_and(|it| it.is_checked));
         let lease = match assignment.is_fenced {
             true => node.leases.first(task).await.map(Some),
             false => Ok(None),
@@ -42,30 +40,19 @@ pub(super) fn start(node: Arc<Local>, assignment: Arc<Assignment>, files: Vec<Ta
             }
         };
         let started = result.as_ref().ok().cloned();
-        let mut is_over = false;
-        if let Some(container) = started.as_ref().filter(|_| !is_checked) {
-            let ports = assignment.reachable_ports();
-            is_over = tokio::select! {
-                () = listening(container.init_pid(), &ports) => false,
-                _ = ended(container.shim_pidfd()) => true,
-                () = node.stopping.cancelled() => false,
-            };
-        }
         let pid =
             |container: Arc<Container>| u32::try_from(container.init_pid()).expect("a process's number");
-        let begun = Event::Started { task, result: result.map(pid) };
-        match started {
-            // It never did its work. Its end is told first, or the managers would stop what it was to replace.
-            Some(container) if is_over => {
-                watch(Arc::clone(&node), task, container).await;
-                node.answers.send(begun).await;
-            }
-            Some(container) => {
-                node.answers.send(begun).await;
-                watch(node, task, container).await;
-            }
-            None => node.answers.send(begun).await,
+        node.answers.send(Event::Started { task, result: result.map(pid) }).await;
+        if let Some(container) = started {
+            watch(node, task, container).await;
         }
+    });
+}
+
+pub(super) fn find_listeners(node: Arc<Local>, assignment: Arc<Assignment>, pid: u32) {
+    node.work.clone().spawn(async move {
+        let found = crate::listeners::find(&assignment, pid.cast_signed()).await;
+        node.answers.send(Event::ListenersFound { task: assignment.task, pid, found }).await;
     });
 }
 
@@ -84,7 +71,7 @@ fn start_container(
                 .to_owned(),
         )
     };
-    let mut spec = prepared.ok_or_else(unprepared)?.spec;
+    let mut spec = prepared.ok_or_else(unprepared)?;
     spec.lease = lease;
     let container = &assignment.spec.container;
     spec.etc_files.resolv_conf = Some(match assignment.networks.is_empty() || container.host_network {
@@ -108,6 +95,7 @@ fn start_container(
             node.log_forwarding.note_running(task);
             let container = Arc::new(container);
             node.with_task(task, |local| local.container = Some(Arc::clone(&container)));
+            serve_names(node, task);
             Ok(container)
         }
         Err(error) => {
@@ -157,6 +145,7 @@ fn attach_and_start(
     spec.kept.extend(docker_socket(node, assignment)?);
     spec.etc_files.hosts =
         Some(hosts(node, network, assignment, &spec.hostname).map_err(StartFailure::Failed)?);
+    let inputs = StartInputs::of(&spec);
     let start = if may_restart(assignment) { Runtime::restart } else { Runtime::start };
     let started =
         start(&node.runtime, spec).inspect_err(|error| node.host_state.lock().note_start_error(error));
@@ -166,6 +155,9 @@ fn attach_and_start(
             failure: failure @ (Failure::Source { .. } | Failure::Unanswered { .. }),
             ..
         } => StartFailure::Refused(failure.to_string()),
+        StartError::Failed { failure, .. } if inputs.is_permanent(&failure) => {
+            StartFailure::Unstartable(failure.to_string())
+        }
         StartError::Failed { failure, .. } => StartFailure::Failed(failure.to_string()),
         StartError::Invalid { invalid, .. } => StartFailure::Failed(invalid.to_string()),
         error => StartFailure::Failed(chain(&error)),

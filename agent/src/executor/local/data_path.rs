@@ -236,6 +236,7 @@ fn serve_nodes(node: &Local, network: &NodeNetwork) -> Result<(), String> {
 
 /// Removes everything that the node has in its kernel.
 pub(super) fn clear(node: &Arc<Local>) -> Result<(), String> {
+    networks::end_name_servers(node)?;
     let network = match (take(node)?, node.state.load()) {
         (Some(network), _) => Some(network),
         // It was not opened by this process, but may have been by an earlier one.

@@ -2,11 +2,12 @@
 
 use swarm_runtime::Held;
 
-use super::{Local, data_path, encryption, firewall_holder};
+use super::{Local, data_path, encryption, firewall_holder, networks};
 use crate::error_text::chain;
 
 /// The agent has ended, its containers go on.
 pub(super) fn hand_over(node: &Local) {
+    networks::flush_names(node);
     if let Err(error) = leave(node) {
         tracing::error!(
             error,

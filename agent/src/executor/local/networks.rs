@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use swarm_agent_core::{Event, Networks};
-use swarm_dns::{Answering, Asker, Names, PORT, SearchDomains, Upstream};
+use swarm_dns::PORT;
 use swarm_model::{Assignment, ContainerSpec, NetworkId, NetworkTable, SessionAffinity, Stack, TaskId};
 use swarm_network::{NameSockets, NodeNetwork, Overlay};
 use swarm_runtime::Container;
@@ -19,6 +19,7 @@ use super::{Local, answer_blocking, encryption, name};
 use crate::container::{self, has_ndots, resolv_conf};
 use crate::docker_socket;
 use crate::error_text::chain;
+use crate::name_server::{self, Forwarding, NameServer, TaskConfig, TaskSockets};
 
 /// As they are in the kernel, with their names.
 #[derive(Default)]
@@ -26,7 +27,7 @@ pub(super) struct SharedNetworks {
     pub programmed: Mutex<Networks>,
     /// Those that the kernel refused, and why. They are tried again, also by tasks that are to join one.
     pub refused: Mutex<BTreeMap<NetworkId, (Arc<NetworkTable>, String)>>,
-    names: Arc<Names>,
+    name_server: OnceLock<NameServer>,
 }
 
 /// What this process has of a running task on networks.
@@ -38,7 +39,7 @@ pub(super) enum Membership {
     },
     Joined {
         primary_network: Option<String>,
-        _answering: Answering,
+        dns: Arc<TaskSockets>,
     },
 }
 
@@ -82,7 +83,7 @@ fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
         before.get(id).is_some_and(|known| !Arc::ptr_eq(known, table))
     };
     tables.iter().filter(has_changed).for_each(&mut program);
-    node.networks.names.set_networks(&tables);
+    name_server(node).set_networks(&tables);
     // Those that are gone before new ones, which may have got their numbers. Of one that failed, something may be there.
     let failed = refused_before.iter().map(|(id, (table, _))| (id, table));
     for (_, table) in before.iter().chain(failed).filter(|(id, _)| !tables.contains_key(id)) {
@@ -99,7 +100,40 @@ fn program_all(node: &Local, tables: Networks) -> Result<usize, String> {
     let count = refused.len();
     *node.networks.refused.lock() = refused;
     join_adopted(node, &network);
+    // The previous agent's DNS server keeps answering while an adopted task's tables are unknown.
+    let is_adopted = |membership: &Membership| matches!(membership, Membership::Adopted { .. });
+    if !node.tasks.lock().values().filter_map(|local| local.membership.as_ref()).any(is_adopted) {
+        name_server(node).take_over();
+    }
+    flush_names(node);
     Ok(count)
+}
+
+fn name_server(node: &Local) -> &NameServer {
+    let create = || NameServer::new(Arc::clone(&node.runtime), node.config.directory.join("state/networks"));
+    node.networks.name_server.get_or_init(create)
+}
+
+/// Answers the DNS queries of a running task. Queries that arrived earlier wait in its sockets.
+pub(super) fn serve_names(node: &Local, task: TaskId) {
+    if let Some(local) = node.tasks.lock().get(&task)
+        && let (Some(Membership::Joined { dns, .. }), Some(container)) = (&local.membership, &local.container)
+    {
+        name_server(node).add_task(dns, container);
+    }
+}
+
+/// Blocks until the DNS server has all tables and tasks.
+pub(super) fn flush_names(node: &Local) {
+    if let Some(server) = node.networks.name_server.get() {
+        server.flush();
+    }
+}
+
+/// Must follow the removal of all containers, or the server would be restarted.
+pub(super) fn end_name_servers(node: &Local) -> Result<(), String> {
+    flush_names(node);
+    name_server::end_all(&node.runtime)
 }
 
 /// A network that a task is to join.
@@ -238,31 +272,26 @@ fn join_all(
     if is_internal {
         network.confine(&name).map_err(|error| chain(&error))?;
     }
-    let upstream = match (spec.dns.is_empty(), is_internal) {
-        (true, true) => Upstream::Nobody,
-        (true, false) => Upstream::Node,
-        (false, _) => Upstream::Given {
-            servers: spec
-                .dns
-                .iter()
-                .filter_map(|server| Some(SocketAddr::new(server.parse().ok()?, PORT)))
-                .collect(),
-            netns: Arc::new(network.namespace(&name).map_err(|error| chain(&error))?),
-        },
+    let forwarding = match (spec.dns.is_empty(), is_internal) {
+        (true, true) => Forwarding::Disabled,
+        (true, false) => Forwarding::NodeServers,
+        (false, _) => Forwarding::Servers(
+            spec.dns.iter().filter_map(|server| Some(SocketAddr::new(server.parse().ok()?, PORT))).collect(),
+        ),
     };
     let addresses = tables.iter().map(|(_, address, _)| *address);
-    let asker = Asker {
+    let config = TaskConfig {
         networks: tables.iter().map(|(id, ..)| *id).collect(),
         addresses: if spec.primary_network.is_some() { addresses.collect() } else { Vec::new() },
         stack: assignment.service_labels.get(Stack::LABEL).cloned(),
-        upstream,
+        forwarding,
         forwards_short_names: !has_ndots(spec),
-        search: SearchDomains::from_resolv_conf(&resolv_conf(spec)),
+        resolv_conf: resolv_conf(spec),
     };
-    let answering = node.networks.names.answer(sockets, asker).map_err(|error| error.to_string())?;
+    let netns = network.namespace(&name).map_err(|error| chain(&error))?;
+    let dns = Arc::new(TaskSockets { config, sockets, netns });
     node.with_task(assignment.task, |local| {
-        let primary_network = spec.primary_network.clone();
-        local.membership = Some(Membership::Joined { primary_network, _answering: answering });
+        local.membership = Some(Membership::Joined { primary_network: spec.primary_network.clone(), dns });
     });
     Ok(namespaces)
 }
@@ -324,5 +353,6 @@ pub(super) fn join_adopted(node: &Local, network: &NodeNetwork) {
             let again = copies.ok().map(|sockets| Membership::Adopted { assignment, sockets });
             node.with_task(task, |local| local.membership = again);
         }
+        serve_names(node, task);
     }
 }

@@ -1,0 +1,226 @@
+//! Starts the process that answers the tasks' DNS queries, sends it tables and sockets, and replaces it if it fails.
+//!
+//! The process outlives the agent. The next agent starts its own, and stops the previous one only after the new one
+//! serves all tasks. Both read from the same sockets meanwhile, so no query is lost.
+
+pub mod process;
+mod protocol;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use swarm_agent_core::Networks;
+use swarm_network::NameSockets;
+use swarm_runtime::{Container, Held, Holder, Runtime};
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use protocol::Message;
+pub(crate) use protocol::{Forwarding, TaskConfig};
+
+/// How often an idle server is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A server that confirms nothing for this long is replaced.
+const REPLY_LIMIT: Duration = Duration::from_secs(5);
+/// How long a slow server may delay other work of the agent.
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const RESTART_PAUSE: Duration = Duration::from_millis(100);
+
+/// The DNS sockets of a task, and how its queries are answered.
+pub(crate) struct TaskSockets {
+    pub config: TaskConfig,
+    pub sockets: NameSockets,
+    pub netns: OwnedFd,
+}
+
+/// The agent's handle of the server. Dropping it leaves the server running.
+pub(crate) struct NameServer {
+    wanted: watch::Sender<Wanted>,
+    /// The version of [`Wanted`] that is in effect.
+    applied: watch::Receiver<u64>,
+    _supervisor: AbortOnDropHandle<()>,
+}
+
+#[derive(Clone, Default)]
+struct Wanted {
+    version: u64,
+    networks: Networks,
+    /// Keyed by the version that added the task. The references are weak, so that sockets close with their task.
+    tasks: BTreeMap<u64, (Weak<TaskSockets>, Weak<Container>)>,
+    has_all_tasks: bool,
+}
+
+impl NameServer {
+    /// `tables` is the directory in which agents store network tables. Must be called inside the async runtime.
+    pub fn new(runtime: Arc<Runtime>, tables: PathBuf) -> Self {
+        let (wanted, updates) = watch::channel(Wanted::default());
+        let (confirmations, applied) = watch::channel(0);
+        let previous = runtime.holders(Held::DnsServer);
+        let supervisor = Supervisor { runtime, tables, previous, server: None };
+        let supervisor = tokio::spawn(supervisor.run(updates, confirmations));
+        Self { wanted, applied, _supervisor: AbortOnDropHandle::new(supervisor) }
+    }
+
+    pub fn set_networks(&self, networks: &Networks) {
+        self.change(|wanted| wanted.networks.clone_from(networks));
+    }
+
+    /// Serves a task until its container exits. The task's networks must have been set.
+    pub fn add_task(&self, sockets: &Arc<TaskSockets>, container: &Arc<Container>) {
+        self.change(|wanted| {
+            wanted.tasks.retain(|_, (sockets, _)| sockets.strong_count() > 0);
+            wanted.tasks.insert(wanted.version, (Arc::downgrade(sockets), Arc::downgrade(container)));
+        });
+    }
+
+    /// Stops the servers of earlier agents once this one has applied all changes so far.
+    pub fn take_over(&self) {
+        if !self.wanted.borrow().has_all_tasks {
+            self.change(|wanted| wanted.has_all_tasks = true);
+        }
+    }
+
+    /// Blocks until all changes so far are in effect, or for [`FLUSH_LIMIT`].
+    pub fn flush(&self) {
+        let (version, mut applied) = (self.wanted.borrow().version, self.applied.clone());
+        let wait =
+            async { drop(timeout(FLUSH_LIMIT, applied.wait_for(|applied| *applied >= version)).await) };
+        Handle::current().block_on(wait);
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut Wanted)) {
+        self.wanted.send_modify(|wanted| {
+            wanted.version += 1;
+            edit(wanted);
+        });
+    }
+}
+
+impl Wanted {
+    /// The running tasks that were added after `version`.
+    fn tasks_after(&self, version: u64) -> impl Iterator<Item = (Arc<TaskSockets>, Arc<Container>)> {
+        let added = self.tasks.range(version + 1..);
+        let added = added.filter_map(|(_, (sockets, container))| sockets.upgrade().zip(container.upgrade()));
+        added.filter(|(_, container)| !has_exited(container))
+    }
+}
+
+fn has_exited(container: &Container) -> bool {
+    let shim = &mut [PollFd::from_borrowed_fd(container.shim_pidfd(), PollFlags::IN)];
+    poll(shim, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+struct Supervisor {
+    runtime: Arc<Runtime>,
+    tables: PathBuf,
+    /// The servers of earlier agents.
+    previous: Vec<Holder>,
+    /// `None` while no task needs one.
+    server: Option<Connection>,
+}
+
+struct Connection {
+    stream: UnixStream,
+    /// `None` if the server runs inside the daemon.
+    process: Option<Holder>,
+    version: u64,
+    networks: Networks,
+}
+
+impl Supervisor {
+    async fn run(mut self, mut updates: watch::Receiver<Wanted>, applied: watch::Sender<u64>) {
+        loop {
+            let wanted = updates.borrow_and_update().clone();
+            if let Err(error) = self.apply(&wanted).await {
+                self.discard(&wanted, &error).await;
+                continue;
+            }
+            applied.send_replace(wanted.version);
+            if wanted.has_all_tasks {
+                self.previous.drain(..).for_each(|server| server.terminate());
+            }
+            tokio::select! {
+                changed = updates.changed() => if changed.is_err() { return },
+                Some(()) = async { self.server.as_mut()?.needs_check().await; Some(()) } => {}
+            }
+        }
+    }
+
+    async fn apply(&mut self, wanted: &Wanted) -> io::Result<()> {
+        if self.server.is_none() && wanted.tasks_after(0).next().is_some() {
+            self.server = Some(self.start().await?);
+        }
+        let Some(server) = &mut self.server else { return Ok(()) };
+        timeout(REPLY_LIMIT, server.update(wanted)).await?
+    }
+
+    async fn start(&self) -> io::Result<Connection> {
+        let (stream, stdin) = UnixStream::pair()?;
+        let (runtime, tables) = (Arc::clone(&self.runtime), self.tables.clone());
+        let start = move || {
+            let arguments = [process::ARGUMENT.as_ref(), tables.as_os_str()];
+            (runtime.add_holder(Held::DnsServer, stdin.as_fd(), &arguments), stdin)
+        };
+        let (process, stdin) = spawn_blocking(start).await?;
+        if let Err(error) = &process {
+            tracing::warn!(%error, "cannot start the DNS server process, so service names will not resolve while swarmd is stopped");
+            tokio::spawn(process::serve_in_daemon(stdin));
+        }
+        Ok(Connection { stream, process: process.ok(), version: 0, networks: Networks::new() })
+    }
+
+    /// Forgets a server that has failed, or that has exited with its last task.
+    async fn discard(&mut self, wanted: &Wanted, error: &io::Error) {
+        let (process, version) = self.server.take().map_or((None, 0), |it| (it.process, it.version));
+        if wanted.tasks_after(0).count() > wanted.tasks_after(version).count() {
+            tracing::warn!(%error, "the DNS server process exited or stopped responding; restarting it");
+        }
+        if let Some(process) = process {
+            let _ = spawn_blocking(|| process.end()).await;
+        }
+        // A server that never confirmed anything may fail again at once.
+        if version == 0 {
+            sleep(RESTART_PAUSE).await;
+        }
+    }
+}
+
+impl Connection {
+    async fn update(&mut self, wanted: &Wanted) -> io::Result<()> {
+        let is_sent = |id, table| self.networks.get(id).is_some_and(|sent| Arc::ptr_eq(sent, table));
+        let tables = wanted.networks.iter();
+        let tables = tables.map(|(id, table)| (*id, (!is_sent(id, table)).then(|| Arc::clone(table))));
+        let message = Message::Networks(tables.collect());
+        protocol::send(&mut self.stream, &message, &[]).await?;
+        for (task, container) in wanted.tasks_after(self.version).collect::<Vec<_>>() {
+            let NameSockets { udp, tcp } = &task.sockets;
+            let files = [udp.as_fd(), tcp.as_fd(), container.shim_pidfd(), task.netns.as_fd()];
+            protocol::send(&mut self.stream, &Message::Task(task.config.clone()), &files).await?;
+        }
+        protocol::send(&mut self.stream, &Message::Sync, &[]).await?;
+        self.stream.read_u8().await?;
+        (self.version, self.networks) = (wanted.version, wanted.networks.clone());
+        Ok(())
+    }
+
+    /// Returns when the server has closed the connection, or after [`CHECK_INTERVAL`].
+    async fn needs_check(&mut self) {
+        let _ = timeout(CHECK_INTERVAL, self.stream.read_u8()).await;
+    }
+}
+
+/// Kills all DNS server processes of the node.
+pub(crate) fn end_all(runtime: &Runtime) -> Result<(), String> {
+    let ended = runtime.holders(Held::DnsServer).into_iter().try_for_each(Holder::end);
+    ended.map_err(|error| format!("cannot stop the DNS server process: {error}"))
+}

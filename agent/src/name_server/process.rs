@@ -1,0 +1,146 @@
+//! The DNS server process. It trusts the agent on its stdin, and keeps answering from its last tables after that
+//! agent has exited. It exits with its last task, on SIGTERM, or when a later agent stores other tables.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use swarm_agent_core::Networks;
+use swarm_dns::{Asker, Names, SearchDomains, Upstream};
+use swarm_network::NameSockets;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::protocol::{self, Forwarding, Message, TaskConfig};
+use crate::pidfd::ended;
+
+/// The first argument of `swarmd` that selects [`main`].
+pub const ARGUMENT: &str = "dns-server";
+/// How long a replaced server finishes forwarded queries and open TCP connections.
+const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// How often a server without an agent checks the stored tables.
+const STALENESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs `swarmd dns-server TABLE_DIRECTORY`. Stderr is closed once the server is ready.
+pub fn main() -> ExitCode {
+    // Each task takes several descriptors.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    match runtime.and_then(|runtime| runtime.block_on(run())) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("cannot run the DNS server: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run() -> io::Result<()> {
+    let tables = std::env::args_os().nth(2).map(PathBuf::from).ok_or(io::ErrorKind::InvalidInput)?;
+    let stream = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    stream.set_nonblocking(true)?;
+    let mut stream = UnixStream::from_std(stream)?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    nix::unistd::dup2_stderr(File::options().write(true).open("/dev/null")?)?;
+
+    let server = Server::default();
+    let serve = async {
+        // An agent that is still running replaces this server after any error.
+        let _ = server.receive(&mut stream).await;
+        let _ = stream.shutdown().await;
+        if server.tasks.borrow().is_some() {
+            until_modified(&tables).await;
+        }
+    };
+    let mut tasks = server.tasks.subscribe();
+    tokio::select! {
+        () = serve => {}
+        _ = terminate.recv() => {}
+        _ = tasks.wait_for(|count| *count == Some(0)) => return Ok(()),
+    }
+    let _ = stream.shutdown().await;
+    server.closing.cancel();
+    let _ = timeout(DRAIN_LIMIT, server.names.drain()).await;
+    Ok(())
+}
+
+/// Serves in the daemon's own process, until the agent closes the connection.
+pub(super) async fn serve_in_daemon(mut stream: UnixStream) {
+    let server = Server::default();
+    let _ = server.receive(&mut stream).await;
+    server.closing.cancel();
+}
+
+/// Returns when another agent has stored network tables. An agent of a release without this process answers on the
+/// same sockets and sends no SIGTERM, so the tables here would otherwise stay in use after they became outdated.
+async fn until_modified(tables: &Path) {
+    let modified = || tables.metadata().and_then(|metadata| metadata.modified()).ok();
+    let last = modified();
+    while modified() == last {
+        sleep(STALENESS_INTERVAL).await;
+    }
+}
+
+#[derive(Default)]
+struct Server {
+    names: Arc<Names>,
+    /// The number of running tasks. `None` before the first task.
+    tasks: watch::Sender<Option<usize>>,
+    /// Stops reading from the tasks' sockets.
+    closing: CancellationToken,
+}
+
+impl Server {
+    /// Applies the agent's messages until the connection fails or closes.
+    async fn receive(&self, stream: &mut UnixStream) -> io::Result<()> {
+        let mut networks = Networks::new();
+        loop {
+            match protocol::receive(stream).await? {
+                (Message::Networks(tables), _) => {
+                    let tables = tables.into_iter();
+                    networks = tables
+                        .filter_map(|(id, table)| Some((id, table.or(networks.remove(&id))?)))
+                        .collect();
+                    self.names.set_networks(&networks);
+                }
+                (Message::Task(config), files) => self.add_task(config, files)?,
+                (Message::Sync, _) => stream.write_u8(0).await?,
+            }
+        }
+    }
+
+    fn add_task(&self, config: TaskConfig, files: Vec<OwnedFd>) -> io::Result<()> {
+        let [udp, tcp, shim, netns] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+        let sockets = NameSockets { udp: udp.into(), tcp: tcp.into() };
+        let answering = self.names.answer(sockets, asker(config, netns))?;
+        let (tasks, closing) = (self.tasks.clone(), self.closing.clone());
+        tasks.send_modify(|count| *count = Some(count.unwrap_or(0) + 1));
+        tokio::spawn(async move {
+            closing.run_until_cancelled(ended(shim.as_fd())).await;
+            drop(answering);
+            tasks.send_modify(|count| *count = count.map(|count| count - 1));
+        });
+        Ok(())
+    }
+}
+
+fn asker(config: TaskConfig, netns: OwnedFd) -> Asker {
+    let TaskConfig { networks, addresses, stack, forwarding, forwards_short_names, resolv_conf } = config;
+    let upstream = match forwarding {
+        Forwarding::Disabled => Upstream::Nobody,
+        Forwarding::NodeServers => Upstream::Node,
+        Forwarding::Servers(servers) => Upstream::Given { servers, netns: Arc::new(netns) },
+    };
+    let search = SearchDomains::from_resolv_conf(&resolv_conf);
+    Asker { networks, addresses, stack, upstream, forwards_short_names, search }
+}

@@ -1,0 +1,135 @@
+//! Names resolve whatever happens to the daemon, and the DNS server process is neither duplicated nor left behind.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use swarm_tests::bench::process::within;
+use swarm_tests::e2e::{Cluster, Options, demo_image, eventually, kill};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const SERVER: &str = "127.0.0.11:53";
+/// The test plays the upstream server at this address in the task's namespace.
+const UPSTREAM: &str = "127.0.0.53";
+
+/// The network namespace of a task.
+struct Task(OwnedFd);
+
+impl Task {
+    fn bind(&self, address: (&str, u16)) -> UdpSocket {
+        let socket = within(&self.0, || UdpSocket::bind(address)).unwrap().unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket
+    }
+
+    fn send(&self, name: &str) -> UdpSocket {
+        let socket = self.bind(("127.0.0.1", 0));
+        socket.send_to(&query(name), SERVER).unwrap();
+        socket
+    }
+
+    fn over_tcp(&self, name: &str) -> Message {
+        let mut stream = within(&self.0, || TcpStream::connect(SERVER)).unwrap().unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let query = query(name);
+        stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes(), &query[..]].concat()).unwrap();
+        let mut length = [0; 2];
+        stream.read_exact(&mut length).unwrap();
+        let mut response = vec![0; u16::from_be_bytes(length).into()];
+        stream.read_exact(&mut response).unwrap();
+        Message::from_vec(&response).unwrap()
+    }
+
+    /// Checks each kind of name. A forwarded query is in flight while `fault` runs.
+    fn resolves_through(&self, when: &str, fault: impl FnOnce()) {
+        let (upstream, client) = (self.bind((UPSTREAM, 53)), self.send("outside.test."));
+        let mut forwarded = [0; 512];
+        let (length, server) = upstream.recv_from(&mut forwarded).expect(when);
+        fault();
+        // The query becomes an empty response.
+        forwarded[2] |= 0x80;
+        upstream.send_to(&forwarded[..length], server).unwrap();
+        assert_eq!(receive(&client).metadata.response_code, ResponseCode::NoError, "{when}");
+        for name in ["db.", "pg.", "db.1.", "tasks.db."] {
+            for response in [receive(&self.send(name)), self.over_tcp(name)] {
+                assert_eq!(response.answers.len(), 1, "{name} {when}: {response:?}");
+            }
+        }
+    }
+}
+
+fn query(name: &str) -> Vec<u8> {
+    let mut query = Message::query();
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query.to_vec().unwrap()
+}
+
+fn receive(socket: &UdpSocket) -> Message {
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response).expect("a DNS response");
+    Message::from_vec(&response[..length]).unwrap()
+}
+
+/// The DNS server processes of the worker.
+fn servers(cluster: &Cluster) -> Vec<i32> {
+    let title = |pid: &i32| std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let all = cluster.all_processes(2).into_iter();
+    all.filter(|pid| title(pid).starts_with(b"swarm-shim (answers DNS queries)")).collect()
+}
+
+fn only_server_after(cluster: &Cluster, previous: i32) -> i32 {
+    eventually("one new DNS server runs", || match servers(cluster)[..] {
+        [pid] if pid != previous => Ok(pid),
+        ref other => Err(format!("{other:?}")),
+    })
+}
+
+#[test]
+fn names_resolve_while_the_daemon_is_stopped_killed_or_without_a_manager() {
+    let mut cluster = Cluster::with(Options { nodes: 2, ..Options::default() });
+    let image = demo_image("demo:1", "1").write(cluster.directory());
+    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
+    cluster.ctl_ok(&["network", "create", "app"]);
+    let create = format!(
+        "service create --name db --network name=app,alias=pg --dns {UPSTREAM} --constraint node.role==worker \
+         --wait-until ready --update-monitor 1h demo:1"
+    );
+    cluster.ctl_ok(&create.split(' ').collect::<Vec<_>>());
+    let container = cluster.pid(&cluster.wait_running("db", 1)[0].id);
+    let task = Task(File::open(format!("/proc/{container}/ns/net")).unwrap().into());
+    eventually("the task is a backend", || match task.over_tcp("tasks.db.") {
+        response if response.answers.is_empty() => Err(format!("{response:?}")),
+        _ => Ok(()),
+    });
+    eventually("the worker has stored the backend", || stored_backends(&cluster));
+
+    let crashed = only_server_after(&cluster, 0);
+    kill(crashed);
+    let first = only_server_after(&cluster, crashed);
+    task.resolves_through("after a crash of the server", || {});
+
+    task.resolves_through("while the daemon is killed", || cluster.kill(2));
+    cluster.kill(1);
+    cluster.restart(2);
+    let second = only_server_after(&cluster, first);
+    task.resolves_through("without a manager", || {});
+    cluster.terminate(2);
+    task.resolves_through("after a graceful stop", || {});
+    assert_eq!(servers(&cluster), [second]);
+
+    kill(container);
+    eventually("the server exits with its last task", || match servers(&cluster) {
+        left if left.is_empty() => Ok(()),
+        left => Err(format!("{left:?}")),
+    });
+}
+
+fn stored_backends(cluster: &Cluster) -> Result<(), String> {
+    let files = std::fs::read_dir(cluster.data(2).join("agent/state/networks")).unwrap().flatten();
+    let tables: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+    if tables.contains(r#""backends":[""#) { Ok(()) } else { Err(tables) }
+}
