@@ -3,12 +3,14 @@
 //! None of it is replicated. A new leader starts empty and learns it again from the agents. The leader writes this state; the
 //! scheduler, admission and the views read it.
 
+pub(crate) mod autoscale_limits;
 mod facts;
 pub(crate) mod fleet;
 pub(crate) mod node_health;
 mod observations;
 pub(crate) mod raft_membership;
 mod restarts;
+pub(crate) mod route_errors;
 mod serving;
 pub(crate) mod traffic;
 pub(crate) mod volumes;
@@ -25,6 +27,7 @@ use facts::NodeFacts;
 use fleet::Fleet;
 pub use observations::Crash;
 pub(crate) use observations::{Observations, Observed, Seen};
+pub(crate) use serving::Backend;
 use serving::Serving;
 use volumes::Volumes;
 
@@ -40,6 +43,7 @@ pub(crate) struct ObservedState {
     pub tasks: Observations,
     pub serving: Serving,
     pub traffic: traffic::Traffic,
+    pub autoscale_limits: autoscale_limits::AutoscaleLimits,
     pub volumes: Volumes,
     pub facts: BTreeMap<NodeId, NodeFacts>,
     /// Restarts after a container exited, in place or as a new task. Services without restarts have no entry.
@@ -55,6 +59,7 @@ impl ObservedState {
             tasks: Observations::default(),
             serving: Serving::default(),
             traffic: traffic::Traffic::default(),
+            autoscale_limits: autoscale_limits::AutoscaleLimits::default(),
             volumes: Volumes::of(store),
             facts: BTreeMap::new(),
             restarts: BTreeMap::new(),

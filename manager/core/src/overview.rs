@@ -10,14 +10,18 @@
 //! Nothing is kept unless somebody looks. While somebody does, a service is looked at again when something about it changed, or its
 //! time has come: so an open view costs next to nothing, however many tasks there are.
 
+mod autoscale;
 mod certificates;
 mod cluster;
 mod explain;
 mod faults;
 mod headline;
 mod nodes;
+mod outage;
 mod problems;
 mod recent_changes;
+mod rollbacks;
+mod routes;
 mod service;
 mod slot;
 mod slot_causes;
@@ -44,6 +48,8 @@ pub use view::{
 const FORGOTTEN: Duration = Duration::from_secs(30);
 /// What no change tells is looked at this often: copies that fall behind, backups that are overdue, services in trouble.
 const LOOK: Duration = Duration::from_secs(5);
+/// Replaces [`LOOK`] while a proxy fails requests.
+const TRAFFIC_LOOK: Duration = Duration::from_secs(1);
 
 /// What is kept while somebody looks.
 #[derive(Default)]
@@ -107,7 +113,8 @@ impl Overview {
         let is_due = |glance: &Glance| glance.due.is_some_and(|due| due <= now);
         let due = self.services.iter().filter(|(_, glance)| is_due(glance)).map(|(service, _)| *service);
         self.changed.extend(due.collect::<Vec<_>>());
-        let is_fresh = |shown: &Shown| now.since(shown.looked_at) < LOOK;
+        let look = view.observed.traffic.with_proxy_errors(now).next().map_or(LOOK, |_| TRAFFIC_LOOK);
+        let is_fresh = |shown: &Shown| now.since(shown.looked_at) < look;
         if !take(&mut self.is_stale) && self.changed.is_empty() && self.shown.as_ref().is_some_and(is_fresh) {
             return;
         }
@@ -162,6 +169,7 @@ impl Overview {
             detail: String::new(),
             largest_free: largest_free(&nodes),
             problems: problems.found,
+            rollbacks: rollbacks::recent(view.store, now),
             under_way,
             services,
             nodes,

@@ -18,6 +18,8 @@ const MAX_ANNOUNCED: usize = 1_000;
 /// The facts of the overview that the decision needs.
 pub struct Status<'a> {
     problems: &'a [Problem],
+    /// Each is announced like a warning, and resolved when the overview no longer lists it.
+    rollbacks: &'a [Problem],
     all_nodes_known: bool,
     /// Problem IDs of the services that lack replicas. Such a service has not recovered, even while it has no problem.
     degraded: BTreeSet<String>,
@@ -29,6 +31,7 @@ impl<'a> Status<'a> {
         let degraded = services.filter(|it| it.job.is_empty() && it.running < it.desired);
         Self {
             problems: &overview.problems,
+            rollbacks: &overview.rollbacks,
             all_nodes_known: overview.nodes.iter().all(|it| it.view.state != NodeState::Unknown),
             degraded: degraded.map(|it| Problem::id_for_service(&it.id)).collect(),
         }
@@ -68,7 +71,8 @@ impl Tracker {
             self.0.clear();
             return Changes::default();
         }
-        let problems = status.problems.iter().filter(|it| it.id != Problem::WEBHOOK_ID);
+        let problems =
+            status.problems.iter().chain(status.rollbacks).filter(|it| it.id != Problem::WEBHOOK_ID);
         for problem in problems.clone() {
             self.0.entry(problem.id.clone()).or_insert(Seen { first: now, last: now }).last = now;
         }
@@ -123,6 +127,7 @@ pub mod tests {
             let problems = Vec::from_iter(facts.contains("problem").then(|| problem("a")));
             let status = Status {
                 problems: &problems,
+                rollbacks: &[],
                 all_nodes_known: !facts.contains("unknown"),
                 degraded: facts.contains("degraded").then(|| "a".to_owned()).into_iter().collect(),
             };
@@ -139,8 +144,27 @@ pub mod tests {
             let announced =
                 [("a".to_owned(), AnnouncedProblem { title: String::new(), is_warning: was_warning })].into();
             let problems = [Problem { is_warning, ..problem("a") }];
-            let status = Status { problems: &problems, all_nodes_known: true, degraded: BTreeSet::new() };
+            let status = Status {
+                problems: &problems,
+                rollbacks: &[],
+                all_nodes_known: true,
+                degraded: BTreeSet::new(),
+            };
             assert_eq!(Tracker::default().changes(&status, &announced, STABLE).firing.len(), expected);
+        }
+    }
+
+    #[test]
+    fn a_rollback_is_sent_once_even_if_the_leader_changes() {
+        let rollbacks = [Problem { is_warning: true, ..problem("a") }];
+        let status =
+            Status { problems: &[], rollbacks: &rollbacks, all_nodes_known: true, degraded: BTreeSet::new() };
+        let sent = [("a".to_owned(), AnnouncedProblem { title: String::new(), is_warning: true })].into();
+        for (announced, expected) in [(BTreeMap::new(), 1), (sent, 0)] {
+            let mut tracker = Tracker::default();
+            assert!(tracker.changes(&status, &announced, Duration::ZERO).is_empty());
+            let changes = tracker.changes(&status, &announced, REDISCOVERY);
+            assert_eq!((changes.firing.len(), changes.resolved.len()), (expected, 0));
         }
     }
 

@@ -184,7 +184,7 @@ async fn follow(
 }
 
 fn wire(view: &OverviewView) -> v1::ClusterOverview {
-    let ClusterOverview { verdict, detail, problems, under_way, services, nodes, largest_free } =
+    let ClusterOverview { verdict, detail, problems, rollbacks: _, under_way, services, nodes, largest_free } =
         &*view.overview;
     let of_service = |node: &NodeGlance| view.of_service.get(&node.view.node.id).copied().unwrap_or_default();
     v1::ClusterOverview {

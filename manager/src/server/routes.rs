@@ -68,6 +68,7 @@ fn listed(view: &RouteView, now: Timestamp) -> v1::ListedRoute {
         v1::RouteCertificate {
             issuer: source.to_string(),
             valid_until: record.issued.as_ref().map_or(0, |issued| issued.valid_until.as_micros()),
+            valid_from: record.issued.as_ref().map_or(0, |issued| issued.valid_from.as_micros()),
             is_pending: record.is_due(source, now),
             failure: failure.map(|failure| failure.reason.clone()).unwrap_or_default(),
         }

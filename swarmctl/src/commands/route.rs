@@ -142,7 +142,7 @@ mod tests {
 
     fn certificate(valid_until: u64, failure: &str) -> v1::RouteCertificate {
         let (issuer, failure) = ("Let's Encrypt".to_owned(), failure.to_owned());
-        v1::RouteCertificate { issuer, valid_until, is_pending: false, failure }
+        v1::RouteCertificate { issuer, valid_until, valid_from: 0, is_pending: false, failure }
     }
 
     fn listed(text: &str, certificate: Option<v1::RouteCertificate>) -> Row {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{NodeId, NodeState, RouteTraffic, Service, ServiceId, Timestamp, UpdateState};
+use swarm_model::{Autoscale, NodeId, NodeState, RouteTraffic, Service, ServiceId, Timestamp, UpdateState};
 
 use super::Leader;
 use super::timers::Timer;
@@ -50,6 +50,7 @@ impl Leader {
 
     pub(super) fn forget_load(&mut self, service: ServiceId) {
         self.observed.traffic.forget_service(service);
+        self.observed.autoscale_limits.forget(service);
         self.autoscalers.services.remove(&service);
     }
 
@@ -61,6 +62,7 @@ impl Leader {
         self.autoscalers.next = now + PERIOD;
         self.timers.set(Timer::Autoscale, Some(self.autoscalers.next));
         let (traffic, fleet) = (&self.observed.traffic, &self.observed.fleet);
+        let limits = &mut self.observed.autoscale_limits;
         let has_all_proxies = store
             .nodes()
             .all(|it| fleet.state(it.id) == NodeState::Down || traffic.has_current_report(it.id, now));
@@ -74,7 +76,16 @@ impl Leader {
                 has_all_proxies,
                 is_updating: matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted)),
             };
-            let Scaling { replicas, reason } = scaler.decide(service.spec.autoscale.as_ref()?, &load, now)?;
+            let policy = service.spec.autoscale.as_ref()?;
+            // At the maximum, the decision without a limit is the count that the load needs.
+            let max = if load.replicas == policy.max { u32::MAX } else { policy.max };
+            let Scaling { replicas, reason } = scaler.decide(&Autoscale { max, ..*policy }, &load, now)?;
+            if replicas > policy.max {
+                if exceeds_capacity(policy, &load) {
+                    limits.note(*id, replicas, reason, now);
+                }
+                return None;
+            }
             (now >= *not_before).then_some(ScaleService { service: *id, replicas, reason })
         };
         self.autoscalers.services.iter_mut().filter_map(decide).collect()
@@ -85,4 +96,11 @@ impl Leader {
             *not_before = now + RETRY_PAUSE;
         }
     }
+}
+
+/// Uses the latest measurement, because the autoscaler's mean stays high for a minute after a spike.
+fn exceeds_capacity(policy: &Autoscale, load: &Load) -> bool {
+    let exceeds = |used: u64, target: u64| used > target.saturating_mul(load.replicas.into());
+    policy.concurrency.is_some_and(|target| exceeds(load.concurrency_millis, u64::from(target) * 1_000))
+        || policy.cpu_nanos.is_some_and(|target| exceeds(load.cpu.nanos, target))
 }

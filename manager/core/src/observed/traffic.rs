@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_model::{NodeId, Requests, RouteTraffic, Service, ServiceId, Timestamp};
+use swarm_model::{NodeId, Requests, Route, RouteTraffic, Service, ServiceId, Timestamp};
 
+use super::route_errors::{self, RouteErrors};
 use crate::store::Store;
 
 /// Proxies report every second.
@@ -51,6 +52,10 @@ struct Report<T> {
 pub(crate) struct Traffic {
     pub totals: BTreeMap<ServiceId, BTreeMap<RouteKey, Requests>>,
     samples: BTreeMap<ServiceId, CanarySample>,
+    /// By host and path.
+    errors: BTreeMap<ServiceId, BTreeMap<(String, String), RouteErrors>>,
+    /// When a proxy last failed a request.
+    failed_at: BTreeMap<ServiceId, Timestamp>,
     /// Requests in flight, in thousandths.
     concurrency: BTreeMap<NodeId, Report<u64>>,
     cpu: BTreeMap<NodeId, Report<CpuUse>>,
@@ -73,6 +78,12 @@ impl Traffic {
             let in_flight = services.entry(service.id).or_default();
             *in_flight = in_flight.saturating_add(concurrency_millis);
             sampled.extend(self.sample(service, revision, &requests, now).then_some(service.id));
+            if has_route(service, &host, &path) {
+                let errors = self.errors.entry(service.id).or_default().entry((host.clone(), path.clone()));
+                if errors.or_default().note(revision, &requests, now) {
+                    self.failed_at.insert(service.id, now);
+                }
+            }
             let key = (host, path, revision);
             if is_counted(service, &key) {
                 self.totals.entry(service.id).or_default().entry(key).or_default().add(&requests);
@@ -116,6 +127,9 @@ impl Traffic {
         if let Some(totals) = self.totals.get_mut(&service.id) {
             totals.retain(|key, _| is_counted(service, key));
         }
+        if let Some(errors) = self.errors.get_mut(&service.id) {
+            errors.retain(|(host, path), _| has_route(service, host, path));
+        }
         let step = service.canary_step().map(|step| (service.revision, step.percent));
         if self.samples.get(&service.id).is_some_and(|it| Some((it.revision, it.percent)) != step) {
             self.samples.remove(&service.id);
@@ -124,6 +138,8 @@ impl Traffic {
 
     pub fn forget_service(&mut self, service: ServiceId) {
         self.totals.remove(&service);
+        self.errors.remove(&service);
+        self.failed_at.remove(&service);
         self.samples.remove(&service);
     }
 
@@ -134,6 +150,15 @@ impl Traffic {
 
     pub fn canary_sample(&self, service: ServiceId) -> Option<&CanarySample> {
         self.samples.get(&service)
+    }
+
+    /// The services whose routes may be failing.
+    pub fn with_proxy_errors(&self, now: Timestamp) -> impl Iterator<Item = ServiceId> {
+        self.failed_at.iter().filter(move |(_, at)| now.since(**at) < route_errors::EXPIRY).map(|(id, _)| *id)
+    }
+
+    pub fn route_errors(&self, service: ServiceId, route: &Route) -> Option<&RouteErrors> {
+        self.errors.get(&service)?.get(&(route.host.clone(), route.path.clone()))
     }
 
     pub fn has_current_report(&self, node: NodeId, now: Timestamp) -> bool {
@@ -168,6 +193,9 @@ fn current<T: Copy>(
 fn is_counted(service: &Service, (host, path, revision): &RouteKey) -> bool {
     let is_recent = service.revision.checked_sub(*revision).is_some_and(|age| age < COUNTED_REVISIONS);
     let is_previous = service.update.as_ref().is_some_and(|update| update.from_revision == *revision);
-    (*revision == 0 || is_recent || is_previous)
-        && service.spec.routes.iter().any(|it| (&it.host, &it.path) == (host, path))
+    (*revision == 0 || is_recent || is_previous) && has_route(service, host, path)
+}
+
+fn has_route(service: &Service, host: &str, path: &str) -> bool {
+    service.spec.routes.iter().any(|it| it.host == host && it.path == path)
 }

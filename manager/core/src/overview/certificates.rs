@@ -1,4 +1,4 @@
-//! Hosts whose certificate is missing, cannot be renewed or is about to expire.
+//! Hosts whose certificate is missing, is not valid now, cannot be renewed or is about to expire.
 
 use std::time::Duration;
 
@@ -25,6 +25,10 @@ fn problem(view: &LeaderView<'_>, host: &str, now: Timestamp) -> Option<Problem>
         Some(issued) if now >= issued.valid_until => {
             let age = wording::span(now.since(issued.valid_until));
             (false, "certificate expired", format!("has a certificate that expired {age} ago"))
+        }
+        Some(issued) if now < issued.valid_from => {
+            let wait = wording::span(issued.valid_from.since(now));
+            (false, "certificate not valid yet", format!("has a certificate that becomes valid in {wait}"))
         }
         Some(issued) => {
             let is_manual = matches!(source, CertificateSource::Secret { .. });

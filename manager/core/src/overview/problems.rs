@@ -13,7 +13,7 @@ use super::service::{Glance, Trouble};
 use super::slot::{Found, Why};
 use super::slot_causes::MAX_REMEDIES;
 use super::view::{NodeGlance, Problem, Remedy, Subject};
-use super::{cluster, faults, nodes};
+use super::{autoscale, cluster, faults, nodes, routes};
 use crate::store::stack_of;
 use crate::views::LeaderView;
 
@@ -54,7 +54,7 @@ impl Problems {
             if let Some(problem) = problem.or_else(|| nodes::shut_down(glance, awaited.contains(&node), now))
             {
                 problems.of_nodes.insert(glance.view.node.id, problems.found.len());
-                problems.found.push(problem);
+                problems.push(problem);
             }
         }
         let in_trouble = services.values().filter(|glance| !glance.troubles.is_empty());
@@ -63,13 +63,21 @@ impl Problems {
             problems.take_service(glance, view, changes);
         }
         for problem in faults::problems(view, glances, now) {
-            let subjects = problem.others.iter().chain([&problem.subject]);
-            for service in subjects.filter(|subject| subject.kind == ObjectKind::Service) {
-                problems.of_services.entry(service.name.clone()).or_insert(problems.found.len());
-            }
-            problems.found.push(problem);
+            problems.push(problem);
         }
+        // A service that waits for another one joins that one's problem, if there is any.
+        problems.take_outages(
+            services.values().filter(|it| it.troubles.iter().all(|it| it.awaited().is_none())),
+            changes,
+        );
         problems.take_waiting(&in_trouble);
+        problems.take_outages(in_trouble.iter().copied(), changes);
+        problems.take_waiting(&in_trouble);
+        for problem in routes::problems(view, now) {
+            if !problems.is_covered(&problem.subject.name) {
+                problems.push(problem);
+            }
+        }
         for stack in view.store.stacks() {
             let Some(problem) = cluster::of_stack(stack) else { continue };
             let is_ours = |name: &&String| {
@@ -81,8 +89,40 @@ impl Problems {
                 None => problems.found.push(problem),
             }
         }
-        problems.found.extend(cluster::problems(view, now));
+        for problem in cluster::problems(view, now).into_iter().chain(autoscale::warnings(view, now)) {
+            if problem.is_warning { problems.found.push(problem) } else { problems.push(problem) }
+        }
         problems
+    }
+
+    /// Adds a problem, and marks the services that it names.
+    fn push(&mut self, problem: Problem) {
+        let subjects = problem.others.iter().chain([&problem.subject]);
+        let services = subjects.filter(|subject| subject.kind == ObjectKind::Service);
+        let names: Vec<String> = services.map(|service| service.name.clone()).collect();
+        self.found.push(problem);
+        for name in names {
+            if !self.is_covered(&name) {
+                self.of_services.insert(name, self.found.len() - 1);
+            }
+        }
+    }
+
+    /// Whether a problem that is more than a warning names the service.
+    fn is_covered(&self, name: &str) -> bool {
+        self.of_services.get(name).is_some_and(|at| !self.found[*at].is_warning)
+    }
+
+    /// Reports the services without a ready task that no specific cause covers.
+    fn take_outages<'a>(&mut self, services: impl Iterator<Item = &'a Glance>, changes: &Changes<'_>) {
+        for glance in services {
+            let Some(outage) = glance.outage.as_ref().filter(|_| !self.is_covered(&glance.summary.name))
+            else {
+                continue;
+            };
+            let awaits = glance.troubles.iter().find(|it| it.awaited().is_some());
+            self.push_own(glance, &[outage].into_iter().chain(awaits).collect::<Vec<_>>(), changes);
+        }
     }
 
     /// Whether one of them is about the service.
@@ -111,15 +151,20 @@ impl Problems {
                 None => {}
             }
         }
-        let Some(since) = own.iter().map(|trouble| trouble.found.since).min() else { return };
-        let (service, summary) = (&glance.service, &glance.summary);
         if let [Trouble { found: Found { why: Why::Refused { reason, .. }, .. }, .. }] = own[..] {
             let at = *self.of_refusals.entry(reason.clone()).or_insert(self.found.len());
             if at < self.found.len() {
-                self.of_services.insert(summary.name.clone(), at);
+                self.of_services.insert(glance.summary.name.clone(), at);
                 return self.join(at, glance.subject());
             }
         }
+        self.push_own(glance, &own, changes);
+    }
+
+    /// Adds the service's own problem, unless `own` is empty.
+    fn push_own(&mut self, glance: &Glance, own: &[&Trouble], changes: &Changes<'_>) {
+        let Some(since) = own.iter().map(|trouble| trouble.found.since).min() else { return };
+        let (service, summary) = (&glance.service, &glance.summary);
         let mut remedies = Vec::new();
         own.iter().for_each(|it| add(&mut remedies, it.remedies(service, summary.running)));
         let sentences = own.iter().take(MAX_SENTENCES).map(|trouble| trouble.sentence(service));
@@ -129,7 +174,7 @@ impl Problems {
             subject: glance.subject(),
             others: Vec::new(),
             is_warning: false,
-            state: state(glance, &own),
+            state: state(glance, own),
             since,
             cause: sentences.collect::<Vec<_>>().join("; "),
             change: changes.of_service(service, since),
@@ -148,7 +193,8 @@ impl Problems {
             | Why::NoPlace(_)
             | Why::NodeDown
             | Why::Unknown
-            | Why::Interrupted
+            | Why::Exited
+            | Why::NoReadyTask { .. }
             | Why::Late(_)
             | Why::Paused(_) => true,
         }

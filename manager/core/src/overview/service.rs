@@ -9,6 +9,7 @@ use swarm_model::{
     TaskState, Timestamp, UpdateState, UpdateStatus, legacy_text,
 };
 
+use super::outage;
 use super::slot::{Found, Judge, Verdict, Why};
 use super::view::{Remedy, ServiceSummary, SlotState, Subject, UnderWay};
 use crate::orchestrator::Remark;
@@ -26,6 +27,8 @@ pub(super) struct Glance {
     pub summary: Arc<ServiceSummary>,
     /// Most slots first.
     pub troubles: Vec<Trouble>,
+    /// The service has no ready task. It is reported only if no other problem covers the service.
+    pub outage: Option<Trouble>,
     pub places: BTreeMap<NodeId, Here>,
     pub under_way: Option<UnderWay>,
     /// When it has to be looked at again, even if nothing changes.
@@ -58,6 +61,7 @@ struct Counts {
     updated: u32,
     watched: u32,
     waiting: u32,
+    done: u32,
     wanted: u32,
 }
 
@@ -91,13 +95,14 @@ impl Glance {
         if missing > 0 && !service.spec.mode.is_job() {
             troubles.extend(not_created(view, service, missing, &mut judge.due, now));
         }
-        if troubles.is_empty() && counts.served == 0 && counts.wanted > 0 {
-            troubles.extend(interrupted(view, service, &mut judge.due, now));
-        }
+        let is_down = counts.served == 0 && counts.done < counts.wanted && !service.spec.mode.is_job();
+        let outage = is_down.then(|| outage::find(view, service, troubles.iter().find_map(Trouble::awaited)));
+        let outage = outage.flatten().filter(|(_, due)| judge.is_due(*due));
+        let outage = outage.map(|(found, _)| whole(found.why, found.since, 0));
         troubles.extend(paused(service).filter(|_| !is_stopped));
         troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.count));
         // Causes and remedies change with what nodes say, too, as which volumes they have.
-        let again = (!troubles.is_empty()).then(|| now + super::LOOK);
+        let again = (!troubles.is_empty() || outage.is_some()).then(|| now + super::LOOK);
         let recovering = judge.recovering.filter(|_| troubles.is_empty()).map(|found| UnderWay {
             subject: Subject::service(service.id, &service.spec.name),
             what: "is running again after repeated failures".to_owned(),
@@ -108,9 +113,10 @@ impl Glance {
         });
         Self {
             summary: Arc::new(summary(view, service, &mut counts)),
-            under_way: under_way(view, service, &counts, &troubles).or(recovering),
+            under_way: under_way(view, service, &counts, &troubles, outage.is_some()).or(recovering),
             service: Arc::clone(service),
             troubles,
+            outage,
             places,
             due: judge.due.into_iter().chain(again).min(),
         }
@@ -131,6 +137,13 @@ impl Glance {
     }
 }
 
+impl Trouble {
+    /// The service that the slots wait for.
+    pub fn awaited(&self) -> Option<&str> {
+        if let Why::Awaits { other, .. } = &self.found.why { Some(other) } else { None }
+    }
+}
+
 impl Counts {
     fn note(&mut self, slot: u32, state: SlotState, found: Option<&Found>) {
         match state {
@@ -139,7 +152,8 @@ impl Counts {
             SlotState::Watched => (self.served, self.watched) = (self.served + 1, self.watched + 1),
             SlotState::Updated => (self.served, self.updated) = (self.served + 1, self.updated + 1),
             SlotState::Waits => self.waiting += 1,
-            SlotState::Bad | SlotState::Done => {}
+            SlotState::Done => self.done += 1,
+            SlotState::Bad => {}
         }
         self.known += 1;
         self.slots.push((slot, state));
@@ -197,28 +211,6 @@ fn not_created(
         .next()
         .unwrap_or_else(|| "the managers have not created the tasks yet".to_owned());
     Some(whole(Why::Late(why), service.updated_at, missing as usize))
-}
-
-/// For a service without a running task: whether an update has kept it down for longer than a quick restart takes.
-fn interrupted(
-    view: &LeaderView<'_>,
-    service: &Service,
-    due: &mut Option<Timestamp>,
-    now: Timestamp,
-) -> Option<Trouble> {
-    const GRACE: Duration = Duration::from_secs(10);
-    let update = service.update.as_ref().filter(|update| {
-        matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted)
-            && !service.spec.mode.is_job()
-    })?;
-    let stopped = view.store.tasks_of_service(service.id).filter(|task| task.desired > DesiredState::Running);
-    let since = stopped.map(|task| task.desired_since).max().filter(|at| *at >= update.started_at)?;
-    let at = since.max(view.observed.since) + GRACE;
-    if at > now {
-        *due = Some(due.map_or(at, |due| due.min(at)));
-        return None;
-    }
-    Some(whole(Why::Interrupted, since, 0))
 }
 
 fn paused(service: &Service) -> Option<Trouble> {
@@ -301,6 +293,7 @@ fn under_way(
     service: &Service,
     counts: &Counts,
     troubles: &[Trouble],
+    has_outage: bool,
 ) -> Option<UnderWay> {
     if service.spec.mode.is_job() || service.spec.stopped {
         return None;
@@ -313,7 +306,7 @@ fn under_way(
         .filter(|update| matches!(update.state, UpdateState::Updating | UpdateState::RollbackStarted));
     let Some(update) = update else {
         let missing = counts.wanted.saturating_sub(counts.served);
-        let is_trouble = troubles.iter().any(|trouble| !matches!(trouble.found.why, Why::Awaits { .. }));
+        let is_trouble = has_outage || troubles.iter().any(|trouble| trouble.awaited().is_none());
         return (missing > 0 && counts.waiting + counts.wanted > counts.known && !is_trouble).then(|| {
             let what = match troubles.first().map(|trouble| &trouble.found.why) {
                 Some(Why::Awaits { other, reason }) => format!("is waiting for {other}: {reason}"),

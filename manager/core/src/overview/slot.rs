@@ -9,13 +9,14 @@ use swarm_model::{
     Timestamp, UpdateState, legacy_text,
 };
 
+use super::outage::is_server;
 use super::view::SlotState;
 use crate::orchestrator::{Remark, crash_reason, is_same};
 use crate::scheduler::reason::Reason;
 use crate::views::{LeaderView, wording};
 
 /// For a task to run that nothing speaks against, as for those of an update.
-const LATE: Duration = Duration::from_secs(10 * 60);
+pub(super) const LATE: Duration = Duration::from_secs(10 * 60);
 /// Whoever ran for so long was healthy: what was before does not count.
 const HEALTHY: Duration = Duration::from_secs(10 * 60);
 /// A task whose predecessors failed again and again has to run for so long at the least to be believed.
@@ -50,8 +51,13 @@ pub(super) enum Why {
     },
     /// Nothing speaks against it, and it does not run.
     Late(String),
-    /// Of the whole service: an update stopped its last task, and no new one runs yet.
-    Interrupted,
+    /// The command of a server exited with code 0, and the restart policy does not restart it.
+    Exited,
+    /// Of the whole service: it has no ready task. `doing` is its newest task's status message, which may be empty.
+    NoReadyTask {
+        is_updating: bool,
+        doing: String,
+    },
     /// Of the whole service: its update, or the run of a job, stopped.
     Paused(String),
 }
@@ -98,6 +104,8 @@ pub(super) struct Judge<'a> {
     updated: Option<BTreeMap<u64, bool>>,
     /// Why its tasks have no node, where that is the same for all.
     refusal: Option<Option<Reason>>,
+    /// Computed on first use.
+    is_server: Option<bool>,
 }
 
 impl<'a> Judge<'a> {
@@ -115,6 +123,7 @@ impl<'a> Judge<'a> {
             remarks: remarks.filter_map(|remark| Some((remark.slot()?, remark))).collect(),
             updated: (goes_on && !service.spec.mode.is_job()).then(BTreeMap::new),
             refusal: None,
+            is_server: None,
         }
     }
 
@@ -142,7 +151,7 @@ impl<'a> Judge<'a> {
         })
     }
 
-    fn is_due(&mut self, at: Timestamp) -> bool {
+    pub fn is_due(&mut self, at: Timestamp) -> bool {
         if at > self.now {
             self.due = Some(self.due.map_or(at, |due| due.min(at)));
         }
@@ -234,10 +243,19 @@ impl<'a> Judge<'a> {
         );
         match self.failure(tasks, task.revision) {
             Some(found) => (SlotState::Bad, Some(Found { given_up, ..found })),
+            None if outcome.state == TaskState::Complete && self.has_exited_server() => {
+                (SlotState::Bad, Some(Found::new(Why::Exited, outcome.at)))
+            }
             None if outcome.state == TaskState::Complete => (SlotState::Done, None),
             // It is about to be replaced.
             None => self.on_its_way(outcome.at, || "the task ended and has not been replaced".to_owned()),
         }
+    }
+
+    /// Whether a completed task is a server that stays down.
+    fn has_exited_server(&mut self) -> bool {
+        self.service.spec.task.restart.condition != RestartCondition::Any
+            && *self.is_server.get_or_insert_with(|| is_server(self.service, self.view.store))
     }
 
     /// How the slot's last task of a revision ended, if it did not do its work.

@@ -52,7 +52,17 @@ impl Trouble {
                 format!("{who} {} waiting for {other}: {reason}", form("is", "are"))
             }
             Why::Late(doing) => format!("{who} {} not started: {doing}", form("has", "have")),
-            Why::Interrupted => format!("{who} is down during its update: no new task is running yet"),
+            Why::Exited => format!(
+                "{who} exited with code 0 and {} not restarted, but the service has published ports or routes",
+                form("is", "are")
+            ),
+            Why::NoReadyTask { is_updating, doing } => {
+                let what = match is_updating {
+                    true => "is down during its update: no new task is running yet",
+                    false => "has no ready task",
+                };
+                if doing.is_empty() { format!("{who} {what}") } else { format!("{who} {what} ({doing})") }
+            }
             Why::Paused(message) if service.spec.mode.is_job() => {
                 format!("the job's last run failed: {message}")
             }
@@ -71,8 +81,11 @@ impl Trouble {
             | Why::Unhealthy(_)
             | Why::Refused { .. }
             | Why::Late(_)
+            | Why::Exited
             | Why::Paused(_) => true,
-            Why::NoPlace(_) | Why::NodeDown | Why::Unknown | Why::Interrupted | Why::Awaits { .. } => false,
+            Why::NoPlace(_) | Why::NodeDown | Why::Unknown | Why::NoReadyTask { .. } | Why::Awaits { .. } => {
+                false
+            }
         };
         if comes_of_update && may_return(service, self.found.since) {
             commands.push(format!("swarmctl service rollback {name}"));
@@ -91,12 +104,14 @@ impl Trouble {
                 let again = Remedy::anywhere(update("--force".to_owned())).with_caution(TRIES_AGAIN);
                 return commands.into_iter().map(Remedy::anywhere).chain([again]).collect();
             }
+            Why::Exited => commands
+                .extend([format!("swarmctl service logs --tail 50 {name}"), update("--force".to_owned())]),
             Why::Failed(_) if self.found.given_up => commands.push(update("--force".to_owned())),
             Why::Failed(_)
             | Why::Unhealthy(_)
             | Why::NodeDown
             | Why::Unknown
-            | Why::Interrupted
+            | Why::NoReadyTask { .. }
             | Why::Late(_) => {}
         }
         let leads_nowhere = commands.is_empty() && !matches!(self.found.why, Why::NodeDown | Why::Unknown);

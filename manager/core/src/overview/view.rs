@@ -27,6 +27,8 @@ pub struct ClusterOverview {
     pub detail: String,
     /// In the order in which they began.
     pub problems: Vec<Problem>,
+    /// Recent automatic rollbacks. The webhook announces them, but they are not problems: the previous revision runs.
+    pub rollbacks: Vec<Problem>,
     pub under_way: Vec<UnderWay>,
     /// By name.
     pub services: Vec<ServiceGlance>,

@@ -143,7 +143,7 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         }
         Action::UpdateService(update) => {
             let service = store.service(update.service)?;
-            let verb = if is_rollback(update) { "rollback" } else { "update" };
+            let verb = if is_rollback(service, update) { "rollback" } else { "update" };
             let difference = of_service(service, update);
             (ObjectKind::Service, verb, service.id.to_string(), service.spec.name.clone(), difference)
         }
@@ -426,8 +426,13 @@ fn image(spec: &ServiceSpec) -> &str {
     name.strip_prefix("library/").unwrap_or(name)
 }
 
-fn is_rollback(update: &ServiceUpdate) -> bool {
-    update.update.as_ref().is_some_and(|status| status.state == UpdateState::RollbackStarted)
+/// An automatic rollback that replaces no task is already complete in the action that starts it.
+fn is_rollback(service: &Service, update: &ServiceUpdate) -> bool {
+    update.update.as_ref().is_some_and(|status| match status.state {
+        UpdateState::RollbackStarted => true,
+        UpdateState::RollbackPaused | UpdateState::RollbackCompleted => status.to_revision > service.revision,
+        UpdateState::Updating | UpdateState::Paused | UpdateState::Completed => false,
+    })
 }
 
 fn of_node(old: &NodeSpec, new: &NodeSpec) -> String {
@@ -518,6 +523,7 @@ fn of_service(service: &Service, update: &ServiceUpdate) -> String {
     list.differs("restart policy", old.task.restart != new.task.restart);
     list.differs("autoscaling", old.autoscale != new.autoscale);
     list.differs("canary policy", old.canary != new.canary);
+    list.differs("readiness policy", old.readiness != new.readiness);
     list.differs("update policy", old.update != new.update);
     list.differs("rollback policy", old.rollback != new.rollback);
     let on_node_loss = |spec: &ServiceSpec| format!("{:?}", spec.on_node_loss()).to_lowercase();

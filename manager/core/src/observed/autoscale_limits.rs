@@ -1,0 +1,41 @@
+//! The autoscaled services whose load needs more replicas than their maximum.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_model::{ServiceId, Timestamp};
+
+/// A shorter overload is a spike.
+const MIN_DURATION: Duration = Duration::from_secs(6);
+/// An overload has ended if no measurement confirms it for this long.
+const EXPIRY: Duration = Duration::from_secs(8);
+
+#[derive(Debug)]
+pub(crate) struct Overload {
+    pub since: Timestamp,
+    last: Timestamp,
+    pub needed: u32,
+    /// The measured load and the target.
+    pub reason: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct AutoscaleLimits(BTreeMap<ServiceId, Overload>);
+
+impl AutoscaleLimits {
+    pub fn note(&mut self, service: ServiceId, needed: u32, reason: String, now: Timestamp) {
+        let ongoing = self.0.get(&service).filter(|it| now.since(it.last) < EXPIRY);
+        let since = ongoing.map_or(now, |it| it.since);
+        self.0.insert(service, Overload { since, last: now, needed, reason });
+    }
+
+    pub fn forget(&mut self, service: ServiceId) {
+        self.0.remove(&service);
+    }
+
+    pub fn lasting(&self, now: Timestamp) -> impl Iterator<Item = (ServiceId, &Overload)> {
+        let is_lasting =
+            move |it: &Overload| it.last.since(it.since) >= MIN_DURATION && now.since(it.last) < EXPIRY;
+        self.0.iter().filter(move |(_, it)| is_lasting(it)).map(|(service, it)| (*service, it))
+    }
+}

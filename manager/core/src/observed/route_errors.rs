@@ -1,0 +1,150 @@
+//! Decides from the proxies' reports whether the proxy itself fails most requests of a route.
+//!
+//! Each second with requests has one vote. Failures are often slow and successes fast, so a sum of requests would hide
+//! an outage behind the last good second.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use swarm_model::{Requests, Timestamp};
+
+const BUCKET: Duration = Duration::from_secs(1);
+/// The seconds in this time are compared. An unbroken run of failing seconds may be longer.
+const WINDOW: Duration = Duration::from_secs(10);
+const MAX_BUCKETS: usize = 16;
+/// Failures that began less than this long ago may be a brief interruption.
+const MIN_AGE: Duration = Duration::from_secs(5);
+const MIN_FAILURES: u64 = 2;
+/// A failure without later requests is forgotten after this time.
+pub(crate) const EXPIRY: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy)]
+struct Bucket {
+    at: Timestamp,
+    requests: u64,
+    failed: u64,
+}
+
+impl Bucket {
+    fn failed_percent(&self) -> u128 {
+        u128::from(self.failed) * 100 / u128::from(self.requests.max(1))
+    }
+
+    fn is_failing(&self) -> bool {
+        self.failed > self.requests / 2
+    }
+}
+
+/// The last seconds in which one route had requests, newest first.
+#[derive(Debug, Default)]
+pub(crate) struct RouteErrors(VecDeque<Bucket>);
+
+impl RouteErrors {
+    /// Returns whether the report has failures. `revision` is 0 for requests that reached no task.
+    pub fn note(&mut self, revision: u64, report: &Requests, now: Timestamp) -> bool {
+        // Older proxies do not count their own errors. Redirects and rejected requests say nothing about the backends.
+        let (responses, errors) = match revision {
+            0 => (report.errors(), report.errors()),
+            _ => (report.total(), report.proxy_errors),
+        };
+        let failed = errors.saturating_add(report.held);
+        // A held request has no response yet, or the one that is counted when its client leaves.
+        let requests = responses.max(failed);
+        match self.0.front_mut().filter(|last| now.since(last.at) < BUCKET) {
+            Some(last) => {
+                last.requests = last.requests.saturating_add(requests);
+                last.failed = last.failed.saturating_add(failed);
+            }
+            None if requests == 0 => {}
+            None => {
+                self.0.push_front(Bucket { at: now, requests, failed });
+                self.0.truncate(MAX_BUCKETS);
+            }
+        }
+        failed > 0
+    }
+
+    /// Since when most requests fail. Reports before `after` are ignored.
+    pub fn failing_since(&self, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let known = self.0.iter().take_while(|it| it.at >= after && now.since(it.at) < EXPIRY);
+        let window = known.clone().take_while(|it| now.since(it.at) < WINDOW);
+        // At a low request rate, the window holds too few requests.
+        let unbroken = known.take_while(|it| it.is_failing());
+        mostly_failing(unbroken, now).or_else(|| mostly_failing(window, now))
+    }
+}
+
+fn mostly_failing<'a>(buckets: impl Iterator<Item = &'a Bucket>, now: Timestamp) -> Option<Timestamp> {
+    let (mut count, mut percents, mut failed, mut since) = (0, 0, 0_u64, None);
+    for bucket in buckets {
+        count += 1;
+        percents += bucket.failed_percent();
+        failed = failed.saturating_add(bucket.failed);
+        since = if bucket.is_failing() { Some(bucket.at) } else { since };
+    }
+    since.filter(|since| percents > count * 50 && failed >= MIN_FAILURES && now.since(*since) >= MIN_AGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each character is one second: `.` has no request, `o` 1,000 successes, `a` only the application's 5xx, `x` one
+    /// error of the proxy, `h` one held request, `r` one 503 after a redirect, and a digit that many errors in ten
+    /// requests. The result marks the seconds in which the route is failing.
+    fn verdicts(seconds: &str) -> String {
+        let mut errors = RouteErrors::default();
+        let verdict = |(second, kind): (u64, char)| {
+            let report = |good, bad, proxy_errors| Requests {
+                responses: [0, good, 0, 0, bad],
+                proxy_errors,
+                ..Requests::default()
+            };
+            let (revision, report) = match kind {
+                '.' => (1, Requests::default()),
+                'o' => (1, report(1_000, 0, 0)),
+                'a' => (1, report(0, 10, 0)),
+                'x' => (1, report(0, 1, 1)),
+                'h' => (1, Requests { held: 1, ..Requests::default() }),
+                'r' => (0, Requests { responses: [0, 0, 1, 0, 1], ..Requests::default() }),
+                digit => {
+                    let bad = u64::from(digit.to_digit(10).unwrap());
+                    (1, report(10 - bad, bad, bad))
+                }
+            };
+            let now = Timestamp::ZERO + Duration::from_secs(second);
+            errors.note(revision, &report, now);
+            if errors.failing_since(Timestamp::ZERO, now).is_some() { '!' } else { '-' }
+        };
+        (0..).zip(seconds.chars()).map(verdict).collect()
+    }
+
+    #[test]
+    fn lasting_failures_are_reported_at_any_request_rate_and_clear_after_successes() {
+        for (seconds, expected) in [
+            ("oooxxxxxxxxxxoooooo", "--------!!!!!!!!!--"),
+            ("ooo7777777777", "----------!!!"),
+            ("ooo.....h....h....x", "-------------!!!!!!"),
+            ("x...........x....o.", "------------!!!!!--"),
+            ("rrrrrrr", "-----!!"),
+            ("xxoxxoxxoxxo", "-----!!!!!!!"),
+        ] {
+            assert_eq!(verdicts(seconds), expected, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn brief_rare_and_application_errors_are_not_reported() {
+        for seconds in
+            ["oooxxxoooooooo", "aaaaaaaaaaaaaa", "44444444444444", "x.............", "oo..h..o......"]
+        {
+            assert!(!verdicts(seconds).contains('!'), "{seconds}");
+        }
+    }
+
+    #[test]
+    fn failures_without_later_requests_expire() {
+        let verdicts = verdicts(&format!("9{}", ".".repeat(70)));
+        assert_eq!((verdicts.find('!'), verdicts.rfind('!')), (Some(5), Some(59)));
+    }
+}

@@ -1,0 +1,30 @@
+//! Warnings about autoscalers that are stuck at their maximum.
+
+use swarm_model::Timestamp;
+
+use super::view::{Problem, Remedy, Subject};
+use crate::views::LeaderView;
+
+pub(super) fn warnings<'a>(view: &'a LeaderView<'_>, now: Timestamp) -> impl Iterator<Item = Problem> + 'a {
+    view.observed.autoscale_limits.lasting(now).filter_map(|(id, overload)| {
+        let service = view.store.service(id)?;
+        let (name, needed) = (&service.spec.name, overload.needed);
+        let max = service.spec.autoscale.as_ref().map(|policy| policy.max).filter(|max| *max < needed)?;
+        Some(Problem {
+            id: format!("autoscale {id}"),
+            subject: Subject::service(id, name),
+            others: Vec::new(),
+            is_warning: true,
+            state: "autoscaler at max".to_owned(),
+            since: overload.since,
+            cause: format!(
+                "the load needs {needed} replicas, but the autoscaler's max is {max}: {}",
+                overload.reason
+            ),
+            change: String::new(),
+            remedies: vec![Remedy::anywhere(format!(
+                "swarmctl service update --autoscale max={needed} {name}"
+            ))],
+        })
+    })
+}

@@ -1,0 +1,116 @@
+//! The rule behind all specific causes: a service that should run and has no ready task is a problem.
+//!
+//! The times come from the replicated task history, so a new leader reaches the same verdict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_model::{
+    Condition, DesiredState, RestartCondition, Service, Task, TaskState, Timestamp, UpdateState,
+};
+
+use super::slot::{Found, LATE, Why};
+use crate::store::Store;
+use crate::views::{LeaderView, wording};
+
+/// A quick restart takes less.
+const GRACE: Duration = Duration::from_secs(10);
+/// A task that was created this soon after another one's end is its replacement.
+const REPLACEMENT_GAP: Duration = Duration::from_secs(5);
+/// A slot with more tasks than this may have forgotten one that was ready.
+const KEPT_TASKS: usize = 5;
+
+/// Whether clients expect the service to keep running: it has ports or routes, and no service waits for its completion.
+pub(super) fn is_server(service: &Service, store: &Store) -> bool {
+    let spec = &service.spec;
+    let awaits_completion = |other: &Arc<Service>| {
+        other.spec.depends_on.get(&spec.name).is_some_and(|it| it.condition == Condition::Completed)
+    };
+    !spec.mode.is_job()
+        && (!spec.ports.is_empty() || !spec.routes.is_empty())
+        && !store.services().any(awaits_completion)
+}
+
+/// For a service that should run and has no ready task: the problem, and the time from which it counts. `awaited` is
+/// the service that its tasks wait for.
+pub(super) fn find(
+    view: &LeaderView<'_>,
+    service: &Service,
+    awaited: Option<&str>,
+) -> Option<(Found, Timestamp)> {
+    let tasks: Vec<&Task> = view.store.tasks_of_service(service.id).map(|task| &**task).collect();
+    let is_wanted = |task: &&Task| task.outcome.is_none() && task.desired <= DesiredState::Running;
+    let newest = tasks.iter().copied().filter(is_wanted).max_by_key(|task| (task.created_at, task.id));
+    let has_run = !is_first_start(view, service, &tasks);
+    let (since, mut due) = if has_run {
+        let since = down_since(view, &tasks).unwrap_or(service.updated_at);
+        (since, since + GRACE)
+    } else {
+        // The awaited service has its own deadline, or is a job that may take any time.
+        if awaited.and_then(|name| view.store.service_called(name)).is_some_and(|it| !it.spec.stopped) {
+            return None;
+        }
+        let since = newest.map_or(service.updated_at, |task| task.desired_since);
+        (since, since + start_limit(service))
+    };
+    let is_unreported = |task: &&Task| task.node.is_some_and(|node| !view.observed.fleet.has_reported(node));
+    if tasks.iter().copied().filter(is_wanted).any(|task| is_unreported(&task)) {
+        due = due.max(view.observed.since + GRACE);
+    }
+    let doing = newest.and_then(|task| view.observed.tasks.get(task.id)).map(|it| &it.status.message);
+    let doing = doing.map_or_else(String::new, |message| wording::brief(message));
+    let state = service.update.as_ref().map(|update| update.state);
+    let is_updating = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
+    Some((Found::new(Why::NoReadyTask { is_updating: is_updating && has_run, doing }, since), due))
+}
+
+/// Each run of a one-shot service is a first start.
+fn is_first_start(view: &LeaderView<'_>, service: &Service, tasks: &[&Task]) -> bool {
+    let is_complete =
+        |task: &&Task| task.outcome.as_ref().is_some_and(|end| end.state == TaskState::Complete);
+    let is_one_shot = service.spec.task.restart.condition != RestartCondition::Any
+        && tasks.iter().any(is_complete)
+        && !is_server(service, view.store);
+    let has_lost_history = tasks.chunk_by(|a, b| a.slot == b.slot).any(|slot| slot.len() > KEPT_TASKS);
+    is_one_shot || !has_lost_history && tasks.iter().all(|task| ready_until(view, task).is_none())
+}
+
+/// The time that a first start may take.
+fn start_limit(service: &Service) -> Duration {
+    let health = service.spec.task.container.health.as_ref();
+    LATE.max(health.and_then(|check| check.start_period).unwrap_or_default())
+}
+
+/// When a task stopped being ready. `None` if it never was.
+fn ready_until(view: &LeaderView<'_>, task: &Task) -> Option<Timestamp> {
+    if let Some(outcome) = &task.outcome {
+        return outcome.ran_since.and(wanted_until(task));
+    }
+    let observed = view.observed.tasks.get(task.id)?;
+    let has_restarted = observed.status.restarts.is_some_and(|restarts| restarts.count > 0);
+    let has_run = observed.running_since.is_some() || has_restarted;
+    has_run.then(|| wanted_until(task).unwrap_or(observed.since))
+}
+
+/// When a task was told to stop, or ended by itself. `None` if it is still wanted.
+fn wanted_until(task: &Task) -> Option<Timestamp> {
+    let stopped = (task.desired > DesiredState::Running).then_some(task.desired_since);
+    stopped.into_iter().chain(task.outcome.as_ref().map(|end| end.at)).min()
+}
+
+/// The end of the last ready task, or the later time from which tasks have been wanted without a gap. A service that is
+/// started after a stop was not down in between.
+fn down_since(view: &LeaderView<'_>, tasks: &[&Task]) -> Option<Timestamp> {
+    let last_ready = tasks.iter().filter_map(|task| ready_until(view, task)).max();
+    let mut periods: Vec<_> = tasks.iter().map(|task| (task.created_at, wanted_until(task))).collect();
+    periods.sort_by_key(|(_, end)| std::cmp::Reverse((end.is_none(), *end)));
+    let mut periods = periods.into_iter();
+    let mut wanted_since = periods.next()?.0;
+    for (start, end) in periods {
+        if end.is_some_and(|end| end + REPLACEMENT_GAP < wanted_since) {
+            break;
+        }
+        wanted_since = wanted_since.min(start);
+    }
+    last_ready.max(Some(wanted_since))
+}

@@ -1,0 +1,69 @@
+//! Recent automatic rollbacks, for the alert webhook. They come from the audit trail, so every leader finds the same.
+
+use std::time::Duration;
+
+use swarm_model::{ChangeRecord, Event, Happening, ObjectKind, Timestamp, legacy_text};
+
+use super::view::{Problem, Subject};
+use crate::store::Store;
+
+/// A rollback is listed for this long.
+const RECENT: Duration = Duration::from_hours(1);
+/// A service's rollback this close to its stack's rollback belongs to the same failure.
+const SAME_FAILURE: Duration = Duration::from_secs(10);
+const MAX_LISTED: usize = 200;
+
+/// Newest first.
+pub(super) fn recent(store: &Store, now: Timestamp) -> Vec<Problem> {
+    let events =
+        store.audit().latest_changes().take_while(|event| now.since(event.time) < RECENT + SAME_FAILURE);
+    let all: Vec<(&Event, &ChangeRecord)> = events.filter_map(automatic_rollback).take(MAX_LISTED).collect();
+    let is_part_of_stack = |event: &Event, service: &ChangeRecord| {
+        all.iter().any(|(other, stack)| {
+            let distance = other.time.since(event.time).max(event.time.since(other.time));
+            distance < SAME_FAILURE && contains(stack, service)
+        })
+    };
+    let listed = all
+        .iter()
+        .filter(|(event, change)| now.since(event.time) < RECENT && !is_part_of_stack(event, change));
+    listed.map(|(event, change)| warning(store, event.time, change)).collect()
+}
+
+fn automatic_rollback(event: &Event) -> Option<(&Event, &ChangeRecord)> {
+    let Happening::Change(change) = &event.what else { return None };
+    (change.verb == "rollback" && change.by.is_none()).then_some((event, &**change))
+}
+
+/// Uses only the two records, because the service may have been removed since.
+fn contains(stack: &ChangeRecord, service: &ChangeRecord) -> bool {
+    let has_prefix = service.name.strip_prefix(&stack.name).is_some_and(|rest| rest.starts_with('_'));
+    (stack.kind, service.kind) == (ObjectKind::Stack, ObjectKind::Service)
+        && (has_prefix || legacy_text::failed_service(&stack.difference) == Some(&service.name))
+}
+
+fn warning(store: &Store, at: Timestamp, change: &ChangeRecord) -> Problem {
+    let (id, cause) = if change.kind == ObjectKind::Stack {
+        (&change.name, format!("the deployment failed: {}", change.difference))
+    } else {
+        // The record has the change of the spec. The reason is kept only until the next update.
+        let service = store.service_called(&change.name).filter(|it| it.id.to_string() == change.id);
+        let update = service.and_then(|it| it.update.as_ref()).filter(|it| it.started_at <= at);
+        let cause = update.map_or_else(
+            || format!("an update failed; restored: {}", change.difference),
+            |it| it.message.clone(),
+        );
+        (&change.id, cause)
+    };
+    Problem {
+        id: format!("rollback {id} {}", at.as_micros()),
+        subject: Subject { kind: change.kind, id: id.clone(), name: change.name.clone() },
+        others: Vec::new(),
+        is_warning: true,
+        state: "rolled back".to_owned(),
+        since: at,
+        cause,
+        change: String::new(),
+        remedies: Vec::new(),
+    }
+}

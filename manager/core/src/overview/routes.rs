@@ -1,0 +1,42 @@
+//! Routes whose requests the proxy itself mostly fails. The application's own 5xx responses do not count.
+
+use swarm_model::{Service, Timestamp};
+
+use super::view::{Problem, Remedy, Subject};
+use crate::views::LeaderView;
+
+/// One problem for each service with failing routes. A stopped service is not expected to answer.
+pub(super) fn problems<'a>(view: &'a LeaderView<'_>, now: Timestamp) -> impl Iterator<Item = Problem> + 'a {
+    let services = view.observed.traffic.with_proxy_errors(now).filter_map(|id| view.store.service(id));
+    let should_run = |service: &Service| !service.spec.stopped && service.spec.mode.slots() != Some(0);
+    services.filter(move |service| should_run(service)).filter_map(move |service| problem(view, service, now))
+}
+
+fn problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Option<Problem> {
+    let ready =
+        view.store.tasks_of_service(service.id).filter(|task| view.observed.serving.contains(task.id));
+    // Failures from before the oldest ready task do not describe the current backends.
+    let ready_since =
+        ready.map(|task| view.observed.tasks.get(task.id).map_or(Timestamp::ZERO, |it| it.since)).min();
+    let after = ready_since.unwrap_or(Timestamp::ZERO);
+    let failing = service.spec.routes.iter().filter_map(|route| {
+        Some((view.observed.traffic.route_errors(service.id, route)?.failing_since(after, now)?, route))
+    });
+    let (since, route) = failing.min_by_key(|(since, _)| *since)?;
+    let why = match ready_since {
+        None => "the service has no ready task".to_owned(),
+        Some(_) => format!("the tasks refuse, reset or do not answer requests on port {}", route.port),
+    };
+    let name = &service.spec.name;
+    Some(Problem {
+        id: format!("route {}", service.id),
+        subject: Subject::service(service.id, name),
+        others: Vec::new(),
+        is_warning: false,
+        state: "route failing".to_owned(),
+        since,
+        cause: format!("the proxy fails most requests to {}: {why}", route.url()),
+        change: String::new(),
+        remedies: vec![Remedy::anywhere(format!("swarmctl service logs --tail 50 {name}"))],
+    })
+}

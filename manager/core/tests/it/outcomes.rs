@@ -1,0 +1,267 @@
+//! The overview judges services, routes and certificates by what clients get, whatever the cause.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_manager_core::api::{NoteCertificate, RollbackService};
+use swarm_model::{
+    Actor, AgentMessage, Autoscale, CertificateSource, Condition, Dependency, FailureAction, HostCertificate,
+    IssuedCertificate, ObjectKind, OperatorRole, PortMode, Principal, Requests, RestartCondition, RouteTls,
+    RouteTraffic, Secret, ServiceSpec, StackState, UpdateOrder,
+};
+
+use crate::lifecycle::{create, get, update};
+use crate::overview::overview;
+use crate::sim::{Clients, World, specs};
+use crate::stacks;
+
+const NONE: [&str; 0] = [];
+const DOWN: [&str; 1] = ["web: 0 of 1 run"];
+
+/// The problems after `seconds`.
+fn after(world: &mut World, seconds: u64) -> Vec<String> {
+    world.run_for(Duration::from_secs(seconds));
+    let describe = |it: &swarm_manager_core::api::Problem| {
+        format!("{}{}: {}", if it.is_warning { "warning " } else { "" }, it.subject.name, it.state)
+    };
+    overview(world).problems.iter().map(describe).collect()
+}
+
+/// New tasks do not become ready for `seconds`.
+fn delay_starts(world: &mut World, seconds: u64) {
+    let at = world.now + Duration::from_secs(seconds);
+    world.agents.iter_mut().for_each(|agent| agent.starts_at = at);
+}
+
+fn exit(world: &mut World, service: &str, code: i32) {
+    let task = world.running(service)[0].task.clone();
+    world.agents.iter_mut().find(|it| Some(it.node) == task.node).unwrap().end(task.id, code);
+}
+
+fn change_leader(world: &mut World) {
+    let old = world.leader().unwrap();
+    world.crash(old);
+    world.run_until("another manager leads", |world| world.leader().is_some());
+    world.start(old);
+}
+
+fn web() -> ServiceSpec {
+    let mut spec = specs::service("web", 1);
+    spec.update.order = Some(UpdateOrder::StopFirst);
+    spec
+}
+
+fn running(spec: &ServiceSpec, managers: usize) -> World {
+    let mut world = World::with_agents(940, managers, 3);
+    create(&mut world, spec);
+    world.wait_running(&spec.name, spec.mode.slots().unwrap() as usize);
+    world.run_for(Duration::from_secs(30));
+    world
+}
+
+#[test]
+fn a_service_that_loses_its_last_ready_task_is_a_problem_under_every_leader() {
+    let causes: [(&str, fn(&mut World)); 4] = [
+        ("update", |world| drop(update(world, "web", specs::with_image(&web(), "2")))),
+        ("repeated updates", |world| {
+            for tag in 2..12 {
+                update(world, "web", specs::with_image(&web(), &tag.to_string()));
+                world.run_for(Duration::from_millis(300));
+            }
+        }),
+        ("stopped by its agent", |world| {
+            let task = world.running("web")[0].task.clone();
+            world.agents.iter_mut().find(|it| Some(it.node) == task.node).unwrap().give_up(task.id, "");
+        }),
+        ("started after a stop", |world| {
+            update(world, "web", Arc::new(ServiceSpec { stopped: true, ..web() }));
+            assert_eq!(after(world, 30), NONE);
+            update(world, "web", Arc::new(web()));
+        }),
+    ];
+    for (cause, act) in causes {
+        let mut world = running(&web(), 3);
+        delay_starts(&mut world, 90);
+        act(&mut world);
+        assert_eq!(after(&mut world, 4), NONE, "{cause}");
+        assert_eq!(after(&mut world, 7), DOWN, "{cause}");
+        change_leader(&mut world);
+        assert_eq!(after(&mut world, 4), DOWN, "{cause}");
+        assert_eq!(after(&mut world, 90), NONE, "{cause}");
+    }
+}
+
+#[test]
+fn a_first_start_is_a_problem_only_after_its_deadline() {
+    let mut world = World::with_agents(941, 3, 3);
+    delay_starts(&mut world, 700);
+    create(&mut world, &web());
+    assert_eq!(after(&mut world, 30), NONE);
+    change_leader(&mut world);
+    assert_eq!(after(&mut world, 550), NONE);
+    assert_eq!(after(&mut world, 30), DOWN);
+    assert_eq!(after(&mut world, 100), NONE);
+}
+
+#[test]
+fn an_exit_with_code_zero_is_a_problem_only_for_a_server() {
+    let published = ServiceSpec { ports: vec![specs::port(Some(80), PortMode::Ingress)], ..web() };
+    let table = [
+        (published.clone(), false, &DOWN[..]),
+        (specs::routed("web", 1, "/"), false, &DOWN),
+        (web(), false, &NONE),
+        (published, true, &NONE),
+    ];
+    for (mut spec, is_awaited, expected) in table {
+        spec.task.restart.condition = RestartCondition::OnFailure;
+        let mut world = running(&spec, 3);
+        if is_awaited {
+            let dependency = Dependency { condition: Condition::Completed, restart: false, required: true };
+            let depends_on = [("web".to_owned(), dependency)].into();
+            create(&mut world, &ServiceSpec { depends_on, ..specs::service("next", 1) });
+        }
+        exit(&mut world, "web", 0);
+        assert_eq!(after(&mut world, 1), expected);
+        change_leader(&mut world);
+        assert_eq!(after(&mut world, 15), expected);
+        delay_starts(&mut world, 60);
+        update(&mut world, "web", specs::with_image(&spec, "2"));
+        assert_eq!(after(&mut world, 15), expected, "a one-shot service's next run is a first start");
+        update(&mut world, "web", specs::with_replicas(&spec, 0));
+        assert_eq!(after(&mut world, 15), NONE);
+    }
+}
+
+#[test]
+fn a_restart_that_waits_for_a_stopped_service_is_a_problem() {
+    let mut world = running(&specs::service("db", 1), 1);
+    let dependency = Dependency { condition: Condition::Started, restart: false, required: true };
+    let spec = ServiceSpec { depends_on: [("db".to_owned(), dependency)].into(), ..web() };
+    create(&mut world, &spec);
+    world.wait_running("web", 1);
+    update(&mut world, "db", Arc::new(ServiceSpec { stopped: true, ..specs::service("db", 1) }));
+    update(&mut world, "web", Arc::new(ServiceSpec { stopped: true, ..spec.clone() }));
+    assert_eq!(after(&mut world, 15), NONE);
+    update(&mut world, "web", Arc::new(spec));
+    assert_eq!(after(&mut world, 15), DOWN);
+}
+
+/// One request per second gets a 502.
+fn fail_requests(world: &mut World, seconds: u32, proxy_errors: u64) {
+    let service = get(world, "web").service;
+    let route = &service.spec.routes[0];
+    for _ in 0..seconds {
+        let traffic = RouteTraffic {
+            service: service.id,
+            host: route.host.clone(),
+            path: route.path.clone(),
+            revision: service.revision,
+            requests: Requests { responses: [0, 0, 0, 0, 1], proxy_errors, ..Requests::default() },
+            concurrency_millis: 0,
+        };
+        world.say(0, AgentMessage::Traffic(vec![traffic]));
+        // A client that watches keeps the overview cached.
+        after(world, 1);
+    }
+}
+
+#[test]
+fn a_route_is_a_problem_while_the_proxy_fails_its_requests() {
+    let spec = specs::routed("web", 1, "/");
+    let mut world = running(&spec, 3);
+    fail_requests(&mut world, 15, 0);
+    assert_eq!(after(&mut world, 0), NONE, "the application's errors do not count");
+    let recoveries: [&dyn Fn(&mut World); 4] = [
+        &|world| Clients::default().run_for(world, 10),
+        &|world| world.run_for(Duration::from_secs(60)),
+        &|world| drop(update(world, "web", specs::with_image(&spec, "2"))),
+        &|world| drop(update(world, "web", Arc::new(ServiceSpec { stopped: true, ..spec.clone() }))),
+    ];
+    for recover in recoveries {
+        change_leader(&mut world);
+        fail_requests(&mut world, 12, 1);
+        assert_eq!(after(&mut world, 0), ["web: route failing"]);
+        assert!(overview(&mut world).services[0].has_problem);
+        recover(&mut world);
+        assert_eq!(after(&mut world, 3), NONE);
+    }
+}
+
+#[test]
+fn a_certificate_is_a_problem_outside_its_validity_period() {
+    let mut spec = specs::routed("web", 1, "/");
+    spec.routes[0].tls = RouteTls::Auto;
+    let mut world = running(&spec, 1);
+    assert_eq!(after(&mut world, 0), ["web: certificate pending"]);
+    let issued = IssuedCertificate {
+        source: CertificateSource::Local,
+        chain: String::new(),
+        key: Secret::new(String::new()),
+        valid_from: world.now + Duration::from_secs(60),
+        valid_until: world.now + Duration::from_secs(120),
+    };
+    let record =
+        HostCertificate { host: spec.routes[0].host.clone(), issued: Some(issued), ..Default::default() };
+    world.command(NoteCertificate::Put(Box::new(record))).unwrap();
+    assert_eq!(after(&mut world, 10), ["web: certificate not valid yet"]);
+    assert!(overview(&mut world).services[0].has_problem);
+    assert_eq!(after(&mut world, 60), NONE);
+    assert_eq!(after(&mut world, 60), ["web: certificate expired"]);
+}
+
+#[test]
+fn an_autoscaler_at_its_maximum_is_a_warning_while_the_overload_lasts() {
+    let policy = Autoscale {
+        min: 1,
+        max: 2,
+        cpu_nanos: None,
+        concurrency: Some(2),
+        scale_down_after: Duration::from_secs(300),
+    };
+    let mut world = running(&ServiceSpec { autoscale: Some(policy), ..specs::routed("web", 2, "/") }, 1);
+    for (in_flight, seconds, expected) in [
+        (1, 20, &NONE[..]),
+        (100, 3, &NONE),
+        (1, 10, &NONE),
+        (7, 15, &["warning web: autoscaler at max"]),
+        (1, 15, &NONE),
+    ] {
+        Clients { in_flight, ..Clients::default() }.run_for(&mut world, seconds);
+        assert_eq!(after(&mut world, 0), expected, "{in_flight} requests for {seconds} s");
+        assert_eq!(get(&mut world, "web").service.replicas(), 2);
+    }
+}
+
+#[test]
+fn each_automatic_rollback_is_listed_once_by_every_leader() {
+    let mut world = World::with_agents(942, 3, 3);
+    world.by = Principal::Operator(Actor { name: "ops".to_owned(), role: OperatorRole::Admin });
+    let spec = |name: &str| {
+        let mut spec = specs::service(name, 1);
+        spec.update.order = Some(UpdateOrder::StartFirst);
+        spec.update.failure_action = FailureAction::Rollback;
+        spec
+    };
+    stacks::deployed(&mut world, &specs::stack("shop", &[&spec("shop_web")]));
+    for name in ["api", "manual"] {
+        create(&mut world, &spec(name));
+        world.wait_running(name, 1);
+    }
+    update(&mut world, "manual", specs::with_image(&spec("manual"), "2"));
+    world.run_for(Duration::from_secs(5));
+    let version = get(&mut world, "manual").service.version;
+    world.command(RollbackService { service: "manual".to_owned(), version, to_revision: None }).unwrap();
+    world.run_for(Duration::from_secs(10));
+    world.agents.iter_mut().for_each(|agent| agent.fails = Some("no such file"));
+    stacks::deploy(&mut world, &specs::stack("shop", &[&specs::with_image(&spec("shop_web"), "2")]));
+    stacks::wait_for(&mut world, StackState::RolledBack);
+    update(&mut world, "api", specs::with_image(&spec("api"), "2"));
+    assert_eq!(after(&mut world, 15), NONE);
+    let listed = overview(&mut world).rollbacks.clone();
+    let subjects: Vec<_> = listed.iter().map(|it| (it.subject.kind, it.subject.name.as_str())).collect();
+    assert_eq!(subjects, [(ObjectKind::Service, "api"), (ObjectKind::Stack, "shop")],);
+    assert!(listed.iter().all(|it| it.cause.contains("no such file")), "{listed:?}");
+    change_leader(&mut world);
+    world.run_for(Duration::from_secs(15));
+    assert_eq!(overview(&mut world).rollbacks, listed);
+}
