@@ -24,6 +24,7 @@ mod parse;
 mod progress;
 mod prompt;
 mod published_ports;
+mod route_urls;
 mod routes;
 mod ssh;
 mod whole_file;

@@ -10,6 +10,11 @@ pub fn of(service: &v1::Service) -> Vec<Route> {
     routes.filter_map(|route| Route::try_from(route.clone()).ok()).collect()
 }
 
+/// Whether clients connect to the service through a route or a published port.
+pub fn is_server(service: &v1::Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| !spec.routes.is_empty() || !spec.ports.is_empty())
+}
+
 /// Adds the route of a `--route` value. It replaces a route with the same host and path.
 pub fn add(routes: &mut Vec<v1::Route>, text: &str) -> Result<(), String> {
     let route = route_syntax::parse(text, None).map_err(|error| match &error.advice {

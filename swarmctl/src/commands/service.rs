@@ -20,6 +20,8 @@ use crate::older_managers;
 use crate::output::{ANY, Row, filter, print, short};
 use crate::progress::{self, Goal};
 use crate::published_ports;
+use crate::route_urls::RouteUrls;
+use crate::routes;
 
 /// Times that an update is tried again where somebody else changed the service in between.
 const MAX_CONFLICTS: u32 = 5;
@@ -139,7 +141,24 @@ async fn follow_until(
         }
         return Ok(());
     }
-    progress::wait_until(client, service, goal, wait, until).await
+    progress::wait_until(client, service, goal, wait, until).await?;
+    if goal.ends_tasks() || !routes::is_server(service) {
+        return Ok(());
+    }
+    check_server(client, &service.id, wait).await
+}
+
+/// Fails if the server has exited, and prints the URLs of its routes.
+async fn check_server(client: &Client, id: &str, wait: &WaitArgs) -> Result<()> {
+    let answer = client
+        .persist(|| async { client.services().get(v1::GetServiceRequest { service: id.to_owned() }).await });
+    let services = [answer.await?.into_inner()];
+    progress::check_running(client, &services, wait).await?;
+    let urls = RouteUrls::check(client, &services).await?;
+    if !wait.quiet {
+        routes::of(&services[0]).iter().for_each(|route| eprintln!("{}", urls.describe(route)));
+    }
+    Ok(())
 }
 
 fn waits_for_schedule(service: &v1::Service) -> bool {

@@ -100,14 +100,9 @@ impl Drawing {
                 let nodes = picture.nodes();
                 let nodes = if nodes.len() > 5 { format!("{} nodes", nodes.len()) } else { nodes.join(" ") };
                 let replicas = picture.replicas();
-                let routes = crate::routes::of(&picture.service);
-                let urls: String = routes.iter().map(|route| format!("   {}", route.url())).collect();
                 let ports = reached_at(&picture.service.ports);
                 let what = if picture.is_job() { "completed" } else { "running" };
-                eprintln!(
-                    "{name}  {}/{replicas} {what}   {nodes}   {seconds:.1} s{urls}{ports}",
-                    picture.done()
-                );
+                eprintln!("{name}  {}/{replicas} {what}   {nodes}   {seconds:.1} s{ports}", picture.done());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Checks that services which a command did not change are running, so that the command does not succeed during an outage.
+//! Checks that services are running, so that a command does not succeed during an outage.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,9 @@ pub async fn check_running(client: &Client, services: &[v1::Service], wait: &Wai
         let overview = overview(client).await?;
         let mut down = overview.services.iter().filter(|it| is_out(it) && ids.contains(&&it.id));
         for service in down.clone() {
-            if let Some(problem) = problems(&overview, &service.id).find(|problem| !problem.is_warning) {
+            let is_final =
+                |problem: &&v1::Problem| !problem.is_warning && !is_transient(problem, service, services);
+            if let Some(problem) = problems(&overview, &service.id).find(is_final) {
                 let failure = Failure::failed(format!("{} is not running", service.name));
                 return Err(failure.why(&problem.cause).next("swarmctl status"));
             }
@@ -42,6 +44,16 @@ pub async fn check_running(client: &Client, services: &[v1::Service], wait: &Wai
             Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Whether the problem is only that the service's tasks are slow to start, so that waiting may end it.
+fn is_transient(problem: &v1::Problem, summary: &v1::ServiceSummary, services: &[v1::Service]) -> bool {
+    use v1::update_status::State::{Paused, RollbackPaused};
+    let update = services.iter().find(|it| it.id == summary.id).and_then(|it| it.update.as_ref());
+    problem.subject.as_ref().is_some_and(|subject| subject.id == summary.id)
+        && !summary.slots.is_empty()
+        && summary.slots.iter().all(|slot| slot.state() == State::Waits)
+        && update.is_none_or(|update| !matches!(update.state(), Paused | RollbackPaused))
 }
 
 /// A task in a crash loop counts as running between its crashes, but its slot stays bad.

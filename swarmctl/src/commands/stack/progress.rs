@@ -13,6 +13,8 @@ use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::progress::{Goal, Subject, Watching, check_running, unhealthy_reason, warn_of_held_ports};
+use crate::route_urls::RouteUrls;
+use crate::routes::is_server;
 
 /// How often it is asked how the stack is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -61,12 +63,18 @@ pub async fn follow(
         let name = service.spec.as_ref().map_or("", |spec| &spec.name);
         requested.iter().any(|it| it.name == name) && rollout.changes.iter().all(|it| it.name != name)
     };
-    check_running(client, &services.iter().filter(is_unchanged).cloned().collect::<Vec<_>>(), wait).await?;
+    // The wait accepts a command that exited with code 0, which is an outage for a server.
+    let checked = services.iter().filter(|service| is_unchanged(service) || is_server(service));
+    check_running(client, &checked.cloned().collect::<Vec<_>>(), wait).await?;
     warn_of_held_ports(client, &services).await?;
+    let urls = RouteUrls::check(client, &services).await?;
+    if rollout.until == Until::Monitored && !requested.is_empty() {
+        urls.require_supplied_certificates(&name)?;
+    }
     if wait.quiet {
         return Ok(());
     }
-    show_addresses(client, &stack, &services).await?;
+    show_addresses(client, &stack, &services, &urls).await?;
     let (count, seconds) = (stack.services.len(), began.elapsed().as_secs_f64());
     let services = if count == 1 { "1 service".to_owned() } else { format!("{count} services") };
     if rollout.changes.is_empty() {
@@ -291,12 +299,17 @@ pub async fn until_removed(
 }
 
 /// Prints the URLs of the services' routes and published ports.
-async fn show_addresses(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
+async fn show_addresses(
+    client: &Client,
+    stack: &v1::Stack,
+    services: &[v1::Service],
+    urls: &RouteUrls,
+) -> Result<()> {
     let name =
         |service: &v1::Service| service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     for service in services {
         for route in crate::routes::of(service) {
-            println!("{}  {}", short(&stack.name, &name(service)), route.url());
+            println!("{}  {}", short(&stack.name, &name(service)), urls.describe(&route));
         }
     }
     let published: Vec<_> = services.iter().filter(|service| !service.ports.is_empty()).collect();

@@ -1,0 +1,130 @@
+//! The URLs that a deployment prints. A URL is marked as not working if clients would reject its certificate.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use swarm_model::{Route, RouteTls};
+use swarm_proto::v1;
+
+use crate::client::Client;
+use crate::failure::{Failure, Result};
+
+/// For the leader to read a secret or use the local CA. An ACME order may take longer, and is reported as pending.
+const PENDING_LIMIT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PENDING: &str = "certificate pending";
+
+/// Why clients would reject a host's certificate.
+#[derive(Debug, PartialEq, Eq)]
+struct Defect {
+    state: &'static str,
+    /// The certificate comes from a secret, so the managers cannot fix the defect.
+    is_supplied: bool,
+}
+
+/// The hosts with an unusable certificate.
+#[derive(Debug, Default)]
+pub struct RouteUrls(BTreeMap<String, Defect>);
+
+impl RouteUrls {
+    /// Checks the certificates of the services' routes, and prints a warning for each defect or failed renewal.
+    pub async fn check(client: &Client, services: &[v1::Service]) -> Result<Self> {
+        if services.iter().flat_map(crate::routes::of).all(|route| route.tls == RouteTls::Off) {
+            return Ok(Self::default());
+        }
+        let certificates = certificates(client, services).await?;
+        let now_micros = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0);
+        let mut defects = BTreeMap::new();
+        for (host, (route, certificate)) in certificates {
+            let Some(state) = defect(&certificate, now_micros) else {
+                if !certificate.failure.is_empty() {
+                    eprintln!(
+                        "warning: https://{host} keeps its previous certificate: {}",
+                        certificate.failure
+                    );
+                }
+                continue;
+            };
+            let is_supplied = matches!(route.tls, RouteTls::Secret(_));
+            let cause = if certificate.failure.is_empty() {
+                "check it with: swarmctl route ls"
+            } else {
+                &certificate.failure
+            };
+            eprintln!("warning: https://{host} does not work ({state}): {cause}");
+            defects.insert(host, Defect { state, is_supplied });
+        }
+        Ok(Self(defects))
+    }
+
+    /// The route's URL, with a note if it does not work.
+    pub fn describe(&self, route: &Route) -> String {
+        match self.0.get(&route.host).filter(|_| route.tls != RouteTls::Off) {
+            Some(defect) => format!("{}   (not working: {})", route.url(), defect.state),
+            None => route.url(),
+        }
+    }
+
+    /// # Errors
+    /// A certificate from a secret is unusable. An automatic one is retried, e.g. until the DNS record exists.
+    pub fn require_supplied_certificates(&self, stack: &str) -> Result<()> {
+        let is_final = |defect: &Defect| defect.is_supplied && defect.state != PENDING;
+        let Some((host, defect)) = self.0.iter().find(|(_, defect)| is_final(defect)) else { return Ok(()) };
+        let failure =
+            Failure::failed(format!("{stack} is deployed, but clients cannot connect to https://{host}"));
+        Err(failure.why(defect.state).next("swarmctl status"))
+    }
+}
+
+/// By host. Waits briefly while the leader reads a secret or issues a first certificate from the local CA.
+async fn certificates(
+    client: &Client,
+    services: &[v1::Service],
+) -> Result<BTreeMap<String, (Route, v1::RouteCertificate)>> {
+    let deadline = Instant::now() + PENDING_LIMIT;
+    loop {
+        let answer = client.persist(|| async { client.routes().list(v1::ListRoutesRequest {}).await });
+        let routes = answer.await?.into_inner().routes.into_iter();
+        let own = routes.filter(|listed| services.iter().any(|service| service.id == listed.service_id));
+        let own = own.filter_map(|listed| Some((Route::try_from(listed.route?).ok()?, listed.certificate?)));
+        let own: BTreeMap<_, _> = own.map(|(route, it)| (route.host.clone(), (route, it))).collect();
+        let is_awaited = |(route, it): &(Route, v1::RouteCertificate)| {
+            let is_local = it.issuer == swarm_model::CertificateSource::Local.to_string();
+            it.is_pending && (matches!(route.tls, RouteTls::Secret(_)) || is_local && it.valid_until == 0)
+        };
+        if !own.values().any(is_awaited) || Instant::now() >= deadline {
+            return Ok(own);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn defect(certificate: &v1::RouteCertificate, now_micros: u64) -> Option<&'static str> {
+    match certificate.valid_until {
+        0 if certificate.failure.is_empty() => Some(PENDING),
+        0 => Some("no usable certificate"),
+        until if until <= now_micros => Some("certificate expired"),
+        _ => (certificate.valid_from > now_micros).then_some("certificate not valid yet"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_certificate_that_is_valid_now_has_no_defect() {
+        for (valid_from, valid_until, failure, expected) in [
+            (1, 11, "", None),
+            (1, 11, "the renewal failed", None),
+            (0, 0, "", Some(PENDING)),
+            (0, 0, "no private key", Some("no usable certificate")),
+            (1, 10, "", Some("certificate expired")),
+            (11, 12, "", Some("certificate not valid yet")),
+        ] {
+            let failure = failure.to_owned();
+            let certificate = v1::RouteCertificate { valid_from, valid_until, failure, ..Default::default() };
+            assert_eq!(defect(&certificate, 10), expected);
+        }
+    }
+}
