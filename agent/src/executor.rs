@@ -80,6 +80,11 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
+    /// The faults for which the node's tasks should get no traffic. Never blocks, even if the disk hangs.
+    fn backend_faults(&self) -> Vec<swarm_model::NodeFault> {
+        Vec::new()
+    }
+
     /// `None` if no task of this node is on an encrypted network. Blocks.
     fn encrypted_tunnels(&self) -> Option<EncryptedTunnels> {
         None

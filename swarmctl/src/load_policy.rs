@@ -1,8 +1,14 @@
-//! The `--autoscale` and `--canary` flags. Keys that a flag omits keep their current values.
+//! The `--ready-timeout`, `--autoscale` and `--canary` flags. Keys that a flag omits keep their current values.
 
 use swarm_compose::{Error, load_policy_syntax as syntax};
 use swarm_model::{Autoscale, CanaryPolicy};
 use swarm_proto::v1;
+
+pub fn set_ready_timeout(spec: &mut v1::ServiceSpec, text: &str) -> Result<(), String> {
+    let timeout = syntax::duration(text).map_err(|error| message("the timeout", &error))?;
+    spec.readiness.get_or_insert_default().timeout = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
+    Ok(())
+}
 
 /// Applies an `--autoscale` value. Only [`check`] requires `max`, because the service may already have one.
 pub fn set_autoscale(spec: &mut v1::ServiceSpec, text: &str) -> Result<(), String> {

@@ -1,5 +1,5 @@
-//! Managers before state format 13 silently ignore options that they do not know, e.g. the address of a published port.
-//! Later managers reject such options while older nodes remain, so only the older ones need these checks.
+//! Managers silently ignore options that are newer than they are, e.g. the address of a published port before state format 13.
+//! These checks reject such options before they are sent.
 
 use swarm_compose::cluster::Stack;
 use swarm_model::ServiceSpec;
@@ -10,6 +10,7 @@ use crate::failure::{Failure, Result};
 
 /// Fails if the managers would ignore a part of `spec`.
 pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()> {
+    check_readiness(client, spec.readiness.map(|_| spec.name.as_str())).await?;
     // The manager reports an invalid spec, but an older manager would not notice an invalid route or policy.
     let is_new = !spec.routes.is_empty()
         || spec.autoscale.is_some()
@@ -20,6 +21,9 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
 
 /// For older managers, removes the defaults that they do not know. Fails if they would ignore another option.
 pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
+    let mut specs = stack.services.values().map(|member| &member.spec);
+    check_readiness(client, specs.find(|spec| !spec.readiness.is_default()).map(|it| it.name.as_str()))
+        .await?;
     if !are_older(client).await? {
         return Ok(());
     }
@@ -44,9 +48,21 @@ pub async fn require_current(client: &Client, feature: &str) -> Result<()> {
     Ok(())
 }
 
+/// Managers before state format 14 ignore the readiness policy. `service` is one that has such a policy.
+async fn check_readiness(client: &Client, service: Option<&str>) -> Result<()> {
+    match service {
+        Some(service) if state_format(client).await? < Some(14) => Err(unsupported(service)),
+        Some(_) | None => Ok(()),
+    }
+}
+
 async fn are_older(client: &Client) -> Result<bool> {
+    Ok(state_format(client).await?.is_none())
+}
+
+async fn state_format(client: &Client) -> Result<Option<u32>> {
     let cluster = client.persist(|| async { client.clusters().get(v1::GetClusterRequest {}).await }).await?;
-    Ok(cluster.get_ref().state_format.is_none())
+    Ok(cluster.get_ref().state_format)
 }
 
 fn unsupported(service: &str) -> Failure {

@@ -5,11 +5,13 @@ mod canary;
 mod convergence;
 mod draw;
 mod outages;
+mod readiness;
 
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt};
+use swarm_model::ReadinessPolicy;
 use swarm_proto::v1;
 use tokio::time::Interval;
 use tokio_stream::StreamMap;
@@ -31,6 +33,9 @@ const REDRAW: Duration = Duration::from_millis(250);
 
 /// How long all tasks must run without a change to count as settled. A bad command or setting usually fails within it.
 const SETTLE: Duration = Duration::from_millis(250);
+
+/// For the start of a task, and for the rollback that follows its missed deadline.
+const VERDICT_TIME: Duration = Duration::from_mins(1);
 
 /// Follows the service until the goal is reached, or its canary update waits for traffic or an operator.
 ///
@@ -168,6 +173,12 @@ impl<'a> Watching<'a> {
     ) -> Result<Self> {
         let started = Instant::now();
         let count = services.len();
+        // Without --timeout, the command waits for the managers' verdict.
+        let deadline = services.iter().map(readiness::timeout).max().filter(|_| !goal.ends_tasks());
+        let timeout = match deadline.filter(|_| args.timeout == ReadinessPolicy::DEFAULT_TIMEOUT) {
+            Some(deadline) => args.timeout.max(deadline + VERDICT_TIME),
+            None => args.timeout,
+        };
         let mut watching = Self {
             client,
             goal,
@@ -176,7 +187,7 @@ impl<'a> Watching<'a> {
             events: StreamMap::new(),
             drawing: Drawing::new(args.quiet),
             started,
-            until: started + args.timeout,
+            until: started + timeout,
             ticks: tokio::time::interval(REDRAW),
             interrupt: Box::pin(interrupt()),
         };

@@ -9,6 +9,7 @@ mod files;
 mod health;
 mod held_exits;
 mod networks;
+mod ports;
 mod recover;
 mod restart;
 mod session;
@@ -73,6 +74,8 @@ pub struct AgentCore {
     held_exits: BTreeMap<TaskId, HeldExit>,
     /// Containers without a record, until a manager says whether they are wanted.
     strays: BTreeMap<TaskId, Found>,
+    /// The strays that a reboot has ended.
+    rebooted_strays: BTreeSet<TaskId>,
     prepare: Lane,
     start: Lane,
     remove: Lane,
@@ -131,6 +134,7 @@ impl AgentCore {
             removals: BTreeMap::new(),
             held_exits: BTreeMap::new(),
             strays: BTreeMap::new(),
+            rebooted_strays: BTreeSet::new(),
             prepare: Lane::new(config.parallelism.prepare),
             start: Lane::new(config.parallelism.start),
             remove: Lane::new(config.parallelism.remove),
@@ -182,6 +186,7 @@ impl AgentCore {
             Event::Prepared { task, result } => self.prepared(now, task, result),
             Event::Started { task, result } => self.started(now, task, result),
             Event::Probed { task, occasion, result } => self.probed(now, task, occasion, result),
+            Event::ListenersFound { task, pid, found } => self.listeners_found(now, task, pid, &found),
             Event::RestartRequested { task } => self.request_restart(now, task),
             Event::Exited { task, exit } => self.exited(now, task, exit),
             Event::Removed { task, result } => self.removed(now, task, result),
@@ -243,6 +248,7 @@ impl AgentCore {
         self.update_backends(now);
         self.program_mesh();
         self.program_networks();
+        self.operations.extend(self.routes.next().map(Operation::ServeRoutes));
         self.answer_balancers();
         self.persist(effects);
         effects.extend(self.operations.drain(..).map(Effect::Operate));
@@ -264,6 +270,7 @@ impl AgentCore {
             }
             Timer::Restart(task) => self.restart(now, task),
             Timer::Check(task) => self.go_on(now, task),
+            Timer::Ports(task) => self.scan_ports(task),
             Timer::GiveUp(task) => self.give_up(now, task),
             Timer::Probes => self.look_at_probes(now),
             Timer::Kill(task) => self.grace_is_over(now, task),

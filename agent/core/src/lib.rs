@@ -22,6 +22,7 @@ mod manager_timeout;
 mod mesh_follower;
 mod networks_follower;
 mod operation_queue;
+mod port_watch;
 mod probes;
 mod readiness;
 mod restarts;
@@ -43,6 +44,7 @@ pub use interface::{
 };
 pub use mesh_follower::Mesh;
 pub use networks_follower::Networks;
+pub use port_watch::Listeners;
 pub use readiness::{Check, CheckResult, Occasion, Probe, ProbeResult, Readiness};
 pub use restarts::{Restarts, may_restart};
 pub use routes_follower::RouteTable;

@@ -22,6 +22,8 @@ pub(crate) enum Timer {
     Restart(TaskId),
     /// Check a task's health.
     Check(TaskId),
+    /// Look for a task's listeners.
+    Ports(TaskId),
     /// An unhealthy task is out of the mesh by now.
     GiveUp(TaskId),
     /// Look at the probes that run.

@@ -14,6 +14,7 @@
 
 mod containers;
 mod data_path;
+mod disk_probe;
 mod disk_watch;
 mod down_backends;
 mod encryption;
@@ -177,7 +178,7 @@ struct Local {
 struct LocalTask {
     /// Gives its preparation up.
     cancel: Option<CancellationToken>,
-    prepared: Option<Prepared>,
+    prepared: Option<ContainerSpec>,
     image: Option<Arc<ReadyImage>>,
     container: Option<Arc<Container>>,
     /// On its networks, while it runs.
@@ -221,13 +222,6 @@ impl LocalTask {
         self.docker_socket = None;
         self.volumes.clear();
     }
-}
-
-/// A container that lacks only its network.
-struct Prepared {
-    spec: ContainerSpec,
-    /// It has a health check: that says when it does its work.
-    is_checked: bool,
 }
 
 impl LocalExecutor {
@@ -299,6 +293,7 @@ impl LocalExecutor {
         node.work.spawn(leases::keep(Arc::clone(&node)));
         node.work.spawn(state_writer::write(Arc::clone(&node)));
         node.work.spawn(volumes::report_sizes(Arc::clone(&node), managers));
+        node.work.spawn(disk_probe::watch(Arc::clone(&node)));
         node.work.spawn(disk_watch::watch_room(Arc::clone(&node)));
         node.work.spawn(disk_watch::watch_writers(Arc::clone(&node)));
         Ok((Arc::new(Self { node }), recovered))
@@ -334,6 +329,7 @@ impl Executor for LocalExecutor {
             Operation::Probe { assignment, occasion, probe } => {
                 probe::begin(node, assignment, occasion, probe);
             }
+            Operation::FindListeners { assignment, pid } => containers::find_listeners(node, assignment, pid),
             Operation::EndProbe { task, occasion } => probe::end(&node, task, occasion),
             Operation::Stop(assignment) => containers::stop(node, assignment),
             Operation::Kill(task) => containers::kill(&node, task),
@@ -425,6 +421,10 @@ impl Executor for LocalExecutor {
         let node = Arc::clone(&self.node);
         let check = self.node.work.spawn_blocking(move || host_checks::check(&node));
         Some(check.map(Result::unwrap_or_default).boxed())
+    }
+
+    fn backend_faults(&self) -> Vec<swarm_model::NodeFault> {
+        self.node.host_state.lock().backend_faults()
     }
 
     fn encrypted_tunnels(&self) -> Option<super::EncryptedTunnels> {

@@ -2,17 +2,16 @@
 //!
 //! The check reads the container's socket table, so an application that listens sees no connections from it.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use swarm_model::{FaultScope, NodeCheck, NodeFault, PortSpec, TaskId};
+use swarm_agent_core::Listeners;
+use swarm_model::{FaultScope, NodeCheck, NodeFault, Protocol, TaskId};
 use tokio::net::TcpStream;
 
 use super::{Failures, Rotation, Running};
-use crate::wait_for_ports::expected_ports;
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// Ports without a listener that are tried with a connection, per task.
@@ -54,35 +53,21 @@ impl Check {
 async fn closed_port((task, pid): &Running) -> Option<String> {
     let netns = format!("/proc/{pid}/ns/net");
     let read = move || swarm_network::tcp_listeners_within(File::open(netns)?.as_fd());
-    let listeners = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
-    let ports = task.reachable_ports();
-    let expected = expected_ports(&ports);
-    let is_closed = |port: &&PortSpec| {
-        let is_open = listeners.get(&port.target).is_some_and(|external| *external || port.proxy_protocol);
-        port.protocol == swarm_model::Protocol::Tcp && expected.contains(&port.target) && !is_open
-    };
-    for port in ports.iter().filter(is_closed).take(MAX_CONNECTS) {
+    let mut found = Listeners::default();
+    for (port, is_reachable) in tokio::task::spawn_blocking(read).await.ok()?.ok()? {
+        if is_reachable { &mut found.reachable } else { &mut found.loopback }.insert(port);
+    }
+    let closed = task.watched_ports().into_iter().filter(|port| !found.accepts(*port, task));
+    for port in closed.take(MAX_CONNECTS) {
         // A container with NET_ADMIN can redirect a port without listening on it.
-        let connect = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect((task.address, port.target)));
+        let connect = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect((task.address, port)));
         if !matches!(connect.await, Ok(Ok(_))) {
-            return Some(describe(port, &listeners));
+            let spec = task.ports.iter().find(|it| it.target == port && it.protocol == Protocol::Tcp);
+            let published = spec.and_then(|it| it.published).map(|it| format!(" (published as {it})"));
+            return Some(
+                found.explain(port, &format!("container port {port}{}", published.unwrap_or_default())),
+            );
         }
     }
     None
-}
-
-fn describe(port: &PortSpec, listeners: &BTreeMap<u16, bool>) -> String {
-    /// Other ports that are named.
-    const MAX_NAMED: usize = 5;
-    let published =
-        port.published.map_or_else(String::new, |published| format!(" (published as {published})"));
-    let name = format!("container port {}{published}", port.target);
-    if listeners.contains_key(&port.target) {
-        return format!("the application listens on {name} only on localhost; make it listen on 0.0.0.0");
-    }
-    let others = listeners.iter().filter(|(_, external)| **external).map(|(port, _)| port.to_string());
-    match others.take(MAX_NAMED).collect::<Vec<_>>().join(", ").as_str() {
-        "" => format!("nothing listens on {name}"),
-        others => format!("nothing listens on {name}; the container listens on {others}"),
-    }
 }

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::{Ends, Node, not_tried, refuse, say, see_out};
-use crate::wait_for_ports::listen_addresses;
+use crate::listeners::listen_addresses;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

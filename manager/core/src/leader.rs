@@ -10,6 +10,7 @@ mod departures;
 mod dependencies;
 mod dirty_slots;
 mod encryption;
+mod faulty_nodes;
 mod format_negotiation;
 mod global;
 mod guests;
@@ -21,6 +22,7 @@ mod networks;
 mod outdated_volumes;
 mod plan;
 mod registrations;
+mod route_handover;
 mod routes;
 mod serving;
 mod sessions;
@@ -241,6 +243,7 @@ impl Leader {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
                 Timer::Fleet => self.judge_silences(store, now, watch, effects),
+                Timer::FaultyNodes => self.avoid_faulty_nodes(store, now),
                 // That it wakes is all.
                 Timer::Look | Timer::Autoscale => {}
                 // Both are looked at in every flush.

@@ -188,5 +188,6 @@ fn check_label(check: NodeCheck) -> &'static str {
         NodeCheck::Ports => "ports",
         NodeCheck::Clock => "clock",
         NodeCheck::Raft => "raft",
+        NodeCheck::Proxy => "proxy",
     }
 }

@@ -12,7 +12,7 @@ use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, Timest
 /// Newest format of the replicated state that this version reads and writes. It rises with whatever an earlier manager would
 /// not understand, or would drop: an action, a field, another way to apply one. `manager/core/src/format_versions.rs` says what came
 /// with which.
-pub const STATE_FORMAT: u32 = 13;
+pub const STATE_FORMAT: u32 = 14;
 
 /// The cluster as the managers hold it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

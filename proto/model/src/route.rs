@@ -51,6 +51,10 @@ impl Route {
         format!("{}://{}", if self.tls == RouteTls::Off { "http" } else { "https" }, self.address())
     }
 
+    pub fn has_address_of(&self, other: &Self) -> bool {
+        (&self.host, &self.path) == (&other.host, &other.path)
+    }
+
     /// E.g. `shop.example.com/api`. No two routes of a cluster have the same address.
     pub fn address(&self) -> String {
         format!("{}{}", self.host, self.path.trim_end_matches('/'))

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Autoscale, CanaryPolicy, CanaryStep, DataOwner, Dependency, EndpointMode, NetworkId, OnNodeLoss,
-    PortSpec, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, TaskSpec, Timestamp, UpdatePolicy,
+    PortSpec, ReadinessPolicy, Route, Schedule, ServiceId, ServiceMode, SessionAffinity, TaskSpec, Timestamp,
+    UpdatePolicy,
 };
 
 /// What the operator asked for. Never changed by the system.
@@ -49,6 +50,8 @@ pub struct ServiceSpec {
     pub autoscale: Option<Autoscale>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<CanaryPolicy>,
+    #[serde(default, skip_serializing_if = "ReadinessPolicy::is_default")]
+    pub readiness: ReadinessPolicy,
 }
 
 impl ServiceSpec {

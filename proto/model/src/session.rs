@@ -264,6 +264,9 @@ pub struct Assignment {
     /// The container ports that the proxies connect to.
     #[serde(default, skip_serializing_if = "is_default")]
     pub route_ports: BTreeSet<u16>,
+    /// The container ports that need a listener before the task counts as running.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub required_ports: BTreeSet<u16>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

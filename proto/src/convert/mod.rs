@@ -9,6 +9,7 @@ mod mode;
 mod network;
 mod node;
 mod object;
+mod readiness;
 mod route;
 mod session;
 mod spec;

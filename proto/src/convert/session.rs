@@ -8,6 +8,7 @@ use swarm_model as model;
 use super::network::{task_networks, wire_task_networks};
 use super::node::wire_given_names;
 use super::object::{desired, wire_desired};
+use super::readiness::{ports, wire_ports};
 use super::route::{traffic_report, wire_traffic_report};
 use super::spec::{
     protocol, session_affinity, shared, traffic, wire_protocol, wire_session_affinity, wire_traffic,
@@ -508,11 +509,8 @@ fn assignment(
         keeps_data: assignment.keeps_data,
         is_fenced: assignment.is_fenced,
         earlier_restarts: assignment.earlier_restarts,
-        route_ports: assignment
-            .route_ports
-            .iter()
-            .map(|it| port("route port", *it))
-            .collect::<Result<_, _>>()?,
+        route_ports: ports(&assignment.route_ports)?,
+        required_ports: ports(&assignment.required_ports)?,
         bind_paths: assignment.bind_paths,
         volume_epochs: assignment.volume_epochs,
         given_names: assignment
@@ -549,7 +547,8 @@ impl From<&model::AssignmentsDelta> for wire::AssignmentsDelta {
                 keeps_data: assignment.keeps_data,
                 is_fenced: assignment.is_fenced,
                 earlier_restarts: assignment.earlier_restarts,
-                route_ports: assignment.route_ports.iter().copied().map(u32::from).collect(),
+                route_ports: wire_ports(&assignment.route_ports),
+                required_ports: wire_ports(&assignment.required_ports),
                 bind_paths: assignment.bind_paths.clone(),
                 volume_epochs: assignment.volume_epochs.clone(),
                 privileges: wire::PrivilegeProfile::from(assignment.privileges) as i32,

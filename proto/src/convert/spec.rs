@@ -47,6 +47,7 @@ impl TryFrom<wire::ServiceSpec> for model::ServiceSpec {
             routes: spec.routes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             autoscale: spec.autoscale.map(Into::into),
             canary: spec.canary.map(Into::into),
+            readiness: spec.readiness.unwrap_or_default().into(),
         };
         spec.validate()?;
         Ok(spec)
@@ -76,6 +77,7 @@ impl From<&model::ServiceSpec> for wire::ServiceSpec {
             routes: spec.routes.iter().map(Into::into).collect(),
             autoscale: spec.autoscale.as_ref().map(Into::into),
             canary: spec.canary.as_ref().map(Into::into),
+            readiness: super::readiness::wire_policy(spec.readiness),
         }
     }
 }

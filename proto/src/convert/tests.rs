@@ -172,6 +172,7 @@ fn assignments_share_specs_on_the_wire() {
         is_fenced: true,
         earlier_restarts: 3,
         route_ports: [8080].into(),
+        required_ports: [80, 8080].into(),
         bind_paths: vec!["/srv".to_owned()],
         volume_epochs: [("data".to_owned(), 7)].into(),
         privileges: model::PrivilegeProfile::Docker,

@@ -63,7 +63,7 @@ pub fn concurrency(text: &str) -> Result<Option<u32>, Error> {
     Ok((requests > 0).then_some(requests))
 }
 
-/// Parses the scale-down delay or a canary's interval. 0 is an error, because the protocol reads it as the default.
+/// Parses the readiness timeout, the scale-down delay or a canary's interval. 0 is an error, because the protocol reads it as the default.
 pub fn duration(text: &str) -> Result<Duration, Error> {
     let nanos = units::duration(text).and_then(|nanos| u64::try_from(nanos).ok());
     let allowed = Duration::from_secs(1)..=Duration::from_hours(24);

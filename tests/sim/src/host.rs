@@ -283,6 +283,10 @@ impl World {
                 if let agent::Operation::PollDownBackends(nodes) = &operation {
                     return self.poll_down_backends(host, nodes);
                 }
+                if let agent::Operation::ServeRoutes(table) = &operation {
+                    let applied = swarm_model::RoutesApplied { version: table.version, draining: [].into() };
+                    self.say(host, Up::Message(swarm_model::AgentMessage::RoutesApplied(applied)));
+                }
                 let operation = self.tamper_operation(operation);
                 if let Some(operation) = self.unless_it_hangs(host, operation) {
                     self.operate_on(host, local, operation);

@@ -34,6 +34,8 @@ mod operator;
 mod outages;
 mod plan;
 mod planned;
+#[cfg(test)]
+mod releases;
 mod runtime;
 mod settle;
 mod specs;

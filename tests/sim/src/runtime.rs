@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_agent_core::{
-    Change, Check, DownBackends, Event, Exit, Found, Mesh, Networks, NodeRecord, Operation, PrepareFailure,
-    Probe, ProbeResult, Recovered, Restarts, StartFailure, TaskFile, TaskRecord, may_restart,
+    Change, Check, DownBackends, Event, Exit, Found, Listeners, Mesh, Networks, NodeRecord, Operation,
+    PrepareFailure, Probe, ProbeResult, Recovered, Restarts, StartFailure, TaskFile, TaskRecord, may_restart,
 };
 use swarm_model::{Assignment, CopyMoment, MoveKey, TaskId, Timestamp};
 
@@ -42,6 +42,17 @@ pub enum Behaviour {
     Sickens {
         after: Duration,
     },
+    /// Listens on this port only, from then on.
+    Listens {
+        port: u16,
+        after: Duration,
+    },
+    ListensOnLoopback,
+    /// Exits by itself after a while, and never listens.
+    ExitsUnready {
+        code: i32,
+        after: Duration,
+    },
 }
 
 impl Behaviour {
@@ -54,6 +65,9 @@ impl Behaviour {
             Self::CannotStart => "no-start".to_owned(),
             Self::IgnoresStop => "stubborn".to_owned(),
             Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
+            Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
+            Self::ListensOnLoopback => "loopback".to_owned(),
+            Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
             Self::Sickens { after } => format!("sickens {}", after.as_millis()),
         };
         words.split(' ').map(str::to_owned).collect()
@@ -66,6 +80,13 @@ impl Behaviour {
             ["exit", code, after] => Self::Exits { code: code.parse().unwrap_or(1), after: millis(after) },
             ["warms-up", after] => Self::WarmsUp { after: millis(after) },
             ["sickens", after] => Self::Sickens { after: millis(after) },
+            ["listens", port, after] => {
+                Self::Listens { port: port.parse().unwrap_or(1), after: millis(after) }
+            }
+            ["loopback"] => Self::ListensOnLoopback,
+            ["exit-unready", code, after] => {
+                Self::ExitsUnready { code: code.parse().unwrap_or(1), after: millis(after) }
+            }
             ["no-image"] => Self::CannotBePrepared,
             ["flaky-image"] => Self::FlakyImage,
             ["no-start"] => Self::CannotStart,
@@ -130,6 +151,8 @@ pub struct Runtime {
     pub escaped: BTreeSet<String>,
     pub mesh: Arc<Mesh>,
     pub networks: Networks,
+    /// The proxy's table.
+    pub routes: Arc<swarm_agent_core::RouteTable>,
     /// What the agent reports to nodes that poll it.
     pub down_backends: Arc<DownBackends>,
     /// On its disk.
@@ -160,6 +183,7 @@ impl Runtime {
             escaped: BTreeSet::new(),
             mesh: Arc::default(),
             networks: Networks::new(),
+            routes: Arc::default(),
             down_backends: Arc::default(),
             kept_networks: Networks::new(),
             network_failures: 0,
@@ -255,6 +279,10 @@ impl Runtime {
                 let result = ProbeResult { passed: self.passes(now, &assignment), ..ProbeResult::default() };
                 vec![(soon, Later::Tell(Event::Probed { task: assignment.task, occasion, result }))]
             }
+            Operation::FindListeners { assignment, pid } => {
+                let (task, found) = (assignment.task, self.listeners(now, assignment.task));
+                vec![(soon, Later::Tell(Event::ListenersFound { task, pid, found }))]
+            }
             Operation::Stop(assignment) => self.stop(&assignment),
             Operation::Kill(task) => vec![(soon, Later::Ends(task, signalled(137, "SIGKILL")))],
             Operation::DiscardFiles(task) => {
@@ -265,6 +293,10 @@ impl Runtime {
                 self.layers.remove(&task);
                 self.containers.remove(&task);
                 vec![(soon, Later::Tell(Event::Removed { task, result: Ok(()) }))]
+            }
+            Operation::ServeRoutes(table) => {
+                self.routes = table;
+                Vec::new()
             }
             Operation::PublishDownBackends(report) => {
                 self.down_backends = report;
@@ -285,7 +317,6 @@ impl Runtime {
             | Operation::EndProbe { .. }
             | Operation::AnswerBalancers(_)
             | Operation::CancelPrepare(_)
-            | Operation::ServeRoutes(_)
             | Operation::SetPorts(_)
             | Operation::Adopt(_)
             | Operation::CollectGarbage { .. } => Vec::new(),
@@ -307,10 +338,37 @@ impl Runtime {
             Behaviour::WarmsUp { .. } | Behaviour::Sickens { .. } => Ok(Some(check())),
             Behaviour::Serves
             | Behaviour::Exits { .. }
+            | Behaviour::ExitsUnready { .. }
+            | Behaviour::Listens { .. }
+            | Behaviour::ListensOnLoopback
             | Behaviour::FlakyImage
             | Behaviour::CannotStart
             | Behaviour::IgnoresStop => Ok(None),
         }
+    }
+
+    pub fn listeners(&self, now: Timestamp, task: TaskId) -> Listeners {
+        let mut found = Listeners::default();
+        let Some(Container { assignment, found: Found::Running { since, .. }, .. }) =
+            self.containers.get(&task)
+        else {
+            return found;
+        };
+        let declared = || self.records.get(&task).map_or(assignment, |it| &it.assignment).watched_ports();
+        match Behaviour::of(&assignment.spec.container.args) {
+            Behaviour::Listens { port, after } => {
+                found.reachable.extend((now.since(*since) >= after).then_some(port));
+            }
+            Behaviour::ListensOnLoopback => found.loopback = declared(),
+            Behaviour::ExitsUnready { .. } | Behaviour::CannotBePrepared | Behaviour::CannotStart => {}
+            Behaviour::Serves
+            | Behaviour::Exits { .. }
+            | Behaviour::FlakyImage
+            | Behaviour::IgnoresStop
+            | Behaviour::WarmsUp { .. }
+            | Behaviour::Sickens { .. } => found.reachable = declared(),
+        }
+        found
     }
 
     fn passes(&mut self, now: Timestamp, assignment: &Assignment) -> bool {
@@ -326,6 +384,9 @@ impl Runtime {
             Behaviour::Sickens { .. }
             | Behaviour::Serves
             | Behaviour::Exits { .. }
+            | Behaviour::ExitsUnready { .. }
+            | Behaviour::Listens { .. }
+            | Behaviour::ListensOnLoopback
             | Behaviour::CannotBePrepared
             | Behaviour::FlakyImage
             | Behaviour::CannotStart
@@ -373,7 +434,7 @@ impl Runtime {
         self.containers
             .insert(task, Container { assignment, found, files, leased_until, stands_still, is_restart });
         let mut later = vec![(took, Later::Tell(Event::Started { task, result: Ok(pid) }))];
-        if let Behaviour::Exits { code, after } = behaviour {
+        if let Behaviour::Exits { code, after } | Behaviour::ExitsUnready { code, after } = behaviour {
             later.push((took + after, Later::Ends(task, Exit::Code { code, signal: None, oom: false })));
         }
         later

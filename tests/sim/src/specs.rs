@@ -287,6 +287,7 @@ pub fn plain(name: &str, replicas: u32) -> ServiceSpec {
         routes: Vec::new(),
         autoscale: None,
         canary: None,
+        readiness: swarm_model::ReadinessPolicy::default(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),
@@ -294,7 +295,7 @@ pub fn plain(name: &str, replicas: u32) -> ServiceSpec {
     }
 }
 
-fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
+pub fn port(published: Option<u16>, mode: PortMode) -> PortSpec {
     PortSpec {
         protocol: Protocol::Tcp,
         mode,

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_model::{Hook, TaskId, TaskState, TaskStatus, Timestamp};
+use swarm_model::{Hook, TaskId, Timestamp};
 
 use super::AgentCore;
 use crate::interface::Operation;
+use crate::port_watch::{PortWatch, Stage};
 use crate::probes::Run;
 use crate::readiness::{CheckResult, Next, Occasion, Probe, ProbeResult};
-use crate::task::{Phase, status};
+use crate::task::Phase;
 use crate::timers::Timer;
 
 /// For the nodes to take an unhealthy task out of their kernels before it is stopped, as for any other stop.
@@ -29,11 +30,28 @@ impl AgentCore {
         if std::mem::take(&mut entry.has_other_ports) {
             self.operations.push(Operation::SetPorts(std::sync::Arc::clone(&entry.assignment)));
         }
+        let has_ports = !entry.assignment.watched_ports().is_empty();
+        let has_check = entry.readiness.as_ref().is_some_and(|readiness| readiness.health().is_some());
+        entry.ports = PortWatch::started();
+        if has_ports {
+            self.scan_ports(task);
+        }
+        if has_ports && !has_check {
+            // The managers wait for the PID before they start sidecars, which may be the listeners.
+            self.tell(task);
+        } else {
+            self.begin_checks(now, task);
+        }
+    }
+
+    pub(super) fn begin_checks(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        entry.ports.stage = Stage::Checks;
         if entry.readiness.is_some() {
             self.describe(task);
             self.go_on(now, task);
         } else {
-            self.rise(task, TaskStatus { pid: Some(pid), ..status(TaskState::Running, now) });
+            self.checks_passed(now, task);
         }
     }
 
@@ -145,14 +163,13 @@ impl AgentCore {
         self.describe(task);
     }
 
-    /// It has shown everything: the task runs.
+    /// The hook and the health check have passed.
     fn ready(&mut self, now: Timestamp, task: TaskId) {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         let Some(readiness) = &mut entry.readiness else { return };
         readiness.set_ready(now);
-        let (pid, health) = (entry.status.pid, readiness.health());
         self.unsaved.insert(task);
-        self.rise(task, TaskStatus { pid, health, ..status(TaskState::Running, now) });
+        self.checks_passed(now, task);
         self.check_later(now, task);
     }
 
@@ -166,12 +183,15 @@ impl AgentCore {
     }
 
     /// Says how it does, where that is news.
-    fn describe(&mut self, task: TaskId) {
+    pub(super) fn describe(&mut self, task: TaskId) {
         let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let Some(readiness) = &entry.readiness else { return };
-        let (health, message) = (readiness.health(), readiness.message());
-        if (entry.status.health, &entry.status.message) != (health, &message) {
-            (entry.status.health, entry.status.message) = (health, message);
+        let readiness = entry.readiness.as_ref().filter(|_| entry.ports.stage != Stage::Grace);
+        let health = readiness.and_then(|readiness| readiness.health());
+        let message = readiness.map(|readiness| readiness.message()).filter(|it| !it.is_empty());
+        let message = message.unwrap_or_else(|| entry.ports.message().to_owned());
+        let ports = entry.ports.status().cloned();
+        if (entry.status.health, &entry.status.message, &entry.status.ports) != (health, &message, &ports) {
+            (entry.status.health, entry.status.message, entry.status.ports) = (health, message, ports);
             self.tell(task);
         }
     }
@@ -220,6 +240,7 @@ impl AgentCore {
     pub(super) fn end_checks(&mut self, task: TaskId) {
         self.timers.clear(Timer::Check(task));
         self.timers.clear(Timer::GiveUp(task));
+        self.timers.clear(Timer::Ports(task));
         for occasion in [Occasion::PostStart, Occasion::Check] {
             if self.probes.is_running(task, occasion) {
                 self.operations.push(Operation::EndProbe { task, occasion });

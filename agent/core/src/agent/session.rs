@@ -8,9 +8,10 @@ use swarm_model::{
     RoutesDelta, STATE_FORMAT, Timestamp, Welcome,
 };
 
+use super::unreachable_hosts::FIRST_REST;
 use super::{AgentCore, GARBAGE_INTERVAL, Network};
 use crate::dialer::Link;
-use crate::interface::{Change, Closed, Effect, Operation, Place, SessionId};
+use crate::interface::{Change, Closed, Effect, Place, SessionId};
 use crate::table_version::Verdict;
 use crate::task_files::Files;
 use crate::timers::Timer;
@@ -294,7 +295,8 @@ impl AgentCore {
         let verdict = self.routes.receive(self.node.epoch, delta);
         if self.obey(now, session, verdict, epoch, effects) {
             self.node.epoch = epoch;
-            self.operations.push(Operation::ServeRoutes(self.routes.routes.clone()));
+            self.backends.is_stale = true;
+            self.timers.set_if_unset(Timer::AskHosts, now + FIRST_REST);
         }
     }
 

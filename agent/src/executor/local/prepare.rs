@@ -6,7 +6,7 @@ use swarm_agent_core::{Check, Event, PrepareFailure};
 use swarm_model::{Assignment, TaskId};
 use tokio_util::sync::CancellationToken;
 
-use super::{Local, Prepared};
+use super::Local;
 use crate::container::{ContainerError, MountError, NodeFacts, container_spec, health_check, stop_signal};
 use crate::error_text::chain;
 
@@ -60,9 +60,8 @@ async fn make_ready(node: &Local, assignment: &Assignment) -> Result<Option<Chec
         ContainerError::Mount(MountError::Volume { .. }) => PrepareFailure::Transient(chain(&error)),
         error => refuse(&error),
     })?;
-    let prepared = Prepared { spec, is_checked: check.is_some() };
     node.with_task(task, |local| {
-        local.prepared = Some(prepared);
+        local.prepared = Some(spec);
         local.image = Some(image);
         local.cancel = None;
     });

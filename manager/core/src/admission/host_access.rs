@@ -91,6 +91,7 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         schedule: _,
         autoscale: _,
         canary: _,
+        readiness: _,
         // These choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,

@@ -156,7 +156,10 @@ impl Command for UpdateService {
         let ports =
             publish(admission.store, admission.claims, admission.program_on, &spec.ports, Some(service))?;
         let replaces = replaces_tasks(service, &spec, &ports);
-        let reaches_nodes = replaces || spec.ports != service.spec.ports;
+        // The tasks must prove that they listen on a new route port.
+        let adds_route_port =
+            spec.checks_ports() && !spec.route_ports().is_subset(&service.spec.route_ports());
+        let reaches_nodes = replaces || adds_route_port || spec.ports != service.spec.ports;
         let is_quiet = !reaches_nodes && is_quiet_revision(service, &spec);
         let revision = service.revision + u64::from(reaches_nodes || is_quiet);
         let update = match service.update.as_ref().filter(|update| is_paused(update) && !replaces) {

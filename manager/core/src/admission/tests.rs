@@ -112,6 +112,7 @@ impl Bench {
             place: None,
             not_before: None,
             restarts: 0,
+            inherited_ports: [].into(),
         })]);
     }
 }

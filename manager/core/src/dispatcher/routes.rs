@@ -3,19 +3,18 @@
 //! A cluster without routes sends nothing. Rows are read from the store when they are sent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    CanaryWeight, HostKeys, ManagerMessage, NodeId, Route, RouteBackend, RoutedService, RoutesApplied,
-    RoutesDelta, Service, ServiceId, Task, Timestamp,
+    HostKeys, ManagerMessage, NodeId, RoutesApplied, RoutesDelta, Service, ServiceId, Timestamp,
 };
 
 use super::mesh::MAX_DISTANCE;
+use super::route_backends::{Tasks, service_row};
 use super::versioned_table::{Recipient, Table};
 use crate::interface::{Effect, SessionId};
-use crate::orchestrator::{canary, is_same, makes_same_tasks};
 use crate::store::Store;
 
 /// Agents with an older state format cannot read the table.
@@ -28,9 +27,6 @@ enum Row {
     Service(ServiceId),
     Host(String),
 }
-
-/// The tasks of a service that get new requests.
-pub(crate) type Offered<'a> = dyn Fn(&Service) -> Vec<Arc<Task>> + 'a;
 
 #[derive(Debug)]
 pub(crate) struct Routes {
@@ -123,7 +119,7 @@ impl Routes {
         self.table.last_dirty().filter(|_| self.is_used).map(|_| self.not_before)
     }
 
-    pub fn flush(&mut self, now: Timestamp, store: &Store, offered: &Offered<'_>, effects: &mut Vec<Effect>) {
+    pub fn flush(&mut self, now: Timestamp, store: &Store, tasks: &Tasks<'_>, effects: &mut Vec<Effect>) {
         if !self.is_used {
             return;
         }
@@ -138,12 +134,12 @@ impl Routes {
         }
         let mut deltas: BTreeMap<Option<u64>, RoutesDelta> = BTreeMap::new();
         for Recipient { session, base } in self.table.take_recipients() {
-            let delta = deltas.entry(base).or_insert_with(|| self.delta(base, store, offered));
+            let delta = deltas.entry(base).or_insert_with(|| self.delta(base, store, tasks));
             effects.push(Effect::Session { session, message: ManagerMessage::Routes(delta.clone()) });
         }
     }
 
-    fn delta(&self, base: Option<u64>, store: &Store, offered: &Offered<'_>) -> RoutesDelta {
+    fn delta(&self, base: Option<u64>, store: &Store, tasks: &Tasks<'_>) -> RoutesDelta {
         let rows: BTreeSet<Row> = match base {
             Some(base) => self.table.changed_since(base).cloned().collect(),
             None => {
@@ -158,7 +154,7 @@ impl Routes {
                 Row::Service(id) => {
                     delta
                         .services
-                        .insert(id, routed(store, id).map(|it| Arc::new(service_row(it, &offered(it)))));
+                        .insert(id, routed(store, id).map(|it| Arc::new(service_row(it, store, tasks))));
                 }
                 Row::Host(host) => {
                     let keys = store.certificate(&host).map(|record| Arc::new(HostKeys::from(&**record)));
@@ -172,71 +168,4 @@ impl Routes {
 
 fn routed(store: &Store, id: ServiceId) -> Option<&Arc<Service>> {
     store.service(id).filter(|service| !service.spec.routes.is_empty())
-}
-
-fn service_row(service: &Service, tasks: &[Arc<Task>]) -> RoutedService {
-    let mut revisions: BTreeMap<u64, u64> = BTreeMap::new();
-    for task in tasks {
-        revisions.entry(task.revision).or_insert_with(|| effective_revision(service, task.revision));
-    }
-    // The tasks of a canary that a newer one has overtaken must not share the old version's clients.
-    let proven = service
-        .canary_step()
-        .and(service.update.as_ref())
-        .and_then(|it| service.revisions.get(&it.from_revision));
-    let is_proven = |revision: &u64| {
-        proven.zip(service.revisions.get(revision)).is_some_and(|(a, b)| makes_same_tasks(a, b))
-    };
-    let mut wanted = revisions.clone();
-    wanted.retain(|own, effective| *effective == service.revision || is_proven(own));
-    // They stay if the other tasks would get more than twice their load.
-    let remaining = tasks.iter().filter(|task| wanted.contains_key(&task.revision)).count();
-    if revisions.keys().any(is_proven) && remaining * 2 >= tasks.len() {
-        revisions = wanted;
-    }
-    let new_tasks =
-        tasks.iter().filter(|task| revisions.get(&task.revision) == Some(&service.revision)).count();
-    let backends = |route: &Route| {
-        let backend = |task: &Arc<Task>| {
-            let revision = *revisions.get(&task.revision)?;
-            Some(RouteBackend {
-                address: SocketAddrV4::new(task.address?, port_at(service, route, revision)),
-                revision,
-            })
-        };
-        tasks.iter().filter_map(backend).collect()
-    };
-    let routes = service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect();
-    RoutedService { routes, canary: canary_weight(service, new_tasks) }
-}
-
-/// Until all tasks of a step run, the new version gets no more than its share of the replicas.
-fn canary_weight(service: &Service, new_tasks: usize) -> Option<CanaryWeight> {
-    let (mut weight, total) = (service.canary_weight()?, service.replicas() as usize);
-    if service.canary_step().is_some_and(|step| new_tasks < canary::replicas(step, total)) {
-        let share = (new_tasks * 100).div_ceil(total.max(1));
-        weight.percent = weight.percent.min(u32::try_from(share).unwrap_or(u32::MAX));
-    }
-    Some(weight)
-}
-
-/// A task that the current revision does not replace counts as that revision.
-fn effective_revision(service: &Service, revision: u64) -> u64 {
-    if is_same(service, revision) { service.revision } else { revision }
-}
-
-/// An update may change the port together with the image. A task that is still to be replaced keeps its own port.
-fn port_at(service: &Service, route: &Route, revision: u64) -> u16 {
-    let mut own = service.revisions.get(&revision).into_iter().flat_map(|spec| &spec.routes);
-    own.find(|it| (&it.host, &it.path) == (&route.host, &route.path)).unwrap_or(route).port
-}
-
-/// The ports of a task that the proxies connect to.
-pub(super) fn ports_of_task(service: &Service, task: &Task) -> BTreeSet<u16> {
-    let revision = if service.spec.routes.is_empty() {
-        task.revision
-    } else {
-        effective_revision(service, task.revision)
-    };
-    service.spec.routes.iter().map(|route| port_at(service, route, revision)).collect()
 }

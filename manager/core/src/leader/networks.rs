@@ -44,7 +44,8 @@ impl Leader {
             now,
             store,
             &|network, service| {
-                let tasks = store.tasks_of_service(service).filter(|task| observed.serving.contains(task.id));
+                let tasks =
+                    store.tasks_of_service(service).filter(|task| observed.serving.is_backend(task.id));
                 let backends = tasks.filter_map(|task| Some((task.address?, *task.networks.get(&network)?)));
                 let offered = mesh.offered(backends.collect(), |(own, _)| *own);
                 if !offered.is_empty() {

@@ -3,7 +3,7 @@
 use swarm_model::{DesiredState, Service, Task, Timestamp};
 
 use super::Leader;
-use crate::dispatcher::DRAIN_LIMIT;
+use crate::dispatcher::{DRAIN_LIMIT, RouteTasks};
 use crate::interface::Effect;
 use crate::store::Store;
 
@@ -11,11 +11,16 @@ impl Leader {
     pub(super) fn flush_routes(&mut self, store: &Store, now: Timestamp, effects: &mut Vec<Effect>) {
         let (serving, mesh) = (&self.observed.serving, &self.mesh);
         let offered = |service: &Service| {
-            let tasks = store.tasks_of_service(service.id).filter(|task| serving.contains(task.id));
+            let tasks = store.tasks_of_service(service.id).filter(|task| serving.is_backend(task.id));
             let backends = tasks.filter_map(|task| Some((task.address?, task.clone()))).collect();
             mesh.offered(backends, |(address, _)| *address).into_iter().map(|(_, task)| task).collect()
         };
-        self.routes.flush(now, store, &offered, effects);
+        self.routes.flush(
+            now,
+            store,
+            &RouteTasks { offered: &offered, observed: &self.observed.tasks },
+            effects,
+        );
         let misses_agent = || self.observed.fleet.misses_agent();
         for task in self.gates.requests.open(&self.routes, misses_agent, now) {
             self.mark_assignment(task, store);
@@ -24,8 +29,12 @@ impl Leader {
 
     /// The task starts or stops getting requests.
     pub(super) fn note_in_routes(&mut self, task: &Task, store: &Store) {
-        if let Some(service) = store.service(task.service) {
-            self.routes.mark_service(service);
+        match store.service_record(task.service) {
+            Some(record) if record.removed => {
+                store.route_successors(&record.service).for_each(|it| self.routes.mark_service(it));
+            }
+            Some(record) => self.routes.mark_service(&record.service),
+            None => {}
         }
     }
 

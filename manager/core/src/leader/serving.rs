@@ -1,10 +1,12 @@
 //! Which tasks serve: wanted to run, seen running, on a host that is not lost, whatever its agent does. They count as
-//! running and stand in the mesh; one that has become unhealthy only as a last resort, until it ends.
+//! running and stand in the mesh; one that has become unhealthy only as a last resort, until it ends. A task that waits
+//! for a required port is such a last resort too, and does not count as running.
 
-use swarm_model::{DesiredState, NodeId, NodeState, TaskId, TaskState};
+use swarm_model::{DesiredState, NodeId, NodeState, Task, TaskId, TaskState};
 
 use super::Leader;
-use crate::observed::keeps_unhealthy;
+use crate::dispatcher::ingress_ports;
+use crate::observed::{Backend, keeps_unhealthy};
 use crate::store::Store;
 use crate::watch::Watch;
 
@@ -20,35 +22,23 @@ impl Leader {
 
     /// Looks at a task again after anything about it, or about its node, changed.
     pub(super) fn refresh_serving(&mut self, id: TaskId, store: &Store, watch: &mut Watch) {
-        let serves = store.task(id).and_then(|task| {
-            let runs = task.outcome.is_none()
-                && task.desired == DesiredState::Running
-                && match self.observed.tasks.state(id) {
-                    None => self.presumes && self.observed.fleet.state(task.node?) == NodeState::Unknown,
-                    state => state == Some(TaskState::Running),
-                }
-                && self.observed.fleet.may_serve(task.node?);
-            runs.then_some((task.service, task.address?))
-        });
-        let mut changed = false;
-        match (serves, self.observed.serving.contains(id)) {
-            (Some((service, address)), false) => {
-                self.observed.serving.insert(id, service, address);
-                self.mesh.add_backend(service, address);
-                changed = true;
-                watch.changed(service);
+        let backend = store.task(id).and_then(|task| self.as_backend(task));
+        let before = self.observed.serving.set(id, backend);
+        match (before, backend) {
+            (None, Some(added)) => {
+                self.mesh.add_backend(added.service, added.address);
+                store.task(id).into_iter().for_each(|task| self.note_targets(task, store));
             }
-            (None, true) => {
-                if let Some((service, address)) = self.observed.serving.remove(id) {
-                    self.mesh.remove_backend(service, address);
-                    changed = true;
-                    watch.changed(service);
-                }
-            }
-            (Some(_), true) | (None, false) => {}
+            (Some(removed), None) => self.mesh.remove_backend(removed.service, removed.address),
+            (Some(_), Some(_)) | (None, None) => {}
         }
-        if let Some((service, address)) = serves {
-            changed |= self.mesh.set_healthy(service, address, !self.observed.tasks.is_unhealthy(id));
+        let mut changed = before != backend;
+        if let Some(Backend { service, .. }) = before.or(backend).filter(|_| changed) {
+            watch.changed(service);
+        }
+        if let Some(Backend { service, address, is_running }) = backend {
+            let is_healthy = is_running && !self.observed.tasks.is_unhealthy(id);
+            changed |= self.mesh.set_healthy(service, address, is_healthy);
         }
         if let Some(task) = store.task(id).filter(|_| changed) {
             self.note_in_networks(task);
@@ -58,5 +48,26 @@ impl Leader {
             // Peers may reach it before it serves.
             self.note_in_networks(task);
         }
+    }
+
+    /// Tells the mesh at which ports a backend accepts the service's published traffic.
+    pub(super) fn note_targets(&mut self, task: &Task, store: &Store) {
+        if let Some((service, address)) = store.service(task.service).zip(task.address) {
+            self.mesh.set_targets(address, ingress_ports(service, task.revision));
+        }
+    }
+
+    fn as_backend(&self, task: &Task) -> Option<Backend> {
+        let node = task.node.filter(|_| task.outcome.is_none() && task.desired == DesiredState::Running)?;
+        let is_running = match self.observed.tasks.state(task.id) {
+            None => self.presumes && self.observed.fleet.state(node) == NodeState::Unknown,
+            state => state == Some(TaskState::Running),
+        };
+        let serves = is_running || self.observed.tasks.awaits_ports(task.id);
+        (serves && self.observed.fleet.may_serve(node)).then_some(Backend {
+            service: task.service,
+            address: task.address?,
+            is_running,
+        })
     }
 }

@@ -129,6 +129,7 @@ impl Leader {
             AgentMessage::Health(report) => {
                 if self.observed.note_health(node, report, now) {
                     self.health_changed(node, store, watch);
+                    self.watch_faults(node, now);
                 }
             }
             AgentMessage::Volumes(volumes) => self.hear_volumes(node, volumes, store),
@@ -208,7 +209,7 @@ impl Leader {
     ) {
         // An agent speaks only about its own tasks. What it holds without being assigned it, it is told to remove.
         let Some(task) = store.task(id).filter(|task| task.node == Some(node)) else {
-            if !status.state.is_final() {
+            if !self.note_pull(node, id, &status, store, now) && !status.state.is_final() {
                 self.assignments.mark(node, id);
             }
             return;
@@ -221,6 +222,9 @@ impl Leader {
         // Not longer than it exists, whatever its agent says.
         status.ran = status.ran.map(|ran| ran.min(now.since(task.created_at)));
         self.observed.count_restarts_in_place(task, &status);
+        let known = self.observed.tasks.get(id).map(|it| &it.status);
+        let (awaited_ports, are_ports_new) =
+            (known.is_some_and(TaskStatus::awaits_ports), known.is_some_and(|it| it.ports != status.ports));
         match self.observed.tasks.note(id, status, now) {
             Seen::Stale => return,
             Seen::Detail => {
@@ -240,6 +244,14 @@ impl Leader {
                 }
                 self.wake_waiting(task.service, store);
             }
+        }
+        if are_ports_new {
+            self.note_in_routes(task, store);
+            self.dirty.extend(self.plan.awaits_start(task.service).then_some(task.service));
+        }
+        if awaited_ports && state == TaskState::Running {
+            // A deployment that timed out is done after all.
+            self.timers.set(super::timers::Timer::Stacks, Some(now));
         }
         if has_begun {
             self.wake_guests(task.service, store);
@@ -281,14 +293,15 @@ impl Leader {
     }
 
     fn lost_status(&self, task: &Task, at: Timestamp) -> Option<TaskStatus> {
-        let (state, error) = if task.desired > DesiredState::Running {
-            (TaskState::Shutdown, "")
+        let error = if task.desired > DesiredState::Running {
+            ""
         } else if self.observed.tasks.state(task.id) >= Some(TaskState::Accepted) {
-            (TaskState::Failed, "the task was lost: its node no longer reports it")
+            // A power cut loses the files of a new task. That is no failure of the task.
+            "the task was lost: the host was rebooted, or its task state was deleted"
         } else {
             return None;
         };
-        Some(TaskStatus { error: error.to_owned(), ..TaskStatus::new(state, at) })
+        Some(TaskStatus { error: error.to_owned(), ..TaskStatus::new(TaskState::Shutdown, at) })
     }
 }
 

@@ -14,6 +14,8 @@ pub(super) enum Timer {
     Gates,
     /// The mesh's next version may be cut.
     Mesh,
+    /// The set of faulty nodes may have changed.
+    FaultyNodes,
     /// Everything is dirty.
     Sweep,
     /// Tasks that had to crowd may move.

@@ -27,6 +27,8 @@ pub(crate) struct NodeFacts {
     pub encryption: Option<EncryptionReport>,
     /// From the session that is open.
     pub health: Option<super::node_health::Received>,
+    /// Until then, the node counts as faulty: see `leader/faulty_nodes.rs`.
+    pub faulty_until: Option<Timestamp>,
     /// As it describes itself: not all of it may have been noted yet.
     pub engine: Option<EngineDescription>,
 }

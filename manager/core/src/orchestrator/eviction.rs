@@ -55,7 +55,7 @@ pub(super) fn enforce_deadline(slot: &mut Slot<'_>, target: &Target<'_>, builder
     if let Some((old, since)) = under_way(slot, target)
         && !slot.is_frozen()
         && slot.attempts.iter().any(|attempt| attempt.id == old && drained(attempt))
-        && builder.is_overdue(since, DEADLINE)
+        && builder.is_overdue(since, DEADLINE.max(target.service.spec.readiness.timeout()))
     {
         slot.stop_where(builder, |attempt| attempt.id == old);
     }

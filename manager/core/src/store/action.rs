@@ -416,6 +416,8 @@ pub(crate) struct NewTask {
     pub place: Option<(NodeId, Ipv4Addr)>,
     pub not_before: Option<Timestamp>,
     pub restarts: u32,
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub inherited_ports: std::collections::BTreeSet<u16>,
 }
 
 /// What one log entry carries.

@@ -20,6 +20,14 @@ impl Store {
         self.routed_hosts().flat_map(|host| self.services_of_host(host))
     }
 
+    /// The services that now have a route of this removed service. A service is listed once for each such route.
+    pub fn route_successors<'a>(&'a self, removed: &'a Service) -> impl Iterator<Item = &'a Arc<Service>> {
+        removed.spec.routes.iter().flat_map(|route| {
+            let services = self.services_of_host(&route.host);
+            services.filter(|service| service.spec.routes.iter().any(|it| it.has_address_of(route)))
+        })
+    }
+
     pub fn certificate(&self, host: &str) -> Option<&Arc<HostCertificate>> {
         self.tables.certificates.get(host)
     }

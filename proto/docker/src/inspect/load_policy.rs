@@ -1,8 +1,13 @@
-//! Autoscaling and canary updates. Docker has no such types. Durations are in nanoseconds, like Docker's.
+//! Readiness, autoscaling and canary updates. Docker has no such types. Durations are in nanoseconds, like Docker's.
 
 use swarm_proto::v1;
 
 use super::object::Object;
+
+/// A `Timeout` of 0 means the default.
+pub(super) fn readiness(policy: v1::ReadinessPolicy) -> Object {
+    Object::empty().set("Timeout", policy.timeout.saturating_mul(1_000)).set("Ports", !policy.skip_ports)
+}
 
 /// A `NanoCPUs` or `Concurrency` of 0 means no such target.
 pub(super) fn autoscale(policy: &v1::Autoscale) -> Object {

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::Value;
 use swarm_proto::v1;
 
-use super::load_policy::{autoscale, canary, canary_step};
+use super::load_policy::{autoscale, canary, canary_step, readiness};
 use super::object::Object;
 use super::route::route;
 use super::task::task_spec;
@@ -43,6 +43,7 @@ fn spec(spec: &v1::ServiceSpec, profile: v1::PrivilegeProfile) -> Object {
         .list("Routes", spec.routes.iter().map(route))
         .set("Autoscale", spec.autoscale.as_ref().map(autoscale))
         .set("Canary", spec.canary.as_ref().map(canary))
+        .set("Readiness", spec.readiness.map(readiness))
         .list("DependsOn", spec.depends_on.iter().map(dependency))
         .set("Schedule", spec.schedule.as_ref().map(schedule))
         .set("OnNodeLoss", on_node_loss(spec.on_node_loss()))

@@ -1,4 +1,4 @@
-//! Checks of the policies that depend on a service's load: autoscaling and canary updates.
+//! Checks of the policies that decide which tasks get a service's traffic: readiness, autoscaling and canary updates.
 
 use std::time::Duration;
 
@@ -9,6 +9,9 @@ const DURATIONS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=D
 const MAX_STEPS: usize = 20;
 
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
+    if spec.readiness.timeout.is_some_and(|timeout| !DURATIONS.contains(&timeout)) {
+        return Err(invalid("ready-timeout", "must be between 1s and 24h".to_owned()));
+    }
     if let Some(autoscale) = &spec.autoscale {
         check_replicas(spec)
             .and_then(|()| check_autoscale(spec, autoscale))

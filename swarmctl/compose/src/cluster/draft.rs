@@ -70,6 +70,7 @@ impl Draft {
             routes: Vec::new(),
             autoscale: None,
             canary: None,
+            readiness: swarm_model::ReadinessPolicy::default(),
         };
         let member = Member { spec, build: None, prepares: None };
         let names = [name.to_owned()].into();

@@ -56,6 +56,7 @@ fn step(name: &str, node: &Node, member: &Member) -> Member {
         routes: Vec::new(),
         autoscale: None,
         canary: None,
+        readiness: swarm_model::ReadinessPolicy::default(),
         on_node_loss: None,
         schedule: None,
         ..service.clone()

@@ -45,6 +45,10 @@ x-swarm:
       max_body: 10M    # the size limit of a request body; default: no limit
     # Short form. Same as `--route`.
     - admin.example.com:8081,tls=off
+  # When a new task counts as running. Same as `--ready-timeout` and `--ready-ports`. See services.md.
+  readiness:
+    timeout: 2m  # the time that a deployment gives a new task to become ready; default: 10m
+    ports: false # do not wait for listeners on the route ports and the predecessor's ports; default: true
   # Change the replica count with the load. Without `deploy.replicas`, the count starts at min. Same as `--autoscale`.
   autoscale:
     min: 2               # default: 1; scaling to zero is not supported

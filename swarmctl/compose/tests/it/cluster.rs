@@ -341,7 +341,7 @@ fn what_no_cluster_can_do_is_refused_with_a_way_out() {
     );
     check_refused(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, autoscale, canary, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api",
+        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, readiness, autoscale, canary, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api",
     );
     check_refused(
         "x-swarm: {ports: {80/tcp: {}}}",

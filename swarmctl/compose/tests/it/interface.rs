@@ -26,6 +26,7 @@ fn examples() -> Vec<Value> {
         route(json!({ "host": "a.test", "timeout": "30s", "max_body": "10M" })),
         routed("autoscale", json!({ "min": 2, "max": 10, "cpu": 0.5 })),
         routed("autoscale", json!({ "max": 10, "concurrency": 50, "scale_down_after": "5m" })),
+        routed("readiness", json!({ "timeout": "1m", "ports": false })),
         routed("canary", json!({ "steps": [5, 25], "interval": "1m" })),
     ];
     let tls = [json!("auto"), json!("off"), json!(true), json!(false), json!({ "secret": "certificate" })];

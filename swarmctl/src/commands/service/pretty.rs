@@ -120,6 +120,9 @@ fn load_policies(spec: &v1::ServiceSpec) {
     if let Some(policy) = spec.autoscale {
         line("Autoscale", &Autoscale::from(policy).to_string());
     }
+    if let Some(policy) = spec.readiness {
+        line("Readiness", &swarm_model::ReadinessPolicy::from(policy).to_string());
+    }
     if let Some(policy) = spec.canary.clone() {
         line("Canary", &CanaryPolicy::from(policy).to_string());
     }

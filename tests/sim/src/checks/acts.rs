@@ -35,6 +35,7 @@ impl World {
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
             | Operation::Probe { .. }
+            | Operation::FindListeners { .. }
             | Operation::EndProbe { .. }
             | Operation::Adopt(_)
             | Operation::RenewFiles { .. }

@@ -159,6 +159,10 @@ impl Fields {
             .for_each(|route| fields.put(&format!("route.{}", route.address()), route.to_string()));
         fields.put("autoscale", spec.autoscale.map(|it| it.to_string()).unwrap_or_default());
         fields.put("canary", spec.canary.as_ref().map(ToString::to_string).unwrap_or_default());
+        fields.put(
+            "readiness",
+            Some(spec.readiness).filter(|it| !it.is_default()).map(|it| it.to_string()).unwrap_or_default(),
+        );
         fields.policy("update", &spec.update);
         fields.policy("rollback", &spec.rollback);
         fields.debug("on-node-loss", &spec.on_node_loss);

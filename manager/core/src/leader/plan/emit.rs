@@ -6,6 +6,7 @@ use swarm_model::{DesiredState, Service, ServiceId, Task};
 
 use super::Draft;
 use super::allocate::Places;
+use super::inherited_ports::Inheritance;
 use super::place::{Wanted, asked_for};
 use crate::admission;
 use crate::leader::Leader;
@@ -36,7 +37,8 @@ impl Leader {
         }
         let places = self.place(service, wanted, draft);
         let actions = plan.actions.into_iter();
-        draft.actions.extend(actions.map(|action| to_store(action, service.id, &places)));
+        let mut inheritance = Inheritance::new(service, draft.store, &self.observed);
+        draft.actions.extend(actions.map(|action| to_store(action, service.id, &places, &mut inheritance)));
         let placed = successors.into_iter().filter_map(|task| Some((task.id, *places.get(&task.id)?)));
         draft.actions.extend(placed.map(|(task, (node, address))| Action::PlaceTask { task, node, address }));
         if let (None, Some(update)) = (plan.rollback_to, plan.update) {
@@ -81,11 +83,27 @@ fn successors<'s>(service: ServiceId, actions: &[TaskAction], store: &'s Store) 
     waiting.filter(|it| it.node.is_none() && it.is_live() && !changed.contains(&it.id)).collect()
 }
 
-fn to_store(action: TaskAction, service: ServiceId, places: &Places) -> Action {
+fn to_store(
+    action: TaskAction,
+    service: ServiceId,
+    places: &Places,
+    inheritance: &mut Inheritance<'_>,
+) -> Action {
     match action {
         TaskAction::Create { id, slot, desired, not_before, restarts, revision } => {
             let place = places.get(&id).copied();
-            Action::CreateTask(NewTask { id, service, slot, revision, desired, place, not_before, restarts })
+            let inherited_ports = inheritance.of_new_task(slot, revision);
+            Action::CreateTask(NewTask {
+                id,
+                service,
+                slot,
+                revision,
+                desired,
+                place,
+                not_before,
+                restarts,
+                inherited_ports,
+            })
         }
         TaskAction::SetDesired { id, desired } => Action::SetDesired { task: id, desired },
         TaskAction::SetUnleased { id, unleased } => Action::SetUnleased { task: id, unleased },

@@ -45,6 +45,7 @@ impl Store {
             given_names,
             networks,
             network_of,
+            inherited_ports: new.inherited_ports,
         }));
         if let Some((node, _)) = new.place {
             self.own_data(stamp.index, new.service, new.slot, node);

@@ -73,6 +73,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
         routes: Vec::new(),
         autoscale: None,
         canary: None,
+        readiness: swarm_model::ReadinessPolicy::default(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

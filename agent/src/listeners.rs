@@ -1,50 +1,50 @@
-//! Waiting until a container listens where its service is published, so that nobody is sent to a closed port.
-//!
-//! Only for a while: a container that never listens counts as running all the same. What a container can do is to be late.
+//! Finds the TCP listeners of a container in its socket table, so that the application sees no connections.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use swarm_model::{PortRange, PortSpec, Protocol};
+use swarm_agent_core::Listeners;
+use swarm_model::Assignment;
+use tokio::net::TcpStream;
 
-/// Containers that need longer to listen are counted as running before they do.
-const LIMIT: Duration = Duration::from_secs(5);
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
-/// Of a socket table: some thousand sockets. A container that has more is not starting any more.
+/// Several thousand sockets. The kernel lists listeners first.
 const MAX_TABLE_BYTES: u64 = 1 << 20;
-/// A longer port range is a pool, as for passive FTP, on which a server listens only when needed. It is not waited for.
-const MAX_RANGE: u16 = 16;
 /// `TCP_LISTEN` in the kernel's tables.
 const LISTEN: &str = "0A";
+const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+/// Ports without a listener that one scan tries with a connection.
+const MAX_CONNECTS: usize = 4;
 
-/// The container ports on which a listener is expected.
-pub(crate) fn expected_ports(ports: &[PortSpec]) -> BTreeSet<u16> {
-    let tcp = PortRange::group(ports).into_iter().filter(|range| range.first.protocol == Protocol::Tcp);
-    let short = tcp.map(|range| range.targets()).filter(|targets| targets.last - targets.first < MAX_RANGE);
-    short.flat_map(|targets| targets.first..=targets.last).collect()
-}
-
-/// Returns once every published TCP port has a listener in the network namespace of process `pid`, or after a while.
-pub(crate) async fn listening(pid: i32, ports: &[PortSpec]) {
-    let wanted = expected_ports(ports);
-    let look = async {
-        let mut pause = FIRST_PAUSE;
-        while !wanted.is_subset(&listeners(pid)) {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+/// The listeners in the network namespace of `pid`. A process that is gone has none.
+pub(crate) async fn find(assignment: &Assignment, pid: i32) -> Listeners {
+    let mut found = tokio::task::spawn_blocking(move || in_socket_table(pid)).await.unwrap_or_default();
+    if can_redirect_ports(assignment) {
+        let closed = &assignment.watched_ports() - &found.reachable;
+        for port in closed.into_iter().take(MAX_CONNECTS) {
+            let connect = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect((assignment.address, port)));
+            found.reachable.extend(matches!(connect.await, Ok(Ok(_))).then_some(port));
         }
-    };
-    // Late is not wrong: see above.
-    let _ = tokio::time::timeout(LIMIT, look).await;
+    }
+    found
 }
 
-/// Ports that are listened on. A process that is gone has none.
-fn listeners(pid: i32) -> BTreeSet<u16> {
-    listening_sockets(pid).iter().map(SocketAddr::port).collect()
+/// A container with `NET_ADMIN` can accept connections on a port without listening on it.
+fn can_redirect_ports(assignment: &Assignment) -> bool {
+    let container = &assignment.spec.container;
+    let is_net_admin =
+        |name: &String| matches!(name.to_uppercase().trim_start_matches("CAP_"), "NET_ADMIN" | "ALL");
+    assignment.has_own_network() && (container.privileged || container.cap_add.iter().any(is_net_admin))
+}
+
+fn in_socket_table(pid: i32) -> Listeners {
+    let mut found = Listeners::default();
+    for socket in listening_sockets(pid) {
+        let is_loopback = socket.ip().to_canonical().is_loopback();
+        if is_loopback { &mut found.loopback } else { &mut found.reachable }.insert(socket.port());
+    }
+    found
 }
 
 /// The addresses at which TCP `port` accepts connections in the network namespace of `pid`. A wildcard address is
@@ -97,24 +97,11 @@ mod tests {
         assert_eq!([header, four, six, connected].map(listener), expected);
     }
 
-    #[tokio::test]
-    async fn a_port_is_waited_for_until_it_is_listened_on() {
+    #[test]
+    fn a_loopback_listener_is_not_reachable() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let target = listener.local_addr().unwrap().port();
-        let pid = i32::try_from(std::process::id()).unwrap();
-        let port = PortSpec {
-            protocol: Protocol::Tcp,
-            mode: swarm_model::PortMode::Host,
-            target,
-            published: None,
-            traffic: swarm_model::Traffic::Cluster,
-            proxy_protocol: false,
-            host_ips: Vec::new(),
-            published_range: None,
-        };
-        assert!(listeners(pid).contains(&target));
-        listening(pid, std::slice::from_ref(&port)).await;
-        drop(listener);
-        assert!(!listeners(pid).contains(&target));
+        let port = listener.local_addr().unwrap().port();
+        let found = in_socket_table(i32::try_from(std::process::id()).unwrap());
+        assert!(found.loopback.contains(&port) && !found.reachable.contains(&port));
     }
 }

@@ -1,0 +1,64 @@
+//! Watches a container's listeners, and keeps its task in the starting state until the required ports are open.
+//!
+//! The scans end when every watched port has been open. The leader passes the result on to the task's successor.
+
+use std::sync::Arc;
+
+use swarm_model::{TaskId, TaskState, TaskStatus, Timestamp};
+
+use super::AgentCore;
+use crate::interface::Operation;
+use crate::port_watch::{GRACE, Listeners, Stage, pause};
+use crate::task::{Phase, status};
+use crate::timers::Timer;
+
+impl AgentCore {
+    pub(super) fn scan_ports(&mut self, task: TaskId) {
+        let Some(entry) = self.tasks.get(&task).filter(|entry| entry.phase == Phase::Running) else { return };
+        if let Some(pid) = entry.status.pid {
+            self.operations.push(Operation::FindListeners { assignment: Arc::clone(&entry.assignment), pid });
+        }
+    }
+
+    pub(super) fn listeners_found(&mut self, now: Timestamp, task: TaskId, pid: u32, found: &Listeners) {
+        // After a restart in place, a result may be about the previous run.
+        let entry = self.tasks.get_mut(&task).filter(|it| it.phase == Phase::Running);
+        let Some(entry) = entry.filter(|it| it.status.pid == Some(pid)) else { return };
+        let (age, watched) = (entry.run_length(now).unwrap_or_default(), entry.assignment.watched_ports());
+        entry.ports.note(found, &entry.assignment, age);
+        if !entry.ports.has_all(&watched) {
+            self.timers.set(Timer::Ports(task), now + pause(age));
+        }
+        let is_bound = |port| found.reachable.contains(port) || found.loopback.contains(port);
+        match entry.ports.stage {
+            Stage::Grace if age >= GRACE || watched.iter().all(is_bound) => self.begin_checks(now, task),
+            Stage::Passed => self.run_if_listening(now, task),
+            Stage::Grace | Stage::Checks => {}
+        }
+        self.describe(task);
+    }
+
+    /// The container has passed its post-start hook and its health check, or has neither.
+    pub(super) fn checks_passed(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        entry.ports.stage = Stage::Passed;
+        if entry.ports.has_all(&entry.assignment.required_ports) {
+            self.run_if_listening(now, task);
+        } else {
+            self.timers.set(Timer::Ports(task), now);
+        }
+    }
+
+    fn run_if_listening(&mut self, now: Timestamp, task: TaskId) {
+        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        if !entry.ports.has_all(&entry.assignment.required_ports) {
+            return;
+        }
+        if std::mem::take(&mut entry.awaits_ports) {
+            self.unsaved.insert(task);
+        }
+        let health = entry.readiness.as_ref().and_then(|readiness| readiness.health());
+        let (pid, ports) = (entry.status.pid, entry.ports.status().cloned());
+        self.rise(task, TaskStatus { pid, health, ports, ..status(TaskState::Running, now) });
+    }
+}

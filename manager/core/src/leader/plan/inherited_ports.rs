@@ -1,0 +1,99 @@
+//! The ports that a new task inherits: it must listen on them before it counts as running.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_model::{Protocol, Service, Task};
+
+use crate::dispatcher::ingress_ports;
+use crate::observed::ObservedState;
+use crate::orchestrator::makes_same_tasks;
+use crate::store::Store;
+
+type Ports = BTreeSet<u16>;
+
+/// Works out the inherited ports for the new tasks of one plan.
+pub(super) struct Inheritance<'a> {
+    service: &'a Service,
+    store: &'a Store,
+    observed: &'a ObservedState,
+    /// Empty if the service's ports are not checked.
+    watched: Ports,
+    /// The result for slots without a predecessor.
+    common: Option<Ports>,
+    /// The results of [`Self::limit`], by revision.
+    limits: BTreeMap<u64, Option<Ports>>,
+}
+
+impl<'a> Inheritance<'a> {
+    pub fn new(service: &'a Service, store: &'a Store, observed: &'a ObservedState) -> Self {
+        let watched = if service.spec.checks_ports() { service.spec.watched_ports() } else { Ports::new() };
+        Self { service, store, observed, watched, common: None, limits: BTreeMap::new() }
+    }
+
+    pub fn of_new_task(&mut self, slot: u32, revision: u64) -> Ports {
+        if self.watched.is_empty() {
+            return Ports::new();
+        }
+        // A task that never became ready passes on what was expected of it.
+        let tasks = self.store.tasks_of_slot(self.service.id, slot);
+        let predecessor =
+            tasks.max_by_key(|task| (self.observed.serving.contains(task.id), task.created_at, task.id));
+        let Some(predecessor) = predecessor else { return self.common() };
+        let ports = self.expected_of(predecessor, self.is_same(revision, self.service.revision));
+        if self.is_same(predecessor.revision, revision) {
+            return ports;
+        }
+        match self.limit(revision) {
+            Some(limit) => &ports & &limit,
+            None => ports,
+        }
+    }
+
+    /// `is_current`: the new task has the targets of the current revision.
+    fn expected_of(&self, task: &Task, is_current: bool) -> Ports {
+        let reported = self.observed.tasks.get(task.id).and_then(|it| it.status.ports.as_ref());
+        let ports = reported.into_iter().flat_map(|ports| &ports.open).chain(&task.inherited_ports);
+        let mut ports: Ports = ports.copied().collect();
+        // A published port that had a listener needs one at its new target too.
+        let own = ingress_ports(self.service, task.revision);
+        let pairs = own.zip(ingress_ports(self.service, self.service.revision));
+        let moved = pairs.filter(|(own, _)| own.protocol == Protocol::Tcp && ports.contains(&own.target));
+        let moved: Ports = moved.map(|(_, current)| current.target).collect();
+        ports.extend(moved.into_iter().filter(|_| is_current));
+        &ports & &self.watched
+    }
+
+    /// An added replica needs the ports on which all running replicas listen.
+    fn common(&mut self) -> Ports {
+        if self.common.is_none() {
+            let tasks = self.store.tasks_of_service(self.service.id);
+            let running = tasks.filter(|task| self.observed.serving.contains(task.id));
+            self.common =
+                Some(intersection(running.map(|task| self.expected_of(task, false))).unwrap_or_default());
+        }
+        self.common.clone().unwrap_or_default()
+    }
+
+    /// A return to an earlier version must not require a port that only later versions opened. The tasks that replaced
+    /// that version have inherited its ports. `None`: the revision is a new version.
+    fn limit(&mut self, revision: u64) -> Option<Ports> {
+        if !self.limits.contains_key(&revision) {
+            let mut earlier = self.service.revisions.range(..revision).map(|(earlier, _)| *earlier);
+            let limit = earlier.rfind(|earlier| self.is_same(*earlier, revision)).and_then(|earlier| {
+                let later = self.store.tasks_of_service(self.service.id).filter(|it| it.revision > earlier);
+                intersection(later.map(|task| task.inherited_ports.clone()))
+            });
+            self.limits.insert(revision, limit);
+        }
+        self.limits[&revision].clone()
+    }
+
+    fn is_same(&self, one: u64, other: u64) -> bool {
+        let specs = self.service.revisions.get(&one).zip(self.service.revisions.get(&other));
+        one == other || specs.is_some_and(|(one, other)| makes_same_tasks(one, other))
+    }
+}
+
+fn intersection(sets: impl Iterator<Item = Ports>) -> Option<Ports> {
+    sets.reduce(|common, next| &common & &next)
+}

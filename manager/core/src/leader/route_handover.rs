@@ -1,0 +1,54 @@
+//! The tasks of a removed service keep serving its routes until the service that took the routes over is ready.
+//!
+//! Renaming a service in a Compose file removes one service and creates another in the same deployment.
+
+use std::time::Duration;
+
+use swarm_model::{Mount, PortMode, Service, ServiceSpec, Task, TaskState, Timestamp};
+
+use super::Leader;
+use crate::store::Store;
+
+/// Between two checks whether the handover is over.
+pub(super) const RECHECK: Duration = Duration::from_millis(250);
+
+impl Leader {
+    /// Whether the tasks of this removed service must keep running.
+    pub(super) fn is_handing_over(&self, removed: &Service, store: &Store, now: Timestamp) -> bool {
+        if removed.spec.routes.is_empty() || !can_overlap(&removed.spec) {
+            return false;
+        }
+        let is_unreported = |task: &Task| task.node.is_some_and(|it| !self.observed.fleet.has_reported(it));
+        let may_serve = |task: &Task| {
+            task.is_live() && (self.observed.serving.is_backend(task.id) || is_unreported(task))
+        };
+        store.tasks_of_service(removed.id).any(|task| may_serve(task))
+            && store.route_successors(removed).any(|successor| self.needs_time(successor, store, now))
+    }
+
+    /// A successor is trusted once a task has run for the monitor period, like the first task of an update.
+    fn needs_time(&self, successor: &Service, store: &Store, now: Timestamp) -> bool {
+        let is_proven = |task: &Task| {
+            self.observed.tasks.get(task.id).is_some_and(|it| {
+                it.status.state == TaskState::Running && it.since + successor.spec.update.monitor <= now
+            })
+        };
+        let tasks = || store.tasks_of_service(successor.id).filter(|task| task.is_live());
+        // The successor may need the capacity of the removed service.
+        let lacks_capacity = self.plan.is_stuck(successor.id) && tasks().all(|task| task.node.is_none());
+        !successor.spec.stopped
+            && successor.spec.mode.slots() != Some(0)
+            && !lacks_capacity
+            && !tasks().any(|task| is_proven(task))
+    }
+}
+
+/// Whether the service's tasks hold nothing that a successor could be waiting for.
+fn can_overlap(spec: &ServiceSpec) -> bool {
+    let container = &spec.task.container;
+    !(spec.keeps_data()
+        || spec.is_fenced()
+        || spec.has_chosen_address()
+        || container.mounts.iter().any(Mount::holds_data)
+        || spec.ports.iter().any(|port| port.mode == PortMode::Host))
+}

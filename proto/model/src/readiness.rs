@@ -1,0 +1,100 @@
+//! The readiness rule: a task is running once it passes its health check and listens on its required ports.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Assignment, PortRange, PortSpec, Protocol, Service, ServiceSpec, Task, TaskState, TaskStatus};
+
+/// A longer port range is a pool, e.g. for passive FTP, on which a server listens only when needed.
+const MAX_WATCHED_RANGE: u16 = 16;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadinessPolicy {
+    /// The time that a deployment gives a new task to become ready. `None`: [`Self::DEFAULT_TIMEOUT`].
+    pub timeout: Option<Duration>,
+    /// No port is required.
+    pub skips_ports: bool,
+}
+
+impl ReadinessPolicy {
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
+
+    pub fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Self::DEFAULT_TIMEOUT)
+    }
+
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl fmt::Display for ReadinessPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "timeout={:?},ports={}", self.timeout(), !self.skips_ports)
+    }
+}
+
+/// The listeners of a task's container, as its agent reports them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortStatus {
+    /// The watched ports on which other hosts could connect at some time during the container's current run.
+    pub open: BTreeSet<u16>,
+    /// The required ports that are not open. Empty until the container has passed its other checks.
+    pub missing: BTreeSet<u16>,
+}
+
+impl TaskStatus {
+    /// Whether only a required port keeps the task from running.
+    pub fn awaits_ports(&self) -> bool {
+        self.state == TaskState::Starting && self.ports.as_ref().is_some_and(|it| !it.missing.is_empty())
+    }
+
+    /// Whether the agent has found no listener on this watched port. Agents before state format 14 do not check.
+    pub fn lacks_listener(&self, port: u16) -> bool {
+        self.ports.as_ref().is_some_and(|ports| !ports.open.contains(&port))
+    }
+}
+
+impl ServiceSpec {
+    pub fn checks_ports(&self) -> bool {
+        !self.readiness.skips_ports && !self.mode.is_job()
+    }
+
+    /// The container ports of the routes.
+    pub fn route_ports(&self) -> BTreeSet<u16> {
+        self.routes.iter().map(|route| route.port).collect()
+    }
+
+    /// The container ports of the routes and of the published TCP ports.
+    pub fn watched_ports(&self) -> BTreeSet<u16> {
+        &watched_targets(&self.ports) | &self.route_ports()
+    }
+}
+
+impl Service {
+    /// The inherited ports of a task that the service still declares.
+    pub fn still_declared(&self, task: &Task) -> BTreeSet<u16> {
+        if task.inherited_ports.is_empty() {
+            return BTreeSet::new();
+        }
+        &task.inherited_ports & &self.spec.watched_ports()
+    }
+}
+
+impl Assignment {
+    /// The container ports on which the agent looks for a listener.
+    pub fn watched_ports(&self) -> BTreeSet<u16> {
+        let mut ports = watched_targets(&self.ports);
+        ports.extend(self.route_ports.iter().chain(&self.required_ports));
+        ports
+    }
+}
+
+fn watched_targets(ports: &[PortSpec]) -> BTreeSet<u16> {
+    let tcp = PortRange::group(ports).into_iter().filter(|range| range.first.protocol == Protocol::Tcp);
+    let short = tcp.map(|range| range.targets()).filter(|it| it.last - it.first < MAX_WATCHED_RANGE);
+    short.flat_map(|targets| targets.first..=targets.last).collect()
+}
