@@ -1,9 +1,11 @@
 //! Runs the node's health checks and reports their faults, and the tasks' resource usage, to the leader.
 //!
-//! A check that hangs stops the reports, and the leader then shows the node's health as unknown.
+//! A check that hangs stops the reports, and the leader then shows the node's health as unknown. Faults that move traffic away
+//! from the node are reported even then, because a disk that hangs can block the other checks.
 
 pub mod mount_probe;
 mod mounts;
+mod packet_loss;
 mod ports;
 mod raft;
 mod tunnel;
@@ -14,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use swarm_model::{AgentMessage, Assignment, HealthReport, NodeFault, Timestamp};
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::executor::Executor;
@@ -21,6 +24,8 @@ use crate::manager_connections::Managers;
 use crate::questions::Questions;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Between two reads of the faults that the executor finds by itself.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// An unchanged report is repeated this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -28,19 +33,50 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 type Running = (Arc<Assignment>, i32);
 
 pub(crate) async fn monitor(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
+    let ((checked, checks), (measured, losses)) = (watch::channel(Vec::new()), watch::channel(Vec::new()));
     tokio::select! {
-        () = check(Arc::clone(&executor), questions.clone(), managers.clone()) => {}
+        () = check(Arc::clone(&executor), questions.clone(), managers.clone(), checked) => {}
+        () = packet_loss::measure(questions.clone(), measured) => {}
+        () = report(Arc::clone(&executor), managers.clone(), checks, losses) => {}
         () = usage::measure(executor, questions, managers) => {}
     }
 }
 
-async fn check(executor: Arc<dyn Executor>, questions: Questions, managers: Managers) {
+async fn report(
+    executor: Arc<dyn Executor>,
+    managers: Managers,
+    mut checks: watch::Receiver<Vec<NodeFault>>,
+    losses: watch::Receiver<Vec<NodeFault>>,
+) {
+    let mut reported: Option<(Instant, Vec<NodeFault>)> = None;
+    loop {
+        let has_checked = matches!(tokio::time::timeout(POLL_INTERVAL, checks.changed()).await, Ok(Ok(())));
+        let urgent = [executor.backend_faults(), losses.borrow().clone()].concat();
+        if !has_checked && urgent.is_empty() {
+            continue;
+        }
+        // Packet loss also fails the other probes of that tunnel at random.
+        let is_explained = |fault: &NodeFault| urgent.iter().any(|it| it.scope == fault.scope);
+        let others: Vec<NodeFault> = checks.borrow().iter().filter(|it| !is_explained(it)).cloned().collect();
+        let faults = [urgent, others].concat();
+        if reported.as_ref().is_none_or(|(at, known)| *known != faults || at.elapsed() >= REPORT_INTERVAL) {
+            managers.report_faults(faults.clone());
+            reported = Some((Instant::now(), faults));
+        }
+    }
+}
+
+async fn check(
+    executor: Arc<dyn Executor>,
+    questions: Questions,
+    managers: Managers,
+    results: watch::Sender<Vec<NodeFault>>,
+) {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut tunnel, mut ports, mut mounts) =
         (tunnel::Check::new(), ports::Check::default(), mounts::Check::default());
     let mut raft = raft::Check::default();
-    let mut reported: Option<(Instant, Vec<NodeFault>)> = None;
     loop {
         ticks.tick().await;
         let Some(host) = executor.check_host() else { return };
@@ -54,11 +90,7 @@ async fn check(executor: Arc<dyn Executor>, questions: Questions, managers: Mana
             mounts.run(&tasks),
             ports.run(&tasks)
         );
-        let faults = <[Vec<NodeFault>; 5]>::from(found).concat();
-        if reported.as_ref().is_none_or(|(at, known)| *known != faults || at.elapsed() >= REPORT_INTERVAL) {
-            managers.report_faults(faults.clone());
-            reported = Some((Instant::now(), faults));
-        }
+        results.send_replace(<[Vec<NodeFault>; 5]>::from(found).concat());
     }
 }
 

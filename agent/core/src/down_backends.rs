@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
-use swarm_model::NetworkId;
+use swarm_model::{Cluster, NetworkId};
 
 /// The addresses of one node's tasks whose container has exited, or has restarted and is not healthy yet.
 ///
@@ -39,5 +39,42 @@ impl<Address: Ord> Skipped<Address> {
 
     pub fn insert(&mut self, address: Address, is_local: bool) {
         if is_local { &mut self.local } else { &mut self.remote }.insert(address);
+    }
+}
+
+/// The gateway addresses that this node removes from one of the managers' tables: the mesh or the routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Excluded {
+    /// Address blocks of the hosts that do not respond to this node.
+    pub gone: BTreeSet<u32>,
+    pub down: Skipped<Ipv4Addr>,
+}
+
+impl Excluded {
+    pub fn is_empty(&self) -> bool {
+        self.gone.is_empty() && self.down.is_empty()
+    }
+
+    /// Addresses that are not `listed` in the table are ignored, so that they cause no reprogramming.
+    pub fn set_down(&mut self, down: &Skipped<Ipv4Addr>, listed: impl Iterator<Item = Ipv4Addr> + Clone) {
+        let among_listed = |down: &BTreeSet<Ipv4Addr>| match down.is_empty() {
+            true => BTreeSet::new(),
+            false => listed.clone().filter(|it| down.contains(it)).collect(),
+        };
+        self.down = Skipped { local: among_listed(&down.local), remote: among_listed(&down.remote) };
+    }
+
+    /// Removes the excluded backends of one port or route. Remote backends stay if no other backend would.
+    pub fn remove_from<T>(&self, backends: &mut Vec<T>, address: impl Fn(&T) -> Ipv4Addr) {
+        backends.retain(|it| !self.down.local.contains(&address(it)));
+        prefer(backends, |it| !self.down.remote.contains(&address(it)));
+        prefer(backends, |it| !self.gone.contains(&Cluster::block(address(it))));
+    }
+}
+
+/// Keeps only the preferred backends, if there are any.
+pub(crate) fn prefer<T>(backends: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
+    if backends.iter().any(&is_preferred) {
+        backends.retain(is_preferred);
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use swarm_model::{TaskId, Timestamp};
 
 use crate::{
-    Change, Event, Exit, Found, MoveFailure, Networks, NodeRecord, Operation, ProbeResult, Recovered,
-    TaskRecord, may_restart,
+    Change, Event, Exit, Found, Listeners, MoveFailure, Networks, NodeRecord, Operation, ProbeResult,
+    Recovered, TaskRecord, may_restart,
 };
 
 /// How long operations take.
@@ -97,6 +97,10 @@ impl FakeNode {
             Operation::Probe { assignment, occasion, .. } => {
                 let result = ProbeResult { passed: true, ..ProbeResult::default() };
                 self.schedule(now, Event::Probed { task: assignment.task, occasion, result });
+            }
+            Operation::FindListeners { assignment, pid } => {
+                let found = Listeners { reachable: assignment.watched_ports(), ..Listeners::default() };
+                self.schedule(now, Event::ListenersFound { task: assignment.task, pid, found });
             }
             Operation::Kill(task) => self.exit(now, task, code(137, "SIGKILL")),
             Operation::Remove(task) => {
@@ -186,6 +190,18 @@ impl FakeNode {
         }
     }
 
+    /// Adds a container that no operation has started.
+    #[cfg(test)]
+    pub(crate) fn add_container(&mut self, task: TaskId, found: Found) {
+        self.containers.insert(task, found);
+    }
+
+    /// The power fails before the tasks' records have reached the disk.
+    pub fn cut_power(&mut self) -> Recovered {
+        self.records.clear();
+        self.reboot()
+    }
+
     /// The machine goes down: no container survives.
     pub fn reboot(&mut self) -> Recovered {
         for found in self.containers.values_mut() {
@@ -193,7 +209,7 @@ impl FakeNode {
                 *found = Found::Exited(Exit::Lost { reason: "exit status unknown".to_owned() });
             }
         }
-        let before_reboot = self.records.keys().copied().collect();
+        let before_reboot = self.records.keys().chain(self.containers.keys()).copied().collect();
         Recovered { before_reboot, ..self.restart_agent() }
     }
 }
@@ -236,5 +252,6 @@ pub fn assignment(task: TaskId, desired: swarm_model::DesiredState) -> swarm_mod
         network_of: None,
         earlier_restarts: 0,
         route_ports: Default::default(),
+        required_ports: Default::default(),
     }
 }

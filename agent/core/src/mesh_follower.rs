@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use swarm_model::{Cluster, Encryption, MeshDelta, PortPolicy, Protocol, TableVersion, Traffic, TunnelKey};
 
-use crate::down_backends::Skipped;
+use crate::down_backends::{Excluded, Skipped, prefer};
 use crate::table_programming::Programming;
 use crate::table_version::{Table, Verdict};
 
@@ -54,13 +54,11 @@ impl Mesh {
 impl Mesh {
     /// As the node programs it that has this block of addresses: without backends of blocks that are gone, where a port has others,
     /// and with its own alone where the port asks for that.
-    fn at_node(&self, own: u32, gone: &BTreeSet<u32>, down: &Skipped<Ipv4Addr>) -> Self {
+    fn at_node(&self, own: u32, excluded: &Excluded) -> Self {
         let mut mesh = self.clone();
         for (port, backends) in &mut mesh.ports {
             let block = |backend: &SocketAddrV4| Cluster::block(*backend.ip());
-            backends.retain(|backend| !down.local.contains(backend.ip()));
-            prefer(backends, |backend| !down.remote.contains(backend.ip()));
-            prefer(backends, |backend| !gone.contains(&block(backend)));
+            excluded.remove_from(backends, |backend| *backend.ip());
             match self.policies.get(port).map(|policy| policy.traffic).unwrap_or_default() {
                 Traffic::Cluster => {}
                 Traffic::PreferLocal => prefer(backends, |backend| block(backend) == own),
@@ -71,23 +69,14 @@ impl Mesh {
     }
 }
 
-/// Leaves out the others, where there are any of these.
-fn prefer(backends: &mut Vec<SocketAddrV4>, is_preferred: impl Fn(&SocketAddrV4) -> bool) {
-    if backends.iter().any(&is_preferred) {
-        backends.retain(is_preferred);
-    }
-}
-
 /// What the kernel is made equal to: a version of the managers, and what is left out of it.
-type Edition = (TableVersion, BTreeSet<u32>, Skipped<Ipv4Addr>);
+type Edition = (TableVersion, Excluded);
 
 #[derive(Debug, Default)]
 pub(crate) struct MeshFollower {
     pub table: Table,
     mesh: Arc<Mesh>,
-    /// Blocks of addresses of hosts that do not answer this node.
-    gone: BTreeSet<u32>,
-    down: Skipped<Ipv4Addr>,
+    excluded: Excluded,
     pub kernel: Programming<Edition>,
 }
 
@@ -117,30 +106,23 @@ impl MeshFollower {
     }
 
     pub fn leave_out(&mut self, gone: BTreeSet<u32>) {
-        self.gone = gone;
+        self.excluded.gone = gone;
     }
 
-    /// Addresses that are not in the table are ignored, so that they cause no reprogramming.
-    pub fn skip(&mut self, down: Skipped<Ipv4Addr>) {
-        let listed = |down: BTreeSet<Ipv4Addr>| {
-            if down.is_empty() {
-                return down;
-            }
-            self.mesh.ports.values().flatten().map(|it| *it.ip()).filter(|it| down.contains(it)).collect()
-        };
-        self.down = Skipped { local: listed(down.local), remote: listed(down.remote) };
+    pub fn skip(&mut self, down: &Skipped<Ipv4Addr>) {
+        self.excluded.set_down(down, self.mesh.ports.values().flatten().map(|it| *it.ip()));
     }
 
     /// What is to be programmed now, if anything, by the node that has this block of addresses.
     pub fn next(&mut self, own: u32) -> Option<Arc<Mesh>> {
         let version = self.table.version()?;
-        if !self.kernel.begin((version, self.gone.clone(), self.down.clone())) {
+        if !self.kernel.begin((version, self.excluded.clone())) {
             return None;
         }
-        Some(if self.gone.is_empty() && self.down.is_empty() && self.mesh.policies.is_empty() {
+        Some(if self.excluded.is_empty() && self.mesh.policies.is_empty() {
             Arc::clone(&self.mesh)
         } else {
-            Arc::new(self.mesh.at_node(own, &self.gone, &self.down))
+            Arc::new(self.mesh.at_node(own, &self.excluded))
         })
     }
 
@@ -172,7 +154,8 @@ mod tests {
             policies: [(PORT, policy)].into(),
             ..Mesh::default()
         };
-        let programmed = mesh.at_node(block(&1), &gone.iter().map(block).collect(), &Skipped::default());
+        let excluded = Excluded { gone: gone.iter().map(block).collect(), ..Excluded::default() };
+        let programmed = mesh.at_node(block(&1), &excluded);
         assert_eq!(programmed.ports[&PORT], expect.iter().map(backend).collect::<Vec<_>>());
     }
 

@@ -1,10 +1,12 @@
 //! The proxy's table, followed from the leader's differences.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use swarm_model::{HostKeys, RoutedService, RoutesDelta, ServiceId, TableVersion};
+use swarm_model::{Cluster, HostKeys, RoutedService, RoutesDelta, ServiceId, TableVersion};
 
+use crate::down_backends::{Excluded, Skipped};
 use crate::table_version::{Table, Verdict};
 
 /// It has private keys, so it is never written to disk.
@@ -15,10 +17,22 @@ pub struct RouteTable {
     pub hosts: BTreeMap<String, Arc<HostKeys>>,
 }
 
+impl RouteTable {
+    fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> + Clone {
+        let routes = self.services.values().flat_map(|service| &service.routes);
+        routes.flat_map(|(_, backends)| backends).map(|backend| *backend.address.ip())
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct RoutesFollower {
     pub table: Table,
-    pub routes: Arc<RouteTable>,
+    routes: Arc<RouteTable>,
+    excluded: Excluded,
+    /// What was removed from the table that the proxy got last.
+    served: Excluded,
+    /// A table has arrived that the proxy does not have yet.
+    has_news: bool,
 }
 
 impl RoutesFollower {
@@ -33,7 +47,37 @@ impl RoutesFollower {
         routes.version = delta.version;
         apply(&mut routes.services, delta.services);
         apply(&mut routes.hosts, delta.hosts);
+        self.has_news = true;
         verdict
+    }
+
+    /// The address blocks that any route leads to.
+    pub fn blocks(&self) -> BTreeSet<u32> {
+        self.routes.addresses().map(Cluster::block).collect()
+    }
+
+    pub fn leave_out(&mut self, gone: &BTreeSet<u32>) {
+        self.excluded.gone = if gone.is_empty() { BTreeSet::new() } else { gone & &self.blocks() };
+    }
+
+    pub fn skip(&mut self, down: &Skipped<Ipv4Addr>) {
+        self.excluded.set_down(down, self.routes.addresses());
+    }
+
+    /// The table for the proxy, if the managers' table or the excluded backends have changed.
+    pub fn next(&mut self) -> Option<Arc<RouteTable>> {
+        if !std::mem::take(&mut self.has_news) && self.served == self.excluded {
+            return None;
+        }
+        self.served = self.excluded.clone();
+        let mut table = Arc::clone(&self.routes);
+        if !self.excluded.is_empty() {
+            let services = Arc::make_mut(&mut table).services.values_mut();
+            for (_, backends) in services.flat_map(|service| &mut Arc::make_mut(service).routes) {
+                self.excluded.remove_from(backends, |backend| *backend.address.ip());
+            }
+        }
+        Some(table)
     }
 }
 

@@ -28,6 +28,9 @@ use crate::shared::Shared;
 const MAX_THREADS: usize = 8;
 /// The pause after `accept` fails, e.g. for lack of file descriptors.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Time is counted in ticks, so that a pause of the whole process does not look like a worker thread that hangs.
+const WORKER_TICK: Duration = Duration::from_secs(1);
+const TICKS_FOR_HANG: u32 = 10;
 const DRAIN_POLL: Duration = Duration::from_millis(20);
 
 pub struct Config {
@@ -81,6 +84,7 @@ impl Proxy {
     }
 
     /// Serves until `drain` is cancelled. Returns when no connection is left after that, or after [`Limits::drain`].
+    /// Returns at once if a worker thread hangs, so that the supervisor starts a new proxy.
     pub async fn serve(self, listeners: Listeners, drain: CancellationToken) {
         let Self { shared, control, workers, stop_workers, log_writer } = self;
         tokio::select! {
@@ -88,6 +92,7 @@ impl Proxy {
             () = accept(listeners.https, Scheme::Https, &shared, &workers) => {}
             () = control.run(listeners.control) => {}
             () = drain.cancelled() => {}
+            () = until_hung(&workers) => return shared.log.warn(format_args!("a worker thread hangs; exiting")),
         }
         shared.draining.store(true, Ordering::Relaxed);
         let closed = async {
@@ -117,6 +122,21 @@ fn start_worker(thread: usize, shared: &Arc<Shared>, stop: &CancellationToken) -
     };
     std::thread::Builder::new().name(format!("ingress-{thread}")).spawn(move || runtime.block_on(work))?;
     Ok(handle)
+}
+
+/// The agent's probes reach only the least busy worker, and would miss a hang of another one.
+async fn until_hung(workers: &[Handle]) {
+    let mut probes: Vec<_> = workers.iter().map(|worker| (worker.spawn(async {}), 0)).collect();
+    while probes.iter().all(|(_, ticks)| *ticks < TICKS_FOR_HANG) {
+        sleep(WORKER_TICK).await;
+        for (worker, (probe, ticks)) in workers.iter().zip(&mut probes) {
+            if probe.is_finished() {
+                (*probe, *ticks) = (worker.spawn(async {}), 0);
+            } else {
+                *ticks += 1;
+            }
+        }
+    }
 }
 
 async fn accept(listener: TcpListener, scheme: Scheme, shared: &Arc<Shared>, workers: &[Handle]) {

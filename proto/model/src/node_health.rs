@@ -11,7 +11,7 @@ pub enum NodeCheck {
     Network,
     /// Other nodes reply through the tunnel.
     Tunnel,
-    /// The file systems of the agent, the volumes and the manager have space.
+    /// The file systems of the agent, the volumes and the manager have space and accept writes.
     Disk,
     /// The network and FUSE file systems of running tasks respond.
     Mounts,
@@ -23,10 +23,12 @@ pub enum NodeCheck {
     Raft,
     /// The log receivers of running tasks accept output.
     Logs,
+    /// The HTTP proxy responds, if the node runs one.
+    Proxy,
 }
 
 impl NodeCheck {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Runtime,
         Self::Network,
         Self::Tunnel,
@@ -36,6 +38,7 @@ impl NodeCheck {
         Self::Clock,
         Self::Raft,
         Self::Logs,
+        Self::Proxy,
     ];
 }
 
@@ -45,6 +48,8 @@ pub enum FaultScope {
     /// No task can start on the node, so the scheduler assigns none.
     NewTasks,
     Node,
+    /// The node serves requests badly, so its tasks get traffic only as a last resort.
+    Backends,
     /// Traffic to the node with this index.
     Peer(u16),
     Task(TaskId),

@@ -16,6 +16,7 @@ pub fn name(check: NodeCheck) -> &'static str {
         NodeCheck::Clock => "clock",
         NodeCheck::Raft => "raft",
         NodeCheck::Logs => "logs",
+        NodeCheck::Proxy => "proxy",
     }
 }
 

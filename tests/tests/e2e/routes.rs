@@ -158,13 +158,25 @@ fn a_new_leader_lets_requests_finish() {
 fn a_hung_proxy_is_replaced() {
     let cluster = start(Options { nodes: 1, ..Options::default() });
     run(&cluster, "service create --name web --stop-signal KILL --route shop.test:80 demo:1");
+    run(&cluster, "cluster update --health-port 8099");
+    let health_is = |expected: u16| {
+        for path in ["/80", "/443"] {
+            eventually(&format!("the health port answers {path} with {expected}"), || {
+                let status = swarm_tests::e2e::status(cluster.endpoint(1, 8099), path)?;
+                if status == expected { Ok(()) } else { Err(status.to_string()) }
+            });
+        }
+    };
     https(&cluster, 1);
+    health_is(200);
     let hung = proxy_pids(&cluster, 1);
     kill_process(Pid::from_raw(hung[0]).unwrap(), Signal::STOP).unwrap();
+    health_is(503);
     eventually("another proxy runs", || match proxy_pids(&cluster, 1) {
         new if new.len() == 1 && new != hung => Ok(()),
         other => Err(format!("{other:?}{}", cluster.logs())),
     });
     assert!(https(&cluster, 1).wait("/").contains("version=1"));
+    health_is(200);
     cluster.finish();
 }

@@ -31,7 +31,7 @@ pub(super) struct Backends {
 }
 
 impl AgentCore {
-    /// Tells the mesh and the networks which of their backends are down.
+    /// Tells the mesh, the routes and the networks which of their backends are down.
     pub(super) fn update_backends(&mut self, now: Timestamp) {
         if self.dialer.up().is_none() && self.network == Network::Open && !self.backends.is_polling {
             self.timers.set_if_unset(Timer::PollBackends, now + self.poll_interval(0));
@@ -57,7 +57,8 @@ impl AgentCore {
                 networks.insert(*backend, is_local);
             }
         }
-        self.mesh.skip(mesh);
+        self.mesh.skip(&mesh);
+        self.routes.skip(&mesh);
         self.networks.skip(networks);
     }
 
@@ -87,13 +88,18 @@ impl AgentCore {
         down
     }
 
+    /// The address blocks that a published port or a route leads to.
+    pub(super) fn backend_blocks(&self) -> BTreeSet<u32> {
+        &self.mesh.blocks() | &self.routes.blocks()
+    }
+
     /// Polls the nodes that have backends. With a manager, the tables are current and the reports are dropped.
     pub(super) fn poll_backends(&mut self) {
         let Some(place) = self.node.place.filter(|_| self.dialer.up().is_none()) else {
             self.backends.is_stale |= !std::mem::take(&mut self.backends.reports).is_empty();
             return;
         };
-        let blocks = self.mesh.blocks();
+        let blocks = self.backend_blocks();
         let has_block = |node: &u16| blocks.contains(&Cluster::block(own_address(place, *node)));
         let mut nodes: BTreeSet<u16> = self.mesh.nodes().keys().copied().filter(has_block).collect();
         nodes.extend(self.networks.serving_nodes());

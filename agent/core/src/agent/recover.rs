@@ -10,6 +10,7 @@ use swarm_model::{
 use super::AgentCore;
 use crate::exit_status::status_of;
 use crate::interface::{Exit, Found, Operation, Recovered, TaskRecord};
+use crate::port_watch::Stage;
 use crate::readiness::Readiness;
 use crate::restarts::may_restart;
 use crate::task::{Entry, Phase, failed, status};
@@ -44,6 +45,10 @@ impl AgentCore {
             self.tasks.insert(task, entry);
             self.resume(now, task);
         }
+        // A power cut can lose the record of a new task, because records are written without syncs.
+        let lost =
+            recovered.containers.iter().filter(|(_, it)| matches!(it, Found::Exited(Exit::Lost { .. })));
+        self.rebooted_strays = &lost.map(|(task, _)| *task).collect() & &recovered.before_reboot;
         self.strays = recovered.containers;
     }
 
@@ -75,7 +80,13 @@ impl AgentCore {
 
     /// Goes on with what a running container has to show.
     fn resume(&mut self, now: Timestamp, task: TaskId) {
-        let Some(entry) = self.tasks.get(&task).filter(|entry| entry.phase == Phase::Running) else { return };
+        let Some(entry) = self.tasks.get_mut(&task).filter(|it| it.phase == Phase::Running) else { return };
+        if entry.readiness.as_ref().is_none_or(|readiness| readiness.ready_since().is_some()) {
+            entry.ports.stage = Stage::Passed;
+        }
+        if entry.awaits_ports || !entry.assignment.watched_ports().is_empty() {
+            self.timers.set(Timer::Ports(task), now);
+        }
         let Some(readiness) = &entry.readiness else { return };
         if entry.stopping_since.is_some() && readiness.given_up().is_some() {
             // It was told to stop: no check says anything any more.
@@ -97,8 +108,9 @@ impl AgentCore {
         if is_running {
             self.operations.push(Operation::Adopt(Arc::clone(&record.assignment)));
         }
-        let entry = recovered_entry(&record, Some(found), false, now);
+        let entry = recovered_entry(&record, Some(found), self.rebooted_strays.contains(&task), now);
         self.tasks.insert(task, entry);
+        self.resume(now, task);
         self.changed(task);
     }
 
@@ -107,6 +119,7 @@ impl AgentCore {
         self.strays.iter().map(move |(task, found)| {
             let status = match found {
                 Found::Running { pid, since } => running(*pid, *since),
+                Found::Exited(_) if self.rebooted_strays.contains(task) => lost_to_reboot(false, now),
                 Found::Exited(exit) => status_of(exit, false, &Limits::default(), now),
             };
             (*task, status)
@@ -135,6 +148,12 @@ fn as_far_as(readiness: &Readiness, pid: u32, since: Timestamp) -> TaskStatus {
     TaskStatus { pid: Some(pid), health, message, ..status(state, at) }
 }
 
+/// The managers blame no update for a task that shuts down unasked.
+fn lost_to_reboot(asked: bool, now: Timestamp) -> TaskStatus {
+    let error = if asked { String::new() } else { "the host was rebooted".to_owned() };
+    TaskStatus { error, ..status(TaskState::Shutdown, now) }
+}
+
 fn is_done(assignment: &Assignment, found: Option<&Found>) -> bool {
     let once = assignment.spec.restart.condition == RestartCondition::None;
     once && matches!(found, Some(Found::Exited(Exit::Code { code: 0, .. })))
@@ -151,21 +170,24 @@ fn recovered_entry(record: &TaskRecord, found: Option<Found>, rebooted: bool, no
     let ended = |status: TaskStatus| Entry::found(record, status, Phase::Ended);
     match found {
         Some(Found::Running { pid, since }) => {
-            let status = match &record.readiness {
+            let mut status = match &record.readiness {
                 Some(readiness) => as_far_as(readiness, pid, since),
                 None => running(pid, since),
             };
+            if record.awaits_ports {
+                status.state = TaskState::Starting;
+            }
             Entry { started_at: Some(since), ..Entry::found(record, status, Phase::Running) }
         }
         // Whatever ended it before the host went down: had it been the task's own end, an agent would have noted it. But what
         // is to run once, and says that it is done, does not run again.
         Some(Found::Exited(_)) | None
             if rebooted
-                && assignment.desired >= DesiredState::Running
+                // The record may be older than the container.
+                && (assignment.desired >= DesiredState::Running || found.is_some())
                 && !is_done(assignment, found.as_ref()) =>
         {
-            let error = if asked { String::new() } else { "the host was rebooted".to_owned() };
-            ended(TaskStatus { error, ..status(TaskState::Shutdown, now) })
+            ended(lost_to_reboot(asked, now))
         }
         Some(Found::Exited(exit)) => {
             let given_up = record.readiness.as_ref().and_then(|readiness| readiness.given_up());

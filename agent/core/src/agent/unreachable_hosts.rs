@@ -36,7 +36,7 @@ impl AgentCore {
     /// Those that serve anything.
     pub(super) fn ask_hosts(&mut self) {
         let (Some(place), false) = (self.node.place, self.hosts.is_asking) else { return };
-        let (serving, sharing) = (self.mesh.blocks(), self.networks.serving_nodes());
+        let (serving, sharing) = (self.backend_blocks(), self.networks.serving_nodes());
         // The networks are stored on disk, but the mesh is unknown until a manager sends it.
         let stored = sharing.iter().filter(|_| self.mesh.nodes().is_empty());
         let nodes = self.mesh.nodes().keys().chain(stored).filter(|index| **index != place.index);
@@ -48,6 +48,7 @@ impl AgentCore {
         if asked.is_empty() {
             self.hosts.unanswered.clear();
             self.networks.leave_out(BTreeSet::new());
+            self.routes.leave_out(&BTreeSet::new());
             return self.mesh.leave_out(BTreeSet::new());
         }
         self.hosts.is_asking = true;
@@ -66,7 +67,9 @@ impl AgentCore {
         let gone: BTreeSet<u16> = gone.map(|(index, _)| *index).collect();
         if let Some(place) = self.node.place {
             let block = |index: &u16| Cluster::block(own_address(place, *index));
-            self.mesh.leave_out(gone.iter().map(block).collect());
+            let blocks = gone.iter().map(block).collect();
+            self.routes.leave_out(&blocks);
+            self.mesh.leave_out(blocks);
         }
         self.networks.leave_out(gone);
         let newly = self.hosts.unanswered.iter().filter(|(_, times)| **times == PATIENCE);

@@ -5,27 +5,18 @@
 //! the whole disk that it may matter, and takes a tenth of one CPU's time at most.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
 use swarm_agent_core::Event;
 use swarm_image::Room;
 use swarm_model::TaskId;
 use swarm_runtime::Written;
-use tokio::task::JoinHandle;
 
 use super::{Local, containers};
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Between two trials whether the disk can be written to, which cost it something.
-const TRY_EVERY: Duration = Duration::from_secs(5);
-/// A trial that takes longer counts as a disk that hangs.
-const TRIAL_LIMIT: Duration = Duration::from_secs(20);
 /// The pause after counting is so many times as long as that took.
 const REST: u32 = 9;
 /// Counting within one look ends at the first container after this time.
@@ -40,10 +31,9 @@ const STEP_PART: u64 = 16;
 /// Tells the core whenever the disk becomes nearly full or cannot be written to, and when it can be used again.
 pub(super) async fn watch_room(node: Arc<Local>) {
     let mut told = None;
-    let mut trial = Trial::default();
     loop {
         let shortage = Room::of(&node.config.directory).ok().and_then(|room| room.shortage());
-        let shortage = shortage.or(trial.failure(&node.config.directory).await);
+        let shortage = shortage.or_else(|| node.host_state.lock().disk_error.clone());
         // The figures in it change all the time.
         if shortage.is_some() != told.is_some() {
             if let Some(shortage) = &shortage {
@@ -55,44 +45,6 @@ pub(super) async fn watch_room(node: Arc<Local>) {
         if !node.rest(LOOK_EVERY).await {
             return;
         }
-    }
-}
-
-/// Whether a file can be made: a disk that had an error may be there to be read alone.
-#[derive(Debug, Default)]
-struct Trial {
-    /// One that got no answer yet. It cannot be ended.
-    under_way: Option<JoinHandle<io::Result<()>>>,
-    last: Option<(Instant, Option<String>)>,
-}
-
-impl Trial {
-    async fn failure(&mut self, directory: &Path) -> Option<String> {
-        if let Some((_, failure)) = self.last.as_ref().filter(|(at, _)| at.elapsed() < TRY_EVERY) {
-            return failure.clone();
-        }
-        let directory = directory.to_owned();
-        let write = || tokio::task::spawn_blocking(move || make_file(&directory));
-        let under_way = self.under_way.get_or_insert_with(write);
-        let failure = match tokio::time::timeout(TRIAL_LIMIT, &mut *under_way).await {
-            Ok(result) => {
-                self.under_way = None;
-                let result = result.unwrap_or_else(|error| Err(io::Error::other(error)));
-                result.err().map(|error| format!("cannot write to the node's disk: {error}"))
-            }
-            Err(_) => Some("the node's disk is not responding".to_owned()),
-        };
-        self.last = Some((Instant::now(), failure.clone()));
-        failure
-    }
-}
-
-/// One without a name, so that nothing is left of it. Not every file system has such files.
-fn make_file(directory: &Path) -> io::Result<()> {
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    match rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR) {
-        Ok(_) | Err(Errno::OPNOTSUPP | Errno::ISDIR) => Ok(()),
-        Err(error) => Err(error.into()),
     }
 }
 

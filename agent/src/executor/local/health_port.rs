@@ -1,4 +1,4 @@
-//! Load balancers in front of the cluster ask each node over HTTP which published ports it serves: `GET /80`, `GET /53/udp`.
+//! Load balancers in front of the cluster ask each node over HTTP which published ports and route ports it serves: `GET /80`, `GET /53/udp`.
 //!
 //! The answer is what the kernel does with a connection, so it holds without a manager, too. A balancer that is told 503 sends its
 //! clients to another node.
@@ -14,7 +14,7 @@ use hyper::{Request, Response, StatusCode, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use swarm_agent_core::BalancerPort;
-use swarm_model::Protocol;
+use swarm_model::{Protocol, Route};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
@@ -113,9 +113,21 @@ fn state(node: &Local, goes: bool, path: &str) -> (StatusCode, String) {
         return (StatusCode::SERVICE_UNAVAILABLE, "this node's network is not initialized".to_owned());
     };
     match network.backends_of(port) {
-        None => (StatusCode::SERVICE_UNAVAILABLE, "the port is not published on this node".to_owned()),
+        None => {
+            let (status, text) = of_proxy(node, port);
+            (status, text.to_owned())
+        }
         Some(0) => (StatusCode::SERVICE_UNAVAILABLE, "no healthy tasks for this port".to_owned()),
         Some(tasks) => (StatusCode::OK, format!("tasks: {tasks}")),
+    }
+}
+
+fn of_proxy(node: &Local, port: (Protocol, u16)) -> (StatusCode, &'static str) {
+    let is_proxy_port = Route::PORTS.iter().any(|it| (it.protocol, it.published) == port);
+    match node.host_state.lock().serves_routes().filter(|_| is_proxy_port) {
+        None => (StatusCode::SERVICE_UNAVAILABLE, "the port is not published on this node"),
+        Some(false) => (StatusCode::SERVICE_UNAVAILABLE, "the HTTP proxy is not serving on this node"),
+        Some(true) => (StatusCode::OK, "the HTTP proxy is serving"),
     }
 }
 

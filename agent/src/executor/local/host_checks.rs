@@ -23,9 +23,43 @@ pub(super) struct HostState {
     pub open_error: Option<String>,
     pub mesh_error: Option<String>,
     pub proxy_error: Option<String>,
+    pub proxy: ProxyState,
+    /// This daemon has started the proxy, and has not directed ports 80 and 443 to it yet.
+    pub is_proxy_unpublished: bool,
+    /// Why writes to the node's disk fail.
+    pub disk_error: Option<String>,
+}
+
+/// The result of probing the HTTP proxy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ProxyState {
+    /// No proxy is needed, or none has responded yet.
+    #[default]
+    Absent,
+    Responding,
+    /// Lasts until the proxy or its replacement responds.
+    Hung,
 }
 
 impl HostState {
+    pub fn backend_faults(&self) -> Vec<NodeFault> {
+        let proxy = (self.proxy == ProxyState::Hung).then(|| {
+            (
+                NodeCheck::Proxy,
+                "the HTTP proxy does not respond on ports 80 and 443; swarmd will restart it".to_owned(),
+            )
+        });
+        let faults = self.disk_error.clone().map(|error| (NodeCheck::Disk, error)).into_iter().chain(proxy);
+        faults.map(|(check, detail)| NodeFault { check, scope: FaultScope::Backends, detail }).collect()
+    }
+
+    /// Whether clients of this node's ports 80 and 443 reach a proxy that responds. `None` if the node has no routes.
+    pub fn serves_routes(&self) -> Option<bool> {
+        let has_error = self.proxy_error.is_some();
+        (has_error || self.proxy != ProxyState::Absent)
+            .then(|| self.proxy == ProxyState::Responding && !has_error && !self.is_proxy_unpublished)
+    }
+
     pub fn note_start_error(&mut self, error: &StartError) {
         self.is_runtime_suspect |= may_be_host_fault(error);
     }

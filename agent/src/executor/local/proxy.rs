@@ -3,11 +3,13 @@
 //! The proxy has a network namespace like a task's, and ports 80 and 443 lead there as host ports. Its supervisor holds
 //! the namespace, so requests are served while no daemon runs.
 
+mod liveness;
 mod messages;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -22,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::Local;
+use super::host_checks::ProxyState;
 use crate::error_text::chain;
 use crate::manager_connections::Managers;
 
@@ -80,28 +83,39 @@ impl Keeper {
             if self.wanted.borrow().is_some() {
                 self.on_network(stop).await?;
             }
+            self.node.host_state.lock().proxy = ProxyState::Absent;
             self.set_fault(None);
             self.acknowledge_without_proxy();
             return self.wanted.changed().await.map_err(|error| error.to_string());
         }
         let netns = self.on_network(start).await?;
-        if !self.is_upgraded {
-            match self.upgrade(&netns).await {
-                Ok(()) => self.is_upgraded = true,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot upgrade the HTTP proxy; the previous version keeps serving routes")
-                }
-            }
-        }
-        let stream = connect(&netns, CONTROL_SOCKET)
-            .map_err(|error| format!("cannot connect to the proxy: {error}"))?;
-        match self.exchange(stream).await? {
+        let (node, reports) = (Arc::clone(&self.node), AtomicU64::new(0));
+        let ended = tokio::select! {
+            ended = self.control(&netns, &reports) => ended?,
+            () = liveness::until_hung(&node, &netns, &reports) => End::Hung,
+        };
+        match ended {
             End::Unused => self.on_network(stop).await,
             End::Closed => Err("the proxy exited unexpectedly".to_owned()),
             End::Hung => {
                 end(&self.node).and(Err("the proxy stopped responding and is being restarted".to_owned()))
             }
         }
+    }
+
+    /// Upgrades the proxy if necessary, and configures it until the connection ends.
+    async fn control(&mut self, netns: &OwnedFd, reports: &AtomicU64) -> Result<End, String> {
+        if !self.is_upgraded {
+            match self.upgrade(netns).await {
+                Ok(()) => self.is_upgraded = true,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot upgrade the HTTP proxy; the previous version keeps serving routes")
+                }
+            }
+        }
+        let stream = connect(netns, CONTROL_SOCKET)
+            .map_err(|error| format!("cannot connect to the proxy: {error}"))?;
+        self.exchange(stream, reports).await
     }
 
     async fn upgrade(&self, netns: &OwnedFd) -> std::io::Result<()> {
@@ -112,8 +126,8 @@ impl Keeper {
         if error.is_empty() { Ok(()) } else { Err(std::io::Error::other(error)) }
     }
 
-    /// Sends each new table to the proxy, and its reports to the leader.
-    async fn exchange(&mut self, stream: UnixStream) -> Result<End, String> {
+    /// Sends each new table to the proxy, and its reports to the leader. `count` counts the periodic reports.
+    async fn exchange(&mut self, stream: UnixStream, count: &AtomicU64) -> Result<End, String> {
         let (reader, mut writer) = stream.into_split();
         let reports = futures_util::stream::unfold(reader, |mut reader| async {
             Some((timeout(SILENCE_LIMIT, protocol::read::<Report>(&mut reader)).await, reader))
@@ -138,8 +152,11 @@ impl Keeper {
                     Err(_) => return Ok(End::Hung),
                     Ok(Err(_)) => return Ok(End::Closed),
                     Ok(Ok(Report::Traffic(routes))) => {
+                        count.fetch_add(1, Ordering::Relaxed);
                         self.managers.set_traffic(messages::traffic(routes));
-                        if !is_published && sent.is_some() {
+                        // A proxy of an earlier daemon has a table of its own.
+                        let has_table = sent.is_some() || !self.node.host_state.lock().is_proxy_unpublished;
+                        if !is_published && has_table {
                             is_published = self.publish().await;
                         }
                     }
@@ -174,6 +191,7 @@ impl Keeper {
         let result =
             self.on_network(move |_, network| network.set_host_ports(NAME, &ports).map_err(explain)).await;
         self.set_fault(result.as_ref().err().cloned());
+        self.node.host_state.lock().is_proxy_unpublished &= result.is_err();
         result.is_ok()
     }
 
@@ -224,6 +242,7 @@ fn start(node: &Local, network: &NodeNetwork) -> Result<OwnedFd, String> {
         }
     };
     if node.runtime.holder(Held::Proxy).is_none() {
+        node.host_state.lock().is_proxy_unpublished = true;
         let logs = node.config.directory.join("proxy");
         let arguments = [swarm_ingress::ARGUMENT.as_ref(), logs.as_os_str()];
         let started = node.runtime.hold(Held::Proxy, netns.as_fd(), &arguments);

@@ -18,7 +18,7 @@ use crate::state_store::Stored;
 
 /// Reads the records and finds the containers; those that run are watched from now on.
 pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
-    let stored = node.state.load()?;
+    let mut stored = node.state.load()?;
     node.log_forwarding.recover();
     let mut containers = BTreeMap::new();
     for found in node.runtime.adopt()? {
@@ -35,6 +35,9 @@ pub(super) fn recover(node: &Arc<Local>) -> Result<Recovered, OpenLocalError> {
             continue;
         };
         let record = stored.tasks.iter().find(|record| record.assignment.task == task);
+        if record.is_none() && !node.runtime.started_in_this_boot(&found.id) {
+            stored.before_reboot.insert(task);
+        }
         let restartable = record.filter(|it| it.ended.is_none() && may_restart(&it.assignment));
         let state = match found.state {
             FoundState::Exited(record) => {

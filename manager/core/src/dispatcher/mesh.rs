@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use swarm_model::{
     Cluster, Encryption, HostPort, MAX_BACKENDS, ManagerMessage, MeshDelta, NodeId, PortMode, PortPolicy,
-    PortSpec, Protocol, ServiceId, SessionAffinity, TableVersion, Timestamp, TunnelKey,
+    PortSpec, Protocol, ServiceId, SessionAffinity, TableVersion, Timestamp, Traffic, TunnelKey,
 };
 
 use super::versioned_table::{Recipient, Table};
@@ -34,6 +34,15 @@ struct Port {
     policy: PortPolicy,
     host_ips: Vec<IpAddr>,
     backends: BTreeSet<SocketAddrV4>,
+    /// The backends that use another port than `target`: see [`super::ingress_ports`].
+    other_targets: BTreeMap<Ipv4Addr, u16>,
+}
+
+impl Port {
+    fn addresses(&self) -> Vec<SocketAddrV4> {
+        let target = |ip| self.other_targets.get(ip).copied().unwrap_or(self.target);
+        self.backends.iter().map(|backend| SocketAddrV4::new(*backend.ip(), target(backend.ip()))).collect()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +64,8 @@ pub(crate) struct Mesh {
     encryption: Encryption,
     /// Blocks of nodes whose hosts do not answer: their backends get no new connections.
     suspended: BTreeSet<u32>,
+    /// Blocks of faulty nodes: their backends get connections only if no other healthy backend exists.
+    avoided: BTreeSet<u32>,
     /// Addresses of tasks that say that they are not healthy: no new connections either.
     unhealthy: BTreeSet<Ipv4Addr>,
     /// The last sessions of agents that would open a port with host addresses at all addresses.
@@ -76,6 +87,7 @@ impl Mesh {
             health_port: 0,
             encryption: Encryption::default(),
             suspended: BTreeSet::new(),
+            avoided: BTreeSet::new(),
             unhealthy: BTreeSet::new(),
             old_sessions: BTreeMap::new(),
             open: false,
@@ -137,7 +149,7 @@ impl Mesh {
             let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, target)).collect();
             let policy = PortPolicy { traffic: port.traffic, affinity };
             let host_ips = port.host_ips.clone();
-            self.ports.insert(number, Port { service: Some(service), target, policy, host_ips, backends });
+            self.ports.insert(number, Port { service: Some(service), target, policy, host_ips, backends, ..Port::default() });
             self.services.entry(service).or_default().push(number);
             self.table.mark(row(number));
         }
@@ -159,7 +171,27 @@ impl Mesh {
 
     pub fn remove_backend(&mut self, service: ServiceId, address: Ipv4Addr) {
         self.unhealthy.remove(&address);
-        self.change(service, |port| port.backends.remove(&SocketAddrV4::new(address, port.target)));
+        self.change(service, |port| {
+            port.other_targets.remove(&address);
+            port.backends.remove(&SocketAddrV4::new(address, port.target))
+        });
+    }
+
+    /// The published ports as the backend at `address` has them.
+    pub fn set_targets(&mut self, address: Ipv4Addr, ports: impl Iterator<Item = PortSpec>) {
+        for spec in ports {
+            let Some(published) = spec.published else { continue };
+            let number = HostPort { protocol: spec.protocol, published };
+            let Some(port) = self.ports.get_mut(&number) else { continue };
+            let target = Some(spec.backend_port()).filter(|target| *target != port.target);
+            let before = match target {
+                Some(target) => port.other_targets.insert(address, target),
+                None => port.other_targets.remove(&address),
+            };
+            if before != target {
+                self.table.mark(row(number));
+            }
+        }
     }
 
     /// What its health checks say of a task in the mesh. Answers whether that is news.
@@ -191,26 +223,52 @@ impl Mesh {
         } else {
             self.suspended.remove(&node);
         }
-        let there = |port: &Port| port.backends.iter().any(|backend| Cluster::block(*backend.ip()) == node);
-        for (number, _) in self.ports.iter().filter(|(_, port)| there(port)) {
-            self.table.mark(row(*number));
-        }
+        self.mark_blocks(&[node].into());
         true
     }
 
-    /// Where connections may go: to the healthy, else to whose host answers, else to any. A task that fails its checks may still
-    /// serve some, and where no other is left, sending them there is no worse than refusing them. `address_of`: the gateway
-    /// network's, which every task has.
-    pub fn offered<T: Clone>(&self, backends: Vec<T>, address_of: impl Fn(&T) -> Ipv4Addr) -> Vec<T> {
-        let answers = |backend: &&T| !self.suspended.contains(&Cluster::block(address_of(backend)));
-        let answering: Vec<T> = backends.iter().filter(answers).cloned().collect();
-        let is_healthy = |backend: &&T| !self.unhealthy.contains(&address_of(backend));
-        let healthy: Vec<T> = answering.iter().filter(is_healthy).cloned().collect();
-        let mut offered = match (healthy.is_empty(), answering.is_empty()) {
-            (false, _) => healthy,
-            (true, false) => answering,
-            (true, true) => backends,
+    pub fn avoids(&self, block: u32) -> bool {
+        self.avoided.contains(&block)
+    }
+
+    /// Sets the address blocks of the faulty nodes.
+    pub fn avoid(&mut self, blocks: BTreeSet<u32>) {
+        let changed = &self.avoided ^ &blocks;
+        self.avoided = blocks;
+        if !changed.is_empty() {
+            self.mark_blocks(&changed);
+        }
+    }
+
+    fn mark_blocks(&mut self, blocks: &BTreeSet<u32>) {
+        let there = |port: &Port| port.backends.iter().any(|it| blocks.contains(&Cluster::block(*it.ip())));
+        for (number, _) in self.ports.iter().filter(|(_, port)| there(port)) {
+            self.table.mark(row(*number));
+        }
+    }
+
+    /// The backends that get connections. Each preference applies only if a backend meets it, because a doubtful backend is
+    /// no worse than a refused connection. In order: the host responds, the task is healthy, the node is not faulty.
+    /// `address_of` returns the gateway address, which every task has.
+    pub fn offered<T>(&self, backends: Vec<T>, address_of: impl Fn(&T) -> Ipv4Addr) -> Vec<T> {
+        self.offered_for(Traffic::Cluster, backends, address_of)
+    }
+
+    fn offered_for<T>(
+        &self,
+        traffic: Traffic,
+        mut offered: Vec<T>,
+        address_of: impl Fn(&T) -> Ipv4Addr,
+    ) -> Vec<T> {
+        let mut prefer = |is_preferred: &dyn Fn(Ipv4Addr) -> bool| {
+            if offered.iter().any(|it| is_preferred(address_of(it))) {
+                offered.retain(|it| is_preferred(address_of(it)));
+            }
         };
+        prefer(&|address| !self.suspended.contains(&Cluster::block(address)));
+        prefer(&|address| !self.unhealthy.contains(&address));
+        // With local-only traffic, the other nodes' backends are no alternative.
+        prefer(&|address| traffic == Traffic::LocalOnly || !self.avoids(Cluster::block(address)));
         // No service asks for more, but an update adds some for a while. Nodes would refuse the whole table.
         offered.truncate(MAX_BACKENDS);
         offered
@@ -358,8 +416,11 @@ impl Mesh {
             }
             Row::Port(protocol, published) => {
                 let port = self.ports.get(&HostPort { protocol, published });
-                let offered =
-                    |port: &Port| self.offered(port.backends.iter().copied().collect(), |it| *it.ip());
+                let offered = |port: &Port| {
+                    self.offered_for(port.policy.traffic, port.addresses(), |it| {
+                        *it.ip()
+                    })
+                };
                 delta.ports.insert((protocol, published), port.map(offered));
                 let policy = port.map(|port| port.policy).filter(|policy| *policy != PortPolicy::default());
                 delta.policies.extend(policy.map(|policy| ((protocol, published), policy)));

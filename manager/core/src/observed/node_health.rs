@@ -88,7 +88,7 @@ impl ObservedState {
         self.facts.get(&node)?.health.as_ref().filter(|_| self.is_responsive(node))
     }
 
-    fn is_responsive(&self, node: NodeId) -> bool {
+    pub fn is_responsive(&self, node: NodeId) -> bool {
         self.fleet.state(node) == NodeState::Ready
             && self.fleet.silence(node) == Silence::Nothing
             && self.fleet.session(node).is_some()

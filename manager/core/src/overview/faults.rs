@@ -1,8 +1,11 @@
 //! Problems from the health checks of nodes. Faults with a common cause become one problem.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use swarm_model::{ClusterEncryption, FaultScope, Node, NodeCheck, NodeFault, NodeId, Timestamp};
+use swarm_model::{
+    ClusterEncryption, FaultScope, Node, NodeCheck, NodeFault, NodeId, ServiceId, Task, Timestamp,
+};
 
 use super::nodes;
 use super::view::{NodeGlance, Problem, Remedy, Subject};
@@ -24,6 +27,7 @@ pub(super) fn problems(view: &LeaderView<'_>, glances: &[NodeGlance], now: Times
     let faults: Vec<Located<'_>> = faults.collect();
     let mut problems: Vec<Problem> = glances.iter().filter_map(stale).collect();
     problems.extend(of_nodes(&faults, now));
+    problems.extend(of_backends(view, &faults, now));
     problems.extend(tunnels(view, &faults, now));
     problems.extend(of_tasks(view, &faults, now));
     problems
@@ -73,7 +77,7 @@ fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
             NodeCheck::Logs => ("logs are not forwarded", "journalctl -u swarmd"),
             NodeCheck::Disk => ("disk is nearly full", "df -h"),
             NodeCheck::Network | NodeCheck::Tunnel => ("network is broken", "swarmctl cluster doctor"),
-            NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports => {
+            NodeCheck::Runtime | NodeCheck::Mounts | NodeCheck::Ports | NodeCheck::Proxy => {
                 ("check fails", "swarmctl cluster doctor")
             }
         };
@@ -87,6 +91,39 @@ fn of_nodes(faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
         add_other(problem, nodes::subject(node));
     }
     problems.into_values().collect()
+}
+
+/// A failing disk also names the services that have no task on a working disk.
+fn of_backends(view: &LeaderView<'_>, faults: &[Located<'_>], now: Timestamp) -> Vec<Problem> {
+    let faults = faults.iter().filter(|(_, fault, _)| fault.scope == FaultScope::Backends);
+    let failing_disks: BTreeSet<NodeId> = faults
+        .clone()
+        .filter(|(_, fault, _)| fault.check == NodeCheck::Disk)
+        .map(|(node, ..)| node.id)
+        .collect();
+    let serves = |task: &&Arc<Task>| view.observed.serving.contains(task.id);
+    let is_stranded = |service: &ServiceId| {
+        let mut nodes = view.store.tasks_of_service(*service).filter(serves).filter_map(|task| task.node);
+        nodes.all(|node| failing_disks.contains(&node))
+    };
+    let describe = |(node, fault, message): &Located<'_>| {
+        let is_disk = fault.check == NodeCheck::Disk;
+        let (state, command) = match fault.check {
+            NodeCheck::Disk => ("disk fails writes", "journalctl -k -n 20"),
+            NodeCheck::Proxy => ("proxy is not responding", "journalctl -u swarmd"),
+            _ => ("check fails", "swarmctl cluster doctor"),
+        };
+        let mut problem =
+            problem(format!("{state} {}", node.id), nodes::subject(node), state, now, (*message).to_owned());
+        problem.remedies.push(Remedy::on(&wording::node_name(node), command));
+        let tasks = view.store.tasks_on_node(node.id).filter(|task| is_disk && serves(task));
+        let services: BTreeSet<ServiceId> = tasks.map(|task| task.service).collect();
+        for service in services.into_iter().filter(is_stranded).filter_map(|id| view.store.service(id)) {
+            add_other(&mut problem, Subject::service(service.id, &service.spec.name));
+        }
+        problem
+    };
+    faults.map(describe).collect()
 }
 
 /// The node with the most broken tunnels is the likely cause of them.

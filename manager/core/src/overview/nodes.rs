@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use swarm_model::{AbsenceCause, Availability, Node, NodeState, ObjectKind, Timestamp};
+use swarm_model::{
+    AbsenceCause, Availability, FaultScope, Node, NodeCheck, NodeFault, NodeState, ObjectKind, Timestamp,
+};
 
 use super::recent_changes::Changes;
 use super::view::{NodeGlance, Problem, Remedy, Subject, UnderWay};
@@ -84,6 +86,11 @@ pub(super) fn problem(
             fleet.session(node.id)?;
             let examine = vec![Remedy::on(&name, "swarmctl cluster doctor")];
             let is_warning = !fleet.cannot_start(node.id);
+            // A failing disk is a problem of its own.
+            let is_disk = |it: &NodeFault| (it.check, it.scope) == (NodeCheck::Disk, FaultScope::Backends);
+            if is_warning && view.observed.reported_faults(node.id).iter().any(is_disk) {
+                return None;
+            }
             Some(Problem { is_warning, ..new("gets no new tasks", now, message, examine) })
         }
         NodeState::Ready => {

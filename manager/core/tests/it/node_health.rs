@@ -1,9 +1,13 @@
 //! What the leader makes of the health reports of nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_manager_core::api::{Problem, RemoveNode};
-use swarm_model::{AgentMessage, Constraint, Departure, FaultScope, HealthReport, NodeCheck, NodeFault};
+use swarm_manager_core::api::{CreateNetwork, Problem, RemoveNode};
+use swarm_model::{
+    AgentMessage, Constraint, Departure, FaultScope, HealthReport, NetworkSpec, NodeCheck, NodeFault,
+    PortMode, TaskState,
+};
 
 use crate::lifecycle::create;
 use crate::overview::{check, overview};
@@ -133,4 +137,121 @@ fn rejoining_comes_before_abandoning_the_data_of_a_removed_node() {
     let problems = overview(&mut world).problems.clone();
     let commands: Vec<&str> = problems[0].remedies.iter().map(|remedy| remedy.command.as_str()).collect();
     assert_eq!(commands, ["swarmctl cluster join-token worker", "swarmctl service relocate db --slot 1"]);
+}
+
+/// Each agent runs a replica of a service with a published port, a route and a service address.
+fn serving(seed: u64, managers: usize, agents: usize) -> World {
+    let mut world = World::with_agents(seed, managers, agents);
+    world.command(CreateNetwork(NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() })).unwrap();
+    let mut spec = specs::routed("web", u32::try_from(agents).unwrap(), "/");
+    spec.ports.push(specs::port(Some(8080), PortMode::Ingress));
+    spec.task.container.networks.insert("app".to_owned(), BTreeSet::new());
+    create(&mut world, &spec);
+    world.wait_running("web", agents);
+    world.run_for(Duration::from_secs(11));
+    world
+}
+
+/// The agents whose replicas get traffic. The published port, the route and the service address must agree on all agents.
+fn targets(world: &mut World) -> Vec<usize> {
+    let running = world.running("web");
+    let mut found = BTreeSet::<Vec<usize>>::new();
+    for agent in &world.agents {
+        let routes = agent.routes.values().flat_map(|it| &it.routes).flat_map(|(_, backends)| backends);
+        let services = agent.networks.values().flat_map(|it| it.services.values());
+        let tables: [BTreeSet<_>; 3] = [
+            agent.mesh.values().flatten().map(|it| *it.ip()).collect(),
+            routes.map(|it| *it.address.ip()).collect(),
+            services.flat_map(|it| it.backends.iter().copied()).collect(),
+        ];
+        for table in tables {
+            let is_listed = |task: &swarm_model::Task| {
+                task.address.iter().chain(task.networks.values()).any(|it| table.contains(it))
+            };
+            let gets_traffic = |index: &usize| {
+                running
+                    .iter()
+                    .any(|it| it.task.node == Some(world.agents[*index].node) && is_listed(&it.task))
+            };
+            found.insert((0..world.agents.len()).filter(gets_traffic).collect());
+        }
+    }
+    assert_eq!(found.len(), 1, "{found:?}");
+    found.pop_first().unwrap()
+}
+
+/// Lets every agent report what it would find if these agents had the fault.
+fn report_faulty(world: &mut World, check: NodeCheck, faulty: &[usize]) {
+    let nodes = world.nodes();
+    let index =
+        |agent: usize| nodes.iter().find(|it| it.node.id == specs::node_id(agent)).unwrap().node.index;
+    for agent in 0..world.agents.len() {
+        let lossy = |peer: &usize| *peer != agent && (faulty.contains(peer) || faulty.contains(&agent));
+        let scopes: Vec<FaultScope> = match check {
+            NodeCheck::Tunnel => {
+                (0..world.agents.len()).filter(lossy).map(|peer| FaultScope::Peer(index(peer))).collect()
+            }
+            _ => faulty.contains(&agent).then_some(FaultScope::Backends).into_iter().collect(),
+        };
+        let faults =
+            scopes.into_iter().map(|scope| NodeFault { check, scope, detail: "it broke".to_owned() });
+        world.say(agent, AgentMessage::Health(HealthReport { faults: faults.collect(), clock: world.now }));
+    }
+    world.run_for(Duration::from_secs(2));
+}
+
+#[test]
+fn faulty_nodes_are_a_problem_and_get_no_traffic_unless_most_nodes_are_faulty() {
+    let all = [0, 1, 2, 3];
+    let cases: [(&[usize], &[usize]); 4] =
+        [(&[1], &[0, 2, 3]), (&[0, 3], &[1, 2]), (&[0, 1, 2], &all), (&all, &all)];
+    let mut world = serving(8, 1, 4);
+    for check in [NodeCheck::Disk, NodeCheck::Proxy, NodeCheck::Tunnel] {
+        for (faulty, expected) in cases {
+            report_faulty(&mut world, check, faulty);
+            assert_eq!(targets(&mut world), expected, "{check:?} on {faulty:?}");
+            assert!(overview(&mut world).problems.iter().any(|it| !it.is_warning), "{check:?} on {faulty:?}");
+            report_faulty(&mut world, check, &[]);
+            assert_eq!(targets(&mut world), expected, "an intermittent fault must not move traffic back");
+            assert_eq!(overview(&mut world).problems, []);
+            world.run_for(Duration::from_secs(10));
+            assert_eq!(targets(&mut world), all);
+        }
+    }
+}
+
+#[test]
+fn the_only_replica_keeps_its_traffic_on_a_faulty_node_and_is_not_called_normal() {
+    let mut world = serving(9, 1, 3);
+    let spec =
+        world.query(swarm_manager_core::api::GetService("web".to_owned())).unwrap().service.spec.clone();
+    crate::lifecycle::update(&mut world, "web", specs::with_replicas(&spec, 1));
+    world.wait_running("web", 1);
+    world.run_for(Duration::from_secs(5));
+    let node = world.running("web")[0].task.node;
+    let agent = world.agents.iter().position(|it| Some(it.node) == node).unwrap();
+    report_faulty(&mut world, NodeCheck::Disk, &[agent]);
+    assert!(world.agents.iter().all(|it| it.backends().len() == 1));
+    let overview = overview(&mut world);
+    assert_eq!(overview.problems[0].state, "disk fails writes");
+    assert!(!overview.detail.contains("normally"), "{}", overview.detail);
+}
+
+#[test]
+fn a_task_that_its_rebooted_node_no_longer_knows_fails_no_update() {
+    let mut world = World::with_agents(10, 1, 1);
+    let spec = specs::service("web", 1);
+    create(&mut world, &spec);
+    world.wait_running("web", 1);
+    crate::lifecycle::update(&mut world, "web", specs::with_image(&spec, "2"));
+    world.run_until("the new version runs", |world| {
+        world.running("web").iter().any(|it| it.task.revision == 2)
+    });
+    world.vanish(0);
+    world.revive(0);
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.running("web").iter().map(|it| it.task.revision).collect::<Vec<_>>(), [2]);
+    let outcomes: Vec<_> = world.tasks("web").iter().filter_map(|it| it.task.outcome.clone()).collect();
+    assert!(outcomes.iter().all(|it| it.state != TaskState::Failed), "{outcomes:?}");
+    assert!(outcomes.iter().any(|it| it.reason.contains("rebooted")), "{outcomes:?}");
 }

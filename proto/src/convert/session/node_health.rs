@@ -19,6 +19,7 @@ impl From<NodeCheck> for wire::NodeCheck {
             NodeCheck::Clock => Self::Clock,
             NodeCheck::Raft => Self::Raft,
             NodeCheck::Logs => Self::Logs,
+            NodeCheck::Proxy => Self::Proxy,
         }
     }
 }
@@ -36,7 +37,8 @@ fn fault(fault: &Fault) -> Result<NodeFault, ConvertError> {
     let known = NodeCheck::ALL.into_iter().find(|check| wire::NodeCheck::from(*check) == fault.check());
     let scope = match &fault.scope {
         Some(Scope::NewTasks(true)) => FaultScope::NewTasks,
-        Some(Scope::NewTasks(false)) | None => FaultScope::Node,
+        Some(Scope::Backends(true)) => FaultScope::Backends,
+        Some(Scope::NewTasks(false) | Scope::Backends(false)) | None => FaultScope::Node,
         Some(Scope::PeerIndex(index)) => {
             FaultScope::Peer(u16::try_from(*index).map_err(|_| invalid("internal node number", index))?)
         }
@@ -54,6 +56,7 @@ pub(super) fn wire_health_report(report: &HealthReport) -> wire::HealthReport {
         scope: match fault.scope {
             FaultScope::NewTasks => Some(Scope::NewTasks(true)),
             FaultScope::Node => None,
+            FaultScope::Backends => Some(Scope::Backends(true)),
             FaultScope::Peer(index) => Some(Scope::PeerIndex(index.into())),
             FaultScope::Task(task) => Some(Scope::TaskId(task.to_string())),
         },

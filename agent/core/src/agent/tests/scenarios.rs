@@ -296,6 +296,29 @@ fn a_restart_gave_a_stopping_task_its_grace_again() {
 }
 
 #[test]
+fn a_task_whose_record_was_lost_in_a_power_cut_has_not_failed() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running
+        write a=running
+        prepare a
+        > found a running
+        connect m2:1
+        open network 1
+        > power-cut
+        connect m2:1
+        open network 1
+        > open
+        register a=shutdown(the host was rebooted)
+        > welcome
+        > full 1.3 a=running
+        write a=running ended=shutdown
+        send a=shutdown(the host was rebooted)
+        ",
+    );
+}
+
+#[test]
 fn a_reboot_ends_what_ran_and_starts_nothing() {
     connected(
         "
@@ -386,6 +409,8 @@ fn ports_that_changed_while_a_container_started_led_nowhere() {
         write a=running
         > started a
         set ports of a
+        find listeners of a
+        > listening a
         send a=running
         ",
     );
@@ -401,6 +426,8 @@ fn a_port_of_the_node_is_not_taken_from_a_task_that_still_stops() {
         > prepared a
         start a
         > started a
+        find listeners of a
+        > listening a
         send a=running
         > full 2.1 b=running:443
         write node epoch=2
@@ -417,6 +444,8 @@ fn a_port_of_the_node_is_not_taken_from_a_task_that_still_stops() {
         remove a
         send a=shutdown b=starting
         > started b
+        find listeners of b
+        > listening b
         send b=running
         ",
     );

@@ -11,8 +11,9 @@ use swarm_model::{
     Departure, DepartureAnswer, DesiredState, Endpoint, EngineDescription, FileKey, FileKind, FileTarget,
     FileUse, FileVersion, FilesDelta, Hook, ManagerMessage, MeshDelta, Mount, MountKind, MoveKey, MoveOrder,
     MoveState, NetworkChange, NetworkId, NetworkService, NetworkTable, NetworksDelta, NodeId, Platform,
-    PortMode, PortSpec, Protocol, Refresh, Resources, RestartCondition, SendStage, ServiceId,
-    SessionAffinity, TableVersion, TaskId, TaskNetwork, TaskStatus, Timestamp, VolumeOrders, Welcome,
+    PortMode, PortSpec, Protocol, Refresh, Resources, RestartCondition, Route, RouteBackend, RouteTls,
+    RoutedService, RoutesDelta, SendStage, ServiceId, SessionAffinity, TableVersion, TaskId, TaskNetwork,
+    TaskStatus, Timestamp, VolumeOrders, Welcome,
 };
 
 use crate::fake::{FakeNode, assignment};
@@ -111,7 +112,11 @@ impl World {
             ["begin"] => assert!(std::mem::take(&mut self.fresh)),
             ["wait", millis] => self.now = self.now + Duration::from_millis(millis.parse().unwrap()),
             ["pass", millis] => self.pass(Duration::from_millis(millis.parse().unwrap()), &mut effects),
+            ["measure"] => {
+                return self.core.running().map(|it| format!("measure {}", name(it.task))).collect();
+            }
             ["restart"] => self.restart(FakeNode::restart_agent),
+            ["power-cut"] => self.restart(FakeNode::cut_power),
             ["reboot"] => self.restart(FakeNode::reboot),
             ["found", task_name, rest @ ..] => self.restart(|disk| found(disk, task_name, rest)),
             _ => {
@@ -183,6 +188,7 @@ impl World {
             ["files", from, to, content] => message(files(Some(from), to, content)),
             ["mesh", to] => message(mesh(None, to)),
             ["mesh", from, to] => message(mesh(Some(from), to)),
+            ["routes-to", to, backends @ ..] => message(routes_to(to, backends)),
             ["mesh-to", to, backends @ ..] => message(mesh_to(to, backends)),
             ["health-port", to, port] => message(health_port(to, port)),
             ["networks", to, nodes @ ..] => message(networks(to, nodes)),
@@ -199,6 +205,10 @@ impl World {
             }
             ["started", t, error @ ..] => {
                 Event::Started { task: task(t), result: Err(StartFailure::Failed(error.join(" "))) }
+            }
+            ["listening", t] => {
+                let found = crate::Listeners { reachable: [80].into(), loopback: [].into() };
+                Event::ListenersFound { task: task(t), pid: 7, found }
             }
             ["passed", t, occasion] => probed(t, occasion, true, ""),
             ["failed", t, occasion, output @ ..] => probed(t, occasion, false, &output.join(" ")),
@@ -290,9 +300,8 @@ fn found(disk: &mut FakeNode, name: &str, state: &[&str]) -> Recovered {
         ["exited", code] => Found::Exited(exit(code)),
         other => panic!("no such state: {other:?}"),
     };
-    let mut recovered = disk.restart_agent();
-    recovered.containers.insert(task(name), state);
-    recovered
+    disk.add_container(task(name), state);
+    disk.restart_agent()
 }
 
 /// Tried each 10 s for at most 5 s; three failures are too many.
@@ -494,6 +503,28 @@ fn mesh_to(to: &str, backends: &[&str]) -> ManagerMessage {
     })
 }
 
+/// One route leads to these tasks.
+fn routes_to(to: &str, backends: &[&str]) -> ManagerMessage {
+    let route = Route {
+        host: "shop.test".to_owned(),
+        path: "/".to_owned(),
+        port: 80,
+        tls: RouteTls::Off,
+        strip_path: false,
+        h2c: false,
+        timeout: Route::DEFAULT_TIMEOUT,
+        max_body_bytes: None,
+    };
+    let backend = |address: &&str| RouteBackend {
+        address: SocketAddrV4::new(address.parse().unwrap(), 80),
+        revision: 1,
+    };
+    let service =
+        RoutedService { routes: vec![(route, backends.iter().map(backend).collect())], canary: None };
+    let services = [(ServiceId::from_u128(1), Some(Arc::new(service)))].into();
+    ManagerMessage::Routes(RoutesDelta { version: version(to), services, ..RoutesDelta::default() })
+}
+
 /// The volume `data`, in its first move.
 fn moving() -> MoveKey {
     MoveKey { id: 1, volume: "data".to_owned() }
@@ -634,7 +665,13 @@ fn show_operation(operation: &Operation) -> String {
             format!("program mesh{}", ports.collect::<String>())
         }
         Operation::ProgramNetworks(networks) => show_networks(networks),
-        Operation::ServeRoutes(routes) => format!("serve {routes:?}"),
+        Operation::ServeRoutes(routes) => {
+            let routes = routes.services.values().flat_map(|service| &service.routes);
+            format!(
+                "serve {:?}",
+                routes.flat_map(|(_, backends)| backends).map(|it| it.address).collect::<Vec<_>>()
+            )
+        }
         Operation::PublishDownBackends(report) => format!("publish {report:?}"),
         Operation::PollDownBackends(nodes) => format!("poll {nodes:?}"),
         Operation::AnswerBalancers(BalancerPort { port, goes }) => {
@@ -644,6 +681,7 @@ fn show_operation(operation: &Operation) -> String {
         Operation::Prepare(assignment) => format!("prepare {}", name(assignment.task)),
         Operation::CancelPrepare(task) => format!("cancel {}", name(*task)),
         Operation::Start(assignment, _) => format!("start {}", name(assignment.task)),
+        Operation::FindListeners { assignment, .. } => format!("find listeners of {}", name(assignment.task)),
         Operation::SetPorts(assignment) => format!("set ports of {}", name(assignment.task)),
         Operation::Stop(assignment) => format!("stop {}", name(assignment.task)),
         Operation::Probe { assignment, occasion, .. } => {

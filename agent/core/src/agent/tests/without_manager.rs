@@ -369,3 +369,55 @@ fn a_new_task_with_the_address_of_an_ended_task_is_a_backend() {
         ",
     );
 }
+
+/// Nodes 1 and 2 each have a backend of a route, no port is published, and the session has ended.
+fn routing(scenario: &str) {
+    running(
+        "service",
+        &format!(
+            "
+            > mesh-to 1.1
+            program mesh
+            > mesh-programmed
+            send mesh-applied 1.1
+            > routes-to 1.1 10.192.4.11 10.192.8.11
+            serve [10.192.4.11:80, 10.192.8.11:80]
+            > closed
+            ask hosts [2]
+            > pass 500
+            connect m2:1
+            poll {{2}}
+            {scenario}"
+        ),
+    );
+}
+
+#[test]
+fn a_route_skips_an_unreachable_host_until_it_responds() {
+    routing(
+        "
+        > silent 2
+        > pass 50
+        ask hosts [2]
+        > silent 2
+        program mesh
+        serve [10.192.4.11:80]
+        > pass 50
+        ask hosts [2]
+        > silent
+        serve [10.192.4.11:80, 10.192.8.11:80]
+        ",
+    );
+}
+
+#[test]
+fn a_route_skips_exited_containers_but_keeps_its_last_remote_backend() {
+    routing(
+        "
+        > reports 2 10.192.8.11
+        serve [10.192.4.11:80]
+        > exited a 3
+        serve [10.192.8.11:80]
+        ",
+    );
+}

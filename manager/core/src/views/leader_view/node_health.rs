@@ -14,6 +14,7 @@ impl LeaderView<'_> {
             .observed
             .fleet
             .disk_shortage(node)
+            .filter(|shortage| self.observed.reported_faults(node).iter().all(|it| it.detail != *shortage))
             .map(|shortage| (NodeCheck::Disk, FaultScope::NewTasks, shortage.to_owned()));
         let clock = self.observed.clock_skew(node, self.node).map(|(skew, is_ahead)| {
             let direction = if is_ahead { "ahead of" } else { "behind" };
@@ -57,7 +58,7 @@ impl LeaderView<'_> {
                     )
                 })?
             }
-            FaultScope::NewTasks | FaultScope::Node => fault.detail.clone(),
+            FaultScope::NewTasks | FaultScope::Node | FaultScope::Backends => fault.detail.clone(),
             FaultScope::Peer(index) => {
                 let peer = self.store.node_at(index).filter(|peer| self.observed.expects_tunnel_to(*peer))?;
                 match fault.detail.as_str() {

@@ -1,0 +1,123 @@
+//! Finds out whether the disks of the agent and of the volumes accept writes, by writing one block to each.
+//!
+//! The write bypasses the page cache, so it reaches the device without waiting for other programs' unwritten data.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use super::Local;
+
+/// Time is counted in ticks, so that a pause of the host or of the daemon does not look like a disk that hangs.
+const TICK: Duration = Duration::from_secs(1);
+const TICKS_BETWEEN_PROBES: u32 = 2;
+const TICKS_FOR_HANG: u32 = 8;
+/// Probes in a row that change the verdict.
+const PROBES_FOR_CHANGE: u32 = 2;
+/// These errors say nothing about the disk: a missing directory, a file system without `O_TMPFILE`, or a lack of resources.
+const INCONCLUSIVE: [Errno; 6] =
+    [Errno::NOENT, Errno::OPNOTSUPP, Errno::ISDIR, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
+
+/// `O_DIRECT` needs an aligned buffer.
+#[repr(align(4096))]
+struct Block([u8; 4096]);
+
+/// Runs until the agent stops. At most one write is in flight, because a hung write cannot be cancelled.
+pub(super) async fn watch(node: Arc<Local>) {
+    let mut verdict = Verdict::default();
+    loop {
+        let (agent, volumes) = (node.config.directory.clone(), node.config.volumes.clone());
+        let mut probe = tokio::task::spawn_blocking(move || probe(&agent, &volumes));
+        let mut ticks = 0u32;
+        let result = loop {
+            tokio::select! {
+                biased;
+                result = &mut probe => break result.unwrap_or(Ok(())),
+                goes_on = node.rest(TICK) => if !goes_on { return },
+            }
+            ticks = ticks.saturating_add(1);
+            if ticks == TICKS_FOR_HANG {
+                verdict =
+                    Verdict { error: Some("the node's disk is not responding".to_owned()), contrary: 0 };
+                node.host_state.lock().disk_error.clone_from(&verdict.error);
+            }
+        };
+        if ticks < TICKS_FOR_HANG {
+            verdict.add(result);
+            node.host_state.lock().disk_error.clone_from(&verdict.error);
+        }
+        if !node.rest(TICK * TICKS_BETWEEN_PROBES).await {
+            return;
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Verdict {
+    error: Option<String>,
+    /// The number of probes in a row that disagree with `error`.
+    contrary: u32,
+}
+
+impl Verdict {
+    fn add(&mut self, result: Result<(), String>) {
+        self.contrary = if result.is_err() == self.error.is_some() { 0 } else { self.contrary + 1 };
+        if self.contrary == PROBES_FOR_CHANGE {
+            *self = Self { error: result.err(), contrary: 0 };
+        }
+    }
+}
+
+/// Blocks.
+fn probe(agent: &Path, volumes: &Path) -> Result<(), String> {
+    let check = |directory: &Path| match write_block(directory) {
+        Err(error) if !Errno::from_io_error(&error).is_some_and(|it| INCONCLUSIVE.contains(&it)) => {
+            Err(format!("cannot write to {}: {error}", directory.display()))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    };
+    let device = |directory: &Path| directory.metadata().ok().map(|metadata| metadata.dev());
+    check(agent)?;
+    if device(agent) == device(volumes) { Ok(()) } else { check(volumes) }
+}
+
+/// The file has no name, so nothing is left of it.
+fn write_block(directory: &Path) -> io::Result<()> {
+    let write = |mode: OFlags| {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC | mode;
+        File::from(rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?).write_all(&Block([1; _]).0)
+    };
+    match write(OFlags::DIRECT) {
+        // The file system does not support direct I/O, or not with this block size.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => write(OFlags::DSYNC),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_probe_never_changes_the_verdict() {
+        let mut verdict = Verdict::default();
+        let mut add = |probe: char| {
+            verdict.add(if probe == 'x' { Err(String::new()) } else { Ok(()) });
+            if verdict.error.is_some() { 'x' } else { '.' }
+        };
+        assert_eq!(".x.x.xx.x.x..x".chars().map(&mut add).collect::<String>(), "......xxxxxx..");
+    }
+
+    #[test]
+    fn a_probe_leaves_no_file_and_ignores_a_missing_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(probe(directory.path(), &directory.path().join("missing")), Ok(()));
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,74 @@
+//! Judges the HTTP proxy by whether it responds on its ports, whatever its processes report.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use swarm_model::Route;
+use swarm_network::socket_within;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tokio::time::{sleep, timeout};
+
+use crate::executor::local::Local;
+use crate::executor::local::host_checks::ProxyState;
+
+/// Time is counted in ticks, so that a pause of the host or of the daemon does not look like a proxy that hangs.
+const TICK: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const TICKS_FOR_FAULT: u32 = 4;
+/// For a proxy that has also stopped reporting.
+const TICKS_FOR_RESTART: u32 = 7;
+/// A proxy that still reports may only be overloaded, and a restart would close its connections.
+const TICKS_FOR_RESTART_IF_REPORTING: u32 = 20;
+/// Neither HTTP nor TLS. Every version of the proxy rejects it on a worker thread, and logs and counts nothing.
+const INVALID_REQUEST: &[u8] = b"\0\0\0\0\0\r\n\r\n";
+
+/// Keeps the proxy's state current. Returns when the proxy should be restarted. `reports` counts its periodic reports.
+pub(super) async fn until_hung(node: &Local, netns: &OwnedFd, reports: &AtomicU64) {
+    loop {
+        let mut probe = pin!(probe(netns));
+        let (mut ticks, mut reports_at_fault) = (0, 0);
+        let result = loop {
+            if let Ok(result) = timeout(TICK, &mut probe).await {
+                break result;
+            }
+            ticks += 1;
+            let reports = reports.load(Ordering::Relaxed);
+            if ticks == TICKS_FOR_FAULT {
+                tracing::warn!("the HTTP proxy is not responding");
+                node.host_state.lock().proxy = ProxyState::Hung;
+                reports_at_fault = reports;
+            }
+            if ticks == TICKS_FOR_RESTART && reports == reports_at_fault
+                || ticks == TICKS_FOR_RESTART_IF_REPORTING
+            {
+                return;
+            }
+        };
+        // An error is either the daemon's own, or the proxy has exited, which closes its control connection too.
+        if result.is_ok() {
+            node.host_state.lock().proxy = ProxyState::Responding;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Returns when the proxy has responded to, or closed, a connection to each of its ports.
+async fn probe(netns: &OwnedFd) -> io::Result<()> {
+    for port in Route::PORTS {
+        let netns = netns.try_clone()?;
+        let socket =
+            tokio::task::spawn_blocking(move || socket_within(netns.as_fd(), Ipv4Addr::LOCALHOST.into()))
+                .await??;
+        let socket = TcpSocket::from_std_stream(socket.into());
+        let mut stream = socket.connect((Ipv4Addr::LOCALHOST, port.published).into()).await?;
+        // A reset is a response too.
+        let _ = stream.write_all(INVALID_REQUEST).await;
+        let _ = stream.read_u8().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,178 @@
+//! Measures packet loss in the tunnels to other nodes. The peer's kernel replies, so its version and load do not matter.
+//!
+//! Each round sends a few probes to a few peers in rotation. A peer that loses one is then probed closely in every round.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use swarm_model::{FaultScope, NodeCheck, NodeFault};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, sleep, timeout};
+
+use crate::questions::{Neighbour, Questions};
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Below the second after which the kernel would retransmit the probe.
+const REPLY_LIMIT: Duration = Duration::from_millis(800);
+/// Between two probes of one peer, so that one full queue does not drop them all.
+const SPACING: Duration = Duration::from_millis(5);
+const PEERS_PER_ROUND: usize = 4;
+const PROBES: u32 = 4;
+const MAX_SUSPECTS: usize = 8;
+const PROBES_OF_SUSPECT: u32 = 30;
+/// The number of rounds that a verdict is based on.
+const WINDOW: usize = 6;
+/// A fault needs losses in this many rounds of the window. A pause or a short outage causes losses in at most two.
+const LOSSY_ROUNDS: usize = 5;
+/// Of round trips. The distance between the two limits keeps the verdict from flapping.
+const FAULT_PERCENT: u32 = 10;
+const RECOVERY_PERCENT: u32 = 2;
+const DETAIL: &str =
+    "many packets; check the nodes' network interfaces and the links between them for errors or overload";
+
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    sent: u32,
+    lost: u32,
+}
+
+impl Round {
+    /// Silence is an outage or a pause, which other checks judge.
+    fn is_silent(self) -> bool {
+        self.lost == self.sent
+    }
+}
+
+#[derive(Debug, Default)]
+struct Suspect {
+    /// The last rounds that were not silent.
+    rounds: VecDeque<Round>,
+    silent_in_a_row: usize,
+    is_faulty: bool,
+}
+
+impl Suspect {
+    /// Returns whether the peer is still a suspect.
+    fn add(&mut self, round: Round) -> bool {
+        if round.is_silent() {
+            self.silent_in_a_row += 1;
+            return self.silent_in_a_row < WINDOW;
+        }
+        self.silent_in_a_row = 0;
+        if self.rounds.len() == WINDOW {
+            self.rounds.pop_front();
+        }
+        self.rounds.push_back(round);
+        let (sent, lost) =
+            self.rounds.iter().fold((0, 0), |(sent, lost), it| (sent + it.sent, lost + it.lost));
+        let lossy = self.rounds.iter().filter(|it| it.lost > 0).count();
+        self.is_faulty |= lossy >= LOSSY_ROUNDS && lost * 100 >= sent * FAULT_PERCENT;
+        self.rounds.len() < WINDOW || lost * 100 >= sent * RECOVERY_PERCENT
+    }
+}
+
+/// By node index.
+#[derive(Debug, Default)]
+struct Suspects(BTreeMap<u16, Suspect>);
+
+impl Suspects {
+    fn probes(&self, peer: u16) -> u32 {
+        if self.0.contains_key(&peer) { PROBES_OF_SUSPECT } else { PROBES }
+    }
+
+    fn add(&mut self, peer: u16, round: Round) {
+        let is_new = round.lost > 0 && !round.is_silent() && self.0.len() < MAX_SUSPECTS;
+        if (is_new || self.0.contains_key(&peer)) && !self.0.entry(peer).or_default().add(round) {
+            self.0.remove(&peer);
+        }
+    }
+
+    fn faults(&self) -> Vec<NodeFault> {
+        let fault = |peer: &u16| NodeFault {
+            check: NodeCheck::Tunnel,
+            scope: FaultScope::Peer(*peer),
+            detail: DETAIL.to_owned(),
+        };
+        self.0.iter().filter(|(_, suspect)| suspect.is_faulty).map(|(peer, _)| fault(peer)).collect()
+    }
+}
+
+/// Never returns.
+pub(super) async fn measure(questions: Questions, faults: watch::Sender<Vec<NodeFault>>) {
+    let mut ticks = tokio::time::interval(ROUND_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut suspects, mut next) = (Suspects::default(), usize::from(rand::random::<u16>()));
+    loop {
+        ticks.tick().await;
+        let peers = questions.neighbours().await;
+        suspects.0.retain(|index, _| peers.iter().any(|peer| peer.index == *index));
+        let (mut chosen, mut others): (Vec<_>, Vec<_>) =
+            peers.into_iter().partition(|it| suspects.0.contains_key(&it.index));
+        let first = next.checked_rem(others.len()).unwrap_or_default();
+        others.rotate_left(first);
+        next = first + PEERS_PER_ROUND;
+        chosen.extend(others.into_iter().take(PEERS_PER_ROUND));
+        let rounds = join_all(chosen.iter().map(|peer| probe(*peer, suspects.probes(peer.index)))).await;
+        for (peer, round) in chosen.iter().zip(rounds) {
+            suspects.add(peer.index, round);
+        }
+        faults.send_replace(suspects.faults());
+    }
+}
+
+/// The peer refuses each connection. Only a timeout is a lost packet.
+async fn probe(peer: Neighbour, sent: u32) -> Round {
+    let is_lost = async |number: u32| {
+        sleep(SPACING * number).await;
+        timeout(REPLY_LIMIT, TcpStream::connect((peer.tunnel_address, peer.port.0))).await.is_err()
+    };
+    Round { sent, lost: join_all((0..sent).map(is_lost)).await.into_iter().map(u32::from).sum() }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    /// The verdict after each round, for a tunnel that loses these percentages of its round trips.
+    fn verdicts(seed: u64, percentages: impl IntoIterator<Item = u32>) -> Vec<bool> {
+        let (mut random, mut suspects) = (StdRng::seed_from_u64(seed), Suspects::default());
+        let round = |percent: u32| {
+            let sent = suspects.probes(1);
+            let lost = (0..sent).map(|_| u32::from(random.next_u32() % 100 < percent)).sum();
+            suspects.add(1, Round { sent, lost });
+            !suspects.faults().is_empty()
+        };
+        percentages.into_iter().map(round).collect()
+    }
+
+    #[test]
+    fn heavy_loss_is_a_fault_from_the_thirteenth_round_until_it_ends() {
+        for (seed, percent) in (0..100).flat_map(|seed| [25, 44, 60, 75].map(|percent| (seed, percent))) {
+            let verdicts = verdicts(seed, [percent; 120].into_iter().chain([0; WINDOW]));
+            assert!(verdicts[12..120].iter().all(|it| *it), "seed {seed}, {percent}%");
+            assert_eq!(verdicts.last(), Some(&false));
+        }
+    }
+
+    #[test]
+    fn loss_near_the_limit_does_not_flap() {
+        for seed in 0..100 {
+            assert!(verdicts(seed, [FAULT_PERCENT; 120]).is_sorted(), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn light_loss_pauses_and_outages_are_no_fault() {
+        let pause = |length: usize| [vec![50], vec![100; length], vec![50], vec![0; 3]].concat().repeat(10);
+        for seed in 0..100 {
+            for percentages in [vec![1; 300], vec![100; 30], pause(0), pause(2), pause(20)] {
+                assert!(!verdicts(seed, percentages.clone()).contains(&true), "seed {seed}, {percentages:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Keeps traffic away from nodes that respond to the leader but serve badly, judged by the nodes' health reports.
+//!
+//! The result goes to `Mesh::offered`, which applies it to published ports, routes and service addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use swarm_model::{Cluster, FaultScope, NodeFault, NodeId, NodeState, Timestamp};
+
+use super::{Leader, Timer};
+use crate::store::{Store, addresses};
+
+/// Between two evaluations while any node has a fault.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A node stays faulty for this long after the last evidence, so that an intermittent fault does not move traffic back and
+/// forth.
+const RECOVERY: Duration = Duration::from_secs(10);
+
+impl Leader {
+    /// Schedules an evaluation if the node's new report calls for one.
+    pub(super) fn watch_faults(&mut self, node: NodeId, now: Timestamp) {
+        if self.observed.reported_faults(node).iter().any(affects_traffic) {
+            self.timers.set_earlier(Timer::FaultyNodes, now + INTERVAL);
+        }
+    }
+
+    pub(super) fn avoid_faulty_nodes(&mut self, store: &Store, now: Timestamp) {
+        let Some(cluster) = store.cluster() else { return };
+        let faulty = self.update_faulty(store, now);
+        let has_faults = |node: NodeId| self.observed.reported_faults(node).iter().any(affects_traffic);
+        if !faulty.is_empty() || store.nodes().any(|node| has_faults(node.id)) {
+            self.timers.set(Timer::FaultyNodes, Some(now + INTERVAL));
+        }
+        let up = store.nodes().filter(|node| self.observed.fleet.state(node.id) != NodeState::Down).count();
+        // The remaining nodes would get more than twice their load.
+        let is_widespread = faulty.len() * 2 > up;
+        let mut avoided = BTreeSet::new();
+        for node in store.nodes() {
+            let block = Cluster::block(addresses::address(cluster.gateway_pool, node.index, 0));
+            let is_avoided = !is_widespread && faulty.contains(&node.id);
+            avoided.extend(is_avoided.then_some(block));
+            if is_avoided == self.mesh.avoids(block) {
+                continue;
+            }
+            let hostname = &node.engine.hostname;
+            if is_avoided {
+                tracing::warn!(node.id = %node.id, hostname, "node is faulty; its tasks get traffic only as a last resort");
+            } else {
+                tracing::info!(node.id = %node.id, hostname, "the node's tasks get traffic again");
+            }
+            self.note_all_in_networks(node.id, store);
+        }
+        self.mesh.avoid(avoided);
+    }
+
+    /// Returns the nodes that are faulty now or were recently.
+    fn update_faulty(&mut self, store: &Store, now: Timestamp) -> BTreeSet<NodeId> {
+        let blamed = self.blamed(store);
+        let mut faulty = BTreeSet::new();
+        for node in store.nodes().map(|node| node.id) {
+            let is_down = self.observed.fleet.state(node) == NodeState::Down;
+            let is_unknown = !self.observed.is_responsive(node);
+            let Some(facts) = self.observed.facts.get_mut(&node) else { continue };
+            // A node that cannot report has not shown that it recovered.
+            if blamed.contains(&node) || is_unknown && facts.faulty_until.is_some() {
+                facts.faulty_until = Some(now + RECOVERY);
+            }
+            facts.faulty_until = facts.faulty_until.filter(|until| now < *until && !is_down);
+            faulty.extend(facts.faulty_until.map(|_| node));
+        }
+        faulty
+    }
+
+    /// The nodes that report a fault of their own, or that are the cause of broken tunnels.
+    fn blamed(&self, store: &Store) -> BTreeSet<NodeId> {
+        let (mut blamed, mut tunnels) = (BTreeSet::new(), Vec::new());
+        for node in store.nodes().map(|node| node.id) {
+            for fault in self.observed.reported_faults(node) {
+                match fault.scope {
+                    FaultScope::Backends => drop(blamed.insert(node)),
+                    FaultScope::Peer(index) => {
+                        let peer = store.node_at(index).filter(|peer| self.observed.expects_tunnel_to(*peer));
+                        tunnels.extend(peer.map(|peer| (node, peer)));
+                    }
+                    FaultScope::NewTasks | FaultScope::Node | FaultScope::Task(_) => {}
+                }
+            }
+        }
+        blamed.extend(causes(&tunnels));
+        blamed
+    }
+}
+
+fn affects_traffic(fault: &NodeFault) -> bool {
+    matches!(fault.scope, FaultScope::Backends | FaultScope::Peer(_))
+}
+
+/// The nodes that have more broken tunnels than one of their peers. Neither end of a single broken tunnel is known to be its
+/// cause, and no node is if all tunnels are broken.
+fn causes<Node: Copy + Ord>(tunnels: &[(Node, Node)]) -> Vec<Node> {
+    let mut peers: BTreeMap<Node, BTreeSet<Node>> = BTreeMap::new();
+    for &(a, b) in tunnels {
+        peers.entry(a).or_default().insert(b);
+        peers.entry(b).or_default().insert(a);
+    }
+    let has_more = |own: &BTreeSet<Node>| own.iter().any(|peer| peers[peer].len() < own.len());
+    peers.iter().filter(|(_, own)| has_more(own)).map(|(node, _)| *node).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lossy_nodes_are_found_wherever_two_other_nodes_have_a_working_tunnel() {
+        for nodes in 2..=6u32 {
+            for mask in 0..1u32 << nodes {
+                let lossy: Vec<u32> = (0..nodes).filter(|node| mask >> node & 1 == 1).collect();
+                let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
+                let broken: Vec<_> = pairs.filter(|(a, b)| lossy.contains(a) || lossy.contains(b)).collect();
+                let expected = if nodes - mask.count_ones() >= 2 { &lossy[..] } else { &[] };
+                assert_eq!(causes(&broken), expected, "{lossy:?} of {nodes}");
+            }
+        }
+    }
+}
