@@ -15,7 +15,7 @@ fn main() -> anyhow::Result<()> {
     let options = Arguments::parse().options;
     let survived = chaos::run(&options, |line| eprintln!("{line}"))?;
     println!(
-        "{} faults survived: {} acknowledged writes, none lost; {} requests; slowest to be whole again: {:?}, {:.1} s",
+        "{} faults survived: {} acknowledged writes, none lost; {} requests; slowest to be whole again: {}, {:.1} s",
         survived.faults,
         survived.writes,
         survived.requests,

@@ -11,6 +11,7 @@ use swarm_model::MANAGER_PORT;
 
 use super::clients::Clients;
 use super::outages::Scene;
+use super::visitors::Visitors;
 use super::{MANAGERS, NODES, checks};
 use crate::e2e::Cluster;
 
@@ -18,6 +19,8 @@ use crate::e2e::Cluster;
 const BRIEFLY: Duration = Duration::from_secs(2);
 /// Longer than that.
 const LONG: Duration = Duration::from_secs(8);
+/// The nftables script that undoes [`input_rule`].
+pub(super) const DELETE_RULE: &str = "delete table inet chaos";
 
 /// A fault; what it hits beyond its name is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -122,12 +125,13 @@ impl Fault {
         self,
         cluster: &mut Cluster,
         clients: &Clients,
+        visitors: &Visitors,
         random: &mut StdRng,
     ) -> anyhow::Result<()> {
         let leader = checks::wait_leader(cluster, 1..=MANAGERS, None)?;
         clients.burst();
         match self.outage() {
-            Some(outage) => outage(Scene { cluster, traffic: &clients.traffic, random, leader })?,
+            Some(outage) => outage(Scene { cluster, traffic: &clients.traffic, visitors, random, leader })?,
             None => self.strike_briefly(cluster, leader, random)?,
         }
         clients.burst();
@@ -252,5 +256,17 @@ fn rule(cluster: &Cluster, number: u16, change: &str, to: Ipv4Addr, port: &str) 
     command.args(["rule", change, "pref", "100", "to", &to, "ipproto", "tcp", port, &managers, "blackhole"]);
     let status = cluster.network().spawn(number, &mut command).context("ip, of iproute2")?.wait()?;
     ensure!(status.success(), "node {number}: {command:?}: {status}");
+    Ok(())
+}
+
+/// The nftables script that applies a rule to incoming packets.
+pub(super) fn input_rule(rule: &str) -> String {
+    format!("table inet chaos {{ chain input {{ type filter hook input priority -10; {rule}; }}; }}")
+}
+
+pub(super) fn nft(cluster: &Cluster, node: u16, script: &str) -> anyhow::Result<()> {
+    let status =
+        cluster.network().spawn(node, Command::new("nft").arg(script)).context("nft, of nftables")?.wait()?;
+    ensure!(status.success(), "node {node}: nft {script}: {status}");
     Ok(())
 }

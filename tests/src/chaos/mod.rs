@@ -1,17 +1,19 @@
-//! Faults on real processes, one after the other, under load: the managers' and workers' daemons are killed, stopped, cut off,
+//! Faults on real processes, alone or in pairs, under load: the managers' and workers' daemons are killed, stopped, cut off,
 //! run out of disk and are all restarted at once, while clients write and read.
 //!
 //! After every fault the cluster is healed and must converge: one leader that all managers agree on, every node ready,
 //! every task running once. What only hits the control plane must not be noticed by containers or their clients at all.
-//! `swarmctl status` must report each lasting fault and its end (`status.rs`).
+//! `swarmctl status` must report each lasting fault and its end (`status.rs`), and every outage that clients see (`visitors.rs`).
 //! No acknowledged write may be lost. Which faults hit what follows from a seed; when things happen does not.
 
 pub(crate) mod checks;
 pub(crate) mod clients;
 mod faults;
 mod outages;
+mod pairs;
 mod status;
 mod traffic;
+mod visitors;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,6 +26,8 @@ use rand::seq::SliceRandom;
 use crate::e2e::{Cluster, Options as ClusterOptions, demo_image};
 use clients::Clients;
 pub use faults::Fault;
+pub use pairs::PairFault;
+use visitors::Visitors;
 
 /// The first three nodes are managers, and run tasks as the others do.
 pub(crate) const MANAGERS: u16 = 3;
@@ -43,6 +47,12 @@ pub struct Options {
     /// Only this kind of fault (may be repeated)
     #[arg(long = "fault", value_enum)]
     pub faults: Vec<Fault>,
+    /// Instead of single faults, inject up to this many pairs of overlapping faults per round
+    #[arg(long, value_name = "COUNT", conflicts_with = "faults")]
+    pub pairs: Option<usize>,
+    /// Form pairs only from this kind of fault (repeat it at least twice)
+    #[arg(long = "pair-fault", value_enum, requires = "pairs")]
+    pub pair_faults: Vec<PairFault>,
     /// Where to keep the daemons' logs; without it, their ends are printed if a fault is not survived
     #[arg(long, value_name = "DIRECTORY")]
     pub logs: Option<PathBuf>,
@@ -54,8 +64,25 @@ pub struct Survived {
     pub faults: u32,
     pub writes: u64,
     pub requests: u64,
+    /// Runs of `status` while clients had mostly failed for 15 s.
+    pub outage_checks: u64,
     /// From the end of a fault until everything was as it should be, the longest.
-    pub slowest: (Fault, Duration),
+    pub slowest: (String, Duration),
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Single(Fault),
+    Pair([PairFault; 2]),
+}
+
+impl std::fmt::Display for Step {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Single(fault) => write!(f, "{fault:?}"),
+            Self::Pair([first, second]) => write!(f, "{first:?} and {second:?}"),
+        }
+    }
 }
 
 /// # Errors
@@ -66,38 +93,55 @@ pub struct Survived {
 pub fn run(options: &Options, mut tell: impl FnMut(&str)) -> anyhow::Result<Survived> {
     let size = ClusterOptions { nodes: NODES, managers: MANAGERS, ..ClusterOptions::default() };
     let mut cluster = Cluster::with(ClusterOptions { small_disks: MANAGERS, ..size });
-    deploy(&cluster, &[])?;
-    let clients = Clients::start(&cluster)?;
+    deploy(&cluster, &["--route", visitors::ROUTE])?;
+    let (clients, visitors) = (Clients::start(&cluster)?, Visitors::start(&cluster));
     let mut random = StdRng::seed_from_u64(options.seed);
-    let mut survived =
-        Survived { faults: 0, writes: 0, requests: 0, slowest: (Fault::KillLeader, Duration::ZERO) };
+    let mut survived = Survived {
+        faults: 0,
+        writes: 0,
+        requests: 0,
+        outage_checks: 0,
+        slowest: (String::new(), Duration::ZERO),
+    };
     for _ in 0..options.rounds {
-        let mut kinds = if options.faults.is_empty() { Fault::all() } else { options.faults.clone() };
-        kinds.shuffle(&mut random);
-        for fault in kinds {
-            let took = one(fault, &mut cluster, &clients, &mut random)
+        for step in round(options, &mut random) {
+            let took = one(step, &mut cluster, &clients, &visitors, &mut random)
                 .inspect_err(|_| keep_logs(&cluster, options))
-                .with_context(|| {
-                    format!("fault {} ({fault:?}), seed {}", survived.faults + 1, options.seed)
-                })?;
+                .with_context(|| format!("fault {} ({step}), seed {}", survived.faults + 1, options.seed))?;
             survived.faults += 1;
+            survived.outage_checks = visitors.outage_checks();
             if took > survived.slowest.1 {
-                survived.slowest = (fault, took);
+                survived.slowest = (step.to_string(), took);
             }
             tell(&format!(
-                "{:>3}  {fault:?}: whole again after {:.1} s, {} writes so far",
+                "{:>3}  {step}: whole again after {:.1} s; so far {} writes and {} status checks during outages",
                 survived.faults,
                 took.as_secs_f64(),
-                clients.writes()
+                clients.writes(),
+                survived.outage_checks
             ));
         }
     }
+    drop(visitors);
     (survived.writes, survived.requests) = clients.stop()?;
     if let Some(directory) = &options.logs {
         cluster.copy_logs(directory);
     }
     cluster.finish();
     Ok(survived)
+}
+
+fn round(options: &Options, random: &mut StdRng) -> Vec<Step> {
+    if let Some(count) = options.pairs {
+        return pairs::generate(&options.pair_faults, random)
+            .into_iter()
+            .take(count)
+            .map(Step::Pair)
+            .collect();
+    }
+    let mut kinds = if options.faults.is_empty() { Fault::all() } else { options.faults.clone() };
+    kinds.shuffle(random);
+    kinds.into_iter().map(Step::Single).collect()
 }
 
 fn keep_logs(cluster: &Cluster, options: &Options) {
@@ -121,20 +165,26 @@ pub(crate) fn deploy(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<()> {
 
 /// One fault and its end; how long the cluster took to be whole again.
 fn one(
-    fault: Fault,
+    step: Step,
     cluster: &mut Cluster,
     clients: &Clients,
+    visitors: &Visitors,
     random: &mut StdRng,
 ) -> anyhow::Result<Duration> {
-    let took = if fault.is_of_the_control_plane() {
-        unnoticed(cluster, clients, |cluster| fault.strike(cluster, clients, random))?
+    let mut strike = |cluster: &mut Cluster| match step {
+        Step::Single(fault) => fault.strike(cluster, clients, visitors, random),
+        Step::Pair(pair) => pairs::strike(pair, cluster, random),
+    };
+    let took = if matches!(step, Step::Single(fault) if fault.is_of_the_control_plane()) {
+        unnoticed(cluster, clients, strike)?
     } else {
-        fault.strike(cluster, clients, random)?;
+        strike(cluster)?;
         let lifted = Instant::now();
         checks::wait_whole(cluster)?;
         lifted.elapsed()
     };
     status::expect_green(cluster, &clients.traffic)?;
+    visitors.check()?;
     Ok(took)
 }
 

@@ -1,17 +1,17 @@
 //! Faults that last until `status` must report them. Each function injects one, checks the report and lifts the fault.
 
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_model::{DataPort, MANAGER_PORT};
 
-use super::faults::drop_packets;
+use super::faults::{DELETE_RULE, drop_packets, input_rule, nft};
 use super::status::{self, LAG};
 use super::traffic::Traffic;
+use super::visitors::Visitors;
 use super::{MANAGERS, NODES, PORT, SERVICE, checks};
 use crate::e2e::{Cluster, FuseServer, kill};
 
@@ -23,6 +23,7 @@ const REJOIN_LIMIT: Duration = Duration::from_secs(30);
 pub struct Scene<'a> {
     pub cluster: &'a mut Cluster,
     pub traffic: &'a Traffic,
+    pub visitors: &'a Visitors,
     pub random: &'a mut StdRng,
     pub leader: u16,
 }
@@ -100,6 +101,7 @@ impl Scene<'_> {
         let host = self.cluster.address(number).octets()[3] ^ 0x80;
         self.cluster.change_address(number, host);
         self.traffic.aim((1..=NODES).map(|it| self.cluster.endpoint(it, PORT)).collect());
+        self.visitors.aim(self.cluster);
         let changed = Instant::now();
         while !self.traffic.is_served() {
             let failure = self.traffic.last_failure();
@@ -204,22 +206,11 @@ impl Scene<'_> {
     }
 
     fn drop_input(&self, node: u16, packets: &str) -> anyhow::Result<()> {
-        self.nft(node, &format!("table inet chaos {{ chain input {{ type filter hook input priority -10; {packets} drop; }}; }}"))
+        nft(self.cluster, node, &input_rule(&format!("{packets} drop")))
     }
 
     fn accept_input(&self, node: u16) -> anyhow::Result<()> {
-        self.nft(node, "delete table inet chaos")
-    }
-
-    fn nft(&self, node: u16, script: &str) -> anyhow::Result<()> {
-        let status = self
-            .cluster
-            .network()
-            .spawn(node, Command::new("nft").arg(script))
-            .context("nft, of nftables")?
-            .wait()?;
-        ensure!(status.success(), "node {node}: nft {script}: {status}");
-        Ok(())
+        nft(self.cluster, node, DELETE_RULE)
     }
 }
 

@@ -4,7 +4,7 @@ use swarm_tests::chaos::{Fault, Options, run};
 
 fn survive(chosen: impl Fn(&Fault) -> bool) {
     let faults: Vec<Fault> = Fault::all().into_iter().filter(chosen).collect();
-    let options = Options { rounds: 1, seed: 1, faults, logs: None };
+    let options = Options { rounds: 1, seed: 1, faults, pairs: None, pair_faults: Vec::new(), logs: None };
     let survived = run(&options, |line| println!("{line}")).unwrap_or_else(|error| panic!("{error:?}"));
     assert_eq!(usize::try_from(survived.faults), Ok(options.faults.len()));
     assert!(survived.writes > 100 && survived.requests > 100, "{survived:?}");

@@ -64,17 +64,19 @@ impl RouteErrors {
         failed > 0
     }
 
-    /// Since when most requests fail. Reports before `after` are ignored.
-    pub fn failing_since(&self, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
+    /// Since when most requests fail. Reports before `after` are ignored. This leader has had reports since `elected`.
+    pub fn failing_since(&self, after: Timestamp, elected: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let known = self.0.iter().take_while(|it| it.at >= after && now.since(it.at) < EXPIRY);
         let window = known.clone().take_while(|it| now.since(it.at) < WINDOW);
         // At a low request rate, the window holds too few requests.
         let unbroken = known.take_while(|it| it.is_failing());
-        mostly_failing(unbroken, now).or_else(|| mostly_failing(window, now))
+        // Failures that a new leader finds at once began earlier, and must not disappear from `status` meanwhile.
+        let is_old = |since: &Timestamp| now.since(*since) >= MIN_AGE || since.since(elected) < MIN_AGE;
+        mostly_failing(unbroken).filter(is_old).or_else(|| mostly_failing(window).filter(is_old))
     }
 }
 
-fn mostly_failing<'a>(buckets: impl Iterator<Item = &'a Bucket>, now: Timestamp) -> Option<Timestamp> {
+fn mostly_failing<'a>(buckets: impl Iterator<Item = &'a Bucket>) -> Option<Timestamp> {
     let (mut count, mut percents, mut failed, mut since) = (0, 0, 0_u64, None);
     for bucket in buckets {
         count += 1;
@@ -82,7 +84,7 @@ fn mostly_failing<'a>(buckets: impl Iterator<Item = &'a Bucket>, now: Timestamp)
         failed = failed.saturating_add(bucket.failed);
         since = if bucket.is_failing() { Some(bucket.at) } else { since };
     }
-    since.filter(|since| percents > count * 50 && failed >= MIN_FAILURES && now.since(*since) >= MIN_AGE)
+    since.filter(|_| percents > count * 50 && failed >= MIN_FAILURES)
 }
 
 #[cfg(test)]
@@ -112,9 +114,9 @@ mod tests {
                     (1, report(10 - bad, bad, bad))
                 }
             };
-            let now = Timestamp::ZERO + Duration::from_secs(second);
+            let now = Timestamp::ZERO + MIN_AGE + Duration::from_secs(second);
             errors.note(revision, &report, now);
-            if errors.failing_since(Timestamp::ZERO, now).is_some() { '!' } else { '-' }
+            if errors.failing_since(Timestamp::ZERO, Timestamp::ZERO, now).is_some() { '!' } else { '-' }
         };
         (0..).zip(seconds.chars()).map(verdict).collect()
     }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_model::{
-    Condition, DesiredState, RestartCondition, Service, Task, TaskState, Timestamp, UpdateState,
+    Condition, DesiredState, ReadinessPolicy, RestartCondition, Service, Task, TaskState, Timestamp,
+    UpdateState,
 };
 
-use super::slot::{Found, LATE, Why};
+use super::slot::{Found, Why};
 use crate::store::Store;
 use crate::views::{LeaderView, wording};
 
@@ -78,7 +79,8 @@ fn is_first_start(view: &LeaderView<'_>, service: &Service, tasks: &[&Task]) -> 
 /// The time that a first start may take.
 fn start_limit(service: &Service) -> Duration {
     let health = service.spec.task.container.health.as_ref();
-    LATE.max(health.and_then(|check| check.start_period).unwrap_or_default())
+    let start_period = health.and_then(|check| check.start_period).unwrap_or_default();
+    service.spec.readiness.timeout.unwrap_or(ReadinessPolicy::DEFAULT_TIMEOUT.max(start_period))
 }
 
 /// When a task stopped being ready. `None` if it never was.

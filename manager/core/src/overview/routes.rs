@@ -20,7 +20,14 @@ fn problem(view: &LeaderView<'_>, service: &Service, now: Timestamp) -> Option<P
         ready.map(|task| view.observed.tasks.get(task.id).map_or(Timestamp::ZERO, |it| it.since)).min();
     let after = ready_since.unwrap_or(Timestamp::ZERO);
     let failing = service.spec.routes.iter().filter_map(|route| {
-        Some((view.observed.traffic.route_errors(service.id, route)?.failing_since(after, now)?, route))
+        Some((
+            view.observed.traffic.route_errors(service.id, route)?.failing_since(
+                after,
+                view.observed.since,
+                now,
+            )?,
+            route,
+        ))
     });
     let (since, route) = failing.min_by_key(|(since, _)| *since)?;
     let why = match ready_since {

@@ -16,7 +16,7 @@ use crate::scheduler::reason::Reason;
 use crate::views::{LeaderView, wording};
 
 /// For a task to run that nothing speaks against, as for those of an update.
-pub(super) const LATE: Duration = Duration::from_secs(10 * 60);
+const LATE: Duration = Duration::from_secs(10 * 60);
 /// Whoever ran for so long was healthy: what was before does not count.
 const HEALTHY: Duration = Duration::from_secs(10 * 60);
 /// A task whose predecessors failed again and again has to run for so long at the least to be believed.

@@ -178,8 +178,11 @@ fn a_route_is_a_problem_while_the_proxy_fails_its_requests() {
         &|world| drop(update(world, "web", Arc::new(ServiceSpec { stopped: true, ..spec.clone() }))),
     ];
     for recover in recoveries {
-        change_leader(&mut world);
         fail_requests(&mut world, 12, 1);
+        assert_eq!(after(&mut world, 0), ["web: route failing"]);
+        change_leader(&mut world);
+        world.run_for(Duration::from_secs(2));
+        fail_requests(&mut world, 2, 1);
         assert_eq!(after(&mut world, 0), ["web: route failing"]);
         assert!(overview(&mut world).services[0].has_problem);
         recover(&mut world);
