@@ -67,7 +67,8 @@ fn open_connections(snmp: &str) -> Option<u64> {
     names.zip(values).find(|(name, _)| *name == "CurrEstab")?.1.parse().ok()
 }
 
-/// A CPU rate needs two samples, so a container counts from its second sample.
+/// A CPU rate needs two samples, so a container counts from its second sample. Only ready tasks are sampled, so no rate
+/// includes the start-up.
 fn report(previous: &Samples, current: &Samples) -> UsageReport {
     let mut services: BTreeMap<ServiceId, ServiceUsage> = BTreeMap::new();
     for (before, now) in current.iter().filter_map(|(key, now)| Some((previous.get(key)?, now))) {
@@ -104,6 +105,19 @@ mod tests {
         let expected =
             ServiceUsage { service_id, tasks: 2, cpu_nanos: 60, memory_bytes: 14, connections: Some(4) };
         assert_eq!(report(&previous, &current).services, [expected]);
+    }
+
+    #[test]
+    fn the_cpu_time_before_the_first_sample_is_never_reported() {
+        let (service, start) = (ServiceId::from_u128(1), Instant::now());
+        let samples = |seconds, cpu_nanos| {
+            let at = start + Duration::from_secs(seconds);
+            let sample = Sample { service, at, cpu_nanos, memory_bytes: 0, connections: None };
+            Samples::from([((TaskId::from_u128(1), 10), sample)])
+        };
+        let (ready, later) = (samples(15, 14_000_000_000), samples(30, 14_000_000_150));
+        assert_eq!(report(&Samples::new(), &ready).services, []);
+        assert_eq!(report(&ready, &later).services[0].cpu_nanos, 10);
     }
 
     #[test]

@@ -7,9 +7,13 @@
 mod assignments;
 mod drain_gates;
 mod files;
+mod image_pulls;
 mod mesh;
 mod networks;
+mod promotion;
+mod published_targets;
 mod request_drains;
+mod route_backends;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -20,5 +24,7 @@ pub(crate) use drain_gates::Gates;
 pub(crate) use files::{Files, Need};
 pub(crate) use mesh::Mesh;
 pub(crate) use networks::{FORMAT as NETWORKS_FORMAT, Networks};
+pub(crate) use published_targets::ingress_ports;
 pub(crate) use request_drains::DRAIN_LIMIT;
+pub(crate) use route_backends::{Tasks as RouteTasks, previous_ports};
 pub(crate) use routes::{FORMAT as ROUTES_FORMAT, Routes};

@@ -13,6 +13,7 @@
 //! - `stopped`: a stopped service ends its tasks and decides nothing else; a started one fills its slots again;
 //! - `update`: whether the update at hand goes on, has failed or is complete, and which slots it replaces next;
 //! - `canary`: the steps that such an update passes first, by the requests of both versions;
+//! - `handover`: an old task keeps running until its successor's image is pulled;
 //! - `reconcile_slot`: each slot has one task that may run, or gets one (`restart` decides when);
 //! - `eviction`: slots leave nodes that are drained or no longer fit;
 //! - `reaper`: old records go.
@@ -27,7 +28,10 @@ pub(crate) mod cron;
 mod eviction;
 mod fence;
 mod guests;
+mod handover;
 mod modes;
+mod one_shot;
+mod readiness;
 mod reaper;
 mod reconcile_slot;
 mod restart;
@@ -51,10 +55,13 @@ pub(crate) use clean_slots::{is_at_rest, is_clean, may_leave_out};
 pub use input::{
     Carrier, NodeCondition, Observed, Place, Places, Room, ServiceInput, SlotData, TaskInput, Unmet, Waits,
 };
+pub(crate) use one_shot::{Run, is_one_shot};
 pub use plan::{ServicePlan, TaskAction};
+pub(crate) use readiness::{not_ready_reason, spelled_out};
 pub use remark::Remark;
 pub(crate) use target_spec::{
-    adds_slots, completed_slots, did_its_work, ended_well, is_same, makes_same_tasks, placement,
+    adds_slots, completed_slots, did_its_work, ended_well, has_autoscaled_minimum, is_same, makes_same_tasks,
+    newest_equivalent, placement,
 };
 pub(crate) use task_outcomes::crash_reason;
 pub(crate) use update::proven_revision;
@@ -106,6 +113,9 @@ pub fn reconcile(
     let revisions = slots.iter().flat_map(|slot| &slot.attempts).map(|attempt| attempt.revision);
     let mut target = Target::new(view.service, &view.places, revisions);
     target.carries_data = view.carries_data;
+    let runs = slots.iter().flat_map(|slot| slot.attempts.iter().map(|it| Run::of_attempt(slot.number, it)));
+    target.is_one_shot =
+        matches!(target.phase(), Phase::Updating | Phase::UpdatePaused) && is_one_shot(view.service, runs);
     for slot in &mut slots {
         stopped::start(slot, &target, &mut builder);
         eviction::enforce_deadline(slot, &target, &mut builder);
@@ -124,7 +134,7 @@ pub fn reconcile(
         reconcile_slot::start_prepared(slot, &target, &mut builder);
         reaper::reap(slot, &target, &mut builder);
     }
-    let awaits_start = matches!(target.phase(), Phase::Updating | Phase::RollingBack)
+    let awaits_start = matches!(target.phase(), Phase::Updating | Phase::UpdatePaused | Phase::RollingBack)
         || slots.iter().any(Slot::awaits_start);
     clean.retain(|slot| !leaving_from.contains(slot));
     ServicePlan { awaits_start, clean, ..builder.into_plan() }

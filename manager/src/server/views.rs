@@ -97,6 +97,7 @@ fn remark_kind(remark: &Remark) -> v1::RemarkKind {
         | Remark::Stopped { .. }
         | Remark::RetryDelayed { .. }
         | Remark::WaitsForStop { .. }
+        | Remark::PullsImage { .. }
         | Remark::NodeUnknown { .. }
         | Remark::NoRoomBesideData { .. }
         | Remark::NoRoomForSuccessor { .. }

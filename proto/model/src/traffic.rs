@@ -56,6 +56,11 @@ impl Requests {
         self.responses[4]
     }
 
+    /// Responses with a 4xx status, and requests whose client left before the response.
+    pub fn client_errors(&self) -> u64 {
+        self.responses[3]
+    }
+
     /// The requests above the upper bound of a latency bucket.
     pub fn slower_than(&self, bucket: usize) -> u64 {
         self.latency.into_iter().skip(bucket + 1).fold(0, u64::saturating_add)

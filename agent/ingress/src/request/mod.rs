@@ -1,5 +1,6 @@
 //! Serves one request: validates and routes it, and responds itself or with a backend's response.
 
+mod caching;
 mod forward;
 mod headers;
 
@@ -17,6 +18,7 @@ use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
+use self::caching::Purpose;
 use self::download::{Content, Download};
 use self::forward::Target;
 use self::record::Record;
@@ -108,6 +110,7 @@ async fn proxy(
     let has_canary = route.spec.canary.is_some_and(|it| it.percent > 0);
     let known_bucket = has_canary.then(|| headers::bucket(request.headers())).flatten();
     let new_bucket = (has_canary && known_bucket.is_none()).then(|| rand::random_range(0..CANARY_BUCKETS));
+    let purpose = new_bucket.map(|_| Purpose::of(&request));
     let target = Target {
         authority: record.authority.clone().ok_or(StatusCode::BAD_REQUEST)?,
         path: headers::backend_path(request.uri(), &route).ok_or(StatusCode::BAD_REQUEST)?,
@@ -130,7 +133,10 @@ async fn proxy(
         record.upgrades = Some((upgrade, hyper::upgrade::on(&mut response)));
         headers::set_websocket(response.headers_mut());
     }
-    if let Some(cookie) = new_bucket.and_then(|it| headers::bucket_cookie(it, record.client.scheme)) {
+    if let Some(cookie) = new_bucket.and_then(|it| headers::bucket_cookie(it, record.client.scheme))
+        && let Some(purpose) = purpose
+        && caching::admit_cookie(purpose, response.status(), response.headers_mut(), jiff::Timestamp::now())
+    {
         response.headers_mut().append(SET_COOKIE, cookie);
     }
     Ok(response.map(Content::Backend))

@@ -145,6 +145,7 @@ async fn a_canary_gets_its_buckets_and_clients_keep_their_bucket() {
         assert!(!response.contains("set-cookie"));
     }
     let first = ingress.get("a", "/", "").await;
+    has(&first, "cache-control: private");
     let bucket: u8 = first.split_once("swarm_canary=").unwrap().1.split_once(';').unwrap().0.parse().unwrap();
     assert_eq!(first.contains("revision: 2"), bucket < 25);
     let off = ingress.get("off", "/", "").await;

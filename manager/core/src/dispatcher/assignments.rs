@@ -10,7 +10,8 @@ use swarm_model::{
     PortSpec, Service, ServiceId, TableVersion, Task, TaskId, TaskNetwork, TaskSpec,
 };
 
-use super::Gates;
+use super::image_pulls::ImagePulls;
+use super::{Gates, route_backends};
 use crate::interface::{Effect, SessionId};
 use crate::store::Store;
 
@@ -32,11 +33,19 @@ pub(crate) struct Assignments {
     due: BTreeSet<NodeId>,
     /// Task specs as agents get them, shared by all tasks of a revision.
     specs: BTreeMap<(ServiceId, u64), Arc<TaskSpec>>,
+    pub pulls: ImagePulls,
 }
 
 impl Assignments {
     pub fn new(epoch: u64) -> Self {
-        Self { epoch, number: 0, tables: BTreeMap::new(), due: BTreeSet::new(), specs: BTreeMap::new() }
+        Self {
+            epoch,
+            number: 0,
+            tables: BTreeMap::new(),
+            due: BTreeSet::new(),
+            specs: BTreeMap::new(),
+            pulls: ImagePulls::default(),
+        }
     }
 
     pub fn open(&mut self, node: NodeId, session: SessionId) {
@@ -61,6 +70,19 @@ impl Assignments {
         if let Some(table) = self.tables.get_mut(&node) {
             table.changed.insert(task);
             self.due.insert(node);
+        }
+    }
+
+    /// Has `node` pull the image of `task`, as the assignment `id`.
+    pub fn start_pull(&mut self, task: TaskId, id: TaskId, node: NodeId) {
+        self.end_pull(task);
+        self.pulls.insert(task, id, node);
+        self.mark(node, id);
+    }
+
+    pub fn end_pull(&mut self, task: TaskId) {
+        if let Some(pull) = self.pulls.remove(task) {
+            self.mark(pull.node, pull.id);
         }
     }
 
@@ -89,12 +111,16 @@ impl Assignments {
             let session = table.session;
             if base.is_some() {
                 for task in changed {
-                    match self.assignment(store, gates, node, task) {
+                    match self
+                        .assignment(store, gates, node, task)
+                        .or_else(|| self.pulls.assignment(node, task, store))
+                    {
                         Some(assignment) => delta.upsert.push(assignment),
                         None => delta.remove.push(task),
                     }
                 }
             } else {
+                delta.upsert.extend(self.pulls.assignments(node, store));
                 for task in store.tasks_on_node(node) {
                     match self.assignment(store, gates, node, task.id) {
                         Some(assignment) => delta.upsert.push(assignment),
@@ -142,9 +168,23 @@ impl Assignments {
             networks: networks(store, reached),
             network_of: task.network_of,
             earlier_restarts: task.restarts,
-            route_ports: super::routes::ports_of_task(service, task),
+            route_ports: route_backends::ports_of_task(service, task),
+            required_ports: required_ports(store, service, task),
         })
     }
+}
+
+fn required_ports(store: &Store, service: &Service, task: &Task) -> BTreeSet<u16> {
+    // Sidecars stay with the old task until it stops, and a sidecar may be the listener.
+    let awaits_sidecars = || {
+        let is_older = |other: &Task| other.is_live() && other.created_at < task.created_at;
+        store.guests_of(&service.spec.name).next().is_some()
+            && store.tasks_of_slot(service.id, task.slot).any(|other| is_older(other))
+    };
+    if !service.spec.checks_ports() || awaits_sidecars() {
+        return BTreeSet::new();
+    }
+    &route_backends::own_ports(service, task) | &service.still_declared(task)
 }
 
 fn volume_epochs(store: &Store, spec: &TaskSpec) -> impl Iterator<Item = (String, u64)> {
@@ -189,8 +229,8 @@ fn bind_paths(store: &Store, spec: &TaskSpec) -> Vec<String> {
 /// Published on the mesh as the service has it now, on the node as the task's revision has it.
 fn ports(service: &Service, revision: u64) -> Vec<PortSpec> {
     let own = service.revisions.get(&revision).map_or(&[][..], |spec| &spec.ports);
-    let ingress = service.ports.iter().filter(|port| port.mode == PortMode::Ingress);
-    ingress.chain(own.iter().filter(|port| port.mode == PortMode::Host)).cloned().collect()
+    let host = own.iter().filter(|port| port.mode == PortMode::Host).cloned();
+    super::ingress_ports(service, revision).chain(host).collect()
 }
 
 /// What the agent is told to make of a task; `None`: to remove it. One that ended stays with its agent, for its logs,

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use swarm_model::{DesiredState, Node, NodeId, PortMode, Service, ServiceId, Task, TaskId, Timestamp};
+use swarm_model::{
+    DesiredState, Node, NodeId, PortMode, Service, ServiceId, Task, TaskId, Timestamp, UpdateState,
+    UpdateStatus,
+};
 
 use super::Leader;
 use super::timers::Timer;
-use crate::dispatcher::Need;
+use crate::dispatcher::{Need, ingress_ports, previous_ports};
 use crate::interface::{CloseReason, Effect};
 use crate::observed::fleet::return_time;
 use crate::orchestrator::NodeCondition;
@@ -40,6 +43,10 @@ impl Leader {
             Changed::NodeRemoved(node) => self.node_removed(node, store, watch, effects),
             Changed::Service { service, before } => {
                 self.service_changed(*service, before.as_deref(), store, watch);
+                // A failed deployment is done after all if its paused update completes.
+                if before.as_ref().and_then(|it| it.update.as_ref()).is_some_and(is_paused) {
+                    self.timers.set(Timer::Stacks, Some(now));
+                }
             }
             Changed::ServiceRemoved(service) => {
                 self.mesh.remove_service(service.id);
@@ -153,20 +160,26 @@ impl Leader {
 
     fn service_changed(&mut self, id: ServiceId, before: Option<&Service>, store: &Store, watch: &mut Watch) {
         let Some(service) = store.service(id) else { return };
-        let of_mesh = |service: &Service| (service.ports.clone(), service.spec.session_affinity);
+        // The targets of the tasks depend on the revision.
+        let of_mesh = |it: &Service| (it.ports.clone(), it.spec.session_affinity, it.revision);
         if before.is_none_or(|before| of_mesh(before) != of_mesh(service)) {
-            let serving = store.tasks_of_service(id).filter(|task| self.observed.serving.contains(task.id));
-            let addresses: Vec<_> = serving.filter_map(|task| task.address).collect();
+            let serving = store.tasks_of_service(id).filter(|task| self.observed.serving.is_backend(task.id));
+            let serving: Vec<_> = serving.collect();
+            let addresses: Vec<_> = serving.iter().filter_map(|task| task.address).collect();
             self.mesh.set_service(id, &service.ports, service.spec.session_affinity, &addresses);
+            serving.into_iter().for_each(|task| self.note_targets(task, store));
         }
         before.into_iter().chain([&**service]).for_each(|it| self.routes.mark_service(it));
         self.follow_load(service);
         let reaches_tasks = |before: &Service| {
             let has_routes = !before.spec.routes.is_empty() || !service.spec.routes.is_empty();
             before.ports != service.ports
+                || before.revision != service.revision && has_other_targets(before)
                 || before.spec.labels != service.spec.labels
                 || has_routes
                     && (before.revision, &before.spec.routes) != (service.revision, &service.spec.routes)
+                || previous_ports(before) != previous_ports(service)
+                || before.spec.readiness != service.spec.readiness
         };
         if before.is_some_and(reaches_tasks) {
             for task in store.tasks_of_service(id) {
@@ -221,12 +234,15 @@ impl Leader {
             self.unleased.remove(&task.id);
         }
         self.dirty_slots.note(task);
+        if task.node.is_some() || !task.is_live() {
+            self.assignments.end_pull(task.id);
+        }
         task.node.into_iter().for_each(|node| self.note_going(node));
         if before.networks != task.networks {
             self.networks.set_task(before, false);
         }
         self.networks.set_task(task, task.outcome.is_none());
-        let served = self.observed.serving.contains(task.id);
+        let served = self.observed.serving.is_backend(task.id);
         self.refresh_serving(task.id, store, watch);
         let stops = before.desired <= DesiredState::Running && task.desired > DesiredState::Running;
         if served && stops && (publishes(task, store) || !task.networks.is_empty()) {
@@ -273,6 +289,7 @@ impl Leader {
         self.refresh_serving(task.id, store, watch);
         self.observed.tasks.forget(task.id);
         self.unleased.remove(&task.id);
+        self.assignments.end_pull(task.id);
         self.gates.release(task.id);
         self.networks.set_task(task, false);
         self.plan.end_task(task, store);
@@ -287,6 +304,16 @@ impl Leader {
         }
         watch.removed(Change::TaskRemoved { task: task.id, service: task.service });
     }
+}
+
+/// Whether the tasks of any stored revision have other targets than the current ones.
+fn has_other_targets(service: &Service) -> bool {
+    let mut revisions = service.revisions.keys();
+    revisions.any(|it| ingress_ports(service, *it).ne(ingress_ports(service, service.revision)))
+}
+
+fn is_paused(update: &UpdateStatus) -> bool {
+    update.state == UpdateState::Paused
 }
 
 /// Whether new connections may reach the task through the mesh.

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use swarm_model::{Condition, Dependency, NodeState, Service, ServiceId, Task, TaskState, UpdateState};
+use swarm_model::{Condition, Dependency, NodeState, Service, ServiceId, Task, UpdateState};
 
 use super::Leader;
 use super::stacks::MAX_FAST_RESTARTS;
 use crate::observed::Crash;
 use crate::orchestrator::{Unmet, Waits, ended_well};
-use crate::store::Store;
+use crate::store::{Store, stack_of};
 
 impl Leader {
     /// What others mean for a service. It is looked at again when one of them gets further.
@@ -61,6 +61,7 @@ impl Leader {
                 let is_healthy = |task: &Task| self.runs(task) && !self.observed.tasks.is_unhealthy(task.id);
                 (!tasks().any(is_healthy)).then_some("that service is not healthy yet")
             }
+            Condition::Completed if is_skipped_by_rollback(other, store) => None,
             Condition::Completed => {
                 let wanted = self.plan.slots_wanted(other, store, &self.observed);
                 let is_over = || tasks().all(|task| !task.is_live()) && tasks().next().is_some();
@@ -85,10 +86,10 @@ impl Leader {
         unmet.filter(|_| dependency.required || comes())
     }
 
-    /// As its agent says, whatever is presumed for the mesh.
+    /// As its agent says, whatever is presumed for the mesh. A task that waits for a port counts, because the dependent
+    /// service may be the sidecar that listens on it.
     fn runs(&self, task: &Task) -> bool {
-        self.observed.serving.contains(task.id)
-            && self.observed.tasks.state(task.id) == Some(TaskState::Running)
+        self.observed.serving.is_backend(task.id) && self.observed.tasks.state(task.id).is_some()
     }
 
     /// Something about the service changed that others may wait for.
@@ -136,6 +137,16 @@ impl Leader {
             && store.tasks_of_service(service.id).any(|it| it.is_live());
         runs.then_some(name)
     }
+}
+
+/// A stack's rollback does not run a one-shot service again, so the restored services must not wait for it.
+fn is_skipped_by_rollback(service: &Service, store: &Store) -> bool {
+    stack_of(&service.spec.labels).and_then(|name| store.stack(name)).is_some_and(|stack| {
+        let mut tasks = store.tasks_of_service(service.id);
+        stack.current().is_some_and(|revision| revision.back_to.is_some())
+            && service.created_at < stack.status.since
+            && tasks.all(|task| !task.is_live() && task.created_at < stack.status.since)
+    })
 }
 
 /// Whether an update of it is under way.

@@ -9,6 +9,8 @@ mod address_book;
 mod allocate;
 mod bookkeeping;
 mod emit;
+mod image_pulls;
+mod inherited_ports;
 mod place;
 mod rebalance;
 mod reconcile;

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use swarm_model::{CanaryPolicy, CanaryStep, CanaryWait, Requests, Timestamp, UpdateStatus};
+use swarm_model::{
+    CanaryPolicy, CanaryStep, CanaryWait, Requests, Service, Timestamp, UpdateState, UpdateStatus,
+};
 
 use super::plan_builder::PlanBuilder;
 use crate::observed::traffic::CanarySample;
@@ -17,6 +19,10 @@ const SILENCE: Duration = Duration::from_secs(30);
 /// Fewer errors never fail a version.
 const MIN_ERRORS: u64 = 5;
 const ERROR_MARGIN: f64 = 0.01;
+/// Clients cause these too, in bursts that reach only one version, so the limits are far looser.
+const MIN_CLIENT_ERRORS: u64 = 50;
+/// The new version must accept this part of the share of requests that the old version accepts.
+const MIN_ACCEPTED_RATIO: f64 = 0.75;
 const SLOW_MARGIN: f64 = 0.1;
 /// The latency bucket of 50 ms. Faster requests never count as slow.
 const MIN_SLOW_BUCKET: usize = 3;
@@ -55,6 +61,13 @@ pub(crate) fn promoted(status: &UpdateStatus, how: &str) -> UpdateStatus {
         message: format!("canary promoted {how}; replacing the remaining tasks"),
         ..status.clone()
     }
+}
+
+/// Whether a service with a canary policy is replacing its remaining tasks.
+pub(crate) fn is_promoting(service: &Service) -> bool {
+    let is_unfinished = |it: &UpdateStatus| matches!(it.state, UpdateState::Updating | UpdateState::Paused);
+    service.spec.canary.is_some()
+        && service.update.as_ref().is_some_and(|it| is_unfinished(it) && it.canary.is_none())
 }
 
 /// `None`: nothing changes.
@@ -112,7 +125,9 @@ fn has_enough(sample: &CanarySample) -> bool {
 /// The test for a version that has none to compare with.
 fn works(requests: &Requests) -> bool {
     let failures = requests.errors().saturating_add(requests.refused).saturating_add(requests.stalled);
-    requests.total() >= MIN_REQUESTS && failures as f64 <= requests.attempts() as f64 * ERROR_MARGIN
+    requests.total() >= MIN_REQUESTS
+        && requests.client_errors() <= requests.total() / 2
+        && failures as f64 <= requests.attempts() as f64 * ERROR_MARGIN
 }
 
 /// The earlier of the last requests to the versions that have too few.
@@ -133,7 +148,15 @@ fn worse(sample: &CanarySample) -> Option<String> {
         let comparison = compare(sample, count, ERROR_MARGIN).filter(|_| count(&sample.new) >= MIN_ERRORS)?;
         Some(format!("the canary has more {what}: {comparison}"))
     });
-    more.or_else(|| slower(sample))
+    more.or_else(|| rejects_more(sample)).or_else(|| slower(sample))
+}
+
+/// Compares the requests without a 4xx status, which also works on a site where most requests get one anyway.
+fn rejects_more(sample: &CanarySample) -> Option<String> {
+    let [new, old] = [&sample.new, &sample.old].map(|requests| (requests.client_errors(), requests.total()));
+    let accepted = |(rejected, total): (u64, u64)| confidence_interval((total - rejected, total));
+    let is_worse = new.0 >= MIN_CLIENT_ERRORS && accepted(new).1 < accepted(old).0 * MIN_ACCEPTED_RATIO;
+    is_worse.then(|| format!("the canary has more 4xx responses: {}", counts(new, old)))
 }
 
 /// A slow request exceeds the bucket after that of the old version's 90th percentile, which is about twice as long.
@@ -148,7 +171,11 @@ fn slower(sample: &CanarySample) -> Option<String> {
 fn compare(sample: &CanarySample, bad: impl Fn(&Requests) -> u64, margin: f64) -> Option<String> {
     let [new, old] = [&sample.new, &sample.old].map(|requests| (bad(requests), requests.attempts()));
     let is_worse = confidence_interval(new).0 > confidence_interval(old).1 + margin;
-    is_worse.then(|| format!("{} of {}, against {} of {} for the old version", new.0, new.1, old.0, old.1))
+    is_worse.then(|| counts(new, old))
+}
+
+fn counts(new: (u64, u64), old: (u64, u64)) -> String {
+    format!("{} of {}, against {} of {} for the old version", new.0, new.1, old.0, old.1)
 }
 
 /// Wilson's score interval, which also holds for small counts.
@@ -210,6 +237,37 @@ mod tests {
         let hangs =
             reason(Requests { responses: [0, 184, 0, 0, 0], stalled: 16, ..Requests::default() }).unwrap();
         assert!(hangs.contains("without a response after 5 s: 16 of 200"), "{hangs}");
+    }
+
+    fn with_client_errors((errors, total): (u64, u64)) -> Requests {
+        Requests { responses: [0, total - errors, 0, errors, 0], ..Requests::default() }
+    }
+
+    #[test]
+    fn a_version_fails_only_if_it_rejects_far_more_requests() {
+        let table = [
+            ((50, 50), (0, 100), true, "everything is missing"),
+            ((100, 100), (80, 100), true, "everything is missing, on a site with many scanners"),
+            ((100, 200), (10, 200), true, "half of the requests are denied"),
+            ((100, 100), (100, 100), false, "both versions reject everything"),
+            ((3_000, 10_000), (2_900, 10_000), false, "both versions get the same bad requests"),
+            ((30, 30), (0, 1_000), false, "one page requests the old version's files"),
+            ((1_000, 10_000), (0, 10_000), false, "one misbehaving client stays on the new version"),
+            ((0, 100), (100, 100), false, "the new version repairs the site"),
+            ((100, 100), (0, 0), false, "nothing to compare with"),
+        ];
+        for (new, old, expected, case) in table {
+            let (new, old, at) = (with_client_errors(new), with_client_errors(old), Timestamp::ZERO);
+            let sample =
+                CanarySample { revision: 2, percent: 5, since: at, last_new: at, last_old: at, new, old };
+            assert_eq!(worse(&sample).is_some(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_version_without_a_comparison_must_accept_most_requests() {
+        assert!(works(&with_client_errors((30, 100))));
+        assert!(!works(&with_client_errors((100, 100))));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What was decided about a service. Leaves the executor no choice but the node of a new task.
 
-use swarm_model::{DesiredState, Outcome, TaskId, Timestamp, UpdateStatus};
+use swarm_model::{DesiredState, NodeId, Outcome, TaskId, Timestamp, UpdateStatus};
 
 use super::Remark;
 
@@ -25,6 +25,8 @@ pub struct ServicePlan {
     pub next_wakeup: Option<Timestamp>,
     /// Slots of the view that need no other look until something about their tasks, or those tasks' nodes, changes.
     pub clean: Vec<u32>,
+    /// Tasks without a node, and the node that is to pull the image of each meanwhile.
+    pub pulls: Vec<(TaskId, NodeId)>,
     /// Why it did not do what one might expect.
     pub remarks: Vec<Remark>,
 }

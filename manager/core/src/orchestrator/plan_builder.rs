@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_model::{TaskId, Timestamp, UpdateStatus};
+use swarm_model::{NodeId, TaskId, Timestamp, UpdateStatus};
 
 use super::{Remark, ServiceInput, ServicePlan, TaskAction, Waits};
 use crate::observed::traffic::CanarySample;
@@ -51,6 +51,10 @@ impl<'i> PlanBuilder<'i> {
 
     pub fn new_task_id(&mut self) -> TaskId {
         (self.new_task_id)()
+    }
+
+    pub fn pull_image(&mut self, task: TaskId, node: NodeId) {
+        self.plan.pulls.push((task, node));
     }
 
     pub fn begin_anew(&mut self) {

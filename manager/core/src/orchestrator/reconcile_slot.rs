@@ -11,7 +11,7 @@ use super::plan_builder::PlanBuilder;
 use super::restart::{self, Verdict, is_tried_again};
 use super::slot::{Beginning, Slot};
 use super::target_spec::Target;
-use super::{Carrier, NodeCondition, Remark, guests, update};
+use super::{Carrier, NodeCondition, Remark, guests, handover, update};
 
 /// After its grace period a task is killed. What has not ended this long after that is stuck in its kernel, or its agent is:
 /// its replacement starts all the same, unless the two would meet at a volume or a port.
@@ -57,13 +57,16 @@ enum Settled {
 }
 
 fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Settled {
+    handover::cancel_if_paused(slot, target, builder);
     // While the one that is to stay does not run, one that does goes on serving; but not with the data that it waits for.
     if let Some(holder) = slot.holder(target) {
         let (id, node, runs) = (holder.id, holder.node, holder.is_running());
+        let kept = handover::kept(slot, target, builder);
         let has_its_data =
             |attempt: &Attempt<'_>| attempt.node == node && attempt.data == SlotData::Here && node.is_some();
         slot.stop_where(builder, |attempt| {
-            attempt.id != id && (runs || !attempt.may_run() || has_its_data(attempt))
+            attempt.id != id
+                && (runs || !attempt.may_run() || has_its_data(attempt) && Some(attempt.id) != kept)
         });
         update::make_room(slot, target, builder);
         return Settled::Stays;
@@ -103,7 +106,7 @@ fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBu
             restarts: restart::in_a_row(decisive, builder.now),
             not_before: decisive.not_before.filter(|time| *time > builder.now),
         };
-        slot.replace(builder, slot.serving(target), beginning, target.order());
+        handover::replace(slot, slot.serving(target), beginning, target, builder);
     } else {
         restart(slot, at, target, builder);
     }
@@ -122,7 +125,7 @@ fn restart(slot: &mut Slot<'_>, at: usize, target: &Target<'_>, builder: &mut Pl
                 restarts,
                 not_before: not_before.filter(|time| *time > builder.now),
             };
-            slot.replace(builder, slot.serving(target), beginning, target.order());
+            handover::replace(slot, slot.serving(target), beginning, target, builder);
         }
         Verdict::Exhausted { restarts } => {
             builder.remark(Remark::RestartsExhausted { slot: slot.number, restarts });
@@ -139,7 +142,9 @@ pub(super) fn start_prepared(slot: &mut Slot<'_>, target: &Target<'_>, builder: 
     if slot.is_frozen() {
         return;
     }
+    handover::await_image(slot, target, builder);
     let stopping = match target.order() {
+        UpdateOrder::StopFirst if handover::kept(slot, target, builder).is_some() => return,
         UpdateOrder::StopFirst => stopping_first(slot, target, builder),
         UpdateOrder::StartFirst => None,
     };

@@ -21,6 +21,8 @@ pub enum Remark {
     RetryDelayed { slot: u32 },
     /// The replacement is prepared, and starts when this task has ended (stop-first).
     WaitsForStop { slot: u32, task: TaskId },
+    /// The successor has no node yet, and the old task's node pulls its image.
+    PullsImage { slot: u32 },
     /// For another service, which is not so far; why.
     WaitsForOther { slot: u32, other: Unmet },
     /// The node of one of its tasks was not heard of since this leader took over.
@@ -65,6 +67,7 @@ impl Remark {
             | Self::Stopped { slot }
             | Self::RestartDelayed { slot, .. }
             | Self::RetryDelayed { slot }
+            | Self::PullsImage { slot }
             | Self::WaitsForStop { slot, .. }
             | Self::WaitsForOther { slot, .. }
             | Self::NodeUnknown { slot }
@@ -96,6 +99,9 @@ impl Remark {
                 format!("task keeps exiting: restart {restarts} waits for its delay")
             }
             Self::RetryDelayed { .. } => "the node rejected the task; retrying after a delay".to_owned(),
+            Self::PullsImage { .. } => {
+                "old task keeps running until its node has pulled the new image".to_owned()
+            }
             Self::WaitsForStop { task, .. } => format!("waiting for task {task} to stop"),
             Self::WaitsForOther { other, .. } => format!("waits for {}: {}", other.service, other.reason),
             Self::NodeUnknown { .. } => "the task's node has not reported to the new leader yet".to_owned(),

@@ -185,6 +185,10 @@ impl<'a> Slot<'a> {
             || builder.has_guests;
         let desired =
             if waits || beginning.not_before.is_some() { DesiredState::Ready } else { DesiredState::Running };
+        self.add(builder, desired, beginning);
+    }
+
+    pub fn add(&mut self, builder: &mut PlanBuilder<'_>, desired: DesiredState, beginning: Beginning) {
         let id = builder.new_task_id();
         builder.act(TaskAction::Create {
             id,

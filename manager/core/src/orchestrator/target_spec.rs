@@ -31,6 +31,8 @@ pub(super) struct Target<'a> {
     places: &'a Places,
     /// See [`super::ServiceInput::carries_data`].
     pub carries_data: bool,
+    /// See [`super::is_one_shot`]. Set only while an update is unfinished.
+    pub is_one_shot: bool,
     /// For the other revisions that have tasks: whether a task of it is as one of the current revision.
     same: BTreeMap<u64, bool>,
 }
@@ -38,8 +40,13 @@ pub(super) struct Target<'a> {
 impl<'a> Target<'a> {
     /// `revisions` are those that tasks of the service have.
     pub fn new(service: &'a Service, places: &'a Places, revisions: impl Iterator<Item = u64>) -> Self {
-        let mut target =
-            Self { service: Cow::Borrowed(service), places, carries_data: false, same: BTreeMap::new() };
+        let mut target = Self {
+            service: Cow::Borrowed(service),
+            places,
+            carries_data: false,
+            is_one_shot: false,
+            same: BTreeMap::new(),
+        };
         revisions.for_each(|revision| target.compare(revision));
         target
     }
@@ -148,7 +155,8 @@ impl<'a> Target<'a> {
     /// The revision of a new slot: of an update that failed and paused, or is a canary, the one before, which worked.
     pub fn revision_of_new_slots(&self) -> u64 {
         let before = self.update().map(|update| update.from_revision);
-        let is_unproven = self.phase() == Phase::UpdatePaused || self.service.canary_step().is_some();
+        let is_unproven =
+            self.phase() == Phase::UpdatePaused && !self.is_one_shot || self.service.canary_step().is_some();
         before.filter(|it| is_unproven && self.service.revisions.contains_key(it)).unwrap_or(self.revision())
     }
 
@@ -218,10 +226,22 @@ pub(crate) fn is_same(service: &Service, revision: u64) -> bool {
             && service.revisions.get(&revision).is_some_and(|spec| makes_same_tasks(spec, &service.spec))
 }
 
+/// The newest revision with the same tasks as `revision`. Its ports and routes are the last that applied to those tasks.
+pub(crate) fn newest_equivalent(service: &Service, revision: u64) -> u64 {
+    let Some(own) = service.revisions.get(&revision) else { return revision };
+    let mut newer = service.revisions.range(revision + 1..).filter(|_| !service.spec.mode.is_job());
+    newer.rfind(|(_, spec)| makes_same_tasks(own, spec)).map_or(revision, |(newer, _)| *newer)
+}
+
 /// Whether the service has more replicas than before its last update.
 pub(crate) fn adds_slots(service: &Service) -> bool {
     let before = service.update.as_ref().and_then(|update| service.revisions.get(&update.from_revision));
     before.is_none_or(|before| before.mode.slots() < service.spec.mode.slots())
+}
+
+/// Whether `placed` slots are all that a rollout needs, because the autoscaler chose the others.
+pub(crate) fn has_autoscaled_minimum(service: &Service, placed: usize) -> bool {
+    service.spec.autoscale.is_some_and(|it| placed >= it.min as usize)
 }
 
 /// How many slots of a service have done their work: their newest task, of what the service is now, ended well. `tasks` are all

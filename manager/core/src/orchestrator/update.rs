@@ -12,11 +12,10 @@ use swarm_model::{CanaryStep, FailureAction, Service, UpdateOrder, UpdateState, 
 
 use super::attempt::Attempt;
 use super::canary::{self, StepTasks, Verdict};
-use super::eviction;
 use super::plan_builder::PlanBuilder;
 use super::slot::{Beginning, Slot};
 use super::target_spec::{Phase, Target};
-use super::{NodeCondition, Remark, Room};
+use super::{NodeCondition, Remark, Room, eviction, handover};
 
 pub(super) use progress::Progress;
 
@@ -111,6 +110,10 @@ enum Next {
 
 fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuilder<'_>) -> Option<Next> {
     let rolling_back = match target.phase() {
+        // A task that was left running may become ready after its deadline.
+        Phase::UpdatePaused if progress.failures() == 0 && progress.updated() == progress.total() => {
+            return completed(progress, target.update()?, builder).filter(|_| progress.total() > 0);
+        }
         Phase::Settled | Phase::UpdatePaused | Phase::RollbackPaused => return None,
         Phase::Updating => false,
         Phase::RollingBack => true,
@@ -133,6 +136,9 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuild
         return match (rolling_back, policy.failure_action) {
             (_, FailureAction::Continue) => completed(progress, status, builder),
             (false, FailureAction::Pause) => Some(Next::Status(paused(target, &failure(), status))),
+            (false, FailureAction::Rollback) if progress.has_task_left_running() || target.is_one_shot => {
+                Some(Next::Status(paused(target, &failure(), status)))
+            }
             (false, FailureAction::Rollback) => Some(rollback(target, &failure(), status, builder)),
             (true, FailureAction::Pause | FailureAction::Rollback) => {
                 Some(Next::Status(rollback_paused(progress, status)))
@@ -144,7 +150,7 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuild
 
 /// The slots that keep the old version during this step.
 fn kept_by_canary(step: CanaryStep, progress: &Progress) -> usize {
-    progress.total().saturating_sub(canary::replicas(step, progress.total()))
+    progress.placeable().saturating_sub(canary::replicas(step, progress.placeable()))
 }
 
 fn completed(progress: &Progress, status: &UpdateStatus, builder: &PlanBuilder<'_>) -> Option<Next> {
@@ -271,7 +277,7 @@ fn runs(slot: &Slot<'_>) -> bool {
 
 pub(super) fn begin(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) {
     let serving = slot.serving(target).filter(|_| !slot.takes_successors_room());
-    slot.replace(builder, serving, Beginning::of(target.revision()), target.order());
+    handover::replace(slot, serving, Beginning::of(target.revision()), target, builder);
 }
 
 /// Whether the slot may be begun. If not, the plan gives the reason and is made again later.
@@ -290,7 +296,8 @@ pub(super) fn make_room(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut 
     if is_paused || !is_unplaced {
         return;
     }
-    slot.stop_where(builder, |attempt| is_outdated(attempt) && attempt.room == Room::InItsPlace);
+    let kept = handover::kept(slot, target, builder);
+    slot.stop_where(builder, |it| is_outdated(it) && it.room == Room::InItsPlace && Some(it.id) != kept);
     if slot.live().any(is_outdated) {
         // Room that is too small for the successor alone does not wake the service.
         builder.is_due(builder.now + ROOM_PAUSE);

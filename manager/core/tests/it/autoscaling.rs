@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{After, EventQuery};
 use swarm_manager_core::interface::CpuUse;
-use swarm_model::{Autoscale, Happening, ObjectKind, ServiceSpec, StackState};
+use swarm_model::{Autoscale, CanaryPolicy, Happening, ObjectKind, ServiceSpec, StackState, UpdateState};
 
 use crate::lifecycle::{create, get};
 use crate::sim::{Clients, World, specs};
@@ -109,4 +109,32 @@ fn a_stack_deployment_keeps_the_count() {
     stacks::deployed(&mut world, &specs::stack("shop", &[&*specs::with_image(&spec, "2")]));
     let service = get(&mut world, WEB).service;
     assert_eq!((service.revision, service.replicas()), (2, 6));
+}
+
+#[test]
+fn replicas_that_the_autoscaler_adds_without_room_do_not_hold_up_a_deployment() {
+    let canary = CanaryPolicy { steps: vec![25], interval: Duration::from_secs(1), is_manual: false };
+    // The image of the autoscaled service, its canary policy, and whether it is scaled before the deployment.
+    let table = [("2", None, false), ("2", None, true), ("2", Some(canary), true), ("1", None, false)];
+    for (tag, canary, is_scaled_first) in table {
+        let mut world = World::with_agents(812, 1, 3);
+        let mut spec = ServiceSpec { canary, ..web(Autoscale { max: 5, ..BY_REQUESTS }) };
+        spec.task.placement.max_replicas_per_node = Some(1);
+        let worker = specs::service("shop_worker", 1);
+        stacks::deployed(&mut world, &specs::stack("shop", &[&specs::with_image(&spec, "1"), &worker]));
+        let mut clients = Clients { in_flight: 100, ..Clients::default() };
+        if is_scaled_first {
+            clients.run_until(&mut world, "the service is scaled", |world| replicas(world) == 5);
+        }
+        world.agents.iter_mut().for_each(|agent| agent.starts_at = world.now + Duration::from_secs(30));
+        let (spec, worker) = (specs::with_image(&spec, tag), specs::with_image(&worker, "2"));
+        stacks::deploy(&mut world, &specs::stack("shop", &[&spec, &worker]));
+        clients.run_until(&mut world, "the deployment is done", |world| {
+            stacks::get(world).stack.status.state == StackState::Done
+        });
+        let service = get(&mut world, WEB).service;
+        assert_eq!(service.replicas(), 5);
+        assert!(service.update.as_ref().is_none_or(|it| it.state == UpdateState::Completed));
+        assert_eq!(world.running(WEB).iter().filter(|it| it.task.revision == service.revision).count(), 3);
+    }
 }

@@ -280,3 +280,32 @@ fn a_working_version_is_promoted_if_the_old_version_is_down() {
         assert_eq!(tags(&mut world, WEB), expected);
     }
 }
+
+#[test]
+fn the_new_versions_share_never_shrinks_during_the_promotion() {
+    // The step, the replicas before the promotion, and the replicas that an operator sets during it.
+    for (percent, before, after) in [(5, 4, 4), (50, 4, 4), (90, 3, 3), (50, 6, 4), (25, 4, 8)] {
+        let canary = web().canary.map(|it| CanaryPolicy { steps: vec![percent], ..it });
+        let spec = ServiceSpec { canary, ..specs::routed(WEB, before, "/") };
+        let mut world = World::with_agents(924, 1, 3);
+        create(&mut world, &spec);
+        world.wait_running(WEB, before as usize);
+        let spec = specs::with_image(&spec, "2");
+        update(&mut world, WEB, spec.clone());
+        world.run_until("the step has its share", |world| table(world).0 == Some(percent));
+        world.run_for(Duration::from_secs(1));
+        world.agents.iter_mut().for_each(|agent| agent.starts_at = world.now + Duration::from_secs(2));
+        world.command(PromoteService(WEB.to_owned())).expect("the canary is promoted");
+        if after != before {
+            update(&mut world, WEB, specs::with_replicas(&spec, after));
+        }
+        let mut share = percent;
+        world.run_until("the old version has no backend", |world| {
+            let (weight, revisions) = table(world);
+            let has_old = revisions.contains(&1);
+            assert!(!has_old || weight >= Some(share), "{weight:?} after {share}: {revisions:?}");
+            share = weight.unwrap_or(100);
+            !has_old
+        });
+    }
+}

@@ -1,4 +1,5 @@
 //! Invariant 5: a rolling update never has more slots out of service than its parallelism, nor any with start-first.
+//! It takes none out of service before the successor's image is pulled.
 //!
 //! The leader decided a moment before what is committed now, so what came up or went down meanwhile is not held against it.
 
@@ -25,6 +26,8 @@ pub struct Memory {
     down: BTreeMap<(ServiceId, u32), (u64, Timestamp)>,
     /// Since when a task is seen running, and when it was last.
     running: BTreeMap<TaskId, (Timestamp, Timestamp)>,
+    /// By the simulation's clock, which a manager's may differ from.
+    created: BTreeMap<TaskId, Timestamp>,
     /// What updates were allowed, and when last.
     allowed: BTreeMap<(ServiceId, u64), Timestamp>,
 }
@@ -43,7 +46,22 @@ pub fn check(step: &Step<'_>, seen: &Seen, memory: &mut Memory) -> Vec<String> {
         if task.revision != service.revision && always_starts_first(service) && !lacks_room {
             violations.push(format!("start-first took {}.{} out of service", service.spec.name, task.slot));
         }
-        memory.down.insert((service.id, task.slot), (service.revision, step.now));
+        let others = || step.before.slot(service.id, task.slot).filter(|it| it.id != task.id);
+        // The pull for a task without a node is not visible in the state.
+        let has_image = |it: &Task| {
+            it.is_live() && (it.node.is_none() || seen.state(it.id).is_none_or(|it| it >= TaskState::Ready))
+        };
+        if !service.spec.stopped && !others().any(|it| has_image(it)) {
+            violations.push(format!(
+                "{}.{} stopped before its successor had its image",
+                service.spec.name, task.slot
+            ));
+        }
+        // The slot's deadline includes the pull.
+        let begun =
+            others().filter(|it| it.revision == service.revision).filter_map(|it| memory.created.get(&it.id));
+        let begun = begun.min().copied().unwrap_or(step.now);
+        memory.down.insert((service.id, task.slot), (service.revision, begun));
         taken.push(service.id);
     }
     memory.settle(step, seen);
@@ -121,6 +139,10 @@ impl Memory {
         let allowed = services.filter_map(|service| Some(((service.id, allowed(service)?), step.now)));
         self.allowed.extend(allowed);
         self.allowed.retain(|_, at| step.now.since(*at) < DECIDED_BEFORE);
+        self.created.retain(|id, _| step.after.tasks.contains_key(id));
+        for id in step.after.tasks.keys() {
+            self.created.entry(*id).or_insert(step.now);
+        }
         self.running.retain(|id, _| step.after.tasks.contains_key(id));
         for id in step.after.tasks.keys().filter(|id| seen.state(**id) == Some(TaskState::Running)) {
             self.running.entry(*id).or_insert((step.now, step.now)).1 = step.now;

@@ -51,6 +51,28 @@ fn a_task_runs_when_it_is_healthy() {
 }
 
 #[test]
+fn only_a_ready_task_is_measured_for_the_autoscaler() {
+    connected(
+        "
+        > delta 1.1 1.2 a=running
+        write a=running
+        prepare a
+        > prepared a with-check
+        write a=running
+        start a
+        > started a
+        begin check of a
+        > measure
+        > passed a check
+        write a=running
+        send a=running,healthy
+        > measure
+        measure a
+        ",
+    );
+}
+
+#[test]
 fn what_does_not_become_healthy_in_time_has_failed() {
     connected(
         "

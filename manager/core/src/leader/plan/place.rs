@@ -103,6 +103,8 @@ impl Leader {
             }
             let ports = host_ports(service, revision);
             let Some(request) = request(service, revision, &ports, only, &tasks) else { continue };
+            let request =
+                PlacementRequest { only: only.or_else(|| self.node_with_image(&request)), ..request };
             let plan = match new_group {
                 Some(group) => self.place_first_of_group(group, request, draft),
                 None => self.plan.scheduler.plan(draft.now, &request),

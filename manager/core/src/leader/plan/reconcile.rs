@@ -10,8 +10,8 @@ use swarm_model::{
 
 use super::room::RoomCheck;
 use super::{Draft, MAX_ACTIONS};
-use crate::leader::Leader;
 use crate::leader::timers::Timer;
+use crate::leader::{Leader, route_handover};
 use crate::orchestrator::{
     self, NodeCondition, ServiceInput, ServicePlan, SlotData, TaskAction, TaskInput, Waits,
 };
@@ -32,6 +32,9 @@ impl Leader {
         if let Some(update) = self.begins_anew(&record.service, store, now).filter(|_| !record.removed) {
             // What follows is decided when that is applied.
             return draft.actions.push(Action::UpdateService(Box::new(update)));
+        }
+        if record.removed && self.is_handing_over(&record.service, store, now) {
+            return self.timers.set(Timer::Service(id), Some(now + route_handover::RECHECK));
         }
         let waits = if record.removed { Waits::default() } else { self.waits(&record.service, store) };
         let nothing = BTreeSet::new();
@@ -60,6 +63,7 @@ impl Leader {
         let whole = known.is_none();
         let mut plan = orchestrator::reconcile(&view, now, &mut || ids.task());
         self.dirty_slots.looked(id, whole, slots, std::mem::take(&mut plan.clean));
+        self.start_pulls(&plan.pulls, store, ids);
         let rest = cut(&mut plan);
         self.plan.rest.remove(&id);
         self.timers.set(Timer::Service(id), plan.next_wakeup);
@@ -138,6 +142,7 @@ impl Leader {
             ran_since: observed.running_since,
             crash: observed.crash.filter(|crash| !Self::is_excused(crash, &record.service, store)),
         });
+        let observed = observed.or_else(|| self.observed_pull(task.id));
         let node = self.node_condition(task, &record.service, store);
         let unleased = self.unleased.get(&task.id).copied();
         let volumes = volumes_of(task, record, store);

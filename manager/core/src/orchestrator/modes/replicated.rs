@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_model::{NodeId, Service};
 
 use super::Taken;
-use crate::orchestrator::Remark;
 use crate::orchestrator::attempt::Attempt;
 use crate::orchestrator::plan_builder::PlanBuilder;
 use crate::orchestrator::slot::Slot;
+use crate::orchestrator::{Remark, canary, is_same};
 
 /// Slots that are too many.
 pub(super) fn surplus(
@@ -33,6 +33,11 @@ pub(super) fn surplus(
         let is_canary = |slot: &&Slot<'_>| slot.live().any(|attempt| attempt.revision > update.from_revision);
         let canaries: BTreeSet<u32> = slots.iter().filter(is_canary).map(|slot| slot.number).collect();
         ranks.sort_by_key(|rank| !canaries.contains(&rank.slot.0));
+    } else if canary::is_promoting(service) {
+        // The new version's share must not shrink, or clients would return to the old version.
+        let is_old = |slot: &&Slot<'_>| slot.live().any(|attempt| !is_same(service, attempt.revision));
+        let old: BTreeSet<u32> = slots.iter().filter(is_old).map(|slot| slot.number).collect();
+        ranks.sort_by_key(|rank| (rank.placed, !old.contains(&rank.slot.0)));
     }
     ranks.iter().take(surplus).map(|rank| rank.slot.0).collect()
 }

@@ -121,7 +121,17 @@ fn updates_keep_their_bounds(before: &BTreeMap<TaskId, Task>, plan: &ServicePlan
         }
         assert!(differs(&world.service, task.revision), "stopped {task:?} for nothing");
         assert_eq!(order(&world.service), UpdateOrder::StopFirst, "start-first lost slot {}", task.slot);
-        taken.push(((task.slot, revision), world.now));
+        let successors = || {
+            let of_slot = world.tasks.values().filter(|other| other.slot == task.slot);
+            of_slot.filter(|other| !differs(&world.service, other.revision))
+        };
+        let has_image = |other: &Task| {
+            other.is_live() && world.seen.get(&other.id).is_some_and(|it| it.status.state >= TaskState::Ready)
+        };
+        assert!(successors().any(has_image), "stopped {task:?} before its successor had its image");
+        // The slot's deadline includes the pull.
+        let begun = successors().filter(|it| it.revision == revision).map(|it| it.created_at).min();
+        taken.push(((task.slot, revision), begun.unwrap_or(world.now)));
     }
     let mut down = std::mem::take(&mut world.checks.taken_down);
     let serves =

@@ -6,14 +6,11 @@ use swarm_model::{DesiredState, RestartCondition, TaskState, Timestamp, UpdatePo
 
 use super::super::attempt::Attempt;
 use super::super::plan_builder::PlanBuilder;
+use super::super::readiness::{self, not_ready_reason, spelled_out};
 use super::super::restart::{self, Verdict};
 use super::super::slot::Slot;
-use super::super::target_spec::{Phase, Target, adds_slots};
+use super::super::target_spec::{Phase, Target, adds_slots, has_autoscaled_minimum};
 use super::super::{NodeCondition, Room, crash_reason};
-
-/// A slot whose new task does not run this long after it was begun counts as failed: no node fits, the image is missing,
-/// or the old task does not end. (The model has no field for it yet; Kubernetes and Swarm users know 10 minutes.)
-const DEADLINE: Duration = Duration::from_secs(10 * 60);
 
 /// The slots of a service, counted by where they are in an update.
 #[derive(Debug, Default)]
@@ -23,6 +20,8 @@ pub(in super::super) struct Progress {
     /// One of those has a task that may be running.
     pub has_running_old_task: bool,
     total: usize,
+    /// Without room, and not needed to complete the update.
+    ignored: usize,
     /// Begun, and not running.
     begun: usize,
     /// Begun without taking a task out of service, and no node has room. They hold back no other slot.
@@ -34,6 +33,8 @@ pub(in super::super) struct Progress {
     /// Ended at the new revision as their restart policy wants.
     ended: usize,
     failed: usize,
+    /// The failed slots whose new task missed its deadline and keeps running.
+    left_running: usize,
     first_failure: Option<String>,
     monitor: Duration,
     now: Timestamp,
@@ -49,6 +50,8 @@ enum Stage {
     Running(Timestamp),
     Ended,
     Failed(String),
+    /// Failed, and must not be rolled back: see [`readiness::is_left_running`].
+    LeftRunning(String),
 }
 
 impl Progress {
@@ -73,7 +76,9 @@ impl Progress {
         let (vacant, others): (Vec<_>, Vec<_>) =
             stages.partition(|(_, slot, stage)| stays_vacant(slot, stage, target));
         // The other slots prove the version. An update that adds replicas must also get those running.
-        let ignores_vacant = !others.is_empty() && !adds_slots(&target.service);
+        let ignores_vacant = !others.is_empty()
+            && (!adds_slots(&target.service) || has_autoscaled_minimum(&target.service, others.len()));
+        progress.ignored = if ignores_vacant { vacant.len() } else { 0 };
         for (at, slot, stage) in others {
             progress.count(at, slot, stage);
         }
@@ -101,6 +106,10 @@ impl Progress {
             Stage::Unclear => self.unclear += 1,
             Stage::Running(since) => self.running.push(since),
             Stage::Ended => self.ended += 1,
+            Stage::LeftRunning(reason) => {
+                self.left_running += 1;
+                self.count(at, slot, Stage::Failed(reason));
+            }
             Stage::Failed(reason) => {
                 self.failed += 1;
                 self.first_failure.get_or_insert_with(|| format!("slot {}: {reason}", slot.number));
@@ -112,6 +121,11 @@ impl Progress {
         self.total
     }
 
+    /// The slots that can have a running task.
+    pub fn placeable(&self) -> usize {
+        self.total - self.ignored
+    }
+
     /// Slots that the update brought to the new revision.
     pub fn updated(&self) -> usize {
         self.running.len() + self.ended
@@ -119,6 +133,10 @@ impl Progress {
 
     pub fn failures(&self) -> usize {
         self.failed
+    }
+
+    pub fn has_task_left_running(&self) -> bool {
+        self.left_running > 0
     }
 
     /// Whether more slots failed than the policy tolerates.
@@ -161,8 +179,14 @@ fn stays_vacant(slot: &Slot<'_>, stage: &Stage, target: &Target<'_>) -> bool {
     let (Some(update), Some(holder)) = (target.update(), slot.holder(target)) else { return false };
     let waits = match stage {
         Stage::Begun => holder.room == Room::NoNode,
-        Stage::Failed(_) => true,
-        Stage::Untouched | Stage::Waiting | Stage::Unclear | Stage::Running(_) | Stage::Ended => false,
+        // A task that started and did not become ready had room.
+        Stage::Failed(_) => !holder.is_proving(),
+        Stage::Untouched
+        | Stage::Waiting
+        | Stage::Unclear
+        | Stage::Running(_)
+        | Stage::Ended
+        | Stage::LeftRunning(_) => false,
     };
     let was_absent = |attempt: &Attempt<'_>| {
         attempt.is_orphaned()
@@ -185,6 +209,13 @@ fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) ->
     if let Some(reason) = slot.attempts.iter().find_map(failure) {
         return Stage::Failed(reason);
     }
+    if let Some((cause, update)) = readiness::closed_route_port(slot, target).zip(target.update()) {
+        let timeout = target.service.spec.readiness.timeout();
+        return match builder.is_overdue(update.started_at, timeout) {
+            true => Stage::Failed(not_ready_reason(timeout, cause)),
+            false => Stage::Begun,
+        };
+    }
     // What was there before, and no longer fits its node by the new rules, is replaced by eviction, unless another one
     // serves.
     let moves = |attempt: &&Attempt<'_>| attempt.must_leave() && attempt.revision != target.revision();
@@ -197,8 +228,10 @@ fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) ->
         (false, None) if stand_in.is_none() && serving().any(|it| moves(&it) && it.is_running()) => {
             let begun = serving().map(|attempt| attempt.created_at).max();
             let since = begun.max(target.update().map(|update| update.started_at));
-            match since.is_some_and(|since| builder.is_overdue(since, DEADLINE)) {
-                true => late("see `swarmctl service ps` for the cause"),
+            match since
+                .is_some_and(|since| builder.is_overdue(since, target.service.spec.readiness.timeout()))
+            {
+                true => late(target, "see `swarmctl service ps` for the cause"),
                 false => Stage::Unclear,
             }
         }
@@ -273,7 +306,7 @@ fn under_way(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
         }
     }
     let ours = || slot.attempts.iter().filter(|attempt| attempt.revision == target.revision());
-    if ours().any(Attempt::is_proving) {
+    if ours().any(|attempt| readiness::has_own_deadline(attempt, target)) {
         return Stage::Begun;
     }
     // One that ran and was lost with its node is replaced; that is not the update's failure.
@@ -286,17 +319,22 @@ fn under_way(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
     let first = ours().map(|first| first.created_at).min();
     let since = [first, last_ran, last_left, last_lost, target.update().map(|update| update.started_at)];
     let Some(since) = since.into_iter().flatten().max() else { return Stage::Begun };
-    if !builder.is_overdue(since, DEADLINE) {
+    if !builder.is_overdue(since, target.service.spec.readiness.timeout()) {
         return Stage::Begun;
+    }
+    if let Some(starting) = ours().find(|attempt| attempt.is_proving()).and_then(|attempt| attempt.observed) {
+        let reason = not_ready_reason(target.service.spec.readiness.timeout(), &starting.status.message);
+        let is_left_running = readiness::is_left_running(slot, target);
+        return if is_left_running { Stage::LeftRunning(reason) } else { Stage::Failed(reason) };
     }
     let refusal = ours().filter_map(|attempt| attempt.outcome.as_deref()).next_back();
     let refusal = refusal.map(|outcome| outcome.reason.as_str()).filter(|reason| !reason.is_empty());
-    late(refusal.unwrap_or("see `swarmctl service ps` for the cause"))
+    late(target, refusal.unwrap_or("see `swarmctl service ps` for the cause"))
 }
 
-fn late(reason: &str) -> Stage {
-    let minutes = DEADLINE.as_secs() / 60;
-    Stage::Failed(format!("the new task is still not running after {minutes} minutes: {reason}"))
+fn late(target: &Target<'_>, reason: &str) -> Stage {
+    let timeout = spelled_out(target.service.spec.readiness.timeout());
+    Stage::Failed(format!("the new task is still not running after {timeout}: {reason}"))
 }
 
 fn not_begun(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Stage {
@@ -314,9 +352,9 @@ fn not_begun(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
     }
     if let Some(remark) = slot.lack_of_room(target.order())
         && let Some(update) = target.update()
-        && builder.is_overdue(update.started_at, DEADLINE)
+        && builder.is_overdue(update.started_at, target.service.spec.readiness.timeout())
     {
-        return late(&remark.text());
+        return late(target, &remark.text());
     }
     if !other.is_empty() {
         return Stage::Waiting;

@@ -78,6 +78,8 @@ pub struct Agent {
     pub fails: Option<&'static str>,
     /// New tasks start no earlier than this.
     pub starts_at: Timestamp,
+    /// No pull ends earlier than this.
+    pub pulls_at: Timestamp,
     /// Its life, as managers are told with the next root.
     pub certificate: Certificate,
     /// They cannot even be prepared.
@@ -128,6 +130,7 @@ impl Agent {
             is_deaf: false,
             fails: None,
             starts_at: Timestamp::ZERO,
+            pulls_at: Timestamp::ZERO,
             refuses: None,
             certificate: Certificate::default(),
             stops: Vec::new(),
@@ -464,6 +467,12 @@ impl Agent {
             if held.next.is_some_and(|next| next <= now) {
                 if held.state == TaskState::Ready && now < self.starts_at {
                     held.next = Some(self.starts_at);
+                    continue;
+                }
+                let is_pulling =
+                    held.state == TaskState::Preparing && held.assignment.desired <= DesiredState::Running;
+                if is_pulling && now < self.pulls_at {
+                    held.next = Some(self.pulls_at);
                     continue;
                 }
                 held.advance(now, fails);

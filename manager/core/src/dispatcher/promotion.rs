@@ -1,0 +1,29 @@
+//! Divides the clients between the versions after a canary's steps, so that each client changes version only once.
+
+use std::collections::BTreeSet;
+
+use swarm_model::{CanaryWeight, Service, UpdateState};
+
+use crate::orchestrator::{canary, is_same};
+use crate::store::Store;
+
+/// Each version gets its share of the slots. That share does not depend on task statuses, so it moves in one direction,
+/// also across leader changes.
+pub(super) fn weight(service: &Service, store: &Store) -> Option<CanaryWeight> {
+    let (policy, update) = service.spec.canary.as_ref().zip(service.update.as_ref())?;
+    let live = || store.tasks_of_service(service.id).filter(|task| task.is_live() && task.node.is_some());
+    let slots: BTreeSet<u32> = live().map(|task| task.slot).collect();
+    let outdated: BTreeSet<u32> =
+        live().filter(|task| !is_same(service, task.revision)).map(|task| task.slot).collect();
+    if outdated.is_empty() {
+        return None;
+    }
+    let outdated_percent = u32::try_from(outdated.len() * 100 / slots.len()).ok()?;
+    if matches!(update.state, UpdateState::RollbackStarted | UpdateState::RollbackPaused) {
+        return Some(CanaryWeight { revision: update.from_revision, percent: outdated_percent });
+    }
+    // A step keeps one old replica, however high its percentage is.
+    let last_step = policy.steps.last().copied().filter(|_| outdated.len() == 1);
+    let percent = (100 - outdated_percent).max(last_step.unwrap_or(0));
+    canary::is_promoting(service).then_some(CanaryWeight { revision: service.revision, percent })
+}

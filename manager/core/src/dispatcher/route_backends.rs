@@ -1,0 +1,139 @@
+//! The tasks and container ports that get a route's requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
+use std::sync::Arc;
+
+use swarm_model::{CanaryWeight, Route, RouteBackend, RoutedService, Service, Task, TaskStatus, UpdateState};
+
+use super::promotion;
+use crate::observed::Observations;
+use crate::orchestrator::{canary, is_same, makes_same_tasks, newest_equivalent};
+use crate::store::Store;
+
+/// The leader's knowledge of the tasks.
+pub(crate) struct Tasks<'a> {
+    /// The tasks of a service that may get new requests.
+    pub offered: &'a dyn Fn(&Service) -> Vec<Arc<Task>>,
+    pub observed: &'a Observations,
+}
+
+pub(super) fn service_row(service: &Service, store: &Store, tasks: &Tasks<'_>) -> RoutedService {
+    let (all, tasks) = (tasks, &(tasks.offered)(service));
+    let mut revisions: BTreeMap<u64, u64> = BTreeMap::new();
+    for task in tasks {
+        revisions.entry(task.revision).or_insert_with(|| effective_revision(service, task.revision));
+    }
+    // The tasks of a canary that a newer one has overtaken must not share the old version's clients.
+    let proven = service
+        .canary_step()
+        .and(service.update.as_ref())
+        .and_then(|it| service.revisions.get(&it.from_revision));
+    let is_proven = |revision: &u64| {
+        proven.zip(service.revisions.get(revision)).is_some_and(|(a, b)| makes_same_tasks(a, b))
+    };
+    let mut wanted = revisions.clone();
+    wanted.retain(|own, effective| *effective == service.revision || is_proven(own));
+    // They stay if the other tasks would get more than twice their load.
+    let remaining = tasks.iter().filter(|task| wanted.contains_key(&task.revision)).count();
+    if revisions.keys().any(is_proven) && remaining * 2 >= tasks.len() {
+        revisions = wanted;
+    }
+    let new_tasks =
+        tasks.iter().filter(|task| revisions.get(&task.revision) == Some(&service.revision)).count();
+    let backends = |route: &Route| {
+        let own = tasks.iter().filter_map(|task| Some((&**task, *revisions.get(&task.revision)?)));
+        let own = backends(service, route, own, all.observed);
+        if own.is_empty() { former_backends(service, route, store, all) } else { own }
+    };
+    let routes = service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect();
+    RoutedService {
+        routes,
+        canary: canary_weight(service, new_tasks).or_else(|| promotion::weight(service, store)),
+    }
+}
+
+/// Until all tasks of a step run, the new version gets no more than its share of the replicas.
+fn canary_weight(service: &Service, new_tasks: usize) -> Option<CanaryWeight> {
+    let (mut weight, total) = (service.canary_weight()?, service.replicas() as usize);
+    if service.canary_step().is_some_and(|step| new_tasks < canary::replicas(step, total)) {
+        let share = (new_tasks * 100).div_ceil(total.max(1));
+        weight.percent = weight.percent.min(u32::try_from(share).unwrap_or(u32::MAX));
+    }
+    Some(weight)
+}
+
+/// A task that the current revision does not replace counts as that revision.
+fn effective_revision(service: &Service, revision: u64) -> u64 {
+    if is_same(service, revision) { service.revision } else { revision }
+}
+
+/// Tasks that listen on the route's port are preferred. A task that is not ready is used only if it listens on it.
+fn backends<'t>(
+    service: &Service,
+    route: &Route,
+    tasks: impl Iterator<Item = (&'t Task, u64)>,
+    observed: &Observations,
+) -> Vec<RouteBackend> {
+    let (mut listening, mut others) = (Vec::new(), Vec::new());
+    for (task, revision) in tasks {
+        let status = observed.get(task.id).map(|it| &it.status).filter(|_| service.spec.checks_ports());
+        let is_open = |port: &u16| !status.is_some_and(|status| status.lacks_listener(*port));
+        let port = own_port(service, route, newest_equivalent(service, revision));
+        let (list, port) = match [port].into_iter().chain(previous_port(service, route)).find(is_open) {
+            Some(port) => (&mut listening, port),
+            None if status.is_some_and(TaskStatus::awaits_ports) => continue,
+            None => (&mut others, port),
+        };
+        list.extend(task.address.map(|ip| RouteBackend { address: SocketAddrV4::new(ip, port), revision }));
+    }
+    if listening.is_empty() { others } else { listening }
+}
+
+/// The tasks of a removed service that had the route, e.g. before a rename. They run until the new service is ready.
+fn former_backends(service: &Service, route: &Route, store: &Store, tasks: &Tasks<'_>) -> Vec<RouteBackend> {
+    let of_service = |former: &Arc<Service>| {
+        let route = former.spec.routes.iter().find(|it| it.has_address_of(route))?;
+        let offered = (tasks.offered)(former);
+        let offered = offered.iter().map(|task| (&**task, effective_revision(former, task.revision)));
+        Some(backends(former, route, offered, tasks.observed))
+    };
+    let found = store.ending_services().filter_map(of_service).find(|found| !found.is_empty());
+    found.into_iter().flatten().map(|it| RouteBackend { revision: service.revision, ..it }).collect()
+}
+
+/// An update may change the port together with the image. A task that is still to be replaced keeps its own port.
+fn own_port(service: &Service, route: &Route, revision: u64) -> u16 {
+    port_in_revision(service, route, revision).unwrap_or(route.port)
+}
+
+/// The port before an unfinished update. A task keeps it until the task listens on the new port.
+fn previous_port(service: &Service, route: &Route) -> Option<u16> {
+    let update = service.update.as_ref()?;
+    let is_unfinished = matches!(update.state, UpdateState::Updating | UpdateState::Paused);
+    port_in_revision(service, route, update.from_revision).filter(|_| is_unfinished)
+}
+
+fn port_in_revision(service: &Service, route: &Route, revision: u64) -> Option<u16> {
+    let routes = &service.revisions.get(&revision)?.routes;
+    routes.iter().find(|it| it.has_address_of(route)).map(|it| it.port)
+}
+
+/// The route ports on which the task is meant to listen.
+pub(super) fn own_ports(service: &Service, task: &Task) -> BTreeSet<u16> {
+    if service.spec.routes.is_empty() {
+        return BTreeSet::new();
+    }
+    let revision = newest_equivalent(service, task.revision);
+    service.spec.routes.iter().map(|route| own_port(service, route, revision)).collect()
+}
+
+/// The ports of a task that the proxies may connect to.
+pub(super) fn ports_of_task(service: &Service, task: &Task) -> BTreeSet<u16> {
+    &own_ports(service, task) | &previous_ports(service)
+}
+
+/// See [`previous_port`].
+pub(crate) fn previous_ports(service: &Service) -> BTreeSet<u16> {
+    service.spec.routes.iter().filter_map(|route| previous_port(service, route)).collect()
+}

@@ -1,0 +1,137 @@
+//! An update stops no task before the image of its successor is pulled.
+
+use std::time::Duration;
+
+use swarm_manager_core::api::CreateNetwork;
+use swarm_model::{
+    ChosenAddress, DesiredState, FailureAction, NetworkSpec, PortMode, RestartCondition, ServiceMode,
+    ServiceSpec, TaskId, TaskState, UpdateOrder, UpdateState,
+};
+
+use crate::data::database;
+use crate::lifecycle::{create, get, update};
+use crate::sim::{World, specs};
+
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// Services on two nodes whose old task must end before the new one starts, with their number of tasks.
+fn kinds() -> Vec<(&'static str, ServiceSpec, usize)> {
+    let kind = |name, tasks, change: fn(&mut ServiceSpec)| {
+        let mut spec = specs::service("db", tasks as u32);
+        spec.readiness.timeout = Some(DEADLINE);
+        spec.update.monitor = Duration::from_secs(1);
+        change(&mut spec);
+        (name, spec, tasks)
+    };
+    vec![
+        kind("stop-first", 1, |it| it.update.order = Some(UpdateOrder::StopFirst)),
+        kind("data", 1, |it| it.task.container.mounts = database().task.container.mounts),
+        kind("data and a host port", 1, |it| {
+            it.task.container.mounts = database().task.container.mounts;
+            it.ports = vec![specs::port(Some(80), PortMode::Host)];
+        }),
+        kind("global with a host port", 2, |it| {
+            (it.mode, it.ports) = (ServiceMode::Global, vec![specs::port(Some(80), PortMode::Host)]);
+        }),
+        kind("one replica per node", 2, |it| it.task.placement.max_replicas_per_node = Some(1)),
+        kind("start-first without room", 2, |it| it.task.reservations.cpu_nanos = 3_000_000_000),
+        kind("chosen address", 1, |it| {
+            let address = ChosenAddress { ipv4: [10, 9, 0, 5].into(), ipv6: None };
+            it.task.container.networks = [("app".to_owned(), [].into())].into();
+            it.task.container.chosen_addresses = [("app".to_owned(), address)].into();
+        }),
+    ]
+}
+
+fn cluster(managers: usize, spec: &ServiceSpec, tasks: usize) -> World {
+    let mut world = World::with_agents(940, managers, managers.max(2));
+    let network =
+        NetworkSpec { name: "app".to_owned(), subnet: "10.9.0.0/28".parse().ok(), ..NetworkSpec::default() };
+    world.command(CreateNetwork(network)).expect("the network is created");
+    create(&mut world, spec);
+    world.wait_running("db", tasks);
+    world
+}
+
+fn serving(world: &mut World) -> Vec<TaskId> {
+    let running = world.running("db").into_iter().filter(|it| it.task.desired == DesiredState::Running);
+    running.map(|it| it.task.id).collect()
+}
+
+fn state(world: &mut World) -> Option<UpdateState> {
+    get(world, "db").service.update.as_ref().map(|update| update.state)
+}
+
+fn delay_pulls(world: &mut World, delay: Duration) {
+    world.agents.iter_mut().for_each(|agent| agent.pulls_at = world.now + delay);
+}
+
+/// Runs until the update is in `end`, and checks that the agents then have only running or ended tasks.
+fn finish(world: &mut World, end: UpdateState, kind: &str) {
+    world.run_until(&format!("{kind}: the update is {end:?}"), |world| state(world) == Some(end));
+    world.run_for(Duration::from_secs(1));
+    let mut held = world.agents.iter().flat_map(|agent| agent.tasks().values());
+    assert!(held.all(|it| it.state >= TaskState::Running), "{kind}\n{}", world.story());
+}
+
+#[test]
+fn the_old_task_serves_during_a_slow_pull() {
+    for (kind, spec, tasks) in kinds() {
+        let mut world = cluster(1, &spec, tasks);
+        let old = serving(&mut world);
+        delay_pulls(&mut world, Duration::from_secs(10));
+        update(&mut world, "db", specs::with_image(&spec, "2"));
+        world.run_for(Duration::from_secs(9));
+        assert_eq!(serving(&mut world), old, "{kind}");
+        let pulling =
+            world.agents.iter().find(|it| it.tasks().values().any(|it| it.state == TaskState::Preparing));
+        let pulling = pulling.expect("a node pulls the image").node;
+        finish(&mut world, UpdateState::Completed, kind);
+        assert_eq!(world.running("db").iter().filter(|it| it.task.revision == 2).count(), tasks, "{kind}");
+        assert!(world.hosts("db").contains(&pulling), "{kind}");
+    }
+}
+
+#[test]
+fn the_old_task_is_never_stopped_if_the_pull_fails_or_hangs() {
+    let outcomes = [
+        (false, RestartCondition::Any, FailureAction::Rollback, UpdateState::RollbackCompleted),
+        (false, RestartCondition::None, FailureAction::Rollback, UpdateState::RollbackCompleted),
+        (true, RestartCondition::Any, FailureAction::Rollback, UpdateState::RollbackCompleted),
+        (true, RestartCondition::Any, FailureAction::Pause, UpdateState::Paused),
+    ];
+    for (kind, mut spec, tasks) in kinds() {
+        for (hangs, condition, action, end) in outcomes {
+            (spec.task.restart.condition, spec.update.failure_action) = (condition, action);
+            let mut world = cluster(1, &spec, tasks);
+            let old = serving(&mut world);
+            if hangs {
+                delay_pulls(&mut world, DEADLINE + Duration::from_secs(2));
+            } else {
+                world.agents.iter_mut().for_each(|agent| agent.refuses = Some("no such image"));
+            }
+            update(&mut world, "db", specs::with_image(&spec, "2"));
+            world.run_for(DEADLINE + Duration::from_secs(5));
+            assert_eq!(state(&mut world), Some(end), "{kind}, {condition:?}");
+            assert_eq!(serving(&mut world), old, "{kind}, {condition:?}, {action:?}");
+            let message = get(&mut world, "db").service.update.clone().expect("it was updated").message;
+            assert!(hangs || message.contains("no such image"), "{kind}: {message}");
+        }
+    }
+}
+
+#[test]
+fn a_new_leader_continues_the_pull() {
+    let mut spec = database();
+    spec.ports = vec![specs::port(Some(80), PortMode::Host)];
+    let mut world = cluster(3, &spec, 1);
+    let old = serving(&mut world);
+    delay_pulls(&mut world, Duration::from_secs(12));
+    update(&mut world, "db", specs::with_image(&spec, "2"));
+    world.run_for(Duration::from_secs(1));
+    let leader = world.leader().expect("the cluster has a leader");
+    world.step_down(leader);
+    world.run_for(Duration::from_secs(9));
+    assert_eq!(serving(&mut world), old);
+    finish(&mut world, UpdateState::Completed, "after a leader change");
+}

@@ -1,0 +1,134 @@
+//! A rollback brings a server back, and never runs a one-shot service again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_model::{
+    Condition, Dependency, RestartCondition, ServiceMode, ServiceSpec, StackState, UpdateOrder, UpdateState,
+};
+
+use crate::lifecycle::{create, get, update};
+use crate::sim::{World, specs};
+use crate::stacks;
+
+const TASK: &str = "shop_task";
+/// Longer than the monitor period.
+const LONG: Duration = Duration::from_secs(8);
+
+fn spec(condition: RestartCondition) -> ServiceSpec {
+    let mut spec = specs::service(TASK, 1);
+    spec.task.restart.condition = condition;
+    // Agents report the end of a task with their next heartbeat.
+    spec.update.monitor = Duration::from_secs(3);
+    spec
+}
+
+/// Ends the next task of the service's current revision after `runs_for`.
+fn end_run(world: &mut World, runs_for: Duration, exit_code: i32) {
+    let revision = get(world, TASK).service.revision;
+    let current = |world: &mut World| world.running(TASK).into_iter().find(|it| it.task.revision == revision);
+    world.run_until("the task runs", |world| current(world).is_some());
+    world.run_for(runs_for);
+    let task = current(world).expect("it still runs").task;
+    let agent = world.agents.iter_mut().find(|agent| Some(agent.node) == task.node);
+    agent.expect("it has a node").end(task.id, exit_code);
+    world.run_for(LONG);
+}
+
+fn state(world: &mut World) -> Option<UpdateState> {
+    get(world, TASK).service.update.as_ref().map(|update| update.state)
+}
+
+fn tasks_with_image_of(world: &mut World, spec: &ServiceSpec) -> usize {
+    let service = get(world, TASK).service;
+    let image = |revision| &service.revisions[revision].task.container.image;
+    world.tasks(TASK).iter().filter(|it| *image(&it.task.revision) == spec.task.container.image).count()
+}
+
+#[test]
+fn each_forced_update_runs_the_task_once_whatever_the_exit_codes() {
+    for exit_codes in [[0, 0, 1, 1], [1, 1, 0, 1]] {
+        let mut world = World::with_agents(950, 1, 1);
+        let mut spec = spec(RestartCondition::None);
+        create(&mut world, &specs::with_replicas(&spec, 0));
+        for (earlier, exit_code) in exit_codes.into_iter().enumerate() {
+            spec.task.force_update += 1;
+            update(&mut world, TASK, Arc::new(spec.clone()));
+            end_run(&mut world, Duration::ZERO, exit_code);
+            assert_eq!(world.tasks(TASK).len(), earlier + 1, "{exit_codes:?}\n{}", world.story());
+        }
+    }
+}
+
+#[test]
+fn a_failed_update_rolls_back_only_if_the_old_version_was_still_running() {
+    for condition in [RestartCondition::None, RestartCondition::OnFailure] {
+        for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
+            for is_server in [true, false] {
+                let (mut world, mut spec) = (World::with_agents(951, 1, 1), spec(condition));
+                spec.update.order = Some(order);
+                create(&mut world, &spec);
+                world.wait_running(TASK, 1);
+                if !is_server {
+                    end_run(&mut world, Duration::ZERO, 0);
+                }
+                update(&mut world, TASK, specs::with_image(&spec, "2"));
+                end_run(&mut world, Duration::ZERO, 1);
+                let case = format!("{condition:?}, {order:?}, server: {is_server}");
+                if is_server {
+                    assert_eq!(state(&mut world), Some(UpdateState::RollbackCompleted), "{case}");
+                    assert_eq!(world.running(TASK).len(), 1, "{case}");
+                } else {
+                    assert_eq!(state(&mut world), Some(UpdateState::Paused), "{case}");
+                    assert_eq!(tasks_with_image_of(&mut world, &spec), 1, "{case}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stack_rolls_back_without_repeating_the_old_migration() {
+    let (replicated, job) = (
+        ServiceMode::Replicated { replicas: 1 },
+        ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 },
+    );
+    let table = [
+        (replicated, RestartCondition::None, Duration::ZERO),
+        (replicated, RestartCondition::None, LONG),
+        (replicated, RestartCondition::OnFailure, Duration::ZERO),
+        (job, RestartCondition::None, Duration::ZERO),
+        (job, RestartCondition::OnFailure, Duration::ZERO),
+    ];
+    for (mode, condition, fails_after) in table {
+        let case = format!("{mode:?}, {condition:?}, {fails_after:?}");
+        let mut world = World::with_agents(952, 1, 1);
+        let (migration, mut web) = (ServiceSpec { mode, ..spec(condition) }, specs::service("shop_web", 1));
+        let dependency = Dependency { condition: Condition::Completed, restart: false, required: true };
+        web.depends_on.insert(TASK.to_owned(), dependency);
+        stacks::deploy(&mut world, &specs::stack("shop", &[&migration, &web]));
+        end_run(&mut world, Duration::ZERO, 0);
+        stacks::wait_for(&mut world, StackState::Done);
+
+        let next =
+            specs::stack("shop", &[&specs::with_image(&migration, "2"), &specs::with_image(&web, "2")]);
+        stacks::deploy(&mut world, &next);
+        if condition == RestartCondition::None {
+            end_run(&mut world, fails_after, 1);
+        } else {
+            world.agents[0].fails = Some("the migration failed");
+            world.run_for(Duration::from_secs(90));
+            world.agents[0].fails = None;
+        }
+        stacks::wait_for(&mut world, StackState::RolledBack);
+        let restored = get(&mut world, "shop_web").service;
+        update(&mut world, "shop_web", specs::with_replicas(&restored.spec, 2));
+        world.wait_running("shop_web", 2);
+        assert!(tasks_with_image_of(&mut world, &migration) <= 1, "{case}\n{}", world.story());
+        assert!(world.tasks(TASK).iter().all(|it| !it.task.is_live()), "{case}\n{}", world.story());
+
+        stacks::deploy(&mut world, &next);
+        end_run(&mut world, Duration::ZERO, 0);
+        stacks::wait_for(&mut world, StackState::Done);
+    }
+}
