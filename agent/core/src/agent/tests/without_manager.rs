@@ -401,6 +401,7 @@ fn a_route_skips_an_unreachable_host_until_it_responds() {
         ask hosts [2]
         > silent 2
         program mesh
+        program 1 networks
         serve [10.192.4.11:80]
         > pass 50
         ask hosts [2]
