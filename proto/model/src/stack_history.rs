@@ -41,6 +41,18 @@ impl Stack {
         }
     }
 
+    /// Where a rollback goes unless it names a revision: the newest earlier one that is not known to be unproven.
+    pub fn rollback_target(&self) -> Option<u64> {
+        let earlier = || self.revisions.range(..self.revision).rev().map(|(number, _)| *number);
+        let succeeded =
+            |number: &u64| matches!(self.outcome(*number), None | Some(RevisionOutcome::Succeeded));
+        // `up` returns before the monitor period ends, so deployments in quick succession prove nothing.
+        let may_work = |number: &u64| {
+            self.outcome(*number) == Some(RevisionOutcome::Superseded { during_canary: false })
+        };
+        earlier().find(succeeded).or_else(|| earlier().find(may_work))
+    }
+
     /// Whether the managers created the revision because the one before it failed.
     pub fn is_automatic_rollback(&self, number: u64) -> bool {
         // Earlier releases stored the deployer as the author, so only the stack's state identifies their rollbacks.

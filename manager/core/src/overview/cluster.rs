@@ -301,7 +301,7 @@ pub(super) fn of_stack(stack: &Stack) -> Option<Problem> {
         | StackState::Removing => return None,
     }
     let (id, name) = (format!("stack {}", stack.name), &stack.name);
-    let back = stack.revisions.keys().any(|revision| *revision != stack.revision);
+    let back = stack.rollback_target().is_some();
     let command =
         if back { format!("swarmctl stack rollback {name}") } else { format!("swarmctl stack ps {name}") };
     let cause = stack.status.message.clone();

@@ -217,6 +217,7 @@ impl LeaderView<'_> {
                 error: outcome.reason.clone(),
                 exit_code: outcome.exit_code,
                 oom_killed: outcome.oom_killed,
+                is_unstartable: outcome.is_unstartable,
                 ..TaskStatus::new(outcome.state, outcome.at)
             };
         }

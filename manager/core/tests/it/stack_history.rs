@@ -142,6 +142,11 @@ fn a_service_does_not_roll_back_to_a_failed_revision_unless_it_is_named() {
     let mut world = World::with_agents(241, 1, 2);
     lifecycle::create(&mut world, &web("no-command"));
     world.run_for(Duration::from_secs(1));
+    let ended: Vec<_> = world.tasks(WEB).into_iter().filter(|view| view.task.outcome.is_some()).collect();
+    assert!(
+        !ended.is_empty() && ended.iter().all(|view| view.status.is_unstartable),
+        "clients see the failure's kind"
+    );
     update(&mut world, "2", UpdateState::Completed);
     let error = roll_back(&mut world, None).unwrap_err().to_string();
     assert!(error.contains("1, failed: command not found"), "{error}");

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use swarm_model::{PortMode, PortRange, Protocol};
 use swarm_proto::v1;
 use swarm_proto::v1::stack::State;
+use swarm_proto::v1::stack::revision::Outcome;
 use tonic::Code as Status;
 
 use super::failure_logs;
@@ -81,7 +82,9 @@ pub async fn follow(
         eprintln!("{name} is up to date: {services}   {seconds:.1} s");
         return Ok(());
     }
-    let undo = if stack.revisions.len() > 1 {
+    let mut earlier = stack.revisions.iter().filter(|it| it.number < stack.revision);
+    let undo = if earlier.any(|it| !matches!(it.outcome(), Outcome::Failed | Outcome::SupersededDuringCanary))
+    {
         format!("swarmctl stack rollback {name}")
     } else {
         format!("swarmctl stack rm {name}")

@@ -31,7 +31,6 @@ pub(super) fn choose(stack: &Stack, requested: Option<u64>) -> Result<Target<'_>
     Ok(Target { number, revision, warnings: skipped.chain(doubt).collect() })
 }
 
-/// The newest earlier revision that is not known to be unproven.
 fn default_target(stack: &Stack) -> Result<u64, ApiError> {
     let name = &stack.name;
     let refusal = |problem: String| {
@@ -50,12 +49,9 @@ fn default_target(stack: &Stack) -> Result<u64, ApiError> {
             "stack {name} has no earlier revision to roll back to"
         )));
     }
-    let succeeded = |number: &u64| matches!(stack.outcome(*number), None | Some(RevisionOutcome::Succeeded));
-    // `up` returns before the monitor period ends, so deployments in quick succession prove nothing.
-    let may_work =
-        |number: &u64| stack.outcome(*number) == Some(RevisionOutcome::Superseded { during_canary: false });
-    let found = earlier(stack).find(succeeded).or_else(|| earlier(stack).find(may_work));
-    found.ok_or_else(|| refusal("has no earlier revision that succeeded; to roll back anyway".to_owned()))
+    stack
+        .rollback_target()
+        .ok_or_else(|| refusal("has no earlier revision that succeeded; to roll back anyway".to_owned()))
 }
 
 /// Newest first.
