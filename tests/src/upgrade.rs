@@ -4,6 +4,7 @@
 //! cluster must be whole as every manager sees it, for operators of either version.
 
 mod contents;
+mod names;
 mod routes;
 
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use swarm_proto::v1;
 use crate::chaos::checks;
 use crate::chaos::clients::Clients;
 use crate::chaos::{MANAGERS, NODES, Noticed, PORT, SERVICE, deploy, unnoticed, unnoticed_by_clients};
-use crate::e2e::{Cluster, Options as ClusterOptions, binary, demo_image, eventually, try_get};
+use crate::e2e::{Cluster, Options as ClusterOptions, binary, eventually, try_get};
 use contents::Contents;
 use routes::Routes;
 
@@ -35,9 +36,6 @@ const MOST: [(u16, Version); 4] = [(3, This), (1, This), (4, This), (5, This)];
 const LAST: (u16, Version) = (2, This);
 /// With an unchanged state format, a manager can still be downgraded after the last upgrade.
 const LATE_DOWNGRADE: [(u16, Version); 2] = [(1, Earlier), (1, This)];
-
-/// Every release with this format or a later one has overlay networks.
-const DATABASE_SINCE_FORMAT: u32 = 12;
 
 /// For so long a leader of the first versions waits for a daemon that restarts, less the time that its agent takes to connect.
 const EARLIER_PATIENCE: Duration = Duration::from_secs(2);
@@ -82,19 +80,29 @@ fn upgrade(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<(u64, u64)> {
     let from = &*options.from;
-    let has_database = options.from_format >= DATABASE_SINCE_FORMAT;
-    let database = if has_database { create_database(cluster) } else { &[] };
-    deploy(cluster, &[&["--mount", "type=volume,source=data,target=/data"], database].concat())?;
+    deploy(cluster, &["--mount", "type=volume,source=data,target=/data"])?;
     let contents = Contents::create(cluster, &from.join("swarmctl"), options.from_format)?;
     if options.from_format < 13 {
         check_new_client(cluster)?;
     }
     let has_routes = options.from_format >= routes::SINCE_FORMAT;
     let mut routes = has_routes.then(|| Routes::create(cluster, &from.join("swarmctl"))).transpose()?;
+    let has_names = options.from_format >= names::SINCE_FORMAT;
+    if has_names {
+        names::create(cluster);
+    }
     let clients = Clients::start(cluster)?;
     let mut upgraded = BTreeSet::new();
     let mut run_step = |cluster: &mut Cluster, step: (u16, Version)| {
-        let report = replace(cluster, &clients, from, step, &mut upgraded)?;
+        let load = has_names.then(|| names::Load::start(cluster, step.0));
+        let mut report = replace(cluster, &clients, from, step, &mut upgraded)?;
+        let failures = load.map_or(Ok(Vec::new()), names::Load::stop)?;
+        if !failures.is_empty() {
+            // Queries wait for the next daemon, so a request fails if the restart outlasts the client's timeout.
+            let had_no_dns_process = step.1 == This && options.from_format < names::DNS_PROCESS_SINCE_FORMAT;
+            ensure!(had_no_dns_process, "{report}; requests that resolve a name failed: {failures:?}");
+            report += &format!("; the earlier version resolves no names while stopped: {failures:?}");
+        }
         if let Some(routes) = &mut routes {
             routes.check_replaced(cluster, step.0).with_context(|| report.clone())?;
         }
@@ -119,11 +127,14 @@ fn upgrade(
             tell(&run_step(cluster, step)?);
         }
     }
-    if has_database {
-        unnoticed(cluster, &clients, |cluster| serves_without_daemon(cluster, &clients))?;
-        tell(
-            "names: each request resolved the database's name, also while a daemon was stopped; none failed",
-        );
+    if has_names {
+        for node in 1..=NODES {
+            let load = names::Load::start(cluster, node);
+            unnoticed(cluster, &clients, |cluster| names::upgrade_again(cluster, node))?;
+            let failures = load.stop()?;
+            ensure!(failures.is_empty(), "requests that resolve a name failed on node {node}: {failures:?}");
+        }
+        tell("names: no request failed in a second upgrade of all nodes");
     }
     if let Some(routes) = routes {
         let requests = routes.finish(cluster)?;
@@ -132,25 +143,6 @@ fn upgrade(
     let counts = clients.stop()?;
     tell(&format!("intact after the upgrade: {}", contents.check(cluster)?.join(", ")));
     Ok(counts)
-}
-
-/// Returns the flags with which the service resolves and queries the database for each request.
-fn create_database(cluster: &Cluster) -> &'static [&'static str] {
-    let image = demo_image("database:1", "1").write(cluster.directory());
-    cluster.ctl_ok(&["image", "load", "-i", &image.display().to_string()]);
-    cluster.ctl_ok(&["network", "create", "backend"]);
-    let create = ["service", "create", "--name=db", "--network=backend", "database:1"];
-    cluster.ctl_ok(&create);
-    &["--network=backend", "--env=DATABASE=db:80"]
-}
-
-/// Containers that the earlier version started resolve names while their node's daemon is stopped.
-fn serves_without_daemon(cluster: &mut Cluster, clients: &Clients) -> anyhow::Result<()> {
-    cluster.terminate(NODES);
-    let is_served = clients.traffic.is_served();
-    cluster.restart(NODES);
-    ensure!(is_served, "a request failed while a daemon was stopped: {}", clients.traffic.last_failure());
-    Ok(())
 }
 
 /// One node gets the other version; what came of it, in words. `upgraded` are those that have this one.
