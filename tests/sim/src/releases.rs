@@ -1,6 +1,7 @@
 //! Good and bad releases of a web service, judged by its clients and by the result of the deployment.
 
 mod site;
+mod status;
 
 use std::time::Duration;
 

@@ -169,7 +169,7 @@ impl World {
     }
 
     /// `None` if no leader responds.
-    fn overview(&mut self) -> Option<Arc<ClusterOverview>> {
+    pub fn overview(&mut self) -> Option<Arc<ClusterOverview>> {
         let (leader, id) = (self.leader()?, self.operator.draw_request());
         self.checks.status.request = Some(id);
         let (life, request) = (self.managers[leader].life, Request::query(GetOverview::default()));

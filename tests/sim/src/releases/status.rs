@@ -1,0 +1,64 @@
+//! The overview has a problem whenever the clients have failed for 15 s, and none once they have been served for as long.
+
+use std::time::Duration;
+
+use swarm_model::{FailureAction, RestartCondition, ServiceSpec, UpdateOrder};
+
+use super::site::{Command, Site};
+use super::{BAD, ENTRIES, Entry, GOOD, listens, web};
+use crate::checks::status::REPORT_LIMIT;
+use crate::runtime::Behaviour;
+use crate::world::Happening;
+
+const STEP: Duration = Duration::from_secs(1);
+
+/// Nothing protects the clients from this release.
+fn unguarded(entry: Entry, condition: RestartCondition, release: Behaviour) -> ServiceSpec {
+    let mut spec = web(entry, 2, release);
+    spec.task.restart.condition = condition;
+    spec.readiness.timeout = None;
+    spec.update.order = Some(UpdateOrder::StopFirst);
+    spec.update.parallelism = 0;
+    spec.update.failure_action = FailureAction::Continue;
+    spec
+}
+
+/// Compares the overview with the clients once per second. Returns how often they agreed on an outage and on its absence.
+fn compare(site: &mut Site, seconds: u32, restart_at: Option<u32>, case: &str) -> [u32; 2] {
+    let (mut last, mut since, mut checks) = (site.serves(), site.world.now, [0, 0]);
+    for second in 0..seconds {
+        if restart_at == Some(second) {
+            site.world.crash_manager(0);
+            site.world.schedule(Duration::ZERO, Happening::StartManager { manager: 0 });
+        }
+        site.run_for(STEP);
+        if site.serves() != last {
+            (last, since) = (!last, site.world.now);
+        }
+        // Without a leader, `status` fails too.
+        if site.world.now.since(since) >= REPORT_LIMIT
+            && let Some(overview) = site.world.overview()
+        {
+            let is_red = overview.problems.iter().any(|problem| !problem.is_warning);
+            assert_eq!(is_red, !last, "{case}, after {second} s: {:?}", overview.problems);
+            checks[usize::from(last)] += 1;
+        }
+    }
+    checks
+}
+
+#[test]
+fn status_agrees_with_the_clients_across_a_manager_restart() {
+    for (entry, condition) in ENTRIES.into_iter().zip([RestartCondition::Any, RestartCondition::OnFailure]) {
+        for release in BAD.into_iter().chain([listens(super::PORT, 40)]) {
+            let case = format!("{entry:?} {release:?}");
+            let mut site = Site::serving(Command::ServiceUpdate, unguarded(entry, condition, GOOD));
+            site.submit(unguarded(entry, condition, release));
+            let [outages, _] = compare(&mut site, 35, Some(22), &case);
+            site.submit(unguarded(entry, condition, GOOD));
+            site.run_for(Duration::from_secs(5));
+            let [_, recoveries] = compare(&mut site, 25, None, &case);
+            assert!(outages > 0 && recoveries > 0, "{case}: {outages} and {recoveries} checks");
+        }
+    }
+}
