@@ -200,3 +200,22 @@ fn a_service_that_crashes_at_first_keeps_its_retries() {
     world.agents[0].fails = None;
     wait_for(&mut world, StackState::Done);
 }
+
+#[test]
+fn a_failed_job_that_the_rollback_leaves_alone_does_not_fail_the_rollback() {
+    for condition in [RestartCondition::None, RestartCondition::OnFailure] {
+        let mut world = World::with_agents(244, 1, 1);
+        let mut job = specs::service("shop_job", 1);
+        job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
+        job.task.restart.condition = condition;
+        deploy(&mut world, &specs::stack("shop", &[&job]));
+        world.wait_running("shop_job", 1);
+        let task = world.running("shop_job")[0].task.id;
+        world.agents[0].end(task, 0);
+        wait_for(&mut world, StackState::Done);
+
+        deploy(&mut world, &specs::stack("shop", &[&*specs::with_image(&job, "no-command")]));
+        wait_for(&mut world, StackState::RolledBack);
+        assert_eq!(history(&mut world), "good failed automatic", "{condition:?}");
+    }
+}

@@ -65,6 +65,7 @@ impl Admission<'_> {
 
 impl Trial<'_, '_> {
     fn return_to(&mut self, to: u64, old: &StackRevision) -> Result<StackRevision, ApiError> {
+        self.is_rollback = true;
         let services: Vec<ServiceSpec> =
             old.services.values().map(|spec| restored(spec, &self.store)).collect();
         self.remove_services(&services, |_| false)?;

@@ -21,6 +21,7 @@ use crate::admission::network::CreateNetwork;
 use crate::admission::service::{CreateService, UpdateService, is_paused};
 use crate::admission::volume::CreateVolume;
 use crate::admission::{Admission, Admitted, Claims, Command, Decision, Subject, refusal};
+use crate::orchestrator::{Run, is_one_shot};
 use crate::store::{Action, StackDeployment, Store, stack_of};
 use crate::views::{ApiError, ChangeAct, Kind, StackChange};
 
@@ -39,6 +40,8 @@ pub(super) struct Trial<'a, 'b> {
     /// For the operator.
     pub changes: Vec<StackChange>,
     pub warnings: Vec<String>,
+    /// A rollback does not resume the paused update of a one-shot service.
+    pub is_rollback: bool,
 }
 
 /// What becomes of a trial.
@@ -66,7 +69,7 @@ impl<'a, 'b> Trial<'a, 'b> {
     pub fn new(admission: &'a mut Admission<'b>, stack: String) -> Self {
         let store = admission.store.clone();
         let (parts, claims, changes, warnings) = (Vec::new(), Claims::default(), Vec::new(), Vec::new());
-        Self { stack, admission, store, parts, claims, changes, warnings }
+        Self { stack, admission, store, parts, claims, changes, warnings, is_rollback: false }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -392,7 +395,10 @@ impl<'a, 'b> Trial<'a, 'b> {
             return Ok(());
         };
         // One that stopped half way goes on when it is asked for again.
-        if current.spec == *spec && !current.update.as_ref().is_some_and(is_paused) {
+        let runs = || self.store.tasks_of_service(current.id).map(|task| Run::of_task(task));
+        let resumes = current.update.as_ref().is_some_and(is_paused)
+            && !(self.is_rollback && is_one_shot(&current, runs()));
+        if current.spec == *spec && !resumes {
             return Ok(());
         }
         let (service, version) = (current.id.to_string(), current.version);
