@@ -163,6 +163,11 @@ impl Leader {
         }
         // On the way back, what had failed before and does not get up counts, too.
         let returns = stack.status.state == StackState::RollingBack;
+        // A rollback leaves a one-shot service as it is, even if it has failed.
+        let runs = store.tasks_of_service(service.id).map(|it| Run::of_task(it));
+        if returns && service.created_at < stack.status.since && is_one_shot(service, runs) {
+            return Progress::Done;
+        }
         let is_of_this = |update: &UpdateStatus| update.started_at >= stack.status.since;
         if let Some(update) = service.update.as_ref().filter(|_| service.spec.schedule.is_none()) {
             match update.state {
@@ -180,15 +185,6 @@ impl Leader {
                         && now.since(update.started_at) >= DEADLINE
                         && store.tasks_of_service(service.id).any(is_away);
                     return if waits { Progress::Done } else { Progress::UnderWay };
-                }
-                UpdateState::Paused
-                    if returns
-                        && is_one_shot(
-                            service,
-                            store.tasks_of_service(service.id).map(|it| Run::of_task(it)),
-                        ) =>
-                {
-                    return Progress::Done;
                 }
                 UpdateState::Paused | UpdateState::RollbackPaused if returns => {
                     return Progress::Failed(update.message.clone());

@@ -125,6 +125,11 @@ fn a_stack_rolls_back_without_repeating_the_old_migration() {
         update(&mut world, "shop_web", specs::with_replicas(&restored.spec, 2));
         world.wait_running("shop_web", 2);
         assert!(tasks_with_image_of(&mut world, &migration) <= 1, "{case}\n{}", world.story());
+        assert!(
+            condition != RestartCondition::None || world.tasks(TASK).len() <= 2,
+            "{case}\n{}",
+            world.story()
+        );
         assert!(world.tasks(TASK).iter().all(|it| !it.task.is_live()), "{case}\n{}", world.story());
 
         stacks::deploy(&mut world, &next);
