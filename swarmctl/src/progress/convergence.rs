@@ -365,7 +365,8 @@ impl Picture {
     /// Why it does not move on: the first slot that is not done, and what it says.
     pub fn standstill(&self) -> Option<String> {
         if let Some(reason) = self.slots().into_iter().flatten().find_map(readiness::missing_port) {
-            return Some(reason);
+            let seconds = readiness::timeout(&self.service).as_secs();
+            return Some(format!("{reason} (readiness timeout: {seconds} s)"));
         }
         // The old version is meant to keep running during a canary's steps.
         let is_kept =

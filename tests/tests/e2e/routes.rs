@@ -78,7 +78,7 @@ fn a_route_is_served_by_every_node_until_it_is_removed() {
         "same stack",
     );
 
-    run(&cluster, "service update --route-add closed.test:81,tls=off api");
+    run(&cluster, "service update -d --route-add closed.test:81,tls=off api");
     eventually("status reports the closed port", || {
         let output = cluster.ctl(&["status"]);
         (output.code == 1 && output.stdout.contains("port 81")).then_some(()).ok_or(output.stdout)

@@ -149,7 +149,10 @@ impl Mesh {
             let backends = addresses.iter().map(|address| SocketAddrV4::new(*address, target)).collect();
             let policy = PortPolicy { traffic: port.traffic, affinity };
             let host_ips = port.host_ips.clone();
-            self.ports.insert(number, Port { service: Some(service), target, policy, host_ips, backends, ..Port::default() });
+            self.ports.insert(
+                number,
+                Port { service: Some(service), target, policy, host_ips, backends, ..Port::default() },
+            );
             self.services.entry(service).or_default().push(number);
             self.table.mark(row(number));
         }
@@ -416,11 +419,8 @@ impl Mesh {
             }
             Row::Port(protocol, published) => {
                 let port = self.ports.get(&HostPort { protocol, published });
-                let offered = |port: &Port| {
-                    self.offered_for(port.policy.traffic, port.addresses(), |it| {
-                        *it.ip()
-                    })
-                };
+                let offered =
+                    |port: &Port| self.offered_for(port.policy.traffic, port.addresses(), |it| *it.ip());
                 delta.ports.insert((protocol, published), port.map(offered));
                 let policy = port.map(|port| port.policy).filter(|policy| *policy != PortPolicy::default());
                 delta.policies.extend(policy.map(|policy| ((protocol, published), policy)));

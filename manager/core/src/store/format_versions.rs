@@ -37,6 +37,8 @@
 //!   placement groups; privilege profiles; Docker's rule for names; removal of old volume copies; restores of per-slot
 //!   volumes; volume owners that are unverified after a cluster restore; Docker API access of tasks; logging drivers;
 //!   the alert webhook; routes and their certificates; autoscaling; canary updates.
+//! - 14: readiness policies; the ports that a task inherits; permanent start failures; outcomes of stack revisions;
+//!   restored and rotated versions of secrets and configs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
