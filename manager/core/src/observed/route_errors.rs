@@ -125,7 +125,7 @@ mod tests {
     fn lasting_failures_are_reported_at_any_request_rate_and_clear_after_successes() {
         for (seconds, expected) in [
             ("oooxxxxxxxxxxoooooo", "--------!!!!!!!!!--"),
-            ("ooo7777777777", "----------!!!"),
+            ("ooo7777777777", "--------!!!!!"),
             ("ooo.....h....h....x", "-------------!!!!!!"),
             ("x...........x....o.", "------------!!!!!--"),
             ("rrrrrrr", "-----!!"),
