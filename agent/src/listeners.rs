@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use swarm_agent_core::Listeners;
@@ -19,7 +20,11 @@ const MAX_CONNECTS: usize = 4;
 
 /// The listeners in the network namespace of `pid`. A process that is gone has none.
 pub(crate) async fn find(assignment: &Assignment, pid: i32) -> Listeners {
-    let mut found = tokio::task::spawn_blocking(move || in_socket_table(pid)).await.unwrap_or_default();
+    // A kernel without the `tcp_diag` module reports no listeners over netlink.
+    let watched = assignment.watched_ports();
+    let is_complete = move |found: &Listeners| watched.is_subset(&found.reachable);
+    let scan = move || by_netlink(pid).ok().filter(is_complete).unwrap_or_else(|| in_socket_table(pid));
+    let mut found = tokio::task::spawn_blocking(scan).await.unwrap_or_default();
     if can_redirect_ports(assignment) {
         let closed = &assignment.watched_ports() - &found.reachable;
         for port in closed.into_iter().take(MAX_CONNECTS) {
@@ -30,12 +35,24 @@ pub(crate) async fn find(assignment: &Assignment, pid: i32) -> Listeners {
     found
 }
 
-/// A container with `NET_ADMIN` can accept connections on a port without listening on it.
+/// A container with `NET_ADMIN` can accept connections on a port without listening on it. So can a sidecar's primary task.
 fn can_redirect_ports(assignment: &Assignment) -> bool {
     let container = &assignment.spec.container;
     let is_net_admin =
         |name: &String| matches!(name.to_uppercase().trim_start_matches("CAP_"), "NET_ADMIN" | "ALL");
-    assignment.has_own_network() && (container.privileged || container.cap_add.iter().any(is_net_admin))
+    assignment.network_of.is_some()
+        || assignment.has_own_network()
+            && (container.privileged || container.cap_add.iter().any(is_net_admin))
+}
+
+/// Cheaper than the socket table, which makes the kernel walk all connections of the host.
+pub(crate) fn by_netlink(pid: i32) -> std::io::Result<Listeners> {
+    let mut found = Listeners::default();
+    let netns = File::open(format!("/proc/{pid}/ns/net"))?;
+    for (port, is_reachable) in swarm_network::tcp_listeners_within(netns.as_fd())? {
+        if is_reachable { &mut found.reachable } else { &mut found.loopback }.insert(port);
+    }
+    Ok(found)
 }
 
 fn in_socket_table(pid: i32) -> Listeners {

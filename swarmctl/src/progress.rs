@@ -27,6 +27,7 @@ pub use convergence::{
 use draw::Drawing;
 pub use draw::{is_live, max_lines, redrawn};
 pub use outages::{check_running, warn_of_held_ports};
+pub use readiness::closed_everywhere;
 
 /// How often elapsed time and reasons are redrawn, and how often a standstill is looked at.
 const REDRAW: Duration = Duration::from_millis(250);

@@ -17,6 +17,9 @@ const PAUSES: [(Duration, Duration); 3] = [
     (Duration::from_mins(10), Duration::from_secs(1)),
 ];
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// After a port has opened or closed, scans are this frequent for longer than the default monitor period.
+const RECENT_PAUSE: Duration = Duration::from_secs(1);
+const RECENT: Duration = Duration::from_secs(10);
 /// Other ports that a message names.
 const MAX_NAMED: usize = 5;
 
@@ -63,8 +66,12 @@ pub(crate) enum Stage {
 #[derive(Debug, Default)]
 pub(crate) struct PortWatch {
     pub stage: Stage,
-    /// `None`: an earlier agent process started the container, and the first scan has not ended.
-    status: Option<PortStatus>,
+    status: PortStatus,
+    /// The open ports that the last scan did not find. A port counts as closed only after two such scans.
+    vanished: BTreeSet<u16>,
+    closed: BTreeSet<u16>,
+    /// The container's age when a scan last found a change.
+    changed_at: Duration,
     /// Why a required port is not open. Empty if there is nothing to report.
     message: String,
 }
@@ -72,15 +79,11 @@ pub(crate) struct PortWatch {
 impl PortWatch {
     /// For a container that has just started.
     pub fn started() -> Self {
-        Self { stage: Stage::Grace, status: Some(PortStatus::default()), message: String::new() }
+        Self { stage: Stage::Grace, ..Self::default() }
     }
 
-    pub fn status(&self) -> Option<&PortStatus> {
-        self.status.as_ref()
-    }
-
-    fn is_open(&self, port: u16) -> bool {
-        self.status.as_ref().is_some_and(|status| status.open.contains(&port))
+    pub fn status(&self) -> &PortStatus {
+        &self.status
     }
 
     pub fn message(&self) -> &str {
@@ -88,24 +91,38 @@ impl PortWatch {
     }
 
     pub fn has_all(&self, ports: &BTreeSet<u16>) -> bool {
-        ports.iter().all(|port| self.is_open(*port))
+        ports.is_subset(&self.status.open) && ports.is_disjoint(&self.closed)
     }
 
     /// Takes in a scan of a container that has run for `age`.
     pub fn note(&mut self, found: &Listeners, assignment: &Assignment, age: Duration) {
         let mut open = assignment.watched_ports();
-        open.retain(|port| self.is_open(*port) || found.accepts(*port, assignment));
-        let missing = &assignment.required_ports - &open;
+        open.retain(|port| self.status.open.contains(port) || found.accepts(*port, assignment));
+        let vanished: BTreeSet<u16> =
+            open.iter().copied().filter(|it| !found.accepts(*it, assignment)).collect();
+        if (&open, &vanished) != (&self.status.open, &self.vanished) {
+            self.changed_at = age;
+        }
+        (self.closed, self.vanished) = (&vanished & &self.vanished, vanished);
+        let missing = &assignment.required_ports - &(&open - &self.closed);
         let has_passed = self.stage == Stage::Passed;
         let first = missing.first().filter(|_| has_passed || age >= EXPLAIN_AFTER);
         self.message =
             first.map(|port| found.explain(*port, &format!("container port {port}"))).unwrap_or_default();
-        self.status = Some(PortStatus { open, missing: if has_passed { missing } else { BTreeSet::new() } });
+        self.status = PortStatus { open, missing: if has_passed { missing } else { BTreeSet::new() } };
     }
-}
 
-/// The pause until the next scan of a container that has run for `age`.
-pub(crate) fn pause(age: Duration) -> Duration {
-    let longest = PAUSES.iter().find(|(below, _)| age < *below).map_or(LONGEST_PAUSE, |(_, pause)| *pause);
-    age.clamp(SHORTEST_PAUSE, longest)
+    /// The pause until the next scan of a container that has run for `age`. `None`: no scan could change anything.
+    pub fn pause(&self, assignment: &Assignment, age: Duration) -> Option<Duration> {
+        if !assignment.watched_ports().is_subset(&self.status.open) {
+            let longest = PAUSES.iter().find(|(below, _)| age < *below).map_or(LONGEST_PAUSE, |(_, it)| *it);
+            return Some(age.clamp(SHORTEST_PAUSE, longest));
+        }
+        let is_recent = age.saturating_sub(self.changed_at) < RECENT;
+        (!assignment.required_ports.is_empty()).then_some(if is_recent {
+            RECENT_PAUSE
+        } else {
+            LONGEST_PAUSE
+        })
+    }
 }

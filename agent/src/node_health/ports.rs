@@ -2,16 +2,14 @@
 //!
 //! The check reads the container's socket table, so an application that listens sees no connections from it.
 
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use swarm_agent_core::Listeners;
 use swarm_model::{FaultScope, NodeCheck, NodeFault, Protocol, TaskId};
 use tokio::net::TcpStream;
 
 use super::{Failures, Rotation, Running};
+use crate::listeners::by_netlink;
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// Ports without a listener that are tried with a connection, per task.
@@ -51,12 +49,8 @@ impl Check {
 
 /// Describes the first published port that accepts no connections.
 async fn closed_port((task, pid): &Running) -> Option<String> {
-    let netns = format!("/proc/{pid}/ns/net");
-    let read = move || swarm_network::tcp_listeners_within(File::open(netns)?.as_fd());
-    let mut found = Listeners::default();
-    for (port, is_reachable) in tokio::task::spawn_blocking(read).await.ok()?.ok()? {
-        if is_reachable { &mut found.reachable } else { &mut found.loopback }.insert(port);
-    }
+    let pid = *pid;
+    let found = tokio::task::spawn_blocking(move || by_netlink(pid)).await.ok()?.ok()?;
     let closed = task.watched_ports().into_iter().filter(|port| !found.accepts(*port, task));
     for port in closed.take(MAX_CONNECTS) {
         // A container with NET_ADMIN can redirect a port without listening on it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Assignment, PortRange, PortSpec, Protocol, Service, ServiceSpec, Task, TaskState, TaskStatus};
+use crate::{Assignment, PortRange, PortSpec, Protocol, ServiceSpec, TaskState, TaskStatus};
 
 /// A longer port range is a pool, e.g. for passive FTP, on which a server listens only when needed.
 const MAX_WATCHED_RANGE: u16 = 16;
@@ -42,14 +42,19 @@ impl fmt::Display for ReadinessPolicy {
 pub struct PortStatus {
     /// The watched ports on which other hosts could connect at some time during the container's current run.
     pub open: BTreeSet<u16>,
-    /// The required ports that are not open. Empty until the container has passed its other checks.
+    /// The required ports that have no listener now. Empty until the container has passed its other checks.
     pub missing: BTreeSet<u16>,
 }
 
 impl TaskStatus {
     /// Whether only a required port keeps the task from running.
     pub fn awaits_ports(&self) -> bool {
-        self.state == TaskState::Starting && self.ports.as_ref().is_some_and(|it| !it.missing.is_empty())
+        self.state == TaskState::Starting && self.misses_port()
+    }
+
+    /// Also true for a running task that has closed a required port, or whose port became required later.
+    pub fn misses_port(&self) -> bool {
+        self.ports.as_ref().is_some_and(|ports| !ports.missing.is_empty())
     }
 
     /// Whether the agent has found no listener on this watched port. Agents before state format 14 do not check.
@@ -71,16 +76,6 @@ impl ServiceSpec {
     /// The container ports of the routes and of the published TCP ports.
     pub fn watched_ports(&self) -> BTreeSet<u16> {
         &watched_targets(&self.ports) | &self.route_ports()
-    }
-}
-
-impl Service {
-    /// The inherited ports of a task that the service still declares.
-    pub fn still_declared(&self, task: &Task) -> BTreeSet<u16> {
-        if task.inherited_ports.is_empty() {
-            return BTreeSet::new();
-        }
-        &task.inherited_ports & &self.spec.watched_ports()
     }
 }
 

@@ -17,3 +17,13 @@ pub fn missing_port(task: &v1::Task) -> Option<String> {
     let is_missing = status.ports.as_ref().is_some_and(|ports| !ports.missing.is_empty());
     is_missing.then(|| format!("{}.{} is not ready: {}", task.service_name, task.slot, status.message))
 }
+
+/// Describes a service whose running tasks have all closed a required port.
+pub fn closed_everywhere(tasks: &[v1::Task]) -> Option<String> {
+    let runs = |task: &&v1::Task| {
+        task.desired() == v1::DesiredState::Running
+            && super::convergence::state(task) == v1::TaskState::Running
+    };
+    let reasons: Option<Vec<String>> = tasks.iter().filter(runs).map(missing_port).collect();
+    reasons?.into_iter().next()
+}

@@ -5,8 +5,9 @@ mod status;
 
 use std::time::Duration;
 
-use swarm_manager_core::api::{Request, RollbackService};
-use swarm_model::{PortMode, PortSpec, Route, RouteTls, ServiceSpec, UpdateOrder};
+use swarm_agent_core::Exit;
+use swarm_manager_core::api::{CreateService, Request, RollbackService, UpdateService};
+use swarm_model::{PortMode, PortSpec, Route, RouteTls, ServiceSpec, UpdateOrder, UpdateState};
 
 use crate::runtime::Behaviour;
 use crate::specs;
@@ -235,12 +236,104 @@ fn restarted_daemons_do_not_count_a_waiting_task_as_ready() {
         let mut site = Site::serving(Command::ServiceUpdate, web(entry, 1, GOOD));
         site.submit(web(entry, 1, NEVER));
         site.run_for(Duration::from_secs(10));
-        for host in 0..site.world.hosts.len() {
-            site.world.kill_agent(host);
-            site.world.start_agent(host);
+        site.restart_daemons();
+        assert_eq!((site.verdict(), site.failures), (Verdict::RolledBack, 0), "{entry:?}");
+    }
+}
+
+#[test]
+fn a_dead_route_port_is_rolled_back_across_restarts_of_the_daemons() {
+    let mut site = Site::serving(Command::ServiceUpdate, web(Entry::Route, 2, GOOD));
+    site.submit(at_port(Entry::Route, OTHER_PORT, 2, GOOD));
+    site.run_for(Duration::from_secs(5));
+    site.restart_daemons();
+    assert_eq!((site.verdict(), site.failures), (Verdict::RolledBack, 0));
+}
+
+#[test]
+fn a_bad_release_of_a_service_with_a_sidecar_stops_at_the_first_replica() {
+    for entry in ENTRIES {
+        let mut site = Site::serving(Command::ServiceUpdate, web(entry, 3, GOOD));
+        let mut sidecar = specs::plain("wild-sidecar", 3);
+        sidecar.task.container.network_of = Some("wild-web".to_owned());
+        site.request(&Request::command(CreateService { spec: sidecar.into(), request_id: None }));
+        site.run_for(Duration::from_secs(2));
+        site.submit(web(entry, 3, NEVER));
+        site.run_for(TIMEOUT);
+        let good = site.versions().into_iter().filter(|it| *it == GOOD.arguments()).count();
+        assert_eq!((good, site.serves(), site.verdict()), (2, true, Verdict::RolledBack), "{entry:?}");
+    }
+}
+
+#[test]
+fn a_version_that_was_overtaken_while_it_served_stays_when_the_next_one_fails() {
+    let second = Behaviour::Serves;
+    for command in COMMANDS {
+        for release in [NEVER, Behaviour::CannotStart] {
+            let mut site = Site::serving(command, web(Entry::Route, 1, GOOD));
+            site.submit(web(Entry::Route, 1, second));
+            site.run_for(Duration::from_secs(1));
+            let verdict = site.deploy(web(Entry::Route, 1, release));
+            site.run_for(Duration::from_secs(2));
+            let expected = (Verdict::RolledBack, 0, vec![second.arguments()]);
+            assert_eq!((verdict, site.failures, site.versions()), expected, "{command:?} {release:?}");
         }
-        site.world.crash_manager(0);
-        site.world.start_manager(0);
+    }
+}
+
+#[test]
+fn the_deadline_does_not_cover_the_monitor_period() {
+    let mut spec = web(Entry::Route, 1, GOOD);
+    spec.update.monitor = TIMEOUT * 2;
+    assert_eq!(Site::new(Command::Up).deploy(spec), Verdict::Done);
+}
+
+#[test]
+fn a_new_version_of_a_sidecar_needs_the_ports_of_its_primary_task() {
+    let mut site = Site::serving(Command::ServiceUpdate, web(Entry::Route, 1, GOOD));
+    let mut sidecar = specs::plain("wild-sidecar", 1);
+    sidecar.task.container.network_of = Some("wild-web".to_owned());
+    site.request(&Request::command(CreateService { spec: sidecar.clone().into(), request_id: None }));
+    site.run_for(Duration::from_secs(2));
+    // A simulated container sees only its own listeners.
+    sidecar.task.container.args = NEVER.arguments();
+    sidecar.readiness.timeout = Some(TIMEOUT);
+    let (service, version) = (sidecar.name.clone(), site.service().version);
+    site.request(&Request::command(UpdateService { service, version, spec: sidecar.into(), at_once: false }));
+    site.run_for(TIMEOUT * 2);
+    let update = site.service().update.clone().unwrap();
+    assert!(
+        update.state == UpdateState::Paused && update.message.contains("container port 80"),
+        "{update:?}"
+    );
+}
+
+#[test]
+fn a_release_that_closes_its_port_stops_at_the_first_replica() {
+    for (command, entry) in COMMANDS.into_iter().zip(ENTRIES) {
+        let mut site = Site::serving(command, web(entry, 3, GOOD));
+        site.submit(web(entry, 3, Behaviour::StopsListening));
+        site.run_for(Duration::from_secs(5));
+        site.failures = 0;
+        assert_eq!((site.verdict(), site.failures), (Verdict::RolledBack, 0), "{entry:?}");
+    }
+}
+
+#[test]
+fn the_old_version_restarts_if_it_ends_while_the_new_one_is_not_ready() {
+    for (command, entry) in COMMANDS.into_iter().zip(ENTRIES) {
+        let mut site = Site::serving(command, web(entry, 1, GOOD));
+        let old = *site.world.truth.tasks.keys().next().unwrap();
+        site.submit(web(entry, 1, NEVER));
+        site.run_for(Duration::from_secs(2));
+        for host in 0..site.world.hosts.len() {
+            let (boot, exit) =
+                (site.world.hosts[host].boot, Exit::Code { code: 1, signal: None, oom: false });
+            site.world.container_ends(host, boot, old, exit);
+        }
+        site.run_for(Duration::from_secs(5));
+        assert!(site.failures > 0);
+        site.failures = 0;
         assert_eq!((site.verdict(), site.failures), (Verdict::RolledBack, 0), "{entry:?}");
     }
 }

@@ -48,6 +48,8 @@ pub enum Behaviour {
         after: Duration,
     },
     ListensOnLoopback,
+    /// Closes its listeners after two seconds.
+    StopsListening,
     /// Exits by itself after a while, and never listens.
     ExitsUnready {
         code: i32,
@@ -66,6 +68,7 @@ impl Behaviour {
             Self::IgnoresStop => "stubborn".to_owned(),
             Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
             Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
+            Self::StopsListening => "stops-listening".to_owned(),
             Self::ListensOnLoopback => "loopback".to_owned(),
             Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
             Self::Sickens { after } => format!("sickens {}", after.as_millis()),
@@ -83,6 +86,7 @@ impl Behaviour {
             ["listens", port, after] => {
                 Self::Listens { port: port.parse().unwrap_or(1), after: millis(after) }
             }
+            ["stops-listening"] => Self::StopsListening,
             ["loopback"] => Self::ListensOnLoopback,
             ["exit-unready", code, after] => {
                 Self::ExitsUnready { code: code.parse().unwrap_or(1), after: millis(after) }
@@ -341,6 +345,7 @@ impl Runtime {
             | Behaviour::ExitsUnready { .. }
             | Behaviour::Listens { .. }
             | Behaviour::ListensOnLoopback
+            | Behaviour::StopsListening
             | Behaviour::FlakyImage
             | Behaviour::CannotStart
             | Behaviour::IgnoresStop => Ok(None),
@@ -359,6 +364,8 @@ impl Runtime {
             Behaviour::Listens { port, after } => {
                 found.reachable.extend((now.since(*since) >= after).then_some(port));
             }
+            Behaviour::StopsListening if now.since(*since) >= Duration::from_secs(2) => {}
+            Behaviour::StopsListening => found.reachable = declared(),
             Behaviour::ListensOnLoopback => found.loopback = declared(),
             Behaviour::ExitsUnready { .. } | Behaviour::CannotBePrepared | Behaviour::CannotStart => {}
             Behaviour::Serves
@@ -387,6 +394,7 @@ impl Runtime {
             | Behaviour::ExitsUnready { .. }
             | Behaviour::Listens { .. }
             | Behaviour::ListensOnLoopback
+            | Behaviour::StopsListening
             | Behaviour::CannotBePrepared
             | Behaviour::FlakyImage
             | Behaviour::CannotStart

@@ -189,7 +189,7 @@ impl AgentCore {
         let health = readiness.and_then(|readiness| readiness.health());
         let message = readiness.map(|readiness| readiness.message()).filter(|it| !it.is_empty());
         let message = message.unwrap_or_else(|| entry.ports.message().to_owned());
-        let ports = entry.ports.status().cloned();
+        let ports = Some(entry.ports.status().clone());
         if (entry.status.health, &entry.status.message, &entry.status.ports) != (health, &message, &ports) {
             (entry.status.health, entry.status.message, entry.status.ports) = (health, message, ports);
             self.tell(task);

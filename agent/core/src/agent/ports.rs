@@ -1,6 +1,6 @@
 //! Watches a container's listeners, and keeps its task in the starting state until the required ports are open.
 //!
-//! The scans end when every watched port has been open. The leader passes the result on to the task's successor.
+//! The leader passes the open ports on to the task's successor, and avoids a task that closes a required port.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use swarm_model::{TaskId, TaskState, TaskStatus, Timestamp};
 
 use super::AgentCore;
 use crate::interface::Operation;
-use crate::port_watch::{GRACE, Listeners, Stage, pause};
+use crate::port_watch::{GRACE, Listeners, Stage};
 use crate::task::{Phase, status};
 use crate::timers::Timer;
 
@@ -26,8 +26,8 @@ impl AgentCore {
         let Some(entry) = entry.filter(|it| it.status.pid == Some(pid)) else { return };
         let (age, watched) = (entry.run_length(now).unwrap_or_default(), entry.assignment.watched_ports());
         entry.ports.note(found, &entry.assignment, age);
-        if !entry.ports.has_all(&watched) {
-            self.timers.set(Timer::Ports(task), now + pause(age));
+        if let Some(pause) = entry.ports.pause(&entry.assignment, age) {
+            self.timers.set(Timer::Ports(task), now + pause);
         }
         let is_bound = |port| found.reachable.contains(port) || found.loopback.contains(port);
         match entry.ports.stage {
@@ -58,7 +58,7 @@ impl AgentCore {
             self.unsaved.insert(task);
         }
         let health = entry.readiness.as_ref().and_then(|readiness| readiness.health());
-        let (pid, ports) = (entry.status.pid, entry.ports.status().cloned());
+        let (pid, ports) = (entry.status.pid, Some(entry.ports.status().clone()));
         self.rise(task, TaskStatus { pid, health, ports, ..status(TaskState::Running, now) });
     }
 }

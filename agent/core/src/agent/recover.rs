@@ -174,6 +174,8 @@ fn recovered_entry(record: &TaskRecord, found: Option<Found>, rebooted: bool, no
                 Some(readiness) => as_far_as(readiness, pid, since),
                 None => running(pid, since),
             };
+            // No port is proven until the first scan.
+            status.ports = Some(swarm_model::PortStatus::default());
             if record.awaits_ports {
                 status.state = TaskState::Starting;
             }

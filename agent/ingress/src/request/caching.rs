@@ -68,8 +68,9 @@ fn is_fresh(headers: &HeaderMap, now: Timestamp) -> bool {
 
 /// `private` with field names does not count: it allows the rest to be stored, and few caches implement it.
 fn forbids_sharing(headers: &HeaderMap, name: &HeaderName) -> bool {
-    directives(headers, name)
-        .any(|it| it.eq_ignore_ascii_case(b"private") || it.eq_ignore_ascii_case(b"no-store"))
+    let has = |wanted: &[u8]| directives(headers, name).any(|it| it.eq_ignore_ascii_case(wanted));
+    // A cache that knows `must-understand` ignores `no-store` beside it.
+    has(b"private") || has(b"no-store") && !has(b"must-understand")
 }
 
 /// Such a header overrides Cache-Control in the caches that know it.
@@ -146,6 +147,10 @@ mod tests {
             ("cache-control: private=\"a, private, b\", max-age=9", "cache-control: private, max-age=9"),
             ("cache-control: no-store\ncdn-cache-control: max-age=60", "cache-control: private, no-store"),
             ("cache-control: private\ncloudflare-cdn-cache-control: max-age=60", "cache-control: private"),
+            (
+                "cache-control: no-store, must-understand, max-age=60",
+                "cache-control: private, no-store, must-understand, max-age=60",
+            ),
             ("surrogate-control: max-age=60", "cache-control: private"),
             ("x-accel-expires: 60", "cache-control: private"),
             (

@@ -184,7 +184,11 @@ fn required_ports(store: &Store, service: &Service, task: &Task) -> BTreeSet<u16
     if !service.spec.checks_ports() || awaits_sidecars() {
         return BTreeSet::new();
     }
-    &route_backends::own_ports(service, task) | &service.still_declared(task)
+    let mut ports = route_backends::own_ports(service, task);
+    if !task.inherited_ports.is_empty() {
+        ports.extend(&task.inherited_ports & &store.checked_ports(&service.spec));
+    }
+    ports
 }
 
 fn volume_epochs(store: &Store, spec: &TaskSpec) -> impl Iterator<Item = (String, u64)> {

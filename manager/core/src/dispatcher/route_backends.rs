@@ -43,8 +43,10 @@ pub(super) fn service_row(service: &Service, store: &Store, tasks: &Tasks<'_>) -
         tasks.iter().filter(|task| revisions.get(&task.revision) == Some(&service.revision)).count();
     let backends = |route: &Route| {
         let own = tasks.iter().filter_map(|task| Some((&**task, *revisions.get(&task.revision)?)));
-        let own = backends(service, route, own, all.observed);
-        if own.is_empty() { former_backends(service, route, store, all) } else { own }
+        let Backends { listening, others } = backends(service, route, own, all.observed);
+        let former = || former_backends(service, route, store, all);
+        let preferred = if listening.is_empty() { former() } else { listening };
+        if preferred.is_empty() { others } else { preferred }
     };
     let routes = service.spec.routes.iter().map(|route| (route.clone(), backends(route))).collect();
     RoutedService {
@@ -68,13 +70,18 @@ fn effective_revision(service: &Service, revision: u64) -> u64 {
     if is_same(service, revision) { service.revision } else { revision }
 }
 
-/// Tasks that listen on the route's port are preferred. A task that is not ready is used only if it listens on it.
+struct Backends {
+    listening: Vec<RouteBackend>,
+    /// Running tasks without a listener on the route's port. They are the last resort.
+    others: Vec<RouteBackend>,
+}
+
 fn backends<'t>(
     service: &Service,
     route: &Route,
     tasks: impl Iterator<Item = (&'t Task, u64)>,
     observed: &Observations,
-) -> Vec<RouteBackend> {
+) -> Backends {
     let (mut listening, mut others) = (Vec::new(), Vec::new());
     for (task, revision) in tasks {
         let status = observed.get(task.id).map(|it| &it.status).filter(|_| service.spec.checks_ports());
@@ -87,7 +94,7 @@ fn backends<'t>(
         };
         list.extend(task.address.map(|ip| RouteBackend { address: SocketAddrV4::new(ip, port), revision }));
     }
-    if listening.is_empty() { others } else { listening }
+    Backends { listening, others }
 }
 
 /// The tasks of a removed service that had the route, e.g. before a rename. They run until the new service is ready.
@@ -96,7 +103,7 @@ fn former_backends(service: &Service, route: &Route, store: &Store, tasks: &Task
         let route = former.spec.routes.iter().find(|it| it.has_address_of(route))?;
         let offered = (tasks.offered)(former);
         let offered = offered.iter().map(|task| (&**task, effective_revision(former, task.revision)));
-        Some(backends(former, route, offered, tasks.observed))
+        Some(backends(former, route, offered, tasks.observed).listening)
     };
     let found = store.ending_services().filter_map(of_service).find(|found| !found.is_empty());
     found.into_iter().flatten().map(|it| RouteBackend { revision: service.revision, ..it }).collect()

@@ -252,6 +252,13 @@ impl Leader {
         if served && stops {
             self.drain_requests(task, store);
         }
+        let has_sidecars = |service: &Arc<Service>| store.guests_of(&service.spec.name).next().is_some();
+        if before.is_live() && !task.is_live() && store.service(task.service).is_some_and(has_sidecars) {
+            // The sidecars move to the successor, whose ports are required from now on.
+            for successor in store.tasks_of_slot(task.service, task.slot).filter(|it| it.is_live()) {
+                self.mark_assignment(successor.id, store);
+            }
+        }
         if task.outcome.is_some() {
             self.observed.tasks.forget(task.id);
             self.gates.release(task.id);

@@ -55,10 +55,11 @@ impl Leader {
         let tasks = || store.tasks_of_service(other.id).map(|task| &**task);
         let unmet = match dependency.condition {
             Condition::Started => {
-                (!tasks().any(|task| self.runs(task))).then_some("that service is not running yet")
+                (!tasks().any(|task| self.has_started(task))).then_some("that service is not running yet")
             }
             Condition::Healthy => {
-                let is_healthy = |task: &Task| self.runs(task) && !self.observed.tasks.is_unhealthy(task.id);
+                let is_healthy =
+                    |task: &Task| self.has_started(task) && !self.observed.tasks.is_unhealthy(task.id);
                 (!tasks().any(is_healthy)).then_some("that service is not healthy yet")
             }
             Condition::Completed if is_skipped_by_rollback(other, store) => None,
@@ -88,7 +89,7 @@ impl Leader {
 
     /// As its agent says, whatever is presumed for the mesh. A task that waits for a port counts, because the dependent
     /// service may be the sidecar that listens on it.
-    fn runs(&self, task: &Task) -> bool {
+    fn has_started(&self, task: &Task) -> bool {
         self.observed.serving.is_backend(task.id) && self.observed.tasks.state(task.id).is_some()
     }
 
@@ -144,7 +145,7 @@ fn is_skipped_by_rollback(service: &Service, store: &Store) -> bool {
     stack_of(&service.spec.labels).and_then(|name| store.stack(name)).is_some_and(|stack| {
         let mut tasks = store.tasks_of_service(service.id);
         stack.current().is_some_and(|revision| revision.back_to.is_some())
-            && service.created_at < stack.status.since
+            && (service.created_at < stack.status.since || service.spec.stopped)
             && tasks.all(|task| !task.is_live() && task.created_at < stack.status.since)
     })
 }

@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
-use swarm_model::{Mount, PortMode, Service, ServiceSpec, Task, TaskState, Timestamp};
+use swarm_model::{Mount, PortMode, Route, Service, ServiceSpec, Task, TaskState, Timestamp};
 
 use super::Leader;
+use crate::observed::Observed;
+use crate::orchestrator::is_same;
 use crate::store::Store;
 
 /// Between two checks whether the handover is over.
@@ -28,10 +30,14 @@ impl Leader {
 
     /// A successor is trusted once a task has run for the monitor period, like the first task of an update.
     fn needs_time(&self, successor: &Service, store: &Store, now: Timestamp) -> bool {
+        let spec = &successor.spec;
         let is_proven = |task: &Task| {
-            self.observed.tasks.get(task.id).is_some_and(|it| {
-                it.status.state == TaskState::Running && it.since + successor.spec.update.monitor <= now
-            })
+            let Some(Observed { status, since, .. }) = self.observed.tasks.get(task.id) else { return false };
+            let is_closed = |route: &Route| spec.checks_ports() && status.lacks_listener(route.port);
+            is_same(successor, task.revision)
+                && status.state == TaskState::Running
+                && !spec.routes.iter().any(is_closed)
+                && *since + spec.update.monitor <= now
         };
         let tasks = || store.tasks_of_service(successor.id).filter(|task| task.is_live());
         // The successor may need the capacity of the removed service.

@@ -36,8 +36,9 @@ impl Leader {
         if let Some(Backend { service, .. }) = before.or(backend).filter(|_| changed) {
             watch.changed(service);
         }
-        if let Some(Backend { service, address, is_running }) = backend {
-            let is_healthy = is_running && !self.observed.tasks.is_unhealthy(id);
+        if let Some(Backend { service, address, .. }) = backend {
+            let misses_port = self.observed.tasks.get(id).is_some_and(|it| it.status.misses_port());
+            let is_healthy = !misses_port && !self.observed.tasks.is_unhealthy(id);
             changed |= self.mesh.set_healthy(service, address, is_healthy);
         }
         if let Some(task) = store.task(id).filter(|_| changed) {

@@ -259,7 +259,7 @@ impl Leader {
             match self.progress_of_slot(service, task, store, now) {
                 Progress::Done => {}
                 Progress::UnderWay => {
-                    // A job takes as long as it takes.
+                    // The deadline does not cover a job's run or the monitor period.
                     let works = self.observed.tasks.state(task.id) == Some(TaskState::Running);
                     let is_late = task.desired == DesiredState::Running && is_overdue(task.desired_since);
                     is_done = false;
@@ -269,7 +269,7 @@ impl Leader {
                         return Progress::Failed(format!("slot {slot}: {reason}"));
                     }
                     let is_kept = self.observed.is_kept_starting(task, store);
-                    is_stuck |= is_late && !is_kept && !(works && service.spec.mode.is_job());
+                    is_stuck |= is_late && !is_kept && !works;
                 }
                 Progress::Failed(reason) => return Progress::Failed(format!("slot {slot}: {reason}")),
             }

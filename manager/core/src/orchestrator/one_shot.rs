@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use swarm_model::{
-    DesiredState, Outcome, RestartCondition, Service, ServiceSpec, Task, TaskState, Timestamp,
+    DesiredState, Outcome, RestartCondition, Service, ServiceSpec, Task, TaskState, Timestamp, UpdateState,
 };
 
 use super::attempt::Attempt;
@@ -48,6 +48,13 @@ pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = Run<
         return service.spec.schedule.is_none();
     }
     let Some(update) = &service.update else { return false };
+    match update.state {
+        // The revision before a rollback is the one that failed.
+        UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted => {
+            return false;
+        }
+        UpdateState::Updating | UpdateState::Paused | UpdateState::Completed => {}
+    }
     let Some(before) = service.revisions.get(&update.from_revision) else { return false };
     if [before, &service.spec].iter().any(|it| it.task.restart.condition == RestartCondition::Any) {
         return false;
@@ -59,8 +66,12 @@ pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = Run<
                 || end.state == TaskState::Failed && end.at < update.started_at && !has_listener
         })
     };
-    let last = last_runs(service.revision, update.from_revision, runs);
-    let is_triggered = !has_listener && is_only_forced(before, &service.spec);
+    let is_complete = |run: &Run<'_>| run.own_end().is_some_and(|end| end.state == TaskState::Complete);
+    let earlier: Vec<_> = runs.filter(|run| run.revision < service.revision).collect();
+    // Operators force updates of servers too, but a server has never finished.
+    let is_triggered =
+        !has_listener && is_only_forced(before, &service.spec) && earlier.iter().any(is_complete);
+    let last = last_runs(update.from_revision, earlier);
     if is_triggered && !last.values().any(Run::is_live) {
         return true;
     }
@@ -71,8 +82,7 @@ pub(crate) fn is_one_shot<'a>(service: &Service, runs: impl Iterator<Item = Run<
 }
 
 /// Each slot's last task before the update. The tasks of updates that did not complete count only if no other is left.
-fn last_runs<'a>(current: u64, proven: u64, runs: impl Iterator<Item = Run<'a>>) -> BTreeMap<u32, Run<'a>> {
-    let mut earlier: Vec<_> = runs.filter(|run| run.revision < current).collect();
+fn last_runs(proven: u64, mut earlier: Vec<Run<'_>>) -> BTreeMap<u32, Run<'_>> {
     earlier.sort_by_key(|run| (run.revision <= proven, run.is_live(), run.created_at));
     earlier.into_iter().map(|run| (run.slot, run)).collect()
 }

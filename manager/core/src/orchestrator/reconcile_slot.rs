@@ -11,7 +11,7 @@ use super::plan_builder::PlanBuilder;
 use super::restart::{self, Verdict, is_tried_again};
 use super::slot::{Beginning, Slot};
 use super::target_spec::Target;
-use super::{Carrier, NodeCondition, Remark, guests, handover, update};
+use super::{Carrier, NodeCondition, Remark, guests, handover, readiness, update};
 
 /// After its grace period a task is killed. What has not ended this long after that is stuck in its kernel, or its agent is:
 /// its replacement starts all the same, unless the two would meet at a volume or a port.
@@ -58,6 +58,7 @@ enum Settled {
 
 fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Settled {
     handover::cancel_if_paused(slot, target, builder);
+    let restarted = readiness::restart_old_version(slot, target, builder);
     // While the one that is to stay does not run, one that does goes on serving; but not with the data that it waits for.
     if let Some(holder) = slot.holder(target) {
         let (id, node, runs) = (holder.id, holder.node, holder.is_running());
@@ -66,6 +67,7 @@ fn reconcile_slot(slot: &mut Slot<'_>, target: &Target<'_>, builder: &mut PlanBu
             |attempt: &Attempt<'_>| attempt.node == node && attempt.data == SlotData::Here && node.is_some();
         slot.stop_where(builder, |attempt| {
             attempt.id != id
+                && Some(attempt.id) != restarted
                 && (runs || !attempt.may_run() || has_its_data(attempt) && Some(attempt.id) != kept)
         });
         update::make_room(slot, target, builder);

@@ -127,7 +127,9 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuild
         let spec = &target.service.spec;
         let tasks = StepTasks { all_new_run: is_running, any_old_runs: progress.has_running_old_task };
         match canary::judge((&spec.name, spec.canary.as_ref()), status, tasks, builder) {
-            Some(Verdict::Worse(reason)) => return Some(rollback(target, &reason, status, builder)),
+            Some(Verdict::Worse(reason)) => {
+                return Some(rollback(target, progress, &reason, status, builder));
+            }
             Some(Verdict::Next(status)) if may_continue => return Some(Next::Status(status)),
             Some(Verdict::Next(_)) | None => {}
         }
@@ -139,7 +141,7 @@ fn next_status(target: &Target<'_>, progress: &Progress, builder: &mut PlanBuild
             (false, FailureAction::Rollback) if progress.has_task_left_running() || target.is_one_shot => {
                 Some(Next::Status(paused(target, &failure(), status)))
             }
-            (false, FailureAction::Rollback) => Some(rollback(target, &failure(), status, builder)),
+            (false, FailureAction::Rollback) => Some(rollback(target, progress, &failure(), status, builder)),
             (true, FailureAction::Pause | FailureAction::Rollback) => {
                 Some(Next::Status(rollback_paused(progress, status)))
             }
@@ -184,8 +186,15 @@ fn paused(target: &Target<'_>, failure: &str, status: &UpdateStatus) -> UpdateSt
     }
 }
 
-fn rollback(target: &Target<'_>, failure: &str, status: &UpdateStatus, builder: &PlanBuilder<'_>) -> Next {
-    let to = status.from_revision;
+fn rollback(
+    target: &Target<'_>,
+    progress: &Progress,
+    failure: &str,
+    status: &UpdateStatus,
+    builder: &PlanBuilder<'_>,
+) -> Next {
+    // A version that was overtaken in its monitor period stays if it serves in every slot.
+    let to = status.from_revision.max(progress.serving_revision.unwrap_or_default());
     if to == target.revision() || !target.service.revisions.contains_key(&to) {
         let mut status = paused(target, failure, status);
         status

@@ -37,6 +37,21 @@ impl Store {
         self.tasks_of_slot(service.id, slot).filter(placed).min_by_key(|task| (task.created_at, task.id))
     }
 
+    /// The ports that the service's tasks may inherit. A sidecar may be the listener on a port of its primary service.
+    pub fn checked_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
+        let primary = spec.carrier().and_then(|name| self.service_called(name));
+        match primary.map(|primary| &primary.spec) {
+            _ if !spec.checks_ports() => BTreeSet::new(),
+            None => spec.watched_ports(),
+            Some(primary) => {
+                let is_relayed =
+                    |port: &u16| primary.ports.iter().any(|it| it.proxy_protocol && it.target == *port);
+                let ports = primary.watched_ports().into_iter();
+                ports.filter(|port| primary.checks_ports() && !is_relayed(port)).collect()
+            }
+        }
+    }
+
     /// The one with the same number. Those that the carrier does not have go round.
     fn carrying_slot(&self, carrier: &Service, slot: u32) -> Option<u32> {
         let is_kept = |task: &&Arc<Task>| task.desired < DesiredState::Remove;

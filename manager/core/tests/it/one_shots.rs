@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_manager_core::api::RollbackStack;
 use swarm_model::{
     Condition, Dependency, RestartCondition, ServiceMode, ServiceSpec, StackState, UpdateOrder, UpdateState,
 };
@@ -136,4 +137,50 @@ fn a_stack_rolls_back_without_repeating_the_old_migration() {
         end_run(&mut world, Duration::ZERO, 0);
         stacks::wait_for(&mut world, StackState::Done);
     }
+}
+
+#[test]
+fn a_stack_rollback_does_not_run_a_removed_migration_again() {
+    let mut world = World::with_agents(953, 1, 1);
+    let (migration, mut web) = (spec(RestartCondition::None), specs::service("shop_web", 1));
+    let without_migration = specs::stack("shop", &[&specs::with_image(&web, "2")]);
+    let dependency = Dependency { condition: Condition::Completed, restart: false, required: true };
+    web.depends_on.insert(TASK.to_owned(), dependency);
+    stacks::deploy(&mut world, &specs::stack("shop", &[&migration, &web]));
+    end_run(&mut world, Duration::ZERO, 0);
+    stacks::wait_for(&mut world, StackState::Done);
+    stacks::deploy(&mut world, &without_migration);
+    stacks::wait_for(&mut world, StackState::Done);
+
+    roll_back(&mut world);
+    assert_eq!((world.tasks(TASK).len(), world.running("shop_web").len()), (0, 1), "{}", world.story());
+    assert_eq!(get(&mut world, "shop_web").service.spec.task, web.task);
+}
+
+#[test]
+fn a_forced_update_does_not_exempt_a_server_from_a_stack_rollback() {
+    let (mut world, first) = (World::with_agents(954, 1, 1), spec(RestartCondition::OnFailure));
+    for spec in [&first, &*specs::with_image(&first, "2")] {
+        stacks::deploy(&mut world, &specs::stack("shop", &[spec]));
+        stacks::wait_for(&mut world, StackState::Done);
+    }
+    let mut forced = (*get(&mut world, TASK).service.spec).clone();
+    forced.task.force_update += 1;
+    update(&mut world, TASK, Arc::new(forced));
+    world.run_for(LONG);
+
+    roll_back(&mut world);
+    let restored = get(&mut world, TASK).service;
+    assert_eq!(
+        (&restored.spec.task.container.image, restored.spec.stopped),
+        (&first.task.container.image, false)
+    );
+}
+
+fn roll_back(world: &mut World) {
+    let name = "shop".to_owned();
+    let rollback =
+        RollbackStack { name, to_revision: None, version: None, dry_run: false, keep_failed: false };
+    world.command(rollback).expect("the stack has an earlier revision");
+    world.run_for(LONG * 2);
 }

@@ -13,7 +13,9 @@ use super::print_changes::short;
 use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
-use crate::progress::{Goal, Subject, Watching, check_running, unhealthy_reason, warn_of_held_ports};
+use crate::progress::{
+    Goal, Subject, Watching, check_running, closed_everywhere, unhealthy_reason, warn_of_held_ports,
+};
 use crate::route_urls::RouteUrls;
 use crate::routes::is_server;
 
@@ -118,19 +120,23 @@ async fn services_of(client: &Client, stack: &v1::Stack) -> Result<Vec<v1::Servi
     Ok(services)
 }
 
-/// Fails if a task is unhealthy and will not be replaced. The managers count such a task as running.
+/// Fails if a task is unhealthy and will not be replaced, or if a service has closed a port. The managers count such a task as running.
 async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Service]) -> Result<()> {
-    let is_kept = |spec: &v1::ServiceSpec| {
-        let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let keeps_unhealthy = |service: &v1::Service| {
+        let container = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
         container.is_some_and(|container| container.keep_unhealthy)
     };
-    for service in services.iter().filter(|it| it.spec.as_ref().is_some_and(is_kept)) {
+    let has_routes = |service: &v1::Service| service.spec.as_ref().is_some_and(|it| !it.routes.is_empty());
+    for service in services.iter().filter(|it| keeps_unhealthy(it) || has_routes(it) || !it.ports.is_empty())
+    {
         let tasks = client.persist(|| {
             let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
             let mut tasks = client.tasks();
             async move { tasks.list(request).await }
         });
-        if let Some(reason) = tasks.await?.into_inner().tasks.iter().find_map(unhealthy_reason) {
+        let tasks = tasks.await?.into_inner().tasks;
+        let unhealthy = tasks.iter().find_map(unhealthy_reason).filter(|_| keeps_unhealthy(service));
+        if let Some(reason) = unhealthy.or_else(|| closed_everywhere(&tasks)) {
             let name = &stack.name;
             let failure = Failure::failed(format!("{name} is deployed but not healthy")).why(reason);
             return Err(failure.next(format!("swarmctl stack logs {name}")));

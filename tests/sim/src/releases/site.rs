@@ -76,7 +76,7 @@ impl Site {
     }
 
     pub fn submit(&mut self, spec: ServiceSpec) {
-        let request = match (self.command, self.world.truth.services.values().next()) {
+        let request = match (self.command, primary(&self.world)) {
             (Command::Up, _) => Request::command(deployment(spec)),
             (Command::ServiceUpdate, None) => {
                 Request::command(CreateService { spec: Arc::new(spec), request_id: None })
@@ -117,6 +117,15 @@ impl Site {
         assert!(is_reached, "{violation:?}; backends by node: {tables:?}\n{story}");
     }
 
+    pub fn restart_daemons(&mut self) {
+        for host in 0..self.world.hosts.len() {
+            self.world.kill_agent(host);
+            self.world.start_agent(host);
+        }
+        self.world.crash_manager(0);
+        self.world.start_manager(0);
+    }
+
     /// The arguments of the containers that run.
     pub fn versions(&self) -> Vec<Vec<String>> {
         let running = self.world.hosts.iter().flat_map(|host| host.runtime.running());
@@ -126,6 +135,11 @@ impl Site {
     pub fn serves(&self) -> bool {
         serves(&self.world)
     }
+}
+
+/// The first service that is not a sidecar.
+fn primary(world: &World) -> Option<&Arc<Service>> {
+    world.truth.services.values().find(|service| service.spec.carrier().is_none())
 }
 
 fn deployment(spec: ServiceSpec) -> DeployStack {
@@ -148,7 +162,7 @@ fn verdict(world: &World, command: Command) -> Option<Verdict> {
             StackState::RolledBack => Some(Verdict::RolledBack),
             StackState::Failed => Some(Verdict::Failed),
         },
-        Command::ServiceUpdate => match world.truth.services.values().next()?.update.as_ref()?.state {
+        Command::ServiceUpdate => match primary(world)?.update.as_ref()?.state {
             UpdateState::Updating | UpdateState::RollbackStarted => None,
             UpdateState::Completed => Some(Verdict::Done),
             UpdateState::RollbackCompleted => Some(Verdict::RolledBack),

@@ -3,7 +3,9 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use swarm_model::{DesiredState, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task};
+use swarm_model::{
+    Condition, DesiredState, ServiceSpec, Stack, StackRevision, StackState, StackStatus, Task,
+};
 
 use super::has_given_up;
 use super::rollback_target::{self, Target};
@@ -55,7 +57,8 @@ impl Admission<'_> {
     }
 
     fn way_back(&mut self, stack: &Stack, reason: String) -> Result<Decision, ApiError> {
-        let Target { number, revision, .. } = rollback_target::choose(stack, stack.proven)?;
+        let Target { number, revision, .. } =
+            rollback_target::choose(stack, rollback_target::after_failure(stack, self.store))?;
         let mut trial = Trial::new(self, stack.name.clone());
         // The rollback has the deployer's privileges, but the deployer is not its author.
         let revision = StackRevision { by: None, ..trial.return_to(number, revision)? };
@@ -67,7 +70,7 @@ impl Trial<'_, '_> {
     fn return_to(&mut self, to: u64, old: &StackRevision) -> Result<StackRevision, ApiError> {
         self.is_rollback = true;
         let services: Vec<ServiceSpec> =
-            old.services.values().map(|spec| restored(spec, &self.store)).collect();
+            old.services.values().map(|spec| restored(spec, old, &self.store)).collect();
         self.remove_services(&services, |_| false)?;
         let networks = self.networks(old.networks.values().cloned().collect())?;
         let volumes = self.volumes(old.volumes.values().cloned().collect())?;
@@ -80,9 +83,15 @@ impl Trial<'_, '_> {
 
 /// A one-shot service keeps its current spec: migrations of an older version may reject the newer database. A rollback
 /// starts no service, and stops only a one-shot service that would go on trying the abandoned version.
-fn restored(old: &ServiceSpec, store: &Store) -> ServiceSpec {
+fn restored(old: &ServiceSpec, revision: &StackRevision, store: &Store) -> ServiceSpec {
     let Some(service) = store.service_called(&old.name) else {
-        return ServiceSpec { stopped: false, ..old.clone() };
+        // A one-shot service that was removed since has already run.
+        let awaits_it = |other: &Arc<ServiceSpec>| {
+            other.depends_on.get(&old.name).is_some_and(|it| it.condition == Condition::Completed)
+        };
+        let is_one_shot =
+            old.schedule.is_none() && (old.mode.is_job() || revision.services.values().any(awaits_it));
+        return ServiceSpec { stopped: is_one_shot, ..old.clone() };
     };
     let tasks = || store.tasks_of_service(service.id).map(|task| &**task);
     if did_its_work(service, tasks()) {

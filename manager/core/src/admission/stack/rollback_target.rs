@@ -1,7 +1,11 @@
 //! Chooses the revision that a stack rollback returns to.
 
-use swarm_model::{RevisionOutcome, Stack, StackRevision, StackState};
+use std::sync::Arc;
 
+use swarm_model::{RevisionOutcome, Service, Stack, StackRevision, StackState, UpdateState};
+
+use crate::orchestrator::makes_same_tasks;
+use crate::store::Store;
 use crate::views::ApiError;
 
 pub(super) struct Target<'a> {
@@ -29,6 +33,30 @@ pub(super) fn choose(stack: &Stack, requested: Option<u64>) -> Result<Target<'_>
     let doubt =
         defect(stack, number).map(|defect| format!("rolling back to revision {number}, which {defect}"));
     Ok(Target { number, revision, warnings: skipped.chain(doubt).collect() })
+}
+
+/// The target of an automatic rollback: the proven revision, or a later one to which the failed services have returned.
+pub(super) fn after_failure(stack: &Stack, store: &Store) -> Option<u64> {
+    let proven = stack.proven?;
+    let names = stack.current()?.services.keys();
+    let has_returned = |service: &&Arc<Service>| {
+        service.update.as_ref().is_some_and(|update| {
+            matches!(update.state, UpdateState::RollbackStarted | UpdateState::RollbackCompleted)
+                && update.started_at >= stack.status.since
+        })
+    };
+    let returned: Vec<_> = names.filter_map(|name| store.service_called(name)).filter(has_returned).collect();
+    let has_their_tasks = |number: &u64| {
+        returned.iter().all(|service| {
+            let spec = stack.revisions.get(number).and_then(|it| it.services.get(&service.spec.name));
+            spec.is_some_and(|spec| makes_same_tasks(spec, &service.spec))
+        })
+    };
+    let was_overtaken = |number: &u64| {
+        matches!(stack.outcome(*number), Some(RevisionOutcome::Superseded { during_canary: false }))
+    };
+    let later = earlier(stack).take_while(|it| *it > proven && !has_their_tasks(&proven));
+    later.filter(was_overtaken).find(has_their_tasks).or(Some(proven))
 }
 
 fn default_target(stack: &Stack) -> Result<u64, ApiError> {

@@ -26,7 +26,7 @@ pub(super) struct Inheritance<'a> {
 
 impl<'a> Inheritance<'a> {
     pub fn new(service: &'a Service, store: &'a Store, observed: &'a ObservedState) -> Self {
-        let watched = if service.spec.checks_ports() { service.spec.watched_ports() } else { Ports::new() };
+        let watched = store.checked_ports(&service.spec);
         Self { service, store, observed, watched, common: None, limits: BTreeMap::new() }
     }
 
@@ -43,6 +43,10 @@ impl<'a> Inheritance<'a> {
         if self.is_same(predecessor.revision, revision) {
             return ports;
         }
+        // A sidecar's new version must keep the ports open that were open in the shared network namespace.
+        let primary = predecessor.network_of.and_then(|primary| self.observed.tasks.get(primary));
+        let shared = primary.and_then(|it| it.status.ports.as_ref()).map(|it| &it.open & &self.watched);
+        let ports = &ports | &shared.unwrap_or_default();
         match self.limit(revision) {
             Some(limit) => &ports & &limit,
             None => ports,

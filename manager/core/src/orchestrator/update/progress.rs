@@ -19,6 +19,8 @@ pub(in super::super) struct Progress {
     pub waiting: Vec<usize>,
     /// One of those has a task that may be running.
     pub has_running_old_task: bool,
+    /// The revision of the old tasks, if every slot still has a running one and all have the same revision.
+    pub serving_revision: Option<u64>,
     total: usize,
     /// Without room, and not needed to complete the update.
     ignored: usize,
@@ -71,8 +73,10 @@ impl Progress {
         if target.phase() == Phase::Settled {
             return progress;
         }
+        let old = |slot: &Slot<'_>| slot.stand_in(target).filter(|it| it.is_running()).map(|it| it.revision);
+        progress.serving_revision = slots.iter().map(old).reduce(|a, b| a.filter(|_| a == b)).flatten();
         let updated = slots.iter().enumerate().filter(|(_, slot)| target.is_updated(slot));
-        let stages = updated.map(|(at, slot)| (at, slot, stage(slot, target, builder)));
+        let stages = updated.map(|(at, slot)| (at, slot, checked_stage(slot, target, builder)));
         let (vacant, others): (Vec<_>, Vec<_>) =
             stages.partition(|(_, slot, stage)| stays_vacant(slot, stage, target));
         // The other slots prove the version. An update that adds replicas must also get those running.
@@ -196,6 +200,39 @@ fn stays_vacant(slot: &Slot<'_>, stage: &Stage, target: &Target<'_>) -> bool {
     waits && slot.attempts.iter().all(|attempt| attempt.id == holder.id || was_absent(attempt))
 }
 
+/// A slot whose task is in place is still under way while that task lacks a port.
+fn checked_stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Stage {
+    let stage = stage(slot, target, builder);
+    let timeout = target.service.spec.readiness.timeout();
+    let (cause, since) = match stage {
+        Stage::Untouched => {
+            (readiness::unproven_route_port(slot, target).map(|cause| (cause, timeout)), None)
+        }
+        Stage::Running(since) => (readiness::missing_port(slot, target), Some(since)),
+        Stage::Waiting
+        | Stage::Begun
+        | Stage::Unclear
+        | Stage::Ended
+        | Stage::Failed(_)
+        | Stage::LeftRunning(_) => {
+            return stage;
+        }
+    };
+    let Some(((cause, timeout), update)) = cause.zip(target.update()) else { return stage };
+    if slot.is_frozen() || slot.awaits_node() {
+        Stage::Unclear
+    } else if builder.is_overdue(since.unwrap_or_default().max(update.started_at), timeout) {
+        let (reason, is_new) = (not_ready_reason(timeout, cause), since.is_some());
+        if is_new && target.service.spec.keeps_data() {
+            Stage::LeftRunning(reason)
+        } else {
+            Stage::Failed(reason)
+        }
+    } else {
+        Stage::Begun
+    }
+}
+
 fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) -> Stage {
     let stand_in = slot.stand_in(target);
     let serves = stand_in.is_some_and(Attempt::is_running);
@@ -208,13 +245,6 @@ fn stage(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>) ->
     let failure = |attempt| early_failure(attempt, slot, target).or_else(|| early_crash(attempt, target));
     if let Some(reason) = slot.attempts.iter().find_map(failure) {
         return Stage::Failed(reason);
-    }
-    if let Some((cause, update)) = readiness::closed_route_port(slot, target).zip(target.update()) {
-        let timeout = target.service.spec.readiness.timeout();
-        return match builder.is_overdue(update.started_at, timeout) {
-            true => Stage::Failed(not_ready_reason(timeout, cause)),
-            false => Stage::Begun,
-        };
     }
     // What was there before, and no longer fits its node by the new rules, is replaced by eviction, unless another one
     // serves.
@@ -309,9 +339,12 @@ fn under_way(slot: &Slot<'_>, target: &Target<'_>, builder: &mut PlanBuilder<'_>
     if ours().any(|attempt| readiness::has_own_deadline(attempt, target)) {
         return Stage::Begun;
     }
-    // One that ran and was lost with its node is replaced; that is not the update's failure.
+    // One that ran, or was lost with its node, is replaced; that is not the update's failure.
     let last_ran = ours().filter_map(|attempt| attempt.outcome.as_deref());
-    let last_ran = last_ran.filter(|outcome| outcome.ran_since.is_some()).map(|outcome| outcome.at).max();
+    let last_ran = last_ran
+        .filter(|it| it.ran_since.is_some() || it.state == TaskState::Orphaned)
+        .map(|outcome| outcome.at)
+        .max();
     // Neither is one that had to leave its node.
     let last_left = ours().filter(|attempt| attempt.desired >= DesiredState::Shutdown);
     let last_left = last_left.map(|attempt| attempt.desired_since).max();

@@ -143,7 +143,9 @@ pub(in crate::store) fn describe(store: &Store, by: Option<&Actor>, action: &Act
         }
         Action::UpdateService(update) => {
             let service = store.service(update.service)?;
-            let verb = if is_rollback(service, update) { "rollback" } else { "update" };
+            // Managers before format 14 must derive the same event from an entry.
+            let is_instant = by.is_none() && store.format() >= 14 && is_instant_rollback(service, update);
+            let verb = if is_rollback(update) || is_instant { "rollback" } else { "update" };
             let difference = of_service(service, update);
             (ObjectKind::Service, verb, service.id.to_string(), service.spec.name.clone(), difference)
         }
@@ -426,12 +428,15 @@ fn image(spec: &ServiceSpec) -> &str {
     name.strip_prefix("library/").unwrap_or(name)
 }
 
-/// An automatic rollback that replaces no task is already complete in the action that starts it.
-fn is_rollback(service: &Service, update: &ServiceUpdate) -> bool {
-    update.update.as_ref().is_some_and(|status| match status.state {
-        UpdateState::RollbackStarted => true,
-        UpdateState::RollbackPaused | UpdateState::RollbackCompleted => status.to_revision > service.revision,
-        UpdateState::Updating | UpdateState::Paused | UpdateState::Completed => false,
+fn is_rollback(update: &ServiceUpdate) -> bool {
+    update.update.as_ref().is_some_and(|status| status.state == UpdateState::RollbackStarted)
+}
+
+/// An automatic rollback that replaces no task is already over in the action that starts it.
+fn is_instant_rollback(service: &Service, update: &ServiceUpdate) -> bool {
+    update.update.as_ref().is_some_and(|status| {
+        matches!(status.state, UpdateState::RollbackPaused | UpdateState::RollbackCompleted)
+            && status.to_revision > service.revision
     })
 }
 
