@@ -49,7 +49,7 @@ pub use provision::{AddNodeArgs, CreateClusterArgs, InstallArgs, NewHostsArgs, U
 pub use registry::{LoginArgs, RegistryArgs, RegistryCommand};
 pub use route::{AcmeArgs, RouteCommand};
 pub use run::RunArgs;
-pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs, WaitUntil};
+pub use service::{LogLines, LogsArgs, RelocateArgs, ServiceCommand, TaskCommand, WaitArgs};
 pub use stack::{
     ConfigArgs, DeployArgs, DownArgs, ImageArgs, ModelFormat, PartArgs, ProjectArgs, Pull, StackCommand,
     UpArgs, WishArgs,

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use swarm_model::OperatorRole;
 use swarm_pki::OperatorCredentials;
 
-use crate::cli::WaitUntil;
 use crate::failure::{Failure, Result};
 use crate::ssh::Destination;
+use crate::wait_until::WaitUntil;
 pub use storage::{Files, check_name};
 
 /// Where `swarmd` listens on its own machine.

@@ -27,6 +27,7 @@ mod published_ports;
 mod route_urls;
 mod routes;
 mod ssh;
+mod wait_until;
 mod whole_file;
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use swarm_proto::v1;
 use tokio::time::Interval;
 use tokio_stream::StreamMap;
 
-use crate::cli::{WaitArgs, WaitUntil};
+use crate::cli::WaitArgs;
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::interrupt::interrupt;
+use crate::wait_until::WaitUntil;
 use convergence::Verdict;
 pub use convergence::{
     Goal, Picture, TASK_STATES, name as task_state, reason as task_reason, unhealthy_reason,

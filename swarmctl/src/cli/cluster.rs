@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{
-    AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs, WaitUntil,
-};
+use super::{AcmeArgs, Availability, CreateClusterArgs, FormatArgs, ListArgs, Role, UpgradeClusterArgs};
 use crate::output::Format;
 use crate::parse;
 use crate::ssh::Destination;
+use crate::wait_until::WaitUntil;
 
 /// What an operator may do; each may what those before it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

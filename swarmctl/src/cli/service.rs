@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 use super::ListArgs;
 use crate::flags::{CreateFlags, UpdateFlags};
 use crate::output::Format;
 use crate::parse;
+use crate::wait_until::WaitUntil;
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {
@@ -20,25 +21,6 @@ pub struct WaitArgs {
     /// Time limit for waiting; the operation continues afterwards; the default extends to one minute past the readiness timeout
     #[arg(long, alias = "wait-timeout", value_parser = parse::duration, value_name = "DURATION", default_value = "10m")]
     pub timeout: Duration,
-}
-
-/// When a command that starts tasks returns.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum WaitUntil {
-    /// All replicas have been ready for 250ms; the managers keep monitoring them
-    Ready,
-    /// The new tasks have run without failure for their update monitor period
-    #[default]
-    Monitored,
-}
-
-impl WaitUntil {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Monitored => "monitored",
-        }
-    }
 }
 
 #[derive(Debug, Args)]

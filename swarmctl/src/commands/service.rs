@@ -11,7 +11,7 @@ use swarm_proto::v1;
 
 use super::task::print_tasks;
 use super::{each, logs, print_objects, relocate};
-use crate::cli::{ListArgs, ServiceCommand, WaitArgs, WaitUntil};
+use crate::cli::{ListArgs, ServiceCommand, WaitArgs};
 use crate::client::Client;
 use crate::failure::{Code, Failure, Result};
 use crate::flags::{self, CreateFlags, Mode, UpdateFlags};
@@ -22,6 +22,7 @@ use crate::progress::{self, Goal};
 use crate::published_ports;
 use crate::route_urls::RouteUrls;
 use crate::routes;
+use crate::wait_until::WaitUntil;
 
 /// Times that an update is tried again where somebody else changed the service in between.
 const MAX_CONFLICTS: u32 = 5;

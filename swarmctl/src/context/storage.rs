@@ -10,10 +10,10 @@ use swarm_compose::text_file;
 use swarm_pki::OperatorCredentials;
 
 use super::{Entry, LOCAL, Remote, Target, socket};
-use crate::cli::WaitUntil;
 use crate::failure::{Failure, Result};
 use crate::parse::similar;
 use crate::ssh::Destination;
+use crate::wait_until::WaitUntil;
 
 const CURRENT: &str = "current";
 /// The extension of the file with a context's `--wait-until` setting.

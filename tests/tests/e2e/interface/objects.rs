@@ -59,10 +59,10 @@ const SETUP: &[&str] = &[
     "service create -d --name db --constraint node.hostname==node-2 --on-node-loss warm \
      --mount source=data,target=/data --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
     "service create -d --name web --constraint node.hostname==node-1 --label a=b --network front \
-     --publish 8080:80 --publish 5353:53/udp --generic-resource licence=1 --gpus 1 --stop-signal KILL \
+     --publish 8080:81 --publish 5353:53/udp --generic-resource licence=1 --gpus 1 --stop-signal KILL \
      --mount source=archived,target=/archived --update-monitor 1s --route web.localhost:80 \
      --label swarm.metrics.port=80 --label swarm.metrics.path=/stats \
-     --health-cmd true --health-interval 1s --health-timeout 1m busybox:1",
+     --health-cmd true --health-interval 1s --health-timeout 1m busybox:1 busybox httpd -f -p 80",
     "service create -d --name job --mode replicated-job --constraint node.hostname==node-1 busybox:1 true",
     "service create -d --name updating --constraint node.hostname==node-1 --stop-signal KILL busybox:1",
     "service create -d --name canary --replicas 2 --constraint node.hostname==node-1 --stop-signal KILL \

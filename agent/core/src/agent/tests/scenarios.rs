@@ -302,7 +302,7 @@ fn a_task_whose_record_was_lost_in_a_power_cut_has_not_failed() {
         > delta 1.1 1.2 a=running
         write a=running
         prepare a
-        > found a running
+        > unrecorded a
         connect m2:1
         open network 1
         > power-cut

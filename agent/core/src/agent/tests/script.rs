@@ -118,6 +118,10 @@ impl World {
             ["restart"] => self.restart(FakeNode::restart_agent),
             ["power-cut"] => self.restart(FakeNode::cut_power),
             ["reboot"] => self.restart(FakeNode::reboot),
+            ["unrecorded", task_name] => self.restart(|disk| {
+                disk.add_container(task(task_name), Found::Running { pid: 7, since: Timestamp::ZERO });
+                disk.restart_agent()
+            }),
             ["found", task_name, rest @ ..] => self.restart(|disk| found(disk, task_name, rest)),
             _ => {
                 let event = self.event(&words);
@@ -300,8 +304,9 @@ fn found(disk: &mut FakeNode, name: &str, state: &[&str]) -> Recovered {
         ["exited", code] => Found::Exited(exit(code)),
         other => panic!("no such state: {other:?}"),
     };
-    disk.add_container(task(name), state);
-    disk.restart_agent()
+    let mut recovered = disk.restart_agent();
+    recovered.containers.insert(task(name), state);
+    recovered
 }
 
 /// Tried each 10 s for at most 5 s; three failures are too many.
