@@ -81,16 +81,7 @@ impl FakeNode {
             Operation::Prepare(assignment) => {
                 self.schedule(now + prepare, Event::Prepared { task: assignment.task, result: Ok(None) });
             }
-            Operation::Start(assignment, _) => {
-                let task = assignment.task;
-                let has_exited = matches!(self.containers.get(&task), Some(Found::Exited(_)));
-                let is_decided = self.records.get(&task).is_some_and(|record| record.restarts.is_waiting());
-                let is_restart = has_exited && is_decided && may_restart(&assignment);
-                assert!(self.started.insert(task) || is_restart, "task {task} is started a second time");
-                let pid = u32::try_from(self.started.len()).expect("few tasks");
-                self.containers.insert(task, Found::Running { pid, since: now + start });
-                self.schedule(now + start, Event::Started { task, result: Ok(pid) });
-            }
+            Operation::Start(assignment, _) => self.start(now + start, &assignment),
             Operation::Stop(assignment) if !self.stubborn.contains(&assignment.task) => {
                 self.exit(now + stop, assignment.task, code(143, "SIGTERM"));
             }
@@ -135,6 +126,17 @@ impl FakeNode {
             | Operation::PublishDownBackends(_)
             | Operation::CollectGarbage { .. } => {}
         }
+    }
+
+    fn start(&mut self, at: Timestamp, assignment: &swarm_model::Assignment) {
+        let task = assignment.task;
+        let has_exited = matches!(self.containers.get(&task), Some(Found::Exited(_)));
+        let is_decided = self.records.get(&task).is_some_and(|record| record.restarts.is_waiting());
+        let is_restart = has_exited && is_decided && may_restart(assignment);
+        assert!(self.started.insert(task) || is_restart, "task {task} is started a second time");
+        let pid = u32::try_from(self.started.len()).expect("few tasks");
+        self.containers.insert(task, Found::Running { pid, since: at });
+        self.schedule(at, Event::Started { task, result: Ok(pid) });
     }
 
     /// Has a running container end, by itself or by a signal.

@@ -375,6 +375,7 @@ pub enum Effect {
 
 /// A change of what is on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly all changes are tasks")]
 pub enum Change {
     Node(NodeRecord),
     Task(TaskRecord),

@@ -3,6 +3,8 @@
 //!
 //! It decides nothing. What would be a bug on a real node it notes, for the checkers.
 
+mod behaviour;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,91 +16,10 @@ use swarm_agent_core::{
 use swarm_model::{Assignment, CopyMoment, MoveKey, TaskId, Timestamp};
 
 use super::dice::Dice;
+pub use behaviour::Behaviour;
 
 /// Of one task.
 const MAX_FAILED_PULLS: u32 = 3;
-
-/// What a container does, as its arguments say.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Behaviour {
-    Serves,
-    /// Exits by itself after a while.
-    Exits {
-        code: i32,
-        after: Duration,
-    },
-    /// The image is there for nobody.
-    CannotBePrepared,
-    /// Every second try to get the image fails.
-    FlakyImage,
-    CannotStart,
-    /// Ends by a kill only.
-    IgnoresStop,
-    /// Its health check fails at first.
-    WarmsUp {
-        after: Duration,
-    },
-    /// Its health check fails from then on.
-    Sickens {
-        after: Duration,
-    },
-    /// Listens on this port only, from then on.
-    Listens {
-        port: u16,
-        after: Duration,
-    },
-    ListensOnLoopback,
-    /// Closes its listeners after two seconds.
-    StopsListening,
-    /// Exits by itself after a while, and never listens.
-    ExitsUnready {
-        code: i32,
-        after: Duration,
-    },
-}
-
-impl Behaviour {
-    pub fn arguments(self) -> Vec<String> {
-        let words = match self {
-            Self::Serves => return Vec::new(),
-            Self::Exits { code, after } => format!("exit {code} {}", after.as_millis()),
-            Self::CannotBePrepared => "no-image".to_owned(),
-            Self::FlakyImage => "flaky-image".to_owned(),
-            Self::CannotStart => "no-start".to_owned(),
-            Self::IgnoresStop => "stubborn".to_owned(),
-            Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
-            Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
-            Self::StopsListening => "stops-listening".to_owned(),
-            Self::ListensOnLoopback => "loopback".to_owned(),
-            Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
-            Self::Sickens { after } => format!("sickens {}", after.as_millis()),
-        };
-        words.split(' ').map(str::to_owned).collect()
-    }
-
-    pub fn of(arguments: &[String]) -> Self {
-        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let millis = |text: &str| Duration::from_millis(text.parse().unwrap_or(100));
-        match words[..] {
-            ["exit", code, after] => Self::Exits { code: code.parse().unwrap_or(1), after: millis(after) },
-            ["warms-up", after] => Self::WarmsUp { after: millis(after) },
-            ["sickens", after] => Self::Sickens { after: millis(after) },
-            ["listens", port, after] => {
-                Self::Listens { port: port.parse().unwrap_or(1), after: millis(after) }
-            }
-            ["stops-listening"] => Self::StopsListening,
-            ["loopback"] => Self::ListensOnLoopback,
-            ["exit-unready", code, after] => {
-                Self::ExitsUnready { code: code.parse().unwrap_or(1), after: millis(after) }
-            }
-            ["no-image"] => Self::CannotBePrepared,
-            ["flaky-image"] => Self::FlakyImage,
-            ["no-start"] => Self::CannotStart,
-            ["stubborn"] => Self::IgnoresStop,
-            _ => Self::Serves,
-        }
-    }
-}
 
 #[derive(Debug, Clone)]
 pub struct Container {
@@ -248,24 +169,15 @@ impl Runtime {
 
     pub fn operate(&mut self, now: Timestamp, operation: Operation) -> Vec<(Duration, Later)> {
         let soon = self.dice.micros(50..400);
+        let tell = |event| vec![(soon, Later::Tell(event))];
         match operation {
-            Operation::OpenNetwork(_) => {
-                let result = self.kernel();
-                vec![(soon, Later::Tell(Event::NetworkOpened { result }))]
-            }
+            Operation::OpenNetwork(_) => tell(Event::NetworkOpened { result: self.kernel() }),
             Operation::ProgramMesh(mesh) => {
-                let result = self.kernel();
-                if result.is_ok() {
-                    self.mesh = mesh;
-                }
-                vec![(soon, Later::Tell(Event::MeshProgrammed { result }))]
+                tell(Event::MeshProgrammed { result: self.kernel().inspect(|()| self.mesh = mesh) })
             }
             Operation::ProgramNetworks(networks) => {
-                let result = self.kernel().map(|()| 0);
-                if result.is_ok() {
-                    self.networks = networks;
-                }
-                vec![(soon, Later::Tell(Event::NetworksProgrammed { result }))]
+                let result = self.kernel().inspect(|()| self.networks = networks);
+                tell(Event::NetworksProgrammed { result: result.map(|()| 0) })
             }
             Operation::Prepare(assignment) => {
                 let after = self.dice.millis(1..40);
@@ -281,11 +193,11 @@ impl Runtime {
             }
             Operation::Probe { assignment, occasion, .. } => {
                 let result = ProbeResult { passed: self.passes(now, &assignment), ..ProbeResult::default() };
-                vec![(soon, Later::Tell(Event::Probed { task: assignment.task, occasion, result }))]
+                tell(Event::Probed { task: assignment.task, occasion, result })
             }
             Operation::FindListeners { assignment, pid } => {
                 let (task, found) = (assignment.task, self.listeners(now, assignment.task));
-                vec![(soon, Later::Tell(Event::ListenersFound { task, pid, found }))]
+                tell(Event::ListenersFound { task, pid, found })
             }
             Operation::Stop(assignment) => self.stop(&assignment),
             Operation::Kill(task) => vec![(soon, Later::Ends(task, signalled(137, "SIGKILL")))],
@@ -296,7 +208,7 @@ impl Runtime {
             Operation::Remove(task) => {
                 self.layers.remove(&task);
                 self.containers.remove(&task);
-                vec![(soon, Later::Tell(Event::Removed { task, result: Ok(()) }))]
+                tell(Event::Removed { task, result: Ok(()) })
             }
             Operation::ServeRoutes(table) => {
                 self.routes = table;

@@ -21,27 +21,35 @@ struct Task(OwnedFd);
 
 impl Task {
     fn bind(&self, address: (&str, u16)) -> UdpSocket {
-        let socket = within(&self.0, || UdpSocket::bind(address)).unwrap().unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let socket = within(&self.0, || UdpSocket::bind(address))
+            .expect("a socket in the task")
+            .expect("a socket in the task");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
         socket
     }
 
     fn send(&self, name: &str) -> UdpSocket {
         let socket = self.bind(("127.0.0.1", 0));
-        socket.send_to(&query(name), SERVER).unwrap();
+        socket.send_to(&query(name), SERVER).expect("the datagram is sent");
         socket
     }
 
     fn over_tcp(&self, name: &str) -> Message {
-        let mut stream = within(&self.0, || TcpStream::connect(SERVER)).unwrap().unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut stream = within(&self.0, || TcpStream::connect(SERVER))
+            .expect("a socket in the task")
+            .expect("a socket in the task");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
         let query = query(name);
-        stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes(), &query[..]].concat()).unwrap();
+        stream
+            .write_all(
+                &[&u16::try_from(query.len()).expect("a short query").to_be_bytes(), &query[..]].concat(),
+            )
+            .expect("the query is sent");
         let mut length = [0; 2];
-        stream.read_exact(&mut length).unwrap();
+        stream.read_exact(&mut length).expect("a response");
         let mut response = vec![0; u16::from_be_bytes(length).into()];
-        stream.read_exact(&mut response).unwrap();
-        Message::from_vec(&response).unwrap()
+        stream.read_exact(&mut response).expect("a response");
+        Message::from_vec(&response).expect("a DNS message")
     }
 
     /// Checks each kind of name. A forwarded query is in flight while `fault` runs.
@@ -52,7 +60,7 @@ impl Task {
         fault();
         // The query becomes an empty response.
         forwarded[2] |= 0x80;
-        upstream.send_to(&forwarded[..length], server).unwrap();
+        upstream.send_to(&forwarded[..length], server).expect("the datagram is sent");
         assert_eq!(receive(&client).metadata.response_code, ResponseCode::NoError, "{when}");
         for name in ["db.", "pg.", "db.1.", "tasks.db."] {
             for response in [receive(&self.send(name)), self.over_tcp(name)] {
@@ -64,14 +72,14 @@ impl Task {
 
 fn query(name: &str) -> Vec<u8> {
     let mut query = Message::query();
-    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
-    query.to_vec().unwrap()
+    query.add_query(Query::query(Name::from_ascii(name).expect("a valid name"), RecordType::A));
+    query.to_vec().expect("a valid query")
 }
 
 fn receive(socket: &UdpSocket) -> Message {
     let mut response = [0; 512];
     let length = socket.recv(&mut response).expect("a DNS response");
-    Message::from_vec(&response[..length]).unwrap()
+    Message::from_vec(&response[..length]).expect("a DNS message")
 }
 
 /// The DNS server processes of the worker.
@@ -129,7 +137,9 @@ fn names_resolve_while_the_daemon_is_stopped_killed_or_without_a_manager() {
 }
 
 fn stored_backends(cluster: &Cluster) -> Result<(), String> {
-    let files = std::fs::read_dir(cluster.data(2).join("agent/state/networks")).unwrap().flatten();
+    let files = std::fs::read_dir(cluster.data(2).join("agent/state/networks"))
+        .expect("the agent stores networks")
+        .flatten();
     let tables: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
     if tables.contains(r#""backends":[""#) { Ok(()) } else { Err(tables) }
 }

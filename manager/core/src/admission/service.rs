@@ -156,10 +156,7 @@ impl Command for UpdateService {
         let ports =
             publish(admission.store, admission.claims, admission.program_on, &spec.ports, Some(service))?;
         let replaces = replaces_tasks(service, &spec, &ports);
-        // The tasks must prove that they listen on a new route port.
-        let adds_route_port =
-            spec.checks_ports() && !spec.route_ports().is_subset(&service.spec.route_ports());
-        let reaches_nodes = replaces || adds_route_port || spec.ports != service.spec.ports;
+        let reaches_nodes = replaces || changes_ports(&service.spec, &spec);
         let is_quiet = !reaches_nodes && is_quiet_revision(service, &spec);
         let revision = service.revision + u64::from(reaches_nodes || is_quiet);
         let update = match service.update.as_ref().filter(|update| is_paused(update) && !replaces) {
@@ -404,6 +401,11 @@ fn used_files(spec: &ServiceSpec) -> Vec<(FileKind, String)> {
         .map(|usage| (usage.file.kind, usage.file.name.clone()))
         .chain(tls)
         .collect()
+}
+
+/// Whether the tasks get other published ports, or must prove that they listen on a new route port.
+fn changes_ports(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
+    spec.ports != before.ports || spec.checks_ports() && !spec.route_ports().is_subset(&before.route_ports())
 }
 
 /// Whether the change reaches into tasks: what they run, or the ports of their node that they hold.

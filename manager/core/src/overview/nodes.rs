@@ -87,8 +87,7 @@ pub(super) fn problem(
             let examine = vec![Remedy::on(&name, "swarmctl cluster doctor")];
             let is_warning = !fleet.cannot_start(node.id);
             // A failing disk is a problem of its own.
-            let is_disk = |it: &NodeFault| (it.check, it.scope) == (NodeCheck::Disk, FaultScope::Backends);
-            if is_warning && view.observed.reported_faults(node.id).iter().any(is_disk) {
+            if is_warning && view.observed.reported_faults(node.id).iter().any(is_failing_disk) {
                 return None;
             }
             Some(Problem { is_warning, ..new("gets no new tasks", now, message, examine) })
@@ -101,6 +100,10 @@ pub(super) fn problem(
             Some(Problem { is_warning: true, ..new("certificate ends", now, cause, renew) })
         }
     }
+}
+
+fn is_failing_disk(fault: &NodeFault) -> bool {
+    (fault.check, fault.scope) == (NodeCheck::Disk, FaultScope::Backends)
 }
 
 /// A host that announced its shutdown is a problem if it is a manager or if tasks wait for it.

@@ -142,8 +142,10 @@ fn rejoining_comes_before_abandoning_the_data_of_a_removed_node() {
 /// Each agent runs a replica of a service with a published port, a route and a service address.
 fn serving(seed: u64, managers: usize, agents: usize) -> World {
     let mut world = World::with_agents(seed, managers, agents);
-    world.command(CreateNetwork(NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() })).unwrap();
-    let mut spec = specs::routed("web", u32::try_from(agents).unwrap(), "/");
+    world
+        .command(CreateNetwork(NetworkSpec { name: "app".to_owned(), ..NetworkSpec::default() }))
+        .expect("the command is accepted");
+    let mut spec = specs::routed("web", u32::try_from(agents).expect("a small number"), "/");
     spec.ports.push(specs::port(Some(8080), PortMode::Ingress));
     spec.task.container.networks.insert("app".to_owned(), BTreeSet::new());
     create(&mut world, &spec);
@@ -177,14 +179,15 @@ fn targets(world: &mut World) -> Vec<usize> {
         }
     }
     assert_eq!(found.len(), 1, "{found:?}");
-    found.pop_first().unwrap()
+    found.pop_first().expect("one entry")
 }
 
 /// Lets every agent report what it would find if these agents had the fault.
 fn report_faulty(world: &mut World, check: NodeCheck, faulty: &[usize]) {
     let nodes = world.nodes();
-    let index =
-        |agent: usize| nodes.iter().find(|it| it.node.id == specs::node_id(agent)).unwrap().node.index;
+    let index = |agent: usize| {
+        nodes.iter().find(|it| it.node.id == specs::node_id(agent)).expect("a known node").node.index
+    };
     for agent in 0..world.agents.len() {
         let lossy = |peer: &usize| *peer != agent && (faulty.contains(peer) || faulty.contains(&agent));
         let scopes: Vec<FaultScope> = match check {

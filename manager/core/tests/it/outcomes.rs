@@ -35,11 +35,11 @@ fn delay_starts(world: &mut World, seconds: u64) {
 
 fn exit(world: &mut World, service: &str, code: i32) {
     let task = world.running(service)[0].task.clone();
-    world.agents.iter_mut().find(|it| Some(it.node) == task.node).unwrap().end(task.id, code);
+    world.agents.iter_mut().find(|it| Some(it.node) == task.node).expect("a known node").end(task.id, code);
 }
 
 fn change_leader(world: &mut World) {
-    let old = world.leader().unwrap();
+    let old = world.leader().expect("a leader");
     world.crash(old);
     world.run_until("another manager leads", |world| world.leader().is_some());
     world.start(old);
@@ -54,14 +54,15 @@ fn web() -> ServiceSpec {
 fn running(spec: &ServiceSpec, managers: usize) -> World {
     let mut world = World::with_agents(940, managers, 3);
     create(&mut world, spec);
-    world.wait_running(&spec.name, spec.mode.slots().unwrap() as usize);
+    world.wait_running(&spec.name, spec.mode.slots().expect("a replicated service") as usize);
     world.run_for(Duration::from_secs(30));
     world
 }
 
 #[test]
 fn a_service_that_loses_its_last_ready_task_is_a_problem_under_every_leader() {
-    let causes: [(&str, fn(&mut World)); 4] = [
+    type Cause = (&'static str, fn(&mut World));
+    let causes: [Cause; 4] = [
         ("update", |world| drop(update(world, "web", specs::with_image(&web(), "2")))),
         ("repeated updates", |world| {
             for tag in 2..12 {

@@ -53,13 +53,16 @@ fn deploy(world: &mut World, services: &[&ServiceSpec], text: &'static str) -> V
         keep_removed: true,
         ..asked(&StackSpec { files: vec![file], ..specs::stack("shop", services) })
     };
-    let planned = world.command(DeployStack { dry_run: true, ..request.clone() }).unwrap().warnings;
-    assert_eq!(world.command(request).unwrap().warnings, planned);
+    let planned = world
+        .command(DeployStack { dry_run: true, ..request.clone() })
+        .expect("the command is accepted")
+        .warnings;
+    assert_eq!(world.command(request).expect("the command is accepted").warnings, planned);
     planned
 }
 
 fn rotate(world: &mut World, text: &'static str, signal: Option<String>) -> Vec<String> {
-    let file = world.query(GetFile(FileKind::Secret, KEY.to_owned())).unwrap().file;
+    let file = world.query(GetFile(FileKind::Secret, KEY.to_owned())).expect("the secret exists").file;
     let (kind, version, labels) = (file.kind, file.version, file.labels.clone());
     world
         .command(UpdateFile {
@@ -70,7 +73,7 @@ fn rotate(world: &mut World, text: &'static str, signal: Option<String>) -> Vec<
             content: Some(content(text)),
             signal,
         })
-        .unwrap();
+        .expect("the request succeeds");
     Vec::new()
 }
 
@@ -84,13 +87,16 @@ fn check(service: &ServiceSpec, steps: &[Step], current: &'static str, warning: 
             Step::Run(text) => deploy(&mut world, &[], text),
             Step::Rotate(text) => rotate(&mut world, text, None),
             Step::RotateWithSignal(text) => rotate(&mut world, text, Some("HUP".to_owned())),
-            Step::Rollback => roll_back(&mut world, None).unwrap().warnings,
+            Step::Rollback => roll_back(&mut world, None).expect("the rollback is accepted").warnings,
         };
         world.run_for(Duration::from_secs(5));
     }
     assert_eq!(warnings.len(), usize::from(warning.is_some()), "{steps:?}: {warnings:?}");
     assert!(warning.is_none_or(|text| warnings[0].contains(text)), "{steps:?}: {warnings:?}");
-    assert!(world.query(ReadSecret(KEY.to_owned())).unwrap() == content(current), "{steps:?}");
+    assert!(
+        world.query(ReadSecret(KEY.to_owned())).expect("the secret exists") == content(current),
+        "{steps:?}"
+    );
     world
 }
 

@@ -40,7 +40,9 @@ fn world_after(steps: &[Step]) -> World {
         let canary = CanaryPolicy { steps: vec![50], interval: Duration::from_secs(10), is_manual: true };
         spec.canary = matches!(step, Step::Canary).then_some(canary);
         let keep_failed = matches!(step, Step::Kept);
-        world.command(DeployStack { keep_failed, ..asked(&specs::stack("shop", &[&spec])) }).unwrap();
+        world
+            .command(DeployStack { keep_failed, ..asked(&specs::stack("shop", &[&spec])) })
+            .expect("the command is accepted");
         match step {
             Step::Good => wait_for(&mut world, StackState::Done),
             Step::Bad => wait_for(&mut world, StackState::RolledBack),

@@ -1,0 +1,85 @@
+//! The behaviours of simulated containers, encoded in their arguments.
+
+use std::time::Duration;
+
+/// What a container does, as its arguments say.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Behaviour {
+    Serves,
+    /// Exits by itself after a while.
+    Exits {
+        code: i32,
+        after: Duration,
+    },
+    /// The image is there for nobody.
+    CannotBePrepared,
+    /// Every second try to get the image fails.
+    FlakyImage,
+    CannotStart,
+    /// Ends by a kill only.
+    IgnoresStop,
+    /// Its health check fails at first.
+    WarmsUp {
+        after: Duration,
+    },
+    /// Its health check fails from then on.
+    Sickens {
+        after: Duration,
+    },
+    /// Listens on this port only, from then on.
+    Listens {
+        port: u16,
+        after: Duration,
+    },
+    ListensOnLoopback,
+    /// Closes its listeners after two seconds.
+    StopsListening,
+    /// Exits by itself after a while, and never listens.
+    ExitsUnready {
+        code: i32,
+        after: Duration,
+    },
+}
+
+impl Behaviour {
+    pub fn arguments(self) -> Vec<String> {
+        let words = match self {
+            Self::Serves => return Vec::new(),
+            Self::Exits { code, after } => format!("exit {code} {}", after.as_millis()),
+            Self::CannotBePrepared => "no-image".to_owned(),
+            Self::FlakyImage => "flaky-image".to_owned(),
+            Self::CannotStart => "no-start".to_owned(),
+            Self::IgnoresStop => "stubborn".to_owned(),
+            Self::WarmsUp { after } => format!("warms-up {}", after.as_millis()),
+            Self::Listens { port, after } => format!("listens {port} {}", after.as_millis()),
+            Self::StopsListening => "stops-listening".to_owned(),
+            Self::ListensOnLoopback => "loopback".to_owned(),
+            Self::ExitsUnready { code, after } => format!("exit-unready {code} {}", after.as_millis()),
+            Self::Sickens { after } => format!("sickens {}", after.as_millis()),
+        };
+        words.split(' ').map(str::to_owned).collect()
+    }
+
+    pub fn of(arguments: &[String]) -> Self {
+        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let millis = |text: &str| Duration::from_millis(text.parse().unwrap_or(100));
+        match words[..] {
+            ["exit", code, after] => Self::Exits { code: code.parse().unwrap_or(1), after: millis(after) },
+            ["warms-up", after] => Self::WarmsUp { after: millis(after) },
+            ["sickens", after] => Self::Sickens { after: millis(after) },
+            ["listens", port, after] => {
+                Self::Listens { port: port.parse().unwrap_or(1), after: millis(after) }
+            }
+            ["stops-listening"] => Self::StopsListening,
+            ["loopback"] => Self::ListensOnLoopback,
+            ["exit-unready", code, after] => {
+                Self::ExitsUnready { code: code.parse().unwrap_or(1), after: millis(after) }
+            }
+            ["no-image"] => Self::CannotBePrepared,
+            ["flaky-image"] => Self::FlakyImage,
+            ["no-start"] => Self::CannotStart,
+            ["stubborn"] => Self::IgnoresStop,
+            _ => Self::Serves,
+        }
+    }
+}
