@@ -59,7 +59,7 @@ impl TaskStatus {
 
     /// Whether the agent has found no listener on this watched port. Agents before state format 14 do not check.
     pub fn lacks_listener(&self, port: u16) -> bool {
-        self.ports.as_ref().is_some_and(|ports| !ports.open.contains(&port))
+        self.ports.as_ref().is_some_and(|ports| !ports.open.contains(&port) || ports.missing.contains(&port))
     }
 }
 

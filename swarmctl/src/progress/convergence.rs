@@ -141,7 +141,8 @@ impl Picture {
             self.service.update.as_ref().filter(|update| active(update)).map(|update| update.to_revision);
         let current = revision.is_none_or(|revision| revision == task.revision);
         let is_waiting = restarts(task).is_some_and(|restarts| restarts.is_waiting);
-        let runs = state(task) == v1::TaskState::Running && !is_waiting && !self.is_job();
+        let is_ready = state(task) == v1::TaskState::Running && readiness::missing_port(task).is_none();
+        let runs = is_ready && !is_waiting && !self.is_job();
         current && (runs || (completed(task) && !self.restarts_always()))
     }
 

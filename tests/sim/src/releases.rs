@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use swarm_agent_core::Exit;
 use swarm_manager_core::api::{CreateService, Request, RollbackService, UpdateService};
-use swarm_model::{PortMode, PortSpec, Route, RouteTls, ServiceSpec, UpdateOrder, UpdateState};
+use swarm_model::{
+    FailureAction, PortMode, PortSpec, Route, RouteTls, ServiceSpec, UpdateOrder, UpdateState,
+};
 
 use crate::runtime::Behaviour;
 use crate::specs;
@@ -336,4 +338,24 @@ fn the_old_version_restarts_if_it_ends_while_the_new_one_is_not_ready() {
         site.failures = 0;
         assert_eq!((site.verdict(), site.failures), (Verdict::RolledBack, 0), "{entry:?}");
     }
+}
+
+#[test]
+fn a_version_that_closed_its_port_never_counts_as_working() {
+    let closing = || web(Entry::Route, 1, Behaviour::StopsListening);
+    let mut site = Site::serving(Command::ServiceUpdate, web(Entry::Route, 1, GOOD));
+    site.submit(closing());
+    site.run_for(Duration::from_secs(10));
+    assert_eq!(site.deploy(web(Entry::Route, 1, Behaviour::CannotStart)), Verdict::RolledBack);
+    assert_eq!(site.service().spec.task.container.args, GOOD.arguments());
+
+    let mut pausing = closing();
+    pausing.update.failure_action = FailureAction::Pause;
+    assert_eq!(site.deploy(pausing), Verdict::Failed);
+
+    let mut site = Site::serving(Command::Up, web(Entry::Route, 1, GOOD));
+    site.submit(ServiceSpec { name: "wild-site".to_owned(), ..closing() });
+    site.run_for(Duration::from_secs(15));
+    assert!(site.serves() && site.versions().contains(&GOOD.arguments()));
+    assert_eq!(site.verdict(), Verdict::RolledBack);
 }

@@ -137,7 +137,7 @@ impl Leader {
             task.is_live()
                 && !has_predecessor
                 && (is_slow && self.observed.is_kept_starting(task, store)
-                    || is_left_running && self.observed.tasks.awaits_ports(task.id))
+                    || is_left_running && observed.is_some_and(|it| it.status.misses_port()))
         })
     }
 
@@ -263,7 +263,7 @@ impl Leader {
                     let works = self.observed.tasks.state(task.id) == Some(TaskState::Running);
                     let is_late = task.desired == DesiredState::Running && is_overdue(task.desired_since);
                     is_done = false;
-                    let waiting = self.observed.tasks.get(task.id).filter(|it| it.status.awaits_ports());
+                    let waiting = self.observed.tasks.get(task.id).filter(|it| it.status.misses_port());
                     if let Some(waiting) = waiting.filter(|_| is_late) {
                         let reason = not_ready_reason(timeout, &waiting.status.message);
                         return Progress::Failed(format!("slot {slot}: {reason}"));
@@ -296,7 +296,8 @@ impl Leader {
     fn progress_of_slot(&self, service: &Service, task: &Task, store: &Store, now: Timestamp) -> Progress {
         let Some(outcome) = &task.outcome else {
             let observed = self.observed.tasks.get(task.id);
-            let runs = observed.filter(|observed| observed.status.state == TaskState::Running);
+            let runs =
+                observed.filter(|it| it.status.state == TaskState::Running && !it.status.misses_port());
             let max_restarts =
                 service.spec.task.restart.backoff_reset.map_or(MAX_RESTARTS, |_| MAX_FAST_RESTARTS);
             let crash = observed.and_then(|observed| observed.crash).filter(|_| runs.is_none());

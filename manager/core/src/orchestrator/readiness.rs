@@ -54,7 +54,8 @@ pub(super) fn restart_old_version(
         return None;
     }
     let revision = old.revision;
-    let Verdict::Restart { restarts, not_before } = restart::verdict(slot, at, target) else { return None };
+    let verdict = restart::decide(target.restart_policy(revision), &slot.attempts[..=at], old.restarts);
+    let Verdict::Restart { restarts, not_before } = verdict else { return None };
     let not_before = not_before.filter(|time| *time > builder.now);
     let desired = if not_before.is_some() { DesiredState::Ready } else { DesiredState::Running };
     slot.add(builder, desired, Beginning { revision, restarts, not_before });
@@ -82,7 +83,8 @@ pub(super) fn unproven_route_port<'a>(slot: &Slot<'a>, target: &Target<'_>) -> O
 /// The status message of a new task that runs without a required port, and the time that the task gets to open it. It has
 /// closed the port again, or it has sidecars and could not be checked before.
 pub(super) fn missing_port<'a>(slot: &Slot<'a>, target: &Target<'_>) -> Option<(&'a str, Duration)> {
-    let status = slot.holder(target).filter(|_| target.phase() == Phase::Updating)?.observed?.status;
+    let is_unfinished = matches!(target.phase(), Phase::Updating | Phase::UpdatePaused);
+    let status = slot.holder(target).filter(|_| is_unfinished)?.observed?.status;
     let ports = status.ports.as_ref().filter(|_| status.misses_port())?;
     let timeout = target.service.spec.readiness.timeout();
     let has_closed = ports.missing.is_subset(&ports.open) && !target.service.spec.keeps_data();

@@ -71,7 +71,7 @@ pub(super) fn in_a_row(attempt: &Attempt<'_>, now: Timestamp) -> u32 {
 
 /// Decides on the last of `attempts`, which has ended; the others are its slot's history, oldest first. `restarts` is
 /// how many restarts in a row led to it.
-fn decide(policy: &RestartPolicy, attempts: &[Attempt<'_>], restarts: u32) -> Verdict {
+pub(super) fn decide(policy: &RestartPolicy, attempts: &[Attempt<'_>], restarts: u32) -> Verdict {
     let Some((last, outcome)) =
         attempts.last().and_then(|last| last.outcome.as_deref().map(|end| (last, end)))
     else {

@@ -21,6 +21,8 @@ use crate::routes::is_server;
 
 /// How often it is asked how the stack is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
+/// An agent notices within this time that a closed port is open again, e.g. after an update of the sidecar behind it.
+const RESCAN_TIME: Duration = Duration::from_secs(7);
 /// Ports of programs that no browser opens.
 const NOT_HTTP: [u16; 12] = [21, 22, 25, 53, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
@@ -129,12 +131,12 @@ async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Servic
     let has_routes = |service: &v1::Service| service.spec.as_ref().is_some_and(|it| !it.routes.is_empty());
     for service in services.iter().filter(|it| keeps_unhealthy(it) || has_routes(it) || !it.ports.is_empty())
     {
-        let tasks = client.persist(|| {
-            let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
-            let mut tasks = client.tasks();
-            async move { tasks.list(request).await }
-        });
-        let tasks = tasks.await?.into_inner().tasks;
+        let mut tasks = tasks_of(client, service).await?;
+        let began = Instant::now();
+        while closed_everywhere(&tasks).is_some() && began.elapsed() < RESCAN_TIME {
+            tokio::time::sleep(ASK_EVERY).await;
+            tasks = tasks_of(client, service).await?;
+        }
         let unhealthy = tasks.iter().find_map(unhealthy_reason).filter(|_| keeps_unhealthy(service));
         if let Some(reason) = unhealthy.or_else(|| closed_everywhere(&tasks)) {
             let name = &stack.name;
@@ -143,6 +145,15 @@ async fn check_health(client: &Client, stack: &v1::Stack, services: &[v1::Servic
         }
     }
     Ok(())
+}
+
+async fn tasks_of(client: &Client, service: &v1::Service) -> Result<Vec<v1::Task>> {
+    let answer = client.persist(|| {
+        let request = v1::ListTasksRequest { service_id: service.id.clone(), ..Default::default() };
+        let mut tasks = client.tasks();
+        async move { tasks.list(request).await }
+    });
+    Ok(answer.await?.into_inner().tasks)
 }
 
 /// The services whose tasks are waited for.

@@ -73,7 +73,10 @@ impl Progress {
         if target.phase() == Phase::Settled {
             return progress;
         }
-        let old = |slot: &Slot<'_>| slot.stand_in(target).filter(|it| it.is_running()).map(|it| it.revision);
+        let old = |slot: &Slot<'_>| {
+            let has_ports = |it: &Attempt<'_>| it.observed.is_some_and(|it| !it.status.misses_port());
+            slot.stand_in(target).filter(|it| it.is_running() && has_ports(it)).map(|it| it.revision)
+        };
         progress.serving_revision = slots.iter().map(old).reduce(|a, b| a.filter(|_| a == b)).flatten();
         let updated = slots.iter().enumerate().filter(|(_, slot)| target.is_updated(slot));
         let stages = updated.map(|(at, slot)| (at, slot, checked_stage(slot, target, builder)));
