@@ -130,7 +130,9 @@ impl World {
         let is_troubled =
             |id: &String| truth.services.values().any(|it| it.id.to_string() == *id && self.is_troubled(it));
         match problem.subject.kind {
-            ObjectKind::Service => is_troubled(id),
+            ObjectKind::Service => {
+                is_troubled(id) || problem.id == format!("constraint {id}") && self.is_on_excluded_node(id)
+            }
             ObjectKind::Node => {
                 let mut closed =
                     truth.nodes.values().filter(|it| it.spec.availability != Availability::Active);
@@ -152,6 +154,16 @@ impl World {
             | ObjectKind::Registry
             | ObjectKind::Network => false,
         }
+    }
+
+    /// A task with data stays on a node that its constraints no longer allow, e.g. after a promotion to manager.
+    fn is_on_excluded_node(&self, service: &str) -> bool {
+        let Some(service) = self.truth.services.values().find(|it| it.id.to_string() == service) else {
+            return false;
+        };
+        let tasks = self.truth.tasks.values().filter(|task| task.service == service.id && task.is_live());
+        let mut nodes = tasks.filter_map(|task| self.truth.nodes.get(&task.node?));
+        nodes.any(|node| !service.spec.task.placement.constraints.iter().all(|it| it.matches(node)))
     }
 
     /// Whether an update is paused, or a wanted task does not run or has only just started.

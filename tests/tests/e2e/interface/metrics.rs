@@ -17,7 +17,7 @@ pub fn of(cluster: &Cluster) -> Facts {
     let get = |path| get_path(cluster.endpoint(1, PORT), path);
     // A route has series only after its first request, whatever the status of the response.
     let mut client = RouteClient::https(cluster, 1, "web.localhost");
-    eventually("the proxy responds", || client.get("/"));
+    eventually("the proxy responds", || client.get("/etc/passwd"));
     let mut facts = eventually("every metric has a series", || {
         let scrape = get("/metrics")?;
         // Without a response from the core, the leader reports only its Raft state.
