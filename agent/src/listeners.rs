@@ -1,4 +1,5 @@
-//! Finds the TCP listeners of a container in its socket table, so that the application sees no connections.
+//! Finds the TCP listeners of a container by netlink or in its socket table. It connects only to a port without a listener
+//! that may be redirected. The agent's core decides what the result means.
 
 use std::fs::File;
 use std::io::Read;

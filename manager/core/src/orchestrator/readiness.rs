@@ -1,4 +1,5 @@
-//! The deadline for a new task to become ready, and the route ports that a running task must prove.
+//! What an update does while a task is not ready: its deadline, the ports that it waits for, and the restart of the old
+//! version. The agent decides whether a task is ready.
 
 use std::time::Duration;
 
