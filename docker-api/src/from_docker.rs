@@ -3,6 +3,7 @@
 mod container_spec;
 mod mount;
 mod older_clients;
+mod options;
 mod run;
 mod service;
 #[cfg(test)]
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::error::{Error, Result};
 pub use older_clients::keep_unknown_fields;
+pub use options::Warnings;
 pub use run::standalone_service;
 pub use service::service_spec;
 

@@ -4,6 +4,7 @@
 //! The only state in this crate is that of exec and attach sessions, and a cache of image configurations.
 #![forbid(unsafe_code)]
 
+mod as_sent;
 mod call;
 mod catalog;
 mod cluster;

@@ -4,6 +4,7 @@ mod anonymous_volumes;
 mod archive;
 mod attach;
 mod containers;
+mod create;
 mod events;
 mod exec;
 mod files;
@@ -129,7 +130,7 @@ fn file_routes(path: &str, kind: FileKind) -> Router {
 fn container_routes() -> Router {
     Router::new()
         .route("/containers/json", get(containers::list))
-        .route("/containers/create", post(lifecycle::create))
+        .route("/containers/create", post(create::create))
         .route("/containers/prune", post(lifecycle::prune))
         .route("/containers/{id}", axum::routing::delete(lifecycle::remove))
         .route("/containers/{id}/json", get(containers::inspect))

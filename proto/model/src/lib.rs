@@ -127,7 +127,7 @@ pub use route::{
     ProxySettings, RateLimit, RedirectTarget, Route, RouteBackend, RouteRules, RouteTls, RoutedService,
     RoutesApplied, RoutesDelta, Sticky, parse_htpasswd,
 };
-pub use service::{Service, ServiceSpec, UpdateState, UpdateStatus};
+pub use service::{MAX_DOCKER_AS_SENT_BYTES, Service, ServiceSpec, UpdateState, UpdateStatus};
 pub use session::{
     AgentMessage, Assignment, AssignmentsDelta, CertificateReport, FilesDelta, HostProbe, LogSubscription,
     ManagerMessage, MeshDelta, Registration, TableVersion, TaskStreamCall, VolumeOrders, Welcome,

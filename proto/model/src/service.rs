@@ -51,7 +51,13 @@ pub struct ServiceSpec {
     pub canary: Option<CanaryPolicy>,
     #[serde(default, skip_serializing_if = "ReadinessPolicy::is_default")]
     pub readiness: ReadinessPolicy,
+    /// How a Docker client spelled this spec. Only the Docker API reads it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub docker_as_sent: String,
 }
+
+/// The maximum size of an object's `docker_as_sent`.
+pub const MAX_DOCKER_AS_SENT_BYTES: usize = 64 << 10;
 
 impl ServiceSpec {
     /// If this service is a sidecar, returns the service whose network namespace its tasks share.

@@ -28,12 +28,18 @@ const MAX_STRING_BYTES: usize = 128 << 10;
 const MAX_PATH_BYTES: usize = 4_095;
 const MAX_REPLICAS: u32 = 1_000_000;
 
+pub fn check_docker_as_sent(record: &str) -> Result<(), SpecError> {
+    let (bytes, limit) = (record.len(), crate::MAX_DOCKER_AS_SENT_BYTES);
+    if bytes > limit { Err(SpecError::TooLong { field: "docker_as_sent", bytes, limit }) } else { Ok(()) }
+}
+
 impl ServiceSpec {
     /// Runs the checks that need no cluster state or registry, and returns the first error with its field name.
     pub fn validate(&self) -> Result<(), SpecError> {
         check_service_name(&self.name).map_err(SpecError::Name)?;
         mode::check(self)?;
         check_strings("labels", self.labels.iter().flat_map(|(key, value)| [key, value]))?;
+        check_docker_as_sent(&self.docker_as_sent)?;
         self.check_ports()?;
         check_update("update", &self.update)?;
         check_update("rollback", &self.rollback)?;

@@ -279,6 +279,7 @@ pub fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
         autoscale: None,
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
+        docker_as_sent: String::new(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -96,6 +96,8 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         // These fields choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,
+        // Only Docker clients read it.
+        docker_as_sent: _,
     } = new;
     let TaskSpec {
         container,

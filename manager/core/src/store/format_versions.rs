@@ -8,7 +8,8 @@
 //! ```
 //!
 //! If only some values are new, a third argument names the function that detects them. An action with such a value is
-//! omitted entirely.
+//! omitted entirely. A field with an empty name has no effect on the cluster, so it is dropped without rejecting the
+//! request.
 //!
 //! That is all the gating a feature needs. Until every node supports the format, requests for the feature are rejected,
 //! and the leader's own proposals omit it. A new field of a stored type also needs a default, and must not be written
@@ -205,7 +206,8 @@ structs! {
         #[since(13, "--route")] routes,
         #[since(13, "--autoscale")] autoscale,
         #[since(13, "--canary")] canary,
-        #[since(14, "--ready-timeout and --ready-ports")] readiness
+        #[since(14, "--ready-timeout and --ready-ports")] readiness,
+        #[since(14, "")] docker_as_sent
     }
     ReadinessPolicy { timeout, skips_ports }
     Dependency { condition, restart, required }

@@ -70,6 +70,7 @@ impl ServiceDraft {
             autoscale: None,
             canary: None,
             readiness: swarm_model::ReadinessPolicy::default(),
+            docker_as_sent: String::new(),
         };
         let service = StackService { spec, build: None, pre_start_of: None };
         let network_aliases = [name.to_owned()].into();

@@ -57,6 +57,7 @@ fn pre_start_job(name: &str, node: &Node, member: &StackService) -> StackService
         autoscale: None,
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
+        docker_as_sent: String::new(),
         on_node_loss: None,
         schedule: None,
         ..service.clone()

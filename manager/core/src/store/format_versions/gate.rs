@@ -41,7 +41,7 @@ impl FormatGate {
         value.strip_unsupported(self);
         if min_format > self.format && *value != T::default() {
             *value = T::default();
-            self.stripped_features.push(GatedFeature { min_format, name });
+            self.stripped_features.extend((!name.is_empty()).then_some(GatedFeature { min_format, name }));
         }
     }
 
