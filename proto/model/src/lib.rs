@@ -141,7 +141,7 @@ pub use template::{Template, TemplateContext, TemplateError, TemplateLookup};
 pub use time::Timestamp;
 pub use traffic::{RequestStats, RouteTraffic};
 pub use unmount::{RemovedBinds, Unmount};
-pub use validate::RouteError;
+pub use validate::{RouteError, check_docker_as_sent};
 pub use volume::{
     CopyProgress, Failover, MoveKey, MoveOrder, MoveStage, MoveState, NodeVolumes, Refresh, SendStage,
     SnapshotVersion, Volume, VolumeMove, VolumeScope, VolumeSize, WarmCopy,
