@@ -288,6 +288,7 @@ impl CoreDriver {
 
     fn task_info(&self, task: TaskId) -> Option<TaskSummary> {
         self.core.task(task).map(|(assignment, status)| TaskSummary {
+            assignment: Arc::new(swarm_model::Assignment::clone(assignment)),
             state: status.state,
             service_name: assignment.service_name.clone(),
             slot: assignment.slot,

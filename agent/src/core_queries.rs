@@ -25,6 +25,7 @@ pub(crate) enum CoreQuery {
 
 #[derive(Debug, Clone)]
 pub(crate) struct TaskSummary {
+    pub assignment: Arc<Assignment>,
     pub state: TaskState,
     pub service_name: String,
     pub slot: u32,

@@ -14,9 +14,10 @@ use futures_util::future::BoxFuture;
 
 use swarm_agent_core::{ImageRefKey, Operation, RecordChange};
 use swarm_model::ImageRef;
-use swarm_model::{DataPort, TaskId};
+use swarm_model::{Assignment, DataPort, TaskId};
+use swarm_proto::v1::copy_from_task::Content;
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks, PruneNode, PrunedNode};
-use swarm_runtime::Container;
+use swarm_runtime::{Container, Signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +29,8 @@ use crate::volumes::{VolumeLocks, VolumeStore};
 pub use fake::FakeExecutor;
 pub(crate) use local::run_command;
 pub use local::{LocalConfig, LocalExecutor, NetworkOptions, OpenLocalError};
+
+const NO_FILES_MESSAGE: &str = "this node has no container files";
 
 /// Performs operations on a node, and stores the state that must outlive the agent.
 ///
@@ -52,6 +55,32 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Returns a task's running container, e.g. for `exec` or `attach`.
     fn container(&self, task: TaskId) -> Option<Arc<Container>>;
+
+    /// Gives access to the files and mounts of a standalone container that is not running.
+    fn open_idle_container(
+        &self,
+        _assignment: Arc<Assignment>,
+    ) -> BoxFuture<'_, Result<IdleContainer, String>> {
+        Box::pin(std::future::ready(Err(NO_FILES_MESSAGE.to_owned())))
+    }
+
+    /// Writes a container's file system or its changes to `out`, whether or not the container runs.
+    fn read_file_system(
+        &self,
+        _assignment: Arc<Assignment>,
+        _content: Content,
+        _out: Box<dyn io::Write + Send>,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Err(NO_FILES_MESSAGE.to_owned())))
+    }
+
+    /// Returns the stop signal of a task's spec or image.
+    fn stop_signal(&self, _assignment: &Assignment) -> Signal {
+        Signal::TERM
+    }
+
+    /// Replaces the signal for the next stop of a running container. `None` restores the configured signal.
+    fn set_stop_signal(&self, _task: TaskId, _signal: Option<Signal>) {}
 
     /// Prevents a restart in place, because an operator is about to kill the task's container.
     fn forbid_restart(&self, _task: TaskId) {}
@@ -115,6 +144,12 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Removes all of the cluster's resources from this machine after the node has left.
     fn remove_cluster_data(&self) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// A container that runs no command. It is removed when this value is dropped.
+pub struct IdleContainer {
+    pub container: Arc<Container>,
+    _removal: tokio_util::sync::DropGuard,
 }
 
 #[derive(Debug)]

@@ -50,8 +50,8 @@ pub use agent::{Agent, AgentConfig};
 pub use builds::{BuildError, BuildEvent, BuildRequest, BuiltImage};
 pub use event_sender::EventSender;
 pub use executor::{
-    EncryptedTunnels, Executor, FakeExecutor, LocalConfig, LocalExecutor, LogLine, LogOptions, LogReader,
-    NetworkOptions, OpenLocalError,
+    EncryptedTunnels, Executor, FakeExecutor, IdleContainer, LocalConfig, LocalExecutor, LogLine, LogOptions,
+    LogReader, NetworkOptions, OpenLocalError,
 };
 pub use images::OpenImagesError;
 pub use manager_connections::{Managers, UnreachableError};

@@ -7,6 +7,7 @@
 mod backup;
 mod backup_groups;
 mod build;
+mod files;
 mod host_paths;
 mod port_forward;
 mod relay;
@@ -168,17 +169,9 @@ impl StreamContext {
             Some(What::Attach(request)) => {
                 self.relay_session(task, halves, move |container| attach(container, request)).await
             }
-            Some(What::CopyOut(wire::CopyFromTask { path, name, follow })) => {
-                self.relay_session(task, halves, move |container| {
-                    copy(container, &CopySpec::Out { path, name, follow })
-                })
-                .await
-            }
+            Some(What::CopyOut(request)) => files::copy_out(self, task, request, halves).await,
             Some(What::CopyIn(wire::CopyToTask { path, owners })) => {
-                self.relay_session(task, halves, move |container| {
-                    copy(container, &CopySpec::In { path, owners })
-                })
-                .await
+                files::copy(self, task, CopySpec::In { path, owners }, halves).await
             }
             Some(What::Connect(request)) => port_forward::connect(self, task, request.port, halves).await,
             Some(What::Stats(request)) => stats::stream_stats(self, task, &request.task_ids, halves).await,
@@ -188,9 +181,11 @@ impl StreamContext {
                 true => send_success(halves).await,
                 false => reject(halves, start_rejection(NOT_RESTARTABLE_MESSAGE.to_owned())).await,
             },
-            Some(What::SetStopTimeout(request)) => {
-                self.queries.set_stop_timeout(task, Duration::from_secs(request.seconds.into())).await;
-                send_success(halves).await
+            Some(What::SetStopTimeout(request)) => self.set_stop_timeout(task, request, halves).await,
+            Some(What::Signal(request)) if request.signal.is_empty() => {
+                let summary = self.queries.task_summary(task).await;
+                let signal = summary.map_or(Signal::TERM, |it| self.executor.stop_signal(&it.assignment));
+                self.signal(task, signal, halves).await
             }
             Some(What::Signal(request)) => match request.signal.parse::<Signal>() {
                 Ok(signal) => {
@@ -216,6 +211,20 @@ impl StreamContext {
             )
             | None => reject(halves, start_rejection(UNSUPPORTED_MESSAGE.to_owned())).await,
         }
+    }
+
+    async fn set_stop_timeout(
+        &self,
+        task: TaskId,
+        request: wire::SetStopTimeout,
+        halves: StreamHalves,
+    ) -> Result<(), Status> {
+        match (!request.signal.is_empty()).then(|| request.signal.parse::<Signal>()).transpose() {
+            Ok(signal) => self.executor.set_stop_signal(task, signal),
+            Err(error) => return reject(halves, start_rejection(error.to_string())).await,
+        }
+        self.queries.set_stop_timeout(task, Duration::from_secs(request.seconds.into())).await;
+        send_success(halves).await
     }
 
     async fn prune(&self, request: wire::PruneNode, halves: StreamHalves) -> Result<(), Status> {
@@ -247,13 +256,22 @@ impl StreamContext {
     async fn relay_session(
         &self,
         task: TaskId,
+        halves: StreamHalves,
+        open: impl FnOnce(&Container) -> Result<ContainerSession, SessionError> + Send + 'static,
+    ) -> Result<(), Status> {
+        match self.find_container(task).await {
+            Ok((summary, container)) => self.relay_in(summary, container, halves, open).await,
+            Err(rejection) => reject(halves, rejection).await,
+        }
+    }
+
+    async fn relay_in(
+        &self,
+        summary: TaskSummary,
+        container: Arc<Container>,
         (inbound, outbound): StreamHalves,
         open: impl FnOnce(&Container) -> Result<ContainerSession, SessionError> + Send + 'static,
     ) -> Result<(), Status> {
-        let (summary, container) = match self.find_container(task).await {
-            Ok(found) => found,
-            Err(rejection) => return reject((inbound, outbound), rejection).await,
-        };
         let task_name = format!("{}.{}", summary.service_name, summary.slot);
         // Opening blocks for some milliseconds, or longer if a file system of the container hangs.
         let opened = match tokio::task::spawn_blocking(move || open(&container)).await {
@@ -291,7 +309,7 @@ impl StreamContext {
         match self.executor.container(task) {
             Some(container) => Ok((summary, container)),
             None => {
-                let TaskSummary { state, service_name, slot, check_results: _ } = summary;
+                let TaskSummary { state, service_name, slot, .. } = summary;
                 let state = state.to_string().to_lowercase();
                 let reason = format!(
                     "{service_name}.{slot} is not running on {}: its state is {state}",
@@ -348,11 +366,6 @@ fn attach(container: &Container, request: wire::AttachCommand) -> Result<Contain
         let _ = session.resize(other).and_then(|()| session.resize(size));
     }
     Ok(ContainerSession { has_terminal, session, streams })
-}
-
-fn copy(container: &Container, files: &CopySpec) -> Result<ContainerSession, SessionError> {
-    let (session, streams) = container.copy(files)?;
-    Ok(ContainerSession { has_terminal: false, session, streams })
 }
 
 fn start_rejection(reason: String) -> Rejection {

@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+pub use swarm_model::STANDALONE_LABEL;
 use swarm_model::Stack;
 use swarm_proto::v1;
 
 use crate::cluster::{Cluster, FullTask};
 use crate::error::{Error, Result, none_if_not_found};
 
-/// Marks a service that `docker run` created. The value is [`LABEL_VALUE_KEEP`] or [`LABEL_VALUE_AUTO_REMOVE`].
-pub const STANDALONE_LABEL: &str = "swarm.docker-container";
+/// The values of [`STANDALONE_LABEL`].
 pub const LABEL_VALUE_KEEP: &str = "keep";
 pub const LABEL_VALUE_AUTO_REMOVE: &str = "auto-remove";
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
@@ -75,6 +75,18 @@ pub fn newest_task<'a>(tasks: impl IntoIterator<Item = &'a v1::Task>) -> Option<
     tasks.into_iter().max_by_key(|task| task.meta.map(|meta| meta.created_at))
 }
 
+/// Whether the task was stopped before its first start. Such a task is not a run of a standalone container.
+pub fn never_started(task: &v1::Task) -> bool {
+    task.status.as_ref().is_some_and(|status| {
+        let has_run = status.exit_code.is_some() || status.ran_micros.is_some();
+        status.state() == v1::TaskState::Shutdown && !has_run && status.error.is_empty()
+    })
+}
+
+fn newest_run(tasks: &[v1::Task]) -> Option<&v1::Task> {
+    newest_task(tasks.iter().filter(|task| !never_started(task)))
+}
+
 impl From<FullTask> for Container {
     fn from(FullTask { task, service, spec }: FullTask) -> Self {
         Self { service, spec, task: Some(task) }
@@ -101,7 +113,7 @@ impl Container {
             (None, None) => return Err(Error::not_found(format!("No such container: {name}"))),
         };
         let tasks = cluster.list_tasks(&service.id).await?;
-        Ok(Self::from_service(service, newest_task(&tasks)))
+        Ok(Self::from_service(service, newest_run(&tasks)))
     }
 
     /// Lists the containers whose state passes `state_filter`, newest first.
@@ -113,7 +125,7 @@ impl Container {
         let mut containers = Vec::new();
         for service in standalone {
             let tasks = by_service.remove(&service.id).unwrap_or_default();
-            containers.push(Self::from_service(Arc::new(service), newest_task(&tasks)));
+            containers.push(Self::from_service(Arc::new(service), newest_run(&tasks)));
         }
         containers.retain(|container| state_filter(container.state()));
         let tasks = services.iter().filter_map(|service| by_service.remove(&service.id)).flatten();

@@ -5,9 +5,12 @@ mod archive;
 mod attach;
 mod containers;
 mod create;
+mod detach_keys;
+mod earlier_runs;
 mod events;
 mod exec;
 mod files;
+mod first_placement;
 mod images;
 #[cfg(test)]
 mod interface_tests;
@@ -45,8 +48,6 @@ const NOT_IMPLEMENTED: &[(&str, &str, &str)] = &[
     ("/images/prune", "pruning images", "image prune"),
     ("/images/search", "searching a registry", "images"),
     ("/system/df", "reporting disk usage", "system df"),
-    ("/containers/{id}/changes", "listing changed files", "exec"),
-    ("/containers/{id}/export", "exporting a container", "cp"),
     ("/containers/{id}/attach/ws", "attaching over WebSocket", "attach"),
     ("/containers/{id}/pause", "pausing a container", "kill --signal STOP"),
     ("/containers/{id}/unpause", "pausing a container", "kill --signal CONT"),
@@ -143,6 +144,8 @@ fn container_routes() -> Router {
         .route("/containers/{id}/stats", get(stats::stats))
         .route("/containers/{id}/top", get(stats::top))
         .route("/containers/{id}/archive", get(archive::download).put(archive::upload))
+        .route("/containers/{id}/export", get(archive::export))
+        .route("/containers/{id}/changes", get(archive::changes))
         .route("/containers/{id}/attach", post(attach::attach))
         .route("/containers/{id}/resize", post(attach::resize))
         .route("/containers/{id}/exec", post(exec::create))

@@ -32,9 +32,18 @@ pub struct Exec {
 
 #[derive(Clone, Copy)]
 pub enum ExecState {
-    Created { at: Instant },
+    Created {
+        at: Instant,
+    },
     Running,
-    Exited { at: Instant, code: i32 },
+    /// The client has detached, so the exit of the command is not observed.
+    Detached {
+        at: Instant,
+    },
+    Exited {
+        at: Instant,
+        code: i32,
+    },
 }
 
 /// The state that all clients of one container share.
@@ -49,7 +58,7 @@ impl Sessions {
     /// Stores an exec instance and returns its ID, which is random so that other callers cannot guess it.
     pub fn add_exec(&self, exec: Exec) -> Result<String> {
         let idle_since = |exec: &Exec| match *exec.state.lock() {
-            ExecState::Created { at } | ExecState::Exited { at, .. } => Some(at),
+            ExecState::Created { at } | ExecState::Detached { at } | ExecState::Exited { at, .. } => Some(at),
             ExecState::Running => None,
         };
         let mut execs = self.execs.lock();

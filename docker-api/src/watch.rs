@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::cluster::Cluster;
-use crate::container::{Container, is_standalone, newest_task};
+use crate::container::{Container, is_standalone, never_started, newest_task};
 use crate::error::{Error, Result};
 
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -130,7 +130,11 @@ impl Watch {
     fn set_task(&mut self, task: v1::Task) {
         let known = self.containers.get(&task.id).or_else(|| self.containers.get(&task.service_id));
         let Some(known) = known.or_else(|| self.services.get(&task.service_id)) else { return };
-        let task = newest_task(known.task.iter().chain([&task])).cloned();
+        let task = if known.is_standalone() && never_started(&task) {
+            known.task.clone().filter(|known| known.id != task.id)
+        } else {
+            newest_task(known.task.iter().chain([&task])).cloned()
+        };
         let mut after =
             Container { service: Arc::clone(&known.service), spec: Arc::clone(&known.spec), task };
         keep_known_status(known, &mut after);

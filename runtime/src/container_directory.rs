@@ -11,8 +11,10 @@
 //! ROOT/ID/logs/            the container's output, see `logs`
 //! ROOT/ID/{upper,work}/    the writable layer
 //! ROOT/ID/synced           empty; the container has exited and its writes are on disk
+//! ROOT/ID/idle             empty; PID 1 runs no command, because the container only gives access to files
 //! ROOT/ID/etc/             the files provided for the container's /etc
 //! ROOT/ID/rootfs/          empty; the container's PID 1 mounts its root filesystem here
+//! ROOT/.kept/NAME/         a writable layer that outlives its containers, see `runtime/kept_layers.rs`
 //! ```
 
 use std::ffi::CStr;
@@ -37,6 +39,9 @@ pub const PRIVATE_MOUNTS_DIR: &str = "own";
 pub const UPPER_DIR: &str = "upper";
 /// A marker file that exists while the writable layer is complete on disk.
 pub const SYNCED_MARKER: &str = "synced";
+
+/// A marker file that keeps PID 1 from executing the command.
+pub const IDLE_MARKER: &str = "idle";
 
 /// A marker file that exists once the stop signal was sent.
 pub const STOP_MARKER: &str = "stopping";

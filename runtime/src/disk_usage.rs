@@ -46,7 +46,8 @@ pub fn measure_container(directory: &Path, stop_after_bytes: u64) -> io::Result<
         deferred_dirs: Vec::new(),
     };
     for part in WRITABLE_DIRS {
-        match openat(&directory, part, directory_flags(), Mode::empty()) {
+        // A part may be the runtime's own link to a kept layer.
+        match openat(&directory, part, directory_flags() - OFlags::NOFOLLOW, Mode::empty()) {
             Ok(part) => walker.measure_tree(part)?,
             Err(error) => ignore_race_error(error)?,
         }

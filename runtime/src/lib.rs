@@ -51,7 +51,7 @@ pub use exec_session::{PendingSession, Session, SessionEvent, StdioStreams};
 pub use exit::{Exit, Outcome};
 pub use failure::Failure;
 pub use jiff::Timestamp;
-pub use launch::MergedLayers;
+pub use launch::{MergedLayers, read_layer};
 pub use logs::LogLimits;
 pub use runtime::{FoundContainer, FoundState, Runtime, RuntimeConfig};
 pub use shim::lease::since_boot;

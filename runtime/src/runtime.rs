@@ -1,5 +1,6 @@
 //! The crate's entry point: starts, adopts and removes containers.
 
+mod kept_layers;
 mod layer_reuse;
 
 use std::collections::BTreeSet;
@@ -315,7 +316,8 @@ impl Runtime {
             .map_err(|source| RemoveError::Cgroup { id: id.to_owned(), source })
     }
 
-    /// Deletes the writable layer, but keeps the log and exit record. Skips a running container. Retrying is safe.
+    /// Deletes the writable layer, but keeps the log and exit record. Skips a running container and a kept layer.
+    /// Retrying is safe.
     pub fn discard_writable_layer(&self, id: &str) -> Result<(), RemoveError> {
         let failed = |source| RemoveError::Directory { id: id.to_owned(), source };
         match self.read_state(id).map_err(failed)? {
@@ -323,9 +325,9 @@ impl Runtime {
             FoundState::Exited(_) | FoundState::Lost => {
                 let directory = self.config.root.join(id);
                 self.directory(id).unmark_synced().map_err(failed)?;
-                let mut parts =
-                    WRITABLE_DIRS.iter().map(|subcommand| OsStr::from_bytes(subcommand.to_bytes()));
-                parts.try_for_each(|subcommand| remove_tree(directory.join(subcommand))).map_err(failed)
+                let parts =
+                    WRITABLE_DIRS.iter().map(|name| directory.join(OsStr::from_bytes(name.to_bytes())));
+                parts.filter(|part| !part.is_symlink()).try_for_each(remove_tree).map_err(failed)
             }
         }
     }

@@ -124,6 +124,7 @@ impl FakeNode {
             | Operation::DiscardFiles(_)
             | Operation::KeepFiles(_)
             | Operation::InheritFiles { .. }
+            | Operation::RemoveFilesWith { .. }
             | Operation::RefreshFiles(..)
             | Operation::SetHealthPort(_)
             | Operation::ServeRoutes(_)

@@ -43,16 +43,17 @@ use futures_util::future::BoxFuture;
 use swarm_agent_core::{ImageRefKey, Operation, RecordChange, RecoveredState};
 use swarm_errors::chain;
 use swarm_image::RegistryOptions;
-use swarm_model::{DataPort, EngineDescription, NodeId, TaskId};
+use swarm_model::{Assignment, DataPort, EngineDescription, NodeId, TaskId};
 use swarm_pki::PeerTls;
+use swarm_proto::v1::copy_from_task::Content;
 use swarm_proto::v1::{ExamineNetworks, NodeNetworks, PruneNode, PrunedNode};
 use swarm_remove::remove_tree;
 use swarm_runtime::logs::{ReadOptions, Reader, Stream};
-use swarm_runtime::{Container, LogLimits, Runtime, RuntimeConfig};
+use swarm_runtime::{Container, LogLimits, Runtime, RuntimeConfig, Signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{Executor, LogLine, LogOptions, LogReader};
+use super::{Executor, IdleContainer, LogLine, LogOptions, LogReader};
 use crate::builds::{BuildError, BuildEvent, BuildRequest, Builds, BuiltImage, CachedContext};
 use crate::event_sender::EventSender;
 use crate::images::{GcRoots, Images, OpenImagesError};
@@ -61,7 +62,7 @@ use crate::manager_connections::Managers;
 use crate::state_store::{StateError, StateStore};
 use crate::volumes::{VolumeLocks, VolumeStore};
 pub(crate) use containers::probe::run_command;
-use containers::{Containers, kept_files, leases, prepare, probe, recover};
+use containers::{Containers, file_system, idle, kept_files, leases, prepare, probe, recover};
 pub use data_path::NetworkOptions;
 use data_path::{
     DataPath, down_backends, encryption, hand_over, health_port, host_listeners, network_report, networks,
@@ -241,6 +242,9 @@ impl Executor for LocalExecutor {
             Operation::InheritFiles { task, from } => {
                 node.tasks.upsert(task, |local| local.predecessors = from)
             }
+            Operation::RemoveFilesWith { task, service } => {
+                node.tasks.upsert(task, |local| local.last_task_of = Some(service))
+            }
             Operation::Remove(task) => containers::remove(containers, task),
             Operation::CollectGarbage { images, unused_retention } => {
                 self.collect_garbage(images, unused_retention)
@@ -277,6 +281,30 @@ impl Executor for LocalExecutor {
 
     fn container(&self, task: TaskId) -> Option<Arc<Container>> {
         self.node.tasks.container(task)
+    }
+
+    fn open_idle_container(
+        &self,
+        assignment: Arc<Assignment>,
+    ) -> BoxFuture<'_, Result<IdleContainer, String>> {
+        idle::open(Arc::clone(&self.containers), assignment).boxed()
+    }
+
+    fn read_file_system(
+        &self,
+        assignment: Arc<Assignment>,
+        content: Content,
+        out: Box<dyn io::Write + Send>,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        file_system::read(Arc::clone(&self.node), assignment, content, out).boxed()
+    }
+
+    fn stop_signal(&self, assignment: &Assignment) -> Signal {
+        containers::configured_stop_signal(&self.node, assignment)
+    }
+
+    fn set_stop_signal(&self, task: TaskId, signal: Option<Signal>) {
+        self.node.tasks.with_task(task, |local| local.stop_signal = signal);
     }
 
     fn forbid_restart(&self, task: TaskId) {

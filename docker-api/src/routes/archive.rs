@@ -1,6 +1,7 @@
-//! `docker cp`: tar archives to and from a running container.
+//! `docker cp`, `export` and `diff`: the files of a container, whether or not it runs.
 
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use base64::Engine;
@@ -9,17 +10,23 @@ use bytes::Bytes;
 use serde::Serialize;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::copy_from_task::Content;
 use swarm_proto::v1::from_task::Message as Received;
 
+use super::first_placement::task_with_files;
 use crate::call::ApiCall;
+use crate::cluster::Cluster;
 use crate::container::Container;
 use crate::error::{Error, Result};
-use crate::response::{TAR_CONTENT_TYPE, empty, stream};
+use crate::response::{TAR_CONTENT_TYPE, empty, json, stream};
 use crate::task_stream::TaskStream;
 use crate::to_docker::format_time;
 
 /// Enough bytes for the first tar entry's header, with the longest name and link target.
 const HEADER_BYTES: usize = 16 << 10;
+const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Nodes send no longer list of changes.
+const MAX_CHANGES_BYTES: usize = 64 << 20;
 /// Bits of Go's `os.FileMode`.
 const MODE_DIRECTORY: u32 = 1 << 31;
 const MODE_SYMLINK: u32 = 1 << 27;
@@ -34,15 +41,83 @@ struct PathStat {
     link_target: String,
 }
 
-struct ArchiveTransfer {
+pub struct ArchiveTransfer {
     stream: TaskStream,
     errors: Vec<u8>,
 }
 
+impl ArchiveTransfer {
+    async fn open(cluster: &Cluster, container: &Container, request: What) -> Result<Self> {
+        let stream = TaskStream::open(cluster, &task_with_files(cluster, container).await?, request).await?;
+        Ok(Self { stream, errors: Vec::new() })
+    }
+
+    /// Returns `None` at the end. After an error, the output so far is incomplete.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        read_chunk(self, StatusCode::INTERNAL_SERVER_ERROR).await
+    }
+}
+
 async fn open(call: &ApiCall, request: What) -> Result<ArchiveTransfer> {
-    let container = Container::find(call.cluster(), &call.id).await?;
-    let stream = TaskStream::open(call.cluster(), container.running_task_id()?, request).await?;
-    Ok(ArchiveTransfer { stream, errors: Vec::new() })
+    ArchiveTransfer::open(call.cluster(), &Container::find(call.cluster(), &call.id).await?, request).await
+}
+
+fn content_request(content: Content) -> What {
+    What::CopyOut(v1::CopyFromTask { content: content.into(), ..Default::default() })
+}
+
+/// Streams the container's changes as an uncompressed OCI layer, without its mounts.
+pub async fn open_layer(cluster: &Cluster, container: &Container) -> Result<ArchiveTransfer> {
+    ArchiveTransfer::open(cluster, container, content_request(Content::Layer)).await
+}
+
+/// Returns the disk usage of the container's changes, or 0 if it never ran or its node does not report the usage.
+pub async fn layer_bytes(cluster: &Cluster, container: &Container) -> u64 {
+    let measure = async {
+        let task = &container.task.as_ref()?.id;
+        match TaskStream::request(cluster, task, content_request(Content::Size)).await.ok()? {
+            Received::Stdout(text) => std::str::from_utf8(&text).ok()?.parse::<u64>().ok(),
+            _ => None,
+        }
+    };
+    tokio::time::timeout(SIZE_TIMEOUT, measure).await.ok().flatten().unwrap_or(0)
+}
+
+pub async fn export(call: ApiCall) -> Result {
+    let mut archive = open(&call, content_request(Content::FileSystem)).await?;
+    let mut next = archive.next_chunk().await?;
+    stream(TAR_CONTENT_TYPE, |output| async move {
+        while let Some(data) = next {
+            output.send_bytes(data).await;
+            next = archive.next_chunk().await?;
+        }
+        Ok(())
+    })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FileChange {
+    path: String,
+    kind: usize,
+}
+
+pub async fn changes(call: ApiCall) -> Result {
+    let mut transfer = open(&call, content_request(Content::Changes)).await?;
+    let mut list = Vec::new();
+    while let Some(data) = transfer.next_chunk().await? {
+        list.extend_from_slice(&data);
+        if list.len() > MAX_CHANGES_BYTES {
+            return Err(Error::failed("too many files have changed to list them"));
+        }
+    }
+    let parse = |record: &[u8]| {
+        let (letter, path) = record.split_first()?;
+        // Docker numbers the kinds in this order.
+        let kind = b"CAD".iter().position(|it| it == letter)?;
+        Some(FileChange { path: String::from_utf8_lossy(path).into_owned(), kind })
+    };
+    json(list.split(|byte| *byte == 0).filter_map(parse).collect::<Vec<_>>())
 }
 
 /// Returns the `path` parameter as an absolute path. Docker's paths are relative to the container's root.
@@ -74,7 +149,8 @@ pub async fn download(call: ApiCall) -> Result {
     let path = absolute_path_param(&call)?;
     let name = swarm_archive::entry_name(Path::new(&path));
     let mut archive =
-        open(&call, What::CopyOut(v1::CopyFromTask { path: path.clone(), name, follow: false })).await?;
+        open(&call, What::CopyOut(v1::CopyFromTask { path: path.clone(), name, ..Default::default() }))
+            .await?;
     let (mut start, mut next) = (Vec::new(), read_chunk(&mut archive, StatusCode::NOT_FOUND).await?);
     while let Some(data) = next.take_if(|_| start.len() < HEADER_BYTES) {
         start.extend_from_slice(&data);
@@ -134,7 +210,13 @@ fn normalize(path: &Path) -> PathBuf {
 pub async fn upload(call: ApiCall) -> Result {
     // The trailing slash requires the target to be an existing directory. As in Docker, file owners are kept.
     let path = format!("{}/", absolute_path_param(&call)?.trim_end_matches('/'));
-    let mut archive = open(&call, What::CopyIn(v1::CopyToTask { path, owners: true })).await?;
+    let unpacked = unpack(&call, path).await;
+    call.discard_body().await;
+    unpacked.and_then(|()| empty(StatusCode::OK))
+}
+
+async fn unpack(call: &ApiCall, path: String) -> Result<()> {
+    let mut archive = open(call, What::CopyIn(v1::CopyToTask { path, owners: true })).await?;
     read_chunk(&mut archive, StatusCode::NOT_FOUND).await?;
     let sender = archive.stream.sender.clone();
     let send = async {
@@ -144,10 +226,8 @@ pub async fn upload(call: ApiCall) -> Result {
         sender.close_input().await;
         std::future::pending().await
     };
-    let unpacked = tokio::select! {
+    tokio::select! {
         result = send => result,
-        result = read_chunk(&mut archive, StatusCode::INTERNAL_SERVER_ERROR) => result,
-    };
-    call.discard_body().await;
-    unpacked.and_then(|_| empty(StatusCode::OK))
+        result = archive.next_chunk() => result.map(drop),
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::BytesMut;
@@ -13,6 +14,8 @@ use swarm_proto::v1::to_task::Message as Sent;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
+use super::detach_keys::DetachKeys;
+use super::earlier_runs;
 use super::logs::replay;
 use crate::call::ApiCall;
 use crate::container::{Container, ContainerState};
@@ -21,8 +24,13 @@ use crate::response::{Framing, Input, Output, Stream, empty, hijack};
 use crate::task_stream::{TaskSender, TaskStream};
 use crate::watch::Watch;
 
+/// How long the node may take to close the stream after a detach request.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+
 pub struct Client<'a> {
     pub input: Option<Input>,
+    /// `None` if the process has no terminal. Its input may then be binary data.
+    pub detach_keys: Option<DetachKeys>,
     pub output: &'a Output,
     pub framing: Framing,
     pub window_size: watch::Receiver<Option<v1::WindowSize>>,
@@ -30,12 +38,13 @@ pub struct Client<'a> {
 
 pub enum SessionOutcome {
     Exited(i32),
+    Detached,
     Rejected(v1::TaskStreamRefused),
 }
 
 impl Client<'_> {
     pub async fn relay(self, mut stream: TaskStream) -> Result<SessionOutcome> {
-        let Self { input, output, framing, mut window_size } = self;
+        let Self { input, detach_keys, output, framing, mut window_size } = self;
         let sender = stream.sender.clone();
         let resize = async {
             while window_size.changed().await.is_ok() {
@@ -57,23 +66,42 @@ impl Client<'_> {
             }
         };
         tokio::select! {
-            outcome = receive => outcome,
-            _ = futures_util::future::join(resize, send_input(input, &sender, framing)) => unreachable!("resizing never ends"),
+            outcome = receive => return outcome,
+            () = resize => unreachable!("resizing never ends"),
+            () = send_input(input, detach_keys, &sender, framing) => {}
         }
+        // Wait for the node to close the stream, because a disconnect before the request arrives hangs up the process.
+        sender.send(Sent::Detach(v1::to_task::Detach {})).await;
+        let closed = async { while let Ok(Some(_)) = stream.try_next().await {} };
+        let _ = tokio::time::timeout(DETACH_TIMEOUT, closed).await;
+        Ok(SessionOutcome::Detached)
     }
 }
 
-async fn send_input(input: Option<Input>, sender: &TaskSender, framing: Framing) {
-    let Some(mut input) = input else { return };
+/// Forwards the client's input. Returns only if the client types the detach keys.
+async fn send_input(
+    input: Option<Input>,
+    mut detach_keys: Option<DetachKeys>,
+    sender: &TaskSender,
+    framing: Framing,
+) {
+    let Some(mut input) = input else { return pending().await };
     let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
     while input.read_buf(&mut buffer).await.is_ok_and(|length| length > 0) {
-        sender.send_input(buffer.split().freeze()).await;
+        let data = buffer.split().freeze();
+        let filtered = detach_keys.as_mut().map(|keys| keys.filter(&data));
+        let (data, detaches) = filtered.map_or((data, false), |(data, detaches)| (data.into(), detaches));
+        sender.send_input(data).await;
+        if detaches {
+            return;
+        }
         buffer.reserve(CHUNK_BYTES);
     }
     // With a TTY, stdin stays open after the client's EOF, so that detaching does not end the process.
     if !framing.tty {
         sender.close_input().await;
     }
+    pending().await
 }
 
 pub async fn attach(call: ApiCall) -> Result {
@@ -83,11 +111,19 @@ pub async fn attach(call: ApiCall) -> Result {
         stdout: call.query_flag("stdout"),
         stderr: call.query_flag("stderr"),
     };
+    let detach_keys =
+        Some(DetachKeys::parse(call.query_text("detachKeys").unwrap_or(""))?).filter(|_| framing.tty);
     let console = call.sessions().console(container.id());
     let reading = Arc::clone(&console.output_reader_lock).read_owned().await;
     hijack(call, framing, move |call, input, output| async move {
         let input = (call.query_flag("stdin") && container.container_spec().open_stdin).then_some(input);
-        let client = Client { input, output: &output, framing, window_size: console.window_size.subscribe() };
+        let client = Client {
+            input,
+            detach_keys,
+            output: &output,
+            framing,
+            window_size: console.window_size.subscribe(),
+        };
         if let Err(error) = run(&call, container, client).await {
             output.send_frame(framing, Stream::Error, format!("{}\n", error.message).as_bytes()).await;
         }
@@ -99,6 +135,13 @@ pub async fn attach(call: ApiCall) -> Result {
 async fn run(call: &ApiCall, mut container: Container, client: Client<'_>) -> Result<()> {
     let (cluster, framing, output) = (call.cluster(), client.framing, client.output);
     let (follow, mut from_start) = (call.query_flag("stream"), call.query_flag("logs"));
+    if from_start {
+        let current =
+            v1::SubscribeLogsRequest { task_id: container.task_id().to_owned(), ..Default::default() };
+        for request in earlier_runs::log_requests(cluster, &container, &current).await? {
+            replay(cluster, request, framing, output).await?;
+        }
+    }
     if follow && !container.state().is_up() && !(from_start && container.state() == ContainerState::Exited) {
         let mut watch = Watch::open(cluster, &container.service.id).await?;
         let has_run = |it: &Container| it.has_started_since(&container) || it.has_exited_since(&container);
@@ -112,7 +155,7 @@ async fn run(call: &ApiCall, mut container: Container, client: Client<'_>) -> Re
         });
         match async { client.relay(TaskStream::open(cluster, container.task_id(), what).await?).await }.await
         {
-            Ok(SessionOutcome::Exited(_)) => return Ok(()),
+            Ok(SessionOutcome::Exited(_) | SessionOutcome::Detached) => return Ok(()),
             // The attach failed because the container has already exited, so its log is replayed below.
             Ok(SessionOutcome::Rejected(_)) | Err(Error { status: StatusCode::CONFLICT, .. })
                 if from_start => {}

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::attach::{Client, SessionOutcome, window_size};
+use super::detach_keys::DetachKeys;
 use crate::call::ApiCall;
 use crate::container::Container;
 use crate::error::{Error, Result};
@@ -20,13 +21,29 @@ use crate::task_stream::TaskStream;
 
 /// The maximum size of the command and its environment.
 const MAX_CONFIG_BYTES: usize = 128 << 10;
+/// The exit code of a command that cannot be started, also if it is not found.
 const FAILED_EXIT_CODE: i32 = 126;
+const NOT_FOUND_EXIT_CODE: i32 = 127;
 const DEFAULT_WINDOW_SIZE: v1::WindowSize = v1::WindowSize { columns: 80, rows: 24 };
 
 pub async fn create(call: ApiCall) -> Result {
     let config: docker::ExecConfig = call.json().await?;
-    reject_if_set(&[("exec --privileged", is_set(&config.privileged))])?;
-    if !is_set(&config.cmd) {
+    // The ignored fields are stored, and applied when the command starts.
+    let docker::ExecConfig {
+        cmd,
+        privileged,
+        console_size,
+        detach_keys,
+        attach_stdin: _,
+        attach_stdout: _,
+        attach_stderr: _,
+        tty: _,
+        env: _,
+        user: _,
+        working_dir: _,
+    } = &config;
+    DetachKeys::parse(str_or_empty(detach_keys))?;
+    if !is_set(cmd) {
         return Err(Error::invalid("No exec command specified"));
     }
     if serde_json::to_vec(&config).is_ok_and(|json| json.len() > MAX_CONFIG_BYTES) {
@@ -36,12 +53,13 @@ pub async fn create(call: ApiCall) -> Result {
         )));
     }
     let container = Container::find(call.cluster(), &call.id).await?;
-    let size = config.console_size.as_deref().and_then(|size| {
-        Some(v1::WindowSize {
-            rows: (*size.first()?).try_into().ok()?,
-            columns: (*size.get(1)?).try_into().ok()?,
-        })
-    });
+    // Every command in a privileged container is privileged.
+    let gains_privileges = is_set(privileged) && !container.container_spec().privileged;
+    reject_if_set(&[("exec --privileged in a container without --privileged", gains_privileges)])?;
+    let size = match console_size.as_deref() {
+        Some(&[rows, columns]) => parse_console_size(rows, columns),
+        Some(_) | None => None,
+    };
     let id = call.sessions().add_exec(Exec {
         container_id: container.id().to_owned(),
         task_id: container.running_task_id()?.to_owned(),
@@ -53,15 +71,22 @@ pub async fn create(call: ApiCall) -> Result {
     created(serde_json::json!({ "Id": id }))
 }
 
+fn parse_console_size<T: TryInto<u32>>(rows: T, columns: T) -> Option<v1::WindowSize> {
+    Some(v1::WindowSize { rows: rows.try_into().ok()?, columns: columns.try_into().ok()? })
+}
+
 /// Records the exit code when it is dropped, also if the client disconnects.
 struct RunningExec {
     exec: Arc<Exec>,
-    exit_code: i32,
+    /// `None` if the client has detached.
+    exit_code: Option<i32>,
 }
 
 impl Drop for RunningExec {
     fn drop(&mut self) {
-        *self.exec.state.lock() = ExecState::Exited { at: Instant::now(), code: self.exit_code };
+        let at = Instant::now();
+        *self.exec.state.lock() =
+            self.exit_code.map_or(ExecState::Detached { at }, |code| ExecState::Exited { at, code });
     }
 }
 
@@ -69,11 +94,11 @@ impl RunningExec {
     fn claim(exec: Arc<Exec>) -> Result<Self> {
         match &mut *exec.state.lock() {
             state @ ExecState::Created { .. } => *state = ExecState::Running,
-            ExecState::Running | ExecState::Exited { .. } => {
+            ExecState::Running | ExecState::Detached { .. } | ExecState::Exited { .. } => {
                 return Err(Error::conflict("the exec command has already run"));
             }
         }
-        Ok(Self { exec, exit_code: FAILED_EXIT_CODE })
+        Ok(Self { exec, exit_code: Some(FAILED_EXIT_CODE) })
     }
 
     async fn open(&self, call: &ApiCall, stdin: bool) -> Result<TaskStream> {
@@ -101,10 +126,16 @@ impl RunningExec {
         if window_size.borrow().is_some() {
             window_size.mark_changed();
         }
-        match async { Client { input, output, framing, window_size }.relay(stream?).await }.await {
-            Ok(SessionOutcome::Exited(code)) => self.exit_code = code,
+        let config = &self.exec.config;
+        let detach_keys =
+            DetachKeys::parse(str_or_empty(&config.detach_keys)).ok().filter(|_| is_set(&config.tty));
+        match async { Client { input, detach_keys, output, framing, window_size }.relay(stream?).await }.await
+        {
+            Ok(SessionOutcome::Exited(code)) => self.exit_code = Some(code),
+            Ok(SessionOutcome::Detached) => self.exit_code = None,
             Ok(SessionOutcome::Rejected(rejection)) => {
-                self.exit_code = rejection.exit_code;
+                let is_missing = rejection.exit_code == NOT_FOUND_EXIT_CODE;
+                self.exit_code = Some(if is_missing { FAILED_EXIT_CODE } else { rejection.exit_code });
                 output.send_notice(framing, &rejection.reason).await;
             }
             Err(error) => output.send_notice(framing, &error.message).await,
@@ -113,15 +144,18 @@ impl RunningExec {
 }
 
 pub async fn start(call: ApiCall) -> Result {
-    let options: docker::ExecStartConfig = call.json().await?;
+    let docker::ExecStartConfig { detach, tty, console_size } = call.json().await?;
     let running = RunningExec::claim(call.sessions().exec(&call.id)?)?;
+    if let Some(&[rows, columns]) = console_size.as_deref() {
+        running.exec.window_size.send_replace(parse_console_size(rows, columns));
+    }
     let config = &running.exec.config;
     let framing = Framing {
-        tty: is_set(&options.tty),
+        tty: is_set(&tty),
         stdout: is_set(&config.attach_stdout),
         stderr: is_set(&config.attach_stderr),
     };
-    if is_set(&options.detach) {
+    if is_set(&detach) {
         let stream = running.open(&call, false).await?;
         tokio::spawn(async move { running.finish(Ok(stream), None, &Output::discard(), framing).await });
         return empty(StatusCode::OK);
@@ -147,12 +181,13 @@ pub async fn inspect(call: ApiCall) -> Result {
     let exec = docker::ExecInspectResponse {
         id: Some(call.id),
         container_id: Some(exec.container_id.clone()),
-        running: Some(matches!(state, ExecState::Running)),
+        running: Some(matches!(state, ExecState::Running | ExecState::Detached { .. })),
+        detach_keys: config.detach_keys,
         open_stdin: config.attach_stdin,
         open_stdout: config.attach_stdout,
         open_stderr: config.attach_stderr,
         process_config: Some(docker::ProcessConfig {
-            privileged: Some(false),
+            privileged: Some(is_set(&config.privileged)),
             user: config.user,
             tty: config.tty,
             entrypoint: command.next(),

@@ -8,22 +8,24 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
+use swarm_model::HELD_LABEL;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
+use swarm_proto::v1::from_task::Message as Received;
 use tokio::time::timeout;
 
-use super::anonymous_volumes;
+use super::{anonymous_volumes, archive};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result, none_if_not_found};
+use crate::from_docker::reject_if_set;
 use crate::response::{empty, json};
 use crate::sessions::Sessions;
 use crate::task_stream::TaskStream;
-use crate::to_docker::non_default;
 use crate::watch::Watch;
 
-const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+pub const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a container may take to start, including the image pull.
 const START_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,7 +50,11 @@ pub async fn edit_service(cluster: &Cluster, id: &str, change: impl Fn(&mut v1::
 
 pub async fn start(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
-    if container.task.is_some() && container.state() != ContainerState::Exited {
+    reject_if_set(&[("--checkpoint", call.query_text("checkpoint").is_some_and(|it| !it.is_empty()))])?;
+    let is_wanted =
+        container.service.spec.as_ref().is_some_and(|it| !it.stopped && !it.labels.contains_key(HELD_LABEL));
+    let is_starting = container.task.is_some() && container.state() == ContainerState::Created && is_wanted;
+    if container.state().is_up() || is_starting {
         return empty(StatusCode::NOT_MODIFIED);
     }
     if !container.is_standalone() {
@@ -63,16 +69,17 @@ pub async fn start(call: ApiCall) -> Result {
     let _reading = console.output_reader_lock.read().await;
     let run_again = |spec: &mut v1::ServiceSpec| {
         spec.stopped = false;
+        spec.labels.remove(HELD_LABEL);
         spec.task.get_or_insert_default().force_update += u64::from(container.task.is_some());
     };
     edit_service(cluster, id, run_again).await?;
     tokio::spawn(clean_up_after_exit(cluster.clone(), Arc::clone(call.sessions()), container.clone()));
     let is_new = |it: &Container| it.task_id() != container.task_id();
     let is_placed = |it: &Container| is_new(it) && it.status().state() >= v1::TaskState::Assigned;
+    // The container loses its new task if it is stopped before it has started.
+    let has_result = |it: &Container| it.state() != ContainerState::Created || it.task.is_none();
     let started = match timeout(PLACEMENT_TIMEOUT, watch.wait_until(id, is_placed)).await {
-        Ok(Ok(_)) => {
-            timeout(START_TIMEOUT, watch.wait_until(id, |it| it.state() != ContainerState::Created)).await
-        }
+        Ok(Ok(_)) => timeout(START_TIMEOUT, watch.wait_until(id, has_result)).await,
         failed => failed,
     };
     let Ok(started) = started else {
@@ -85,6 +92,9 @@ pub async fn start(call: ApiCall) -> Result {
     };
     match started? {
         Some(it) if it.has_started_since(&container) => empty(StatusCode::NO_CONTENT),
+        Some(it) if it.task.is_none() => {
+            Err(Error::conflict(format!("container {id} was stopped while it was starting")))
+        }
         Some(it) => Err(Error::invalid(format!("cannot start the container: {}", it.status().error))),
         None => Err(Error::not_found(format!("container {id} was removed while it was starting"))),
     }
@@ -105,6 +115,9 @@ async fn clean_up_after_exit(cluster: Cluster, sessions: Arc<Sessions>, before: 
         if exited.is_auto_removed() {
             let _ = timeout(OUTPUT_READ_TIMEOUT, sessions.console(id).output_reader_lock.write()).await;
             return cluster.remove_service(id).await;
+        }
+        if has_restart_policy(&exited) {
+            return Ok(());
         }
         let run = before.spec.force_update + u64::from(before.task.is_some());
         edit_service(&cluster, id, |spec| {
@@ -130,21 +143,54 @@ async fn send_signal(cluster: &Cluster, container: &Container, signal: &str) -> 
     TaskStream::request(cluster, container.running_task_id()?, request).await.map(drop)
 }
 
-/// Stops the container, kills it after `grace`, and waits for its exit.
-async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) -> Result<()> {
+/// How a container is stopped.
+#[derive(Default)]
+struct StopOptions<'a> {
+    /// An empty string stands for the stop signal of the container or its image, which only the node knows.
+    signal: &'a str,
+    /// The time until the container is killed.
+    grace: Duration,
+}
+
+impl<'a> StopOptions<'a> {
+    fn from_query(call: &'a ApiCall, container: &Container) -> Result<Self> {
+        let own = Duration::from_micros(container.container_spec().stop_grace_period());
+        // A negative time means no limit.
+        let grace = call
+            .query_number::<i64>("t")?
+            .map_or(own, |it| it.try_into().map_or(Duration::MAX, Duration::from_secs));
+        Ok(Self { signal: call.query_text("signal").unwrap_or(""), grace })
+    }
+
+    /// Makes the node use these options for the container's next stop.
+    async fn send(&self, cluster: &Cluster, container: &Container) -> Result<()> {
+        if container.state() != ContainerState::Running {
+            return Ok(());
+        }
+        let seconds = self.grace.as_secs().try_into().unwrap_or(u32::MAX);
+        let request = What::SetStopTimeout(v1::SetStopTimeout { seconds, signal: self.signal.to_owned() });
+        let sent = async { TaskStream::open(cluster, container.task_id(), request).await?.next().await };
+        match sent.await {
+            Ok(Received::Refused(rejection)) => Err(Error::invalid(rejection.reason)),
+            // A conflict means that the container has exited or that its node is down. It must still be marked as stopped.
+            Err(error) if error.status != StatusCode::CONFLICT => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+/// Stops the container, kills it after the grace period, and waits for its exit.
+async fn terminate(cluster: &Cluster, container: &Container, options: StopOptions<'_>) -> Result<()> {
     let mut watch = Watch::open(cluster, &container.service.id).await?;
-    let has_exited = |it: &Container| it.has_exited_since(container);
-    let stop_signal =
-        non_default(&container.container_spec().stop_signal).unwrap_or_else(|| "TERM".to_owned());
-    // Stopping the service sends the stop signal, and kills after the container's own timeout. A plain kill must skip
-    // that signal and a longer timeout must delay that kill, so both send their own signals.
-    let needs_signals = grace.is_zero() || grace > stop_timeout(container);
-    let by_signals =
-        needs_signals && !has_restart_policy(container) && container.state() == ContainerState::Running;
-    if container.is_standalone() && !by_signals {
+    let has_exited = |it: &Container| it.has_exited_since(container) || it.task.is_none();
+    let grace = options.grace;
+    let is_plain_kill =
+        grace.is_zero() && !has_restart_policy(container) && container.state() == ContainerState::Running;
+    if container.is_standalone() && !is_plain_kill {
+        options.send(cluster, container).await?;
         edit_service(cluster, container.id(), |spec| spec.stopped = true).await?;
     } else if !grace.is_zero() {
-        send_signal(cluster, container, &stop_signal).await?;
+        send_signal(cluster, container, options.signal).await?;
     }
     if let Ok(exited) = timeout(grace, watch.wait_until(container.id(), has_exited)).await {
         return exited.map(drop);
@@ -160,34 +206,12 @@ async fn terminate(cluster: &Cluster, container: &Container, grace: Duration) ->
         .map(drop)
 }
 
-fn stop_timeout(container: &Container) -> Duration {
-    Duration::from_micros(container.container_spec().stop_grace_period())
-}
-
-/// Returns the stop timeout that the caller requested. With `is_capped`, it may not exceed the container's own timeout,
-/// after which the node kills the container.
-fn grace_period(call: &ApiCall, container: &Container, is_capped: bool) -> Result<Duration> {
-    let container_timeout = stop_timeout(container);
-    let requested = call
-        .query_number::<i64>("t")?
-        .map_or(container_timeout, |it| it.try_into().map_or(Duration::MAX, Duration::from_secs));
-    if is_capped && requested > container_timeout {
-        return Err(Error::invalid(format!(
-            "the timeout cannot exceed the container's --stop-timeout of {} s; to wait longer, run `docker kill \
-             --signal TERM` and `docker wait`",
-            container_timeout.as_secs()
-        )));
-    }
-    Ok(requested)
-}
-
 pub async fn stop(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
     if container.task.is_none() || container.state() == ContainerState::Exited {
         return empty(StatusCode::NOT_MODIFIED);
     }
-    let grace = grace_period(&call, &container, container.is_standalone() && has_restart_policy(&container))?;
-    terminate(call.cluster(), &container, grace).await?;
+    terminate(call.cluster(), &container, StopOptions::from_query(&call, &container)?).await?;
     empty(StatusCode::NO_CONTENT)
 }
 
@@ -197,7 +221,6 @@ pub async fn restart(call: ApiCall) -> Result {
         return start(call).await;
     }
     let policy = container.spec.restart.unwrap_or_default();
-    grace_period(&call, &container, policy.in_place)?;
     if !policy.in_place {
         if policy.condition() != v1::restart_policy::Condition::Any || policy.max_attempts != 0 {
             return Err(Error::conflict(
@@ -208,9 +231,10 @@ pub async fn restart(call: ApiCall) -> Result {
         return stop(call).await;
     }
     let mut watch = Watch::open(call.cluster(), &container.service.id).await?;
+    let options = StopOptions::from_query(&call, &container)?;
+    options.send(call.cluster(), &container).await?;
     TaskStream::request(call.cluster(), container.task_id(), What::Restart(v1::RestartTask {})).await?;
-    let limit = container.container_spec().stop_grace_period.map_or(Duration::ZERO, Duration::from_micros)
-        + KILL_TIMEOUT;
+    let limit = options.grace.saturating_add(KILL_TIMEOUT);
     let restarted =
         timeout(limit, watch.wait_until(container.id(), |it| it.has_started_since(&container))).await;
     restarted.map_err(|_| {
@@ -221,9 +245,9 @@ pub async fn restart(call: ApiCall) -> Result {
 
 pub async fn kill(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
-    match call.query_text("signal").unwrap_or("KILL").to_uppercase().as_str() {
+    match call.query_text("signal").filter(|it| !it.is_empty()).unwrap_or("KILL").to_uppercase().as_str() {
         "KILL" | "SIGKILL" | "9" if container.state().is_up() => {
-            terminate(call.cluster(), &container, Duration::ZERO).await?
+            terminate(call.cluster(), &container, StopOptions::default()).await?
         }
         other => send_signal(call.cluster(), &container, other).await?,
     }
@@ -233,13 +257,15 @@ pub async fn kill(call: ApiCall) -> Result {
 pub async fn remove(call: ApiCall) -> Result {
     let container = Container::find(call.cluster(), &call.id).await?;
     let name = container.name();
+    // Ignoring this option would remove the container instead of a link to it.
+    reject_if_set(&[("rm --link", call.query_flag("link"))])?;
     if container.state().is_up() {
         if !call.query_flag("force") {
             return Err(Error::conflict(format!(
                 "cannot remove container {name}: container is running: stop the container before removing or force remove"
             )));
         }
-        terminate(call.cluster(), &container, Duration::ZERO).await?;
+        terminate(call.cluster(), &container, StopOptions::default()).await?;
     } else if !container.is_standalone() {
         return Err(Error::conflict(format!(
             "cannot remove container {name}: it belongs to a service, and the cluster removes a service's \
@@ -258,18 +284,22 @@ pub async fn remove(call: ApiCall) -> Result {
 pub async fn prune(call: ApiCall) -> Result {
     let filters = call.filters(&["label", "label!", "until"])?;
     let until = filters.until_micros()?;
-    let mut deleted = Vec::new();
+    let (mut deleted, mut reclaimed_bytes) = (Vec::new(), 0u64);
     for container in Container::list(call.cluster(), |state| !state.is_up()).await? {
         let is_stopped = container.service.spec.as_ref().is_some_and(|spec| spec.stopped);
         let is_finished =
             is_stopped || container.state() == ContainerState::Exited && !has_restart_policy(&container);
         let is_old = container.created_at() < until;
         if container.is_standalone() && is_finished && is_old && filters.should_prune(&container.labels()) {
-            deleted.extend(
-                none_if_not_found(call.cluster().remove_service(container.id()).await)?
-                    .map(|()| container.id().to_owned()),
-            );
+            let bytes = archive::layer_bytes(call.cluster(), &container).await;
+            if none_if_not_found(call.cluster().remove_service(container.id()).await)?.is_some() {
+                deleted.push(container.id().to_owned());
+                reclaimed_bytes = reclaimed_bytes.saturating_add(bytes);
+            }
         }
     }
-    json(docker::ContainerPruneResponse { containers_deleted: Some(deleted), space_reclaimed: Some(0) })
+    json(docker::ContainerPruneResponse {
+        containers_deleted: Some(deleted),
+        space_reclaimed: reclaimed_bytes.try_into().ok(),
+    })
 }

@@ -20,6 +20,8 @@ pub struct TaskAccessRequest {
     /// A task ID, `service.slot`, or the name of a service with one task.
     pub task: String,
     pub selector: TaskSelector,
+    /// Whether a task that is named by its ID may have ended. Its node may still have its files.
+    pub allows_ended: bool,
     /// The verb and command for the audit trail, e.g. `exec`. `None` for read-only access.
     pub audit_entry: Option<(&'static str, String)>,
     /// The ID that pairs the agent's stream with the operator's waiting call.
@@ -35,9 +37,10 @@ impl Operations {
         by: Principal,
         request: TaskAccessRequest,
     ) -> Result<String, OperationError> {
-        let TaskAccessRequest { task: target, selector, audit_entry, stream_id, manager } = request;
+        let TaskAccessRequest { task: target, selector, allows_ended, audit_entry, stream_id, manager } =
+            request;
         let found = loop {
-            match self.find_running_task(&target, selector).await {
+            match self.find_running_task(&target, selector, allows_ended).await {
                 // A new leader learns which tasks are running only when the agents connect.
                 Err(OperationError::Api(ApiError::FailedPrecondition(_))) if self.engine.awaits_agents() => {
                     tokio::time::sleep(AGENT_POLL_INTERVAL).await;
@@ -97,6 +100,7 @@ impl Operations {
         &self,
         target: &str,
         choose: TaskSelector,
+        allows_ended: bool,
     ) -> Result<TaskView, OperationError> {
         let named = match self.engine.query(GetTask(target.to_owned())).await {
             Ok(task) => task,
@@ -108,7 +112,8 @@ impl Operations {
             }
             Err(error) => return Err(error.into()),
         };
-        if has_container(&named) {
+        let has_ended = named.status.state.is_final() && named.task.node.is_some();
+        if has_container(&named) || allows_ended && has_ended && !target.contains('.') {
             return Ok(named);
         }
         // A slot's newest task may not run yet while its predecessor still does. A task ID selects only that task.

@@ -193,8 +193,10 @@ impl TaskStreams for TaskStreamCalls {
             (None, what) => {
                 let selector =
                     if matches!(what, What::Connect(_)) { choose_best_task } else { choose_only_task };
+                let allows_ended = matches!(what, What::CopyIn(_) | What::CopyOut(_));
+                let audit_entry = audit_entry(what);
                 let access =
-                    TaskAccessRequest { task, selector, audit_entry: audit_entry(what), stream_id, manager };
+                    TaskAccessRequest { task, selector, allows_ended, audit_entry, stream_id, manager };
                 self.operations.request_task_stream(by, access).await?
             }
         };

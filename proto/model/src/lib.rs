@@ -11,6 +11,7 @@ mod certificate;
 mod change;
 mod change_detail;
 mod cluster;
+mod container_files;
 mod data;
 mod dependency;
 mod device;
@@ -77,6 +78,7 @@ pub use cluster::{
     AlertFormat, AnnouncedProblem, Autolock, Cluster, JoinSecrets, NodeLossTimeouts, PrivilegeProfile,
     RootRotation, STATE_FORMAT, Secret,
 };
+pub use container_files::{HELD_LABEL, STANDALONE_LABEL};
 pub use data::{DataOwner, FAILOVER_DELAY, LEASE_DURATION, OnNodeLoss};
 pub use dependency::{Dependency, DependencyCondition};
 pub use device::{MAX_DEVICE_NAME_BYTES, MAX_DEVICE_NAMES, is_device_kind, split_device_name};

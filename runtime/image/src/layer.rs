@@ -43,7 +43,7 @@ use delta::{Delta, DeltaBase};
 pub use error::LayerError;
 use implicit_parents::ListedLayer;
 use locks::{BusyLayers, lock};
-pub use pack::{PackedLayer, pack_layer};
+pub use pack::{PackedLayer, pack_layer, pack_plain_layer};
 use staging::{StagingDir, clear_staging, remove_tree};
 pub use unpack::{MAX_LAYER_BYTES, MAX_LAYER_ENTRIES, unpack_archive};
 use unpack::{UnpackLimits, UnpackResult, Unpacker};

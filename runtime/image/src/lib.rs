@@ -52,7 +52,8 @@ pub mod archive;
 
 mod layer;
 pub use layer::{
-    LayerError, LayerStore, MAX_LAYER_BYTES, MAX_LAYER_ENTRIES, PackedLayer, pack_layer, unpack_archive,
+    LayerError, LayerStore, MAX_LAYER_BYTES, MAX_LAYER_ENTRIES, PackedLayer, pack_layer, pack_plain_layer,
+    unpack_archive,
 };
 
 mod registry;

@@ -38,7 +38,7 @@ use rustix::thread::{ThreadNameSpaceType, UnshareFlags, move_into_thread_name_sp
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
-use crate::container_directory::ContainerDir;
+use crate::container_directory::{ContainerDir, IDLE_MARKER};
 use crate::failure::Failure;
 use crate::fd_passing::send_json;
 use crate::process::has_exited;
@@ -46,7 +46,7 @@ use crate::sys::{self, exit_now};
 use blueprint::{Blueprint, Process};
 use command::Command;
 use hooks::HookContext;
-pub use merged_layers::MergedLayers;
+pub use merged_layers::{MergedLayers, read_layer};
 pub(crate) use mounts::BindSource;
 use mounts::{MountContext, Mounts};
 use stdio::{StdioFiles, StdioSpec, start_session};
@@ -105,6 +105,7 @@ fn die_with_parent(shim: BorrowedFd<'_>) -> Result<(), Failure> {
 /// Creates the container and executes its command. Progress is reported on `report`, whose last copy closes when the
 /// command runs or waits for a start request.
 pub fn run(blueprint: Blueprint, inputs: LaunchInputs<'_>, report: OwnedFd) -> ! {
+    let is_idle = inputs.directory.join(IDLE_MARKER).exists();
     let PreparedContainer { command, process, shim_pidfd, start_listener, hook_context } =
         match prepare_container(blueprint, inputs, &report) {
             Ok(ready) => ready,
@@ -112,6 +113,9 @@ pub fn run(blueprint: Blueprint, inputs: LaunchInputs<'_>, report: OwnedFd) -> !
         };
     if let Err(failure) = prepare_exec(&process, shim_pidfd.as_ref(), &report) {
         fail_launch(&report, failure);
+    }
+    if is_idle {
+        idle(&report);
     }
     let report = match start_listener {
         None => report,
@@ -135,6 +139,18 @@ pub fn run(blueprint: Blueprint, inputs: LaunchInputs<'_>, report: OwnedFd) -> !
     }
     LaunchReport::Executing.send(&report, &[]);
     fail_launch(&report, command.execute())
+}
+
+/// Keeps the container's namespaces alive until the container is killed.
+fn idle(report: &OwnedFd) -> ! {
+    if let Err(error) = exec::harden_process() {
+        fail_launch(report, Failure::setup("protect the container's PID 1", &error));
+    }
+    LaunchReport::Executing.send(report, &[]);
+    sys::close_inherited_fds(report.as_raw_fd());
+    loop {
+        std::thread::sleep(std::time::Duration::from_hours(1));
+    }
 }
 
 pub fn fail_launch(report: &OwnedFd, failure: Failure) -> ! {

@@ -168,7 +168,7 @@ async fn kill_and_stop(
 /// Sets the stop timeout to zero, so that the agent kills the task. A task that dies before its agent receives the stop
 /// counts as failed and loses its files. Errors are ignored, because the task may have exited already.
 async fn end_grace_period(client: &Client, task: &v1::Task) {
-    let action = What::SetStopTimeout(v1::SetStopTimeout { seconds: 0 });
+    let action = What::SetStopTimeout(v1::SetStopTimeout::default());
     // Older swarmd versions cannot set a stop timeout, so send SIGKILL instead.
     if task::send_request(client, task.id.clone(), action).await.is_err() {
         send_signal(client, std::slice::from_ref(task), "KILL").await;

@@ -32,7 +32,7 @@ pub async fn set(client: &Client, names: &[String], timeout: StopTimeout) -> Res
         !task.network_of.is_empty() && running.iter().any(|it| it.id == task.network_of && is_named(it))
     };
     let set_one = async |task: &v1::Task| {
-        let action = What::SetStopTimeout(v1::SetStopTimeout { seconds });
+        let action = What::SetStopTimeout(v1::SetStopTimeout { seconds, ..Default::default() });
         let Err(failure) = task::send_request(client, task.id.clone(), action).await else { return };
         eprintln!(
             "warning: {}.{} keeps its own stop grace period, because the stop timeout could not be set: {}",

@@ -215,6 +215,7 @@ impl FakeRuntime {
                 self.files.entry(task).and_modify(|files| files.is_synced = true);
                 Vec::new()
             }
+            Operation::RemoveFilesWith { .. } => Vec::new(),
             Operation::InheritFiles { task, from } => {
                 if from.iter().filter_map(|it| self.containers.get(it)).any(Container::is_running) {
                     self.violations.push(format!("task {task} takes the files of a running container"));

@@ -30,6 +30,9 @@ impl TaskEntry {
     /// Whether `replacement` inherits this task's writable layer, and must therefore wait until this task has ended.
     pub(super) fn passes_layer_to(&self, replacement: &Assignment) -> bool {
         let own = &self.assignment;
+        if own.keeps_container_files() && replacement.keeps_container_files() {
+            return own.service == replacement.service;
+        }
         own.keeps_files
             && replacement.keeps_files
             && (own.service, own.slot) == (replacement.service, replacement.slot)
@@ -47,9 +50,24 @@ fn is_same_container(one: &Assignment, other: &Assignment) -> bool {
 }
 
 impl AgentCore {
+    /// Deletes a standalone container's writable layer together with the last task of its service. The managers keep
+    /// the newest tasks of a slot until the service is removed.
+    pub(super) fn release_container_files(&mut self, task: TaskId) {
+        let Some(record) = self.removals.get(&task).and_then(|removal| removal.record.as_ref()) else {
+            return;
+        };
+        let service = record.assignment.service;
+        if record.assignment.keeps_container_files()
+            && !self.tasks.values().any(|it| it.assignment.service == service)
+        {
+            self.operations.push(Operation::RemoveFilesWith { task, service });
+        }
+    }
+
     /// Offers the writable layers of the slot's earlier tasks to a task that is about to start for the first time.
     pub(super) fn inherit_layer(&mut self, replacement: &Assignment) {
         if !replacement.keeps_files
+            || replacement.keeps_container_files()
             || self.tasks.get(&replacement.task).is_some_and(|entry| entry.restarts.is_waiting())
         {
             return;

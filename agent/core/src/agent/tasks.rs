@@ -310,6 +310,7 @@ impl AgentCore {
         }
         while let Some(task) = self.remove_queue.dequeue() {
             self.remove_queue.mark_started();
+            self.release_container_files(task);
             self.operations.push(Operation::Remove(task));
         }
     }

@@ -112,6 +112,12 @@ pub enum Operation {
         task: TaskId,
         from: Vec<TaskId>,
     },
+    /// Make the removal of `task` also delete the writable layer of its service. See
+    /// [`Assignment::keeps_container_files`].
+    RemoveFilesWith {
+        task: TaskId,
+        service: swarm_model::ServiceId,
+    },
     /// Remove all of the task's resources from the node, starting with its container if that is still running.
     Remove(TaskId),
     /// Accept a volume transfer from the node `from`, after these images have been pulled or have failed to pull.

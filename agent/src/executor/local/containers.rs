@@ -1,5 +1,7 @@
 //! Starts, monitors, stops and removes containers.
 
+pub(super) mod file_system;
+pub(super) mod idle;
 pub(super) mod kept_files;
 pub(super) mod leases;
 pub(super) mod prepare;
@@ -41,6 +43,7 @@ pub(super) struct Containers {
     log_forwarding: LogForwarding,
     log_history: Arc<LogHistory>,
     leases: LeaseClient,
+    layer_locks: idle::LayerLocks,
     storage: Arc<Storage>,
     data_path: Arc<DataPath>,
     node: Arc<LocalNode>,
@@ -56,7 +59,8 @@ impl Containers {
         let (history, proxy) = (config.directory.join(LOG_HISTORY_DIRECTORY), config.directory.join("proxy"));
         let log_history = Arc::new(LogHistory::open(history, proxy, config.log_history));
         let leases = LeaseClient::new(managers.clone());
-        Self { docker_sockets, log_forwarding, log_history, leases, storage, data_path, node }
+        let layer_locks = idle::LayerLocks::default();
+        Self { docker_sockets, log_forwarding, log_history, leases, layer_locks, storage, data_path, node }
     }
 
     pub fn log_history(&self) -> Arc<LogHistory> {
@@ -82,6 +86,7 @@ impl Containers {
 pub(super) fn start(containers: Arc<Containers>, assignment: Arc<Assignment>, files: Vec<TaskFile>) {
     containers.node.task_tracker.clone().spawn(async move {
         let task = assignment.task;
+        let layer_lock = idle::lock_for_start(&containers, &assignment).await;
         let lease = match assignment.is_fenced {
             true => containers.leases.acquire(task).await.map(Some),
             false => Ok(None),
@@ -96,6 +101,7 @@ pub(super) fn start(containers: Arc<Containers>, assignment: Arc<Assignment>, fi
                     .unwrap_or_else(|error| Err(StartFailure::Failed(error.to_string())))
             }
         };
+        drop(layer_lock);
         let started = result.as_ref().ok().cloned();
         let result = result.map(|container| container.init_pid().cast_unsigned());
         containers.node.events.send(Event::Started { task, result }).await;
@@ -205,6 +211,10 @@ fn attach_and_start(
     spec.kept_fds.extend(create_docker_socket(containers, assignment)?);
     let hosts = hosts_file(&containers.data_path, network, assignment, &spec.hostname);
     spec.etc_files.hosts = Some(hosts.map_err(StartFailure::Failed)?);
+    if assignment.keeps_container_files() {
+        let linked = containers.node.runtime.use_kept_layer(&spec.id, &assignment.service.to_string());
+        linked.map_err(|error| StartFailure::Failed(format!("cannot use the container's files: {error}")))?;
+    }
     kept_files::inherit_layer(&containers.node, assignment, &spec);
     let inputs = SharedStartInputs::from_spec(&spec);
     let start = if may_restart(assignment) { Runtime::restart } else { Runtime::start };
@@ -369,11 +379,15 @@ pub(super) fn refresh_files(node: Arc<LocalNode>, assignment: Arc<Assignment>, f
 /// Sends the stop signal.
 pub(super) fn stop(node: Arc<LocalNode>, assignment: Arc<Assignment>) {
     node.task_tracker.clone().spawn_blocking(move || {
-        let config = node.image_config(&assignment);
-        // An invalid signal was already rejected when the task was prepared.
-        let signal = stop_signal(&assignment.spec.container, config.as_ref()).unwrap_or(Signal::TERM);
+        let requested = node.tasks.with_task(assignment.task, |local| local.stop_signal).flatten();
+        let signal = requested.unwrap_or_else(|| configured_stop_signal(&node, &assignment));
         send_signal(&node, assignment.task, |container| container.stop(signal));
     });
+}
+
+pub(super) fn configured_stop_signal(node: &LocalNode, assignment: &Assignment) -> Signal {
+    // An invalid signal was already rejected when the task was prepared.
+    stop_signal(&assignment.spec.container, node.image_config(assignment).as_ref()).unwrap_or(Signal::TERM)
 }
 
 /// Sends SIGKILL and stops renewing the lease. A container that hangs on its file server exits only after the lease has
@@ -405,6 +419,9 @@ pub(super) fn remove(containers: Arc<Containers>, task: TaskId) {
             .docker_sockets
             .remove(task)
             .map_err(|error| format!("cannot remove the task's Docker socket: {error}"))?;
+        if let Some(service) = containers.node.tasks.with_task(task, |local| local.last_task_of).flatten() {
+            idle::remove_layer(&containers.node, service)?;
+        }
         containers.node.tasks.remove(task);
         Ok(())
     };

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_agent_core::{ProbeKind, TaskFile};
-use swarm_model::{Assignment, TaskId};
+use swarm_model::{Assignment, ServiceId, TaskId};
 use swarm_network::DnsSockets;
-use swarm_runtime::{Container, ContainerSpec};
+use swarm_runtime::{Container, ContainerSpec, Signal};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::images::ReadyImage;
@@ -76,6 +76,12 @@ pub(super) struct LocalTask {
     pub may_restart: bool,
     /// The tasks whose writable layer this task may reuse when it starts, in order of preference.
     pub predecessors: Vec<TaskId>,
+    /// The service whose kept layer the container uses.
+    pub layer_owner: Option<ServiceId>,
+    /// The service whose kept layer is deleted when this task is removed.
+    pub last_task_of: Option<ServiceId>,
+    /// An operator's signal for the next stop.
+    pub stop_signal: Option<Signal>,
     pub is_killed: bool,
     pub probes: BTreeMap<ProbeKind, CancellationToken>,
 }
@@ -84,6 +90,7 @@ impl LocalTask {
     /// Copies the settings that the executor enforces while the container runs.
     pub fn apply_assignment(&mut self, assignment: &Assignment, config: &super::LocalConfig) {
         self.is_fenced = assignment.is_fenced;
+        self.layer_owner = assignment.keeps_container_files().then_some(assignment.service);
         self.may_restart = swarm_agent_core::may_restart(assignment);
         let facts = swarm_model::TemplateContext::new(assignment, config.node, &config.engine);
         let volume = |mount: &swarm_model::Mount| match &mount.kind {
@@ -97,7 +104,7 @@ impl LocalTask {
     /// Releases the task's resources after its container has exited or failed to start.
     pub fn release(&mut self) {
         (self.container, self.image, self.membership) = (None, None, None);
-        self.docker_socket = None;
+        (self.docker_socket, self.stop_signal) = (None, None);
         self.volumes.clear();
     }
 }

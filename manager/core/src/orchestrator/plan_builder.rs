@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_model::{NodeId, TaskId, Timestamp, UpdateStatus};
 
-use super::{DependencyWaits, ServiceInput, ServicePlan, StatusReason, TaskAction};
+use super::{DependencyWaits, ServiceInput, ServicePlan, StatusReason, TaskAction, UnmetDependency};
 use crate::observed::traffic::CanarySample;
 
 const MAX_REMOVED_TASKS: usize = 100_000;
@@ -25,7 +25,12 @@ pub(super) struct PlanBuilder<'i> {
 
 impl<'i> PlanBuilder<'i> {
     pub fn new(input: &ServiceInput<'_>, now: Timestamp, new_task_id: &'i mut dyn FnMut() -> TaskId) -> Self {
-        let (dependency_waits, leader_since) = (input.dependency_waits.clone(), input.leader_since);
+        let (mut dependency_waits, leader_since) = (input.dependency_waits.clone(), input.leader_since);
+        if input.service.spec.is_held() {
+            let reason = "the container was created, and `docker start` has not started it".to_owned();
+            dependency_waits.start_blocker =
+                Some(UnmetDependency { service: input.service.spec.name.clone(), reason });
+        }
         let is_sidecar = input.service.revisions.values().any(|spec| spec.primary_service().is_some());
         let plan = ServicePlan::default();
         Self {

@@ -1,6 +1,7 @@
 //! Packs a layer's directory into an archive, the reverse of `unpack`.
 //!
-//! The process that wrote the directory has exited. Its files are only read, and no symbolic link is followed.
+//! Files are only read, and no symbolic link is followed. If a process still writes to the directory, the caller must
+//! confine the thread to that directory, because a subdirectory may become a link during the walk.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
@@ -47,13 +49,45 @@ pub fn pack_layer(
 ) -> io::Result<PackedLayer> {
     let compressed = FrameWriter::new(HashingWriter::new(out), &proceed);
     let plain = BufWriter::with_capacity(BUFFER_BYTES, HashingWriter::new(compressed));
-    let mut packing = Packer { archive: Builder::new(plain), links: BTreeMap::new() };
+    let plain = pack_tree(directory, plain, |plain, path, found| {
+        proceed()?;
+        if may_start_frame(path, found) {
+            plain.flush()?;
+            plain.get_mut().out.end_frame(if is_large(found) { 1 } else { MIN_FRAME_BYTES })?;
+        }
+        Ok(())
+    })?;
+    let plain = plain.into_inner().map_err(io::IntoInnerError::into_error)?;
+    let (compressed, diff_id, _) = plain.finish();
+    let (mut out, digest, size) = compressed.finish()?.finish();
+    out.flush()?;
+    Ok(PackedLayer {
+        blob: Descriptor { media_type: media_type::OCI_LAYER_GZIP.into(), digest, size },
+        diff_id,
+    })
+}
+
+/// Like [`pack_layer`], but the archive is neither compressed nor hashed.
+pub fn pack_plain_layer(directory: &Path, out: impl Write) -> io::Result<()> {
+    pack_tree(directory, out, |_, _, _| Ok(()))?.flush()
+}
+
+/// Writes the archive and returns `out`. Files that are deleted during the walk are skipped.
+fn pack_tree<W: Write>(
+    directory: &Path,
+    out: W,
+    before_entry: impl Fn(&mut W, &Path, &Metadata) -> io::Result<()>,
+) -> io::Result<W> {
+    let mut packing = Packer { archive: Builder::new(out), links: BTreeMap::new() };
     let (mut pending, mut bytes) = (vec![PathBuf::new()], 0u64);
     while let Some(path) = pending.pop() {
-        proceed()?;
         let at = |error: io::Error| io::Error::new(error.kind(), format!("/{}: {error}", path.display()));
         let full_path = directory.join(&path);
-        let found = fs::symlink_metadata(&full_path).map_err(at)?;
+        let is_deleted = |error: &io::Error| error.kind() == io::ErrorKind::NotFound && path != Path::new("");
+        let found = match fs::symlink_metadata(&full_path) {
+            Err(error) if is_deleted(&error) => continue,
+            found => found.map_err(at)?,
+        };
         bytes = bytes.saturating_add(found.len() / found.nlink().max(1));
         if bytes > MAX_LAYER_BYTES {
             return Err(at(io::Error::other(format!(
@@ -66,28 +100,23 @@ pub fn pack_layer(
                 "directories are nested more than {MAX_DIR_DEPTH} levels deep"
             )));
         }
-        if may_start_frame(&path, &found) {
-            let plain = packing.archive.get_mut();
-            plain.flush()?;
-            plain.get_mut().out.end_frame(if is_large(&found) { 1 } else { MIN_FRAME_BYTES })?;
+        before_entry(packing.archive.get_mut(), &path, &found)?;
+        match packing.add(&full_path, &path, &found) {
+            Err(error) if is_deleted(&error) => continue,
+            added => added.map_err(at)?,
         }
-        packing.add(&full_path, &path, &found).map_err(at)?;
         if found.is_dir() {
-            let entries = fs::read_dir(&full_path).map_err(at)?;
+            let entries = match fs::read_dir(&full_path) {
+                Err(error) if is_deleted(&error) => continue,
+                entries => entries.map_err(at)?,
+            };
             let mut names: Vec<OsString> =
                 entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>().map_err(at)?;
             names.sort_unstable();
             pending.extend(names.into_iter().rev().map(|name| path.join(name)));
         }
     }
-    let plain = packing.archive.into_inner()?.into_inner().map_err(io::IntoInnerError::into_error)?;
-    let (compressed, diff_id, _) = plain.finish();
-    let (mut out, digest, size) = compressed.finish()?.finish();
-    out.flush()?;
-    Ok(PackedLayer {
-        blob: Descriptor { media_type: media_type::OCI_LAYER_GZIP.into(), digest, size },
-        diff_id,
-    })
+    packing.archive.into_inner()
 }
 
 /// Whether a new gzip member may start at this file: a large file, or one in four by path hash. Members thus start at
@@ -178,6 +207,10 @@ impl<W: Write> Packer<W> {
             let name = [b".wh.", path.file_name().unwrap_or_default().as_bytes()].concat();
             return self.add_whiteout(&path.with_file_name(OsStr::from_bytes(&name)));
         }
+        // Open the file first, so that a deleted file leaves nothing in the archive. It may have become a FIFO.
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = kind.is_file().then(|| rustix::fs::open(full_path, flags, Mode::empty())).transpose()?;
+        let attributes = if kind.is_file() { read_xattrs(full_path)? } else { Vec::new() };
         if found.nlink() > 1 {
             if let Some(first) = self.links.get(&found.ino()) {
                 header.set_entry_type(EntryType::Link);
@@ -189,11 +222,13 @@ impl<W: Write> Packer<W> {
             header.set_entry_type(EntryType::Symlink);
             return self.archive.append_link(&mut header, path, fs::read_link(full_path)?);
         }
-        if kind.is_file() {
-            self.add_xattrs(&read_xattrs(full_path)?)?;
+        if let Some(file) = file {
+            self.add_xattrs(&attributes)?;
             header.set_entry_type(EntryType::Regular);
             header.set_size(found.len());
-            return self.archive.append_data(&mut header, path, File::open(full_path)?.take(found.len()));
+            // Write exactly the size in the header, even if the file shrinks meanwhile.
+            let content = File::from(file).chain(io::repeat(0)).take(found.len());
+            return self.archive.append_data(&mut header, path, content);
         }
         let entry_type = match () {
             () if kind.is_char_device() => EntryType::Char,

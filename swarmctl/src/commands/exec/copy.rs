@@ -52,7 +52,8 @@ async fn copy_from_task(client: &Client, task: &str, path: &str, args: &CopyArgs
         (destination.name.clone().unwrap_or(source_name), Some(destination))
     };
     await_task(client, task).await;
-    let copy = v1::CopyFromTask { path: path.to_owned(), name, follow: args.follow_link };
+    let copy =
+        v1::CopyFromTask { path: path.to_owned(), name, follow: args.follow_link, ..Default::default() };
     let stream = open_stream(client, task, What::CopyOut(copy)).await?;
     let owners = args.archive;
     receive_archive(stream, move |mut archive| match destination {
@@ -149,7 +150,12 @@ pub async fn read_volume(
 
 /// Reads up to `limit` bytes of a file in a task.
 pub async fn read_file(client: &Client, task: &str, path: &str, limit: usize) -> Result<Vec<u8>> {
-    let copy = v1::CopyFromTask { path: path.to_owned(), name: "file".to_owned(), follow: true };
+    let copy = v1::CopyFromTask {
+        path: path.to_owned(),
+        name: "file".to_owned(),
+        follow: true,
+        ..Default::default()
+    };
     let (sender, content) = std::sync::mpsc::channel();
     receive_archive(open_stream(client, task, What::CopyOut(copy)).await?, move |mut archive| {
         let mut bytes = Vec::new();

@@ -34,6 +34,7 @@ impl World {
             | Operation::Prepare(_)
             | Operation::KeepFiles(_)
             | Operation::InheritFiles { .. }
+            | Operation::RemoveFilesWith { .. }
             | Operation::CancelPrepare(_)
             | Operation::SetPorts(_)
             | Operation::Probe { .. }

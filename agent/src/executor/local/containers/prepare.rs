@@ -51,13 +51,7 @@ async fn prepare_task(
     let permanent = |error: &dyn std::error::Error| PrepareFailure::Permanent(chain(error));
     stop_signal(&assignment.spec.container, Some(&image.manifest.config))
         .map_err(|error| permanent(&error))?;
-    let facts = NodeFacts {
-        node: containers.node.config.node,
-        engine: containers.node.config.engine.clone(),
-        volumes: containers.storage.volumes().clone(),
-        device_directories: containers.node.config.device_directories.clone(),
-        docker_socket: containers.docker_sockets.path(task),
-    };
+    let facts = node_facts(containers, task);
     let spec = container_spec(assignment, &image.manifest.config, image.layers.clone(), &facts);
     let check = health_check(assignment, &image.manifest.config).map_err(|error| permanent(&error))?;
     let spec = spec.map_err(|error| match error {
@@ -71,4 +65,14 @@ async fn prepare_task(
         local.cancel = None;
     });
     Ok(check)
+}
+
+pub(super) fn node_facts(containers: &Containers, task: TaskId) -> NodeFacts {
+    NodeFacts {
+        node: containers.node.config.node,
+        engine: containers.node.config.engine.clone(),
+        volumes: containers.storage.volumes().clone(),
+        device_directories: containers.node.config.device_directories.clone(),
+        docker_socket: containers.docker_sockets.path(task),
+    }
 }

@@ -11,7 +11,7 @@ use swarm_model::{TaskId, Timestamp};
 use swarm_runtime::{Container, FoundState, Outcome};
 use tokio_util::sync::DropGuard;
 
-use super::{Containers, discard_files, exit_from_outcome, watch_exit};
+use super::{Containers, discard_files, exit_from_outcome, file_system, idle, watch_exit};
 use crate::executor::OpenLocalError;
 use crate::executor::local::health::TEST_CONTAINER_NAME;
 use crate::state_store::StoredState;
@@ -21,11 +21,12 @@ pub fn recover(containers: &Arc<Containers>) -> Result<RecoveredState, OpenLocal
     let node = &containers.node;
     let mut stored = node.state.load()?;
     containers.log_forwarding.recover();
+    file_system::remove_scratch_directories(node);
     stored.tasks.iter().for_each(|record| containers.add_to_log_history(&record.assignment));
     let mut states = BTreeMap::new();
     for found in node.runtime.adopt()? {
-        if found.id == TEST_CONTAINER_NAME {
-            // Removes the leftover container of a runtime self-test. If this fails, the next self-test tries again.
+        if found.id == TEST_CONTAINER_NAME || found.id.starts_with(idle::NAME_PREFIX) {
+            // Removes the leftover container of a runtime self-test or a copy. If this fails, the next one tries again.
             let _ = node.runtime.remove(&found.id);
             continue;
         }

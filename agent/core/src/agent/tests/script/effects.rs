@@ -99,6 +99,7 @@ pub(super) fn show_operation(operation: &Operation) -> String {
         }
         Operation::Kill(task) => format!("kill {}", name(*task)),
         Operation::KeepFiles(task) => format!("keep files of {}", name(*task)),
+        Operation::RemoveFilesWith { task, .. } => format!("remove files with {}", name(*task)),
         Operation::InheritFiles { task, from } => {
             let from: Vec<_> = from.iter().map(|task| name(*task).to_string()).collect();
             format!("pass files of {} to {}", from.join(" "), name(*task))

@@ -1,0 +1,64 @@
+//! Gives a created container a node, so that it can have files before its first start.
+//!
+//! The service is started with a label that holds its task back, and stopped again once the task has a node. That
+//! task's assignment then describes the container to the node, and the service stays there like any service with data.
+
+use std::time::Duration;
+
+use swarm_model::HELD_LABEL;
+use swarm_proto::v1;
+use tokio::time::Instant;
+
+use super::lifecycle::{PLACEMENT_TIMEOUT, edit_service};
+use crate::cluster::Cluster;
+use crate::container::{Container, ContainerState, newest_task};
+use crate::error::{Error, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Returns the ID of a task whose node has the container's files.
+pub async fn task_with_files(cluster: &Cluster, container: &Container) -> Result<String> {
+    if !container.is_standalone() || container.state() != ContainerState::Created {
+        return Ok(container.task_id().to_owned());
+    }
+    // The work continues if the client disconnects, so that the service does not stay held.
+    let placed = tokio::spawn(place(cluster.clone(), container.id().to_owned())).await;
+    placed.map_err(|error| Error::failed(error.to_string()))?
+}
+
+/// Each step depends only on the current state, so concurrent copies and a concurrent start do not interfere.
+async fn place(cluster: Cluster, id: String) -> Result<String> {
+    let deadline = Instant::now() + PLACEMENT_TIMEOUT;
+    loop {
+        let service = cluster.service(&id).await?;
+        let task = newest_task(&cluster.list_tasks(&id).await?).cloned();
+        let status = task.as_ref().and_then(|task| task.status.clone()).unwrap_or_default();
+        let mut spec = service.spec.unwrap_or_default();
+        let (is_held, is_late) = (spec.labels.contains_key(HELD_LABEL), Instant::now() >= deadline);
+        if is_held && (is_late || status.state() >= v1::TaskState::Assigned) {
+            edit_service(&cluster, &id, |spec| spec.stopped |= spec.labels.remove(HELD_LABEL).is_some())
+                .await?;
+        }
+        match task {
+            Some(task) if ContainerState::from_status(&status) != ContainerState::Created => {
+                return Ok(task.id);
+            }
+            _ if is_late => {
+                return Err(Error::failed(format!(
+                    "timed out waiting for a node for the container's files: {}{}",
+                    status.error, status.message
+                )));
+            }
+            None if spec.stopped => {
+                spec.stopped = false;
+                spec.labels.insert(HELD_LABEL.to_owned(), String::new());
+                match cluster.update_service(&id, service.meta.unwrap_or_default().version, spec).await {
+                    Err(status) if status.code() != tonic::Code::Aborted => return Err(status.into()),
+                    Ok(_) | Err(_) => {}
+                }
+            }
+            Some(_) | None => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,69 @@
+//! Writable layers that outlive their containers. A container's directory only has symlinks to such a layer, so no
+//! failure or removal of the container deletes it. The caller ensures that one container at a time uses a layer.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::PathBuf;
+
+use swarm_remove::remove_tree;
+
+use super::Runtime;
+use crate::container::Container;
+use crate::container_directory::{IDLE_MARKER, PRIVATE_MOUNTS_DIR, UPPER_DIR};
+use crate::error::StartError;
+use crate::spec::ContainerSpec;
+
+/// The name starts with a dot, so it is not a container's ID.
+const KEPT_LAYERS_DIR: &str = ".kept";
+
+impl Runtime {
+    /// Makes the next [`Self::restart`] of the container `id` use the kept layer `name`, which is created if missing.
+    pub fn use_kept_layer(&self, id: &str, name: &str) -> io::Result<()> {
+        let (directory, kept) = (self.directory(id), self.kept_directory(name));
+        DirBuilder::new().recursive(true).mode(0o700).create(directory.path())?;
+        for part in [UPPER_DIR, PRIVATE_MOUNTS_DIR] {
+            fs::create_dir_all(kept.join(part))?;
+            match symlink(kept.join(part), directory.join(part)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                linked => linked?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a container with the kept layer `name` and the mounts of `spec`, but runs no command. Its purpose is
+    /// [`Container::copy`]. The caller removes the container, also after an error.
+    pub fn start_idle(&self, spec: ContainerSpec, name: &str) -> Result<Container, StartError> {
+        self.use_kept_layer(&spec.id, name)
+            .and_then(|()| File::create(self.directory(&spec.id).join(IDLE_MARKER)))
+            .map_err(|source| StartError::Prepare {
+                id: spec.id.clone(),
+                step: "its writable layer",
+                source,
+            })?;
+        self.restart(spec)
+    }
+
+    /// Returns the path of a kept layer, which is created if missing.
+    pub fn kept_layer(&self, name: &str) -> io::Result<PathBuf> {
+        let layer = self.kept_directory(name).join(UPPER_DIR);
+        fs::create_dir_all(&layer)?;
+        Ok(layer)
+    }
+
+    /// Returns the path of a container's writable layer, or `None` if the layer was discarded.
+    #[must_use]
+    pub fn writable_layer(&self, id: &str) -> Option<PathBuf> {
+        Some(self.directory(id).join(UPPER_DIR)).filter(|layer| layer.exists())
+    }
+
+    /// Deletes a kept layer. A missing layer is not an error, and a retry after an error is safe.
+    pub fn remove_kept_layer(&self, name: &str) -> io::Result<()> {
+        remove_tree(self.kept_directory(name))
+    }
+
+    fn kept_directory(&self, name: &str) -> PathBuf {
+        self.config.root.join(KEPT_LAYERS_DIR).join(name)
+    }
+}
