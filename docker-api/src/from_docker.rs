@@ -2,20 +2,24 @@
 
 mod container_spec;
 mod mount;
+mod network;
 mod older_clients;
 mod options;
 mod run;
 mod service;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::error::{Error, Result};
+pub use network::network_request;
 pub use older_clients::keep_unknown_fields;
 pub use options::Warnings;
 pub use run::standalone_service;
 pub use service::service_spec;
+pub use volume::{ANONYMOUS_VOLUME_LABEL, apply_driver_options, volume_request};
 
 /// Converts a number to an unsigned type. An absent number becomes 0.
 fn to_unsigned<T: TryFrom<i64>>(field: &str, number: Option<i64>) -> Result<T> {

@@ -21,6 +21,7 @@ mod nodes;
 mod registry_auth;
 mod services;
 mod stats;
+mod storage;
 mod swarm;
 mod system;
 mod tasks;

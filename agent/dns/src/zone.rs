@@ -79,9 +79,14 @@ impl Zone {
         }
         let mut services: Vec<_> = table.services.iter().filter(|(id, _)| includes(id)).collect();
         services.sort_by_key(|(_, service)| &service.name);
+        // An alias that several services share leads only to those with a task, if there are any.
+        let with_tasks: BTreeSet<ServiceId> = table.endpoints.values().map(|it| it.service).collect();
+        let active = services.iter().filter(|(id, _)| with_tasks.contains(*id));
+        let active_aliases: BTreeSet<&String> = active.flat_map(|&(_, it)| &it.aliases).collect();
         for (id, service) in services {
             let tasks = || service.backends.iter().copied();
-            for name in service.aliases.iter().chain([&service.name]) {
+            let is_offered = |alias: &&String| with_tasks.contains(id) || !active_aliases.contains(*alias);
+            for name in service.aliases.iter().filter(is_offered).chain([&service.name]) {
                 match service.replica_address.or(service.address) {
                     Some(address) => zone.add_addresses(name, [address]),
                     None => zone.add_addresses(name, tasks()),

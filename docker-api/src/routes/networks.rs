@@ -1,31 +1,38 @@
 //! `/networks`.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
+use serde_json::Value;
 use swarm_proto::v1;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::reject_compose;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
-use crate::container::is_standalone;
+use crate::container::{Container, ContainerState, is_standalone};
 use crate::error::{Error, Result, none_if_not_found};
-use crate::from_docker::{is_set, reject_if_set, sorted_map, str_or_empty};
+use crate::from_docker::{self, str_or_empty};
 use crate::response::{created, empty, json};
-use crate::to_docker::{self, BRIDGE_NETWORK, HOST_NETWORK, MTU_OPTION, NONE_NETWORK};
+use crate::to_docker::{self, BRIDGE_NETWORK, HOST_NETWORK, NONE_NETWORK};
 
 /// How long to wait for the tasks of removed services to stop. `docker stack rm` removes networks right after services.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(200);
-const BUILT_IN_NETWORKS: [&str; 3] = [BRIDGE_NETWORK, HOST_NETWORK, NONE_NETWORK];
+/// Stands for the routing mesh, which needs no network here.
+const INGRESS_NETWORK: &str = "ingress";
+const BUILT_IN_NETWORKS: [&str; 4] = [BRIDGE_NETWORK, HOST_NETWORK, INGRESS_NETWORK, NONE_NETWORK];
 
 fn built_in_network(name: &str) -> docker::NetworkInspect {
     let network = v1::Network { id: name.to_owned(), name: name.to_owned(), ..Default::default() };
+    let network = to_docker::network_as_sent(&network);
+    if name == INGRESS_NETWORK {
+        return docker::NetworkInspect { ingress: Some(true), ..network };
+    }
     let driver = Some(if name == NONE_NETWORK { "null" } else { name }.to_owned());
-    docker::NetworkInspect { scope: Some("local".to_owned()), driver, ..to_docker::network(&network) }
+    docker::NetworkInspect { scope: Some("local".to_owned()), driver, ..network }
 }
 
 pub async fn list(call: ApiCall) -> Result {
@@ -45,87 +52,98 @@ pub async fn list(call: ApiCall) -> Result {
             && filters.matches_labels("label", &network.labels)
             && dangling.is_none_or(|dangling| dangling == network.services.is_empty())
     });
-    networks.extend(custom.iter().map(to_docker::network));
+    networks.extend(custom.iter().map(to_docker::network_as_sent));
+    // Services can use a network that was created as `local`, and Traefik finds their networks by the scope `swarm`.
+    let mut used_by_services = BTreeSet::new();
+    if filters.values("scope").iter().any(|scope| scope == "swarm") {
+        let services = call.cluster().list_services().await?;
+        let ids: BTreeSet<&String> =
+            services.iter().filter(|it| !is_standalone(it)).map(|it| &it.id).collect();
+        let used = custom.iter().filter(|network| network.services.iter().any(|it| ids.contains(&it.id)));
+        used_by_services.extend(used.map(|network| network.id.as_str()));
+    }
     networks.retain(|network| {
+        let id = str_or_empty(&network.id);
         name.is_match(str_or_empty(&network.name))
-            && filters.matches_prefix("id", str_or_empty(&network.id))
+            && filters.matches_prefix("id", id)
             && filters.matches_exact("driver", str_or_empty(&network.driver))
-            && filters.matches_exact("scope", str_or_empty(&network.scope))
+            && (filters.matches_exact("scope", str_or_empty(&network.scope)) || used_by_services.contains(id))
     });
     json(networks)
 }
 
+fn not_found(name: &str) -> Error {
+    Error::not_found(format!("network {name} not found"))
+}
+
 async fn get(cluster: &Cluster, name: &str) -> Result<v1::Network> {
-    Ok(cluster.networks().get(v1::GetNetworkRequest { network: name.to_owned() }).await?.into_inner())
+    let network = cluster.networks().get(v1::GetNetworkRequest { network: name.to_owned() }).await;
+    none_if_not_found(network)?.map(tonic::Response::into_inner).ok_or_else(|| not_found(name))
 }
 
 pub async fn inspect(call: ApiCall) -> Result {
-    let network = match get(call.cluster(), &call.id).await {
-        Err(error) if error.is_not_found() && BUILT_IN_NETWORKS.contains(&call.id.as_str()) => {
-            return json(built_in_network(&call.id));
-        }
-        Ok(_) if call.query_text("scope").is_some_and(|scope| scope != "swarm") => {
-            return Err(Error::not_found(format!(
-                "network {} not found: it exists only in the swarm scope",
-                call.id
-            )));
-        }
-        network => network?,
+    let found = none_if_not_found(get(call.cluster(), &call.id).await)?;
+    let mut network = match &found {
+        Some(found) => to_docker::network_as_sent(found),
+        None if BUILT_IN_NETWORKS.contains(&call.id.as_str()) => built_in_network(&call.id),
+        None => return Err(not_found(&call.id)),
     };
-    let standalone: Vec<_> =
-        call.cluster().list_services().await?.into_iter().filter(is_standalone).collect();
-    let identify = |task: &v1::network::Member| match standalone.iter().find(|it| it.id == task.service_id) {
-        Some(v1::Service { id, spec: Some(spec), .. }) => (id.clone(), spec.name.clone()),
-        _ => (task.id.clone(), format!("{}.{}", task.name, task.id)),
+    // `docker service` looks networks up in the scope `swarm`, and a service can use every network of the cluster.
+    let has_scope = |scope| scope == str_or_empty(&network.scope) || scope == "swarm" && found.is_some();
+    if !call.query_text("scope").is_none_or(has_scope) {
+        return Err(not_found(&call.id));
+    }
+    if let Some(found) = found {
+        let running = Container::list(call.cluster(), ContainerState::is_up).await?;
+        let running: BTreeMap<&str, &Container> = running.iter().map(|it| (it.task_id(), it)).collect();
+        let endpoint = |task: &v1::network::Member| {
+            let container = running.get(task.id.as_str())?;
+            Some((container.id().to_owned(), to_docker::network_endpoint(&found, task, container.name())))
+        };
+        network.containers = Some(found.tasks.iter().filter_map(endpoint).collect());
+        network.services = call.query_flag("verbose").then(|| describe_services(&found));
+    }
+    json(network)
+}
+
+/// Returns the `Services` of `docker network inspect --verbose`.
+fn describe_services(network: &v1::Network) -> HashMap<String, Value> {
+    let describe_task = |task: &v1::network::Member| {
+        serde_json::json!({
+            "Name": format!("{}.{}", task.name, task.id),
+            "EndpointID": task.id,
+            "EndpointIP": task.address,
+            "Info": {"Host": task.node_hostname},
+        })
     };
-    json(to_docker::network_details(&network, identify))
+    let describe = |service: &v1::network::Member| {
+        let tasks: Vec<_> =
+            network.tasks.iter().filter(|it| it.service_id == service.id).map(describe_task).collect();
+        (
+            service.name.clone(),
+            serde_json::json!({"VIP": service.address, "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}),
+        )
+    };
+    network.services.iter().map(describe).collect()
 }
 
 pub async fn create(call: ApiCall) -> Result {
     let body: docker::NetworkCreateRequest = call.json().await?;
-    reject_compose(body.labels.as_ref())?;
-    if BUILT_IN_NETWORKS.contains(&body.name.as_str()) {
-        return Err(Error::denied(format!("{} is a built-in network and cannot be created", body.name)));
+    let name = body.name.clone();
+    if BUILT_IN_NETWORKS.contains(&name.as_str()) {
+        return Err(Error::denied(format!("{name} is a built-in network and cannot be created")));
     }
-    let (ipam, mut options) = (body.ipam.unwrap_or_default(), sorted_map(body.options));
-    let (ipv6, ipv4): (Vec<_>, Vec<_>) =
-        ipam.config.into_iter().flatten().partition(|it| str_or_empty(&it.subnet).contains(':'));
-    reject_if_set(&[
-        (
-            "a network driver other than overlay or bridge",
-            !matches!(str_or_empty(&body.driver), "" | "overlay" | BRIDGE_NETWORK),
-        ),
-        ("an IPAM driver", !matches!(str_or_empty(&ipam.driver), "" | "default")),
-        ("more than one subnet per IP version", ipv4.len() > 1 || ipv6.len() > 1),
-        ("a network without IPv4", body.enable_ipv4 == Some(false)),
-        ("--ingress", is_set(&body.ingress)),
-        ("--config-only", is_set(&body.config_only)),
-        ("--config-from", body.config_from.is_some_and(|from| is_set(&from.network))),
-    ])?;
-    let [ipv4, ipv6] = [ipv4, ipv6].map(|mut pools| pools.pop().unwrap_or_default());
-    let mtu = options.remove(MTU_OPTION).map_or(Ok(0), |mtu| mtu.parse());
-    let request = v1::CreateNetworkRequest {
-        name: body.name,
-        labels: sorted_map(body.labels),
-        subnet: ipv4.subnet.unwrap_or_default(),
-        gateway: ipv4.gateway.unwrap_or_default(),
-        mtu: mtu.map_err(|_| Error::invalid(format!("invalid {MTU_OPTION}: must be a number")))?,
-        internal: is_set(&body.internal),
-        attachable: is_set(&body.attachable),
-        ipv6: is_set(&body.enable_ipv6),
-        ipv6_subnet: ipv6.subnet.unwrap_or_default(),
-        encrypted: options.remove("encrypted").is_some_and(|value| value != "false"),
-    };
-    let mut ignored: Vec<&str> = options.keys().map(String::as_str).collect();
-    ignored.extend(is_set(&ipv4.ip_range).then_some("--ip-range"));
-    ignored.extend(is_set(&ipv4.auxiliary_addresses).then_some("--aux-address"));
-    let warning = if ignored.is_empty() {
-        String::new()
-    } else {
-        format!("ignored unsupported options: {}", ignored.join(", "))
-    };
-    let id = call.cluster().networks().create(request).await?.into_inner().id;
-    created(docker::NetworkCreateResponse { id, warning })
+    let (request, warnings) = from_docker::network_request(body)?;
+    match call.cluster().networks().create(request).await {
+        // Clients match on this text.
+        Err(status) if status.code() == Code::AlreadyExists => {
+            Err(Error::conflict(format!("network with name {name} already exists")))
+        }
+        network => created(docker::NetworkCreateResponse {
+            id: network?.into_inner().id,
+            warning: warnings.join("; "),
+        }),
+    }
 }
 
 pub async fn remove(call: ApiCall) -> Result {
@@ -135,6 +153,9 @@ pub async fn remove(call: ApiCall) -> Result {
     {
         if status.code() == Code::NotFound && BUILT_IN_NETWORKS.contains(&call.id.as_str()) {
             return Err(Error::denied(format!("{} is a built-in network and cannot be removed", call.id)));
+        }
+        if status.code() == Code::NotFound {
+            return Err(not_found(&call.id));
         }
         let may_retry = status.code() == Code::FailedPrecondition && Instant::now() < deadline;
         if !may_retry || !get(call.cluster(), &call.id).await?.services.is_empty() {

@@ -1,16 +1,38 @@
 //! `/volumes`.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
+use tokio::time::Instant;
+use tonic::Code;
 
-use super::reject_compose;
-use crate::call::ApiCall;
+use crate::call::{ApiCall, ApiVersion};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result, none_if_not_found};
-use crate::from_docker::{is_set, reject_if_set, sorted_map, str_or_empty};
+use crate::from_docker::{self, ANONYMOUS_VOLUME_LABEL};
 use crate::response::{created, empty, json};
-use crate::sessions::random_hex_id;
 use crate::to_docker;
+
+/// How long to wait until the nodes have deleted a removed volume, so that its name can be used again.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The first version in which prune keeps named volumes unless the filter `all` is set.
+const PRUNE_ALL_VERSION: ApiVersion = ApiVersion(1, 42);
+
+/// Returns the volume if it exists. Waits for a deletion in progress, as `up` may follow `down -v` at once.
+pub async fn find_settled(cluster: &Cluster, name: &str) -> Result<Option<v1::Volume>> {
+    let deadline = Instant::now() + DELETION_TIMEOUT;
+    loop {
+        let volume = cluster.volumes().get(v1::GetVolumeRequest { name: name.to_owned() }).await;
+        let volume = none_if_not_found(volume)?.map(tonic::Response::into_inner);
+        if volume.as_ref().is_none_or(|it| !it.removed) || Instant::now() > deadline {
+            return Ok(volume.filter(|it| !it.removed));
+        }
+        tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+    }
+}
 
 async fn list_volumes(call: &ApiCall) -> Result<Vec<v1::Volume>> {
     let volumes = call.cluster().volumes().list(v1::ListVolumesRequest {}).await?.into_inner().volumes;
@@ -40,52 +62,55 @@ pub async fn inspect(call: ApiCall) -> Result {
     json(to_docker::volume(&get(&call, &call.id).await?))
 }
 
+/// As in Docker, an existing volume is returned unchanged, whatever the request's labels and options are.
 pub async fn create(call: ApiCall) -> Result {
-    let body: docker::VolumeCreateRequest = call.json().await?;
-    reject_compose(body.labels.as_ref())?;
-    reject_if_set(&[(
-        "a volume driver other than \"local\"",
-        !matches!(str_or_empty(&body.driver), "" | "local"),
-    )])?;
-    if is_set(&body.driver_opts) {
-        return Err(Error::invalid(
-            "creating a volume with driver options is not supported; set them with `--mount volume-opt=KEY=VALUE`",
-        ));
-    }
-    let name = body.name.filter(|name| !name.is_empty()).unwrap_or_else(random_hex_id);
-    if let Some(existing) = none_if_not_found(get(&call, &name).await)? {
+    let request = from_docker::volume_request(call.json().await?)?;
+    let name = request.name.clone();
+    if let Some(existing) = find_settled(call.cluster(), &name).await? {
         return created(to_docker::volume(&existing));
     }
-    let request = v1::CreateVolumeRequest {
-        name,
-        labels: sorted_map(body.labels),
-        scope: v1::VolumeScope::Single.into(),
-        warm_copies: 0,
-        directory: None,
+    let volume = match call.cluster().volumes().create(request).await {
+        Err(status) if status.code() == Code::AlreadyExists => get(&call, &name).await?,
+        volume => volume?.into_inner(),
     };
-    created(to_docker::volume(&call.cluster().volumes().create(request).await?.into_inner()))
+    created(to_docker::volume(&volume))
 }
 
 pub async fn remove(call: ApiCall) -> Result {
-    match get(&call, &call.id).await {
-        Err(error) if error.is_not_found() && call.query_flag("force") => {}
-        volume => {
-            drop(call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume?.name }).await?)
+    let v1::Volume { name, services, .. } = match get(&call, &call.id).await {
+        Err(error) if error.is_not_found() && call.query_flag("force") => {
+            return empty(StatusCode::NO_CONTENT);
         }
+        volume => volume?,
+    };
+    match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: name.clone() }).await {
+        // Clients match on this text.
+        Err(status) if status.code() == Code::FailedPrecondition && !services.is_empty() => {
+            Err(Error::conflict(format!("remove {name}: volume is in use - [{}]", services.join(", "))))
+        }
+        Err(status) => Err(status.into()),
+        Ok(_) => empty(StatusCode::NO_CONTENT),
     }
-    empty(StatusCode::NO_CONTENT)
 }
 
-/// Prunes nothing without the `all` filter: Docker then prunes only anonymous volumes, and cluster volumes are named.
+/// As in Docker, a volume with driver options is never pruned.
 pub async fn prune(call: ApiCall) -> Result {
     let filters = call.filters(&["all", "label", "label!"])?;
-    let candidates = if filters.flag("all")? == Some(true) { list_volumes(&call).await? } else { Vec::new() };
+    let includes_named = filters.flag("all")?.unwrap_or(call.version < PRUNE_ALL_VERSION);
     let (mut deleted, mut bytes) = (Vec::new(), 0);
-    for volume in candidates {
-        if volume.services.is_empty() && filters.should_prune(&volume.labels) {
-            call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await?;
-            bytes += volume.copies.iter().filter_map(|copy| copy.bytes).sum::<u64>();
-            deleted.push(volume.name);
+    for volume in list_volumes(&call).await? {
+        let is_selected = (includes_named || volume.labels.contains_key(ANONYMOUS_VOLUME_LABEL))
+            && filters.should_prune(&volume.labels);
+        if !is_selected || !volume.services.is_empty() || !volume.driver_options.is_empty() {
+            continue;
+        }
+        match call.cluster().volumes().remove(v1::RemoveVolumeRequest { name: volume.name.clone() }).await {
+            Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
+            Err(status) => return Err(status.into()),
+            Ok(_) => {
+                bytes += volume.copies.iter().filter_map(|copy| copy.bytes).sum::<u64>();
+                deleted.push(volume.name);
+            }
         }
     }
     json(docker::VolumePruneResponse {

@@ -1,13 +1,12 @@
 //! Secrets, configs, networks and volumes.
 
-use std::collections::HashMap;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
 
 use super::{format_time, non_default, object_version, to_hash_map};
+use crate::as_sent;
 
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
@@ -65,26 +64,49 @@ pub fn network(network: &v1::Network) -> docker::NetworkInspect {
     }
 }
 
-/// Converts a network together with its containers. `identify` returns a member's container ID and name.
-pub fn network_details(
+/// Converts a network for a Docker client, with the driver, scope, options and address pools that it was created with.
+pub fn network_as_sent(found: &v1::Network) -> docker::NetworkInspect {
+    // The managers choose addresses after the record is made, so it refers to a network without any.
+    let base = v1::Network { mtu: found.mtu, encrypted: found.encrypted, ..Default::default() };
+    let sent = as_sent::restored(network(&base), &found.docker_as_sent);
+    let (actual, mut ipam) = (network(found), sent.ipam.unwrap_or_default());
+    let subnet = |pool: &docker::IpamConfig| pool.subnet.as_ref()?.parse::<ipnet::IpNet>().ok();
+    let pools = ipam.config.get_or_insert_default();
+    for pool in actual.ipam.iter().flat_map(|it| it.config.iter().flatten()) {
+        match pools.iter_mut().find(|it| subnet(it) == subnet(pool)) {
+            Some(sent) => sent.gateway = pool.gateway.clone().or(sent.gateway.take()),
+            None => pools.push(pool.clone()),
+        }
+    }
+    docker::NetworkInspect {
+        driver: sent.driver,
+        scope: sent.scope,
+        options: sent.options,
+        ipam: Some(ipam),
+        config_only: Some(false),
+        config_from: Some(docker::ConfigReference { network: Some(String::new()) }),
+        containers: Some([].into()),
+        ..actual
+    }
+}
+
+/// Converts the attachment of a task, whose container has the name `name`.
+pub fn network_endpoint(
     found: &v1::Network,
-    identify: impl Fn(&v1::network::Member) -> (String, String),
-) -> docker::NetworkInspect {
+    task: &v1::network::Member,
+    name: String,
+) -> docker::EndpointResource {
     let cidr = |address: &str, subnet: &str| {
-        Some(subnet.split_once('/').map(|(_, length)| format!("{address}/{length}")).unwrap_or_default())
+        let length = subnet.split_once('/').filter(|_| !address.is_empty());
+        Some(length.map(|(_, length)| format!("{address}/{length}")).unwrap_or_default())
     };
-    let endpoint = |task: &v1::network::Member| {
-        let (id, name) = identify(task);
-        let endpoint = docker::EndpointResource {
-            name: Some(name),
-            endpoint_id: Some(task.id.clone()),
-            mac_address: None,
-            ipv4_address: cidr(&task.address, &found.subnet),
-            ipv6_address: cidr(&task.ipv6_address, &found.ipv6_subnet),
-        };
-        (id, endpoint)
-    };
-    docker::NetworkInspect { containers: Some(found.tasks.iter().map(endpoint).collect()), ..network(found) }
+    docker::EndpointResource {
+        name: Some(name),
+        endpoint_id: Some(task.id.clone()),
+        mac_address: Some(String::new()),
+        ipv4_address: cidr(&task.address, &found.subnet),
+        ipv6_address: cidr(&task.ipv6_address, &found.ipv6_subnet),
+    }
 }
 
 pub fn volume(volume: &v1::Volume) -> docker::Volume {
@@ -98,7 +120,7 @@ pub fn volume(volume: &v1::Volume) -> docker::Volume {
             v1::VolumeScope::Unspecified | v1::VolumeScope::Single => docker::VolumeScopeEnum::GLOBAL,
             v1::VolumeScope::PerNode => docker::VolumeScopeEnum::LOCAL,
         }),
-        options: HashMap::new(),
+        options: to_hash_map(&volume.driver_options),
         ..Default::default()
     }
 }

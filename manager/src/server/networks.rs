@@ -55,6 +55,7 @@ pub(super) fn network_spec(request: v1::CreateNetworkRequest) -> Result<NetworkS
         internal: request.internal,
         attachable: request.attachable,
         encrypted: request.encrypted,
+        docker_as_sent: request.docker_as_sent,
     })
 }
 
@@ -116,5 +117,6 @@ fn wire_network(NetworkView { network, services, tasks, free_addresses }: &Netwo
         free_addresses: u32::try_from(*free_addresses).unwrap_or(u32::MAX),
         ipv6_subnet: network.ipv6_subnet.to_wire(),
         encrypted: network.spec.encrypted,
+        docker_as_sent: network.spec.docker_as_sent.clone(),
     }
 }

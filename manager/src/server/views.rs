@@ -158,6 +158,7 @@ pub fn wire_volume(view: &VolumeView) -> v1::Volume {
             at: it.at.as_micros(),
         }),
         directory: volume.current_host_path().map(Into::into),
+        driver_options: volume.driver_options.clone(),
     }
 }
 

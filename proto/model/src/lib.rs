@@ -29,6 +29,7 @@ mod id;
 mod identity;
 mod image;
 pub mod legacy_text;
+mod local_volume;
 mod log_driver;
 mod log_origin;
 mod log_search;
@@ -94,6 +95,7 @@ pub use host_access::{HostAccess, is_normalized_path, is_normalized_source, spli
 pub use id::{ClusterId, FileId, Id, NetworkId, NodeId, OperatorId, ParseIdError, ServiceId, TaskId};
 pub use identity::SINGLE_REPLICA_SLOT;
 pub use image::Image;
+pub use local_volume::LocalVolume;
 pub use log_driver::{LogDriver, LogReceiver, Syslog, SyslogAddress, SyslogFormat, SyslogTls};
 pub use log_origin::LogOrigin;
 pub use log_search::LogSearch;

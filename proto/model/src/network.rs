@@ -51,6 +51,9 @@ pub struct NetworkSpec {
     /// Whether the network's traffic between nodes is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    /// How a Docker client described this network. Only the Docker API reads it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub docker_as_sent: String,
 }
 
 /// Uses `address` as the last 32 bits, so that IPv6 needs no separate allocation. The subnet must be a /96 or larger.

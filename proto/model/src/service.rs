@@ -71,6 +71,16 @@ fn is_vip(mode: &EndpointMode) -> bool {
 }
 
 impl ServiceSpec {
+    /// The label of a service that `docker run` created, and its value if the container is kept after it exits.
+    pub const KEPT_CONTAINER_LABEL: (&'static str, &'static str) = ("swarm.docker-container", "keep");
+
+    /// Whether this is a stopped container of the Docker API. As in Docker, its published ports and static addresses
+    /// are checked only when it starts, because Compose creates a replacement while the old container runs.
+    pub fn is_stopped_container(&self) -> bool {
+        let (key, value) = Self::KEPT_CONTAINER_LABEL;
+        self.stopped && self.labels.get(key).is_some_and(|it| it == value)
+    }
+
     /// Whether the service's only task has a static address, which no other task can have at the same time.
     pub fn has_static_address(&self) -> bool {
         !self.task.container.chosen_addresses.is_empty()

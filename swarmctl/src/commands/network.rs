@@ -77,6 +77,7 @@ async fn create(client: &Client, args: CreateNetworkArgs) -> Result<()> {
         encrypted,
         internal: args.internal,
         attachable: args.attachable,
+        docker_as_sent: String::new(),
     };
     println!("{}", client.networks().create(request).await?.into_inner().id);
     Ok(())

@@ -143,7 +143,7 @@ async fn create(
 ) -> Result<()> {
     let scope = if per_node { v1::VolumeScope::PerNode } else { v1::VolumeScope::Single } as i32;
     let labels = labels.into_iter().collect();
-    let request = v1::CreateVolumeRequest { name, labels, scope, warm_copies, directory: None };
+    let request = v1::CreateVolumeRequest { name, labels, scope, warm_copies, ..Default::default() };
     println!("{}", client.volumes().create(request).await?.into_inner().name);
     Ok(())
 }

@@ -1,5 +1,8 @@
 //! Parses `--mount` in Docker's syntax: `type=bind|volume|tmpfs|nfs,source=…,target=…,readonly`.
 
+use std::collections::BTreeMap;
+
+use swarm_model::LocalVolume;
 use swarm_proto::v1;
 use v1::mount::Kind;
 
@@ -19,14 +22,8 @@ struct MountFields {
     subpath: String,
     tmpfs: v1::mount::Tmpfs,
     nfs_options: Vec<String>,
-    volume: VolumeOptions,
-}
-
-/// The `volume-opt` values that select what Docker's `local` volume driver mounts.
-#[derive(Default)]
-struct VolumeOptions {
-    kind: Option<String>,
-    device: String,
+    /// The `volume-opt` values, which select what Docker's `local` volume driver mounts.
+    volume_options: BTreeMap<String, String>,
 }
 
 pub fn mount(text: &str) -> Result<v1::Mount, String> {
@@ -79,21 +76,30 @@ impl MountFields {
     }
 
     fn read_volume_option(&mut self, option: &str) -> Result<(), String> {
-        match option.split_once('=') {
-            Some(("type", kind)) => self.volume.kind = Some(kind.to_owned()),
-            Some(("device", device)) => device.clone_into(&mut self.volume.device),
-            Some(("o", options)) => self.nfs_options.push(options.to_owned()),
-            _ => return Err(format!("unknown volume-opt {option:?}; valid keys are type, device and o")),
+        let (key, value) =
+            option.split_once('=').ok_or_else(|| format!("volume-opt {option:?} must be KEY=VALUE"))?;
+        match self.volume_options.get_mut("o").filter(|_| key == "o") {
+            Some(flags) => *flags = format!("{flags},{value}"),
+            None => drop(self.volume_options.insert(key.to_owned(), value.to_owned())),
         }
         Ok(())
     }
 
-    fn into_mount(self) -> Result<v1::Mount, String> {
+    fn into_mount(mut self) -> Result<v1::Mount, String> {
+        // `nfs-opts` and `volume-opt=o` are interchangeable for an NFS mount.
+        if self.kind.as_deref() == Some("nfs") {
+            self.nfs_options.extend(self.volume_options.remove("o"));
+        } else if self.volume_options.contains_key("type") {
+            for flags in std::mem::take(&mut self.nfs_options) {
+                self.read_volume_option(&format!("o={flags}"))?;
+            }
+        }
         if self.target.is_empty() {
             return Err(": target is required".to_owned());
         }
         let is_type = |kind| self.kind.as_deref().unwrap_or("volume") == kind;
-        if !is_type("volume") && (self.no_copy || !self.subpath.is_empty() || self.volume.kind.is_some()) {
+        if !is_type("volume") && (self.no_copy || !self.subpath.is_empty() || !self.volume_options.is_empty())
+        {
             return Err(": volume-nocopy, volume-subpath and volume-opt require type=volume".to_owned());
         }
         if !is_type("bind") && self.create_source {
@@ -102,12 +108,15 @@ impl MountFields {
         if !is_type("tmpfs") && self.tmpfs != v1::mount::Tmpfs::default() {
             return Err(": tmpfs-size and tmpfs-mode require type=tmpfs".to_owned());
         }
+        let volume = LocalVolume::parse(&self.volume_options).map_err(|reason| format!(": {reason}"))?;
+        if let Some(volume) = volume.filter(|_| self.nfs_options.is_empty()) {
+            return Ok((&volume.into_mount(self.target, self.read_only, &self.subpath)).into());
+        }
         let kind = match (self.kind.as_deref().unwrap_or("volume"), self.source.is_empty()) {
-            ("volume", _) if self.volume.kind.is_some() => self.volume.into_nfs_mount(&self.nfs_options)?,
             ("nfs", false) => {
                 Kind::Nfs(v1::mount::Nfs { source: self.source, options: self.nfs_options.join(",") })
             }
-            _ if !self.nfs_options.is_empty() || !self.volume.device.is_empty() => {
+            _ if !self.nfs_options.is_empty() => {
                 return Err(": NFS options require type=nfs or volume-opt=type=nfs".to_owned());
             }
             ("bind", false) => Kind::BindSource(self.source),
@@ -132,32 +141,6 @@ impl MountFields {
     }
 }
 
-impl VolumeOptions {
-    /// Converts `type=nfs,o=addr=SERVER,…,device=:/PATH` to an NFS mount. The volume's name is ignored.
-    fn into_nfs_mount(self, options: &[String]) -> Result<Kind, String> {
-        if !matches!(self.kind.as_deref(), Some("nfs" | "nfs4")) {
-            return Err(
-                ": volume-opt=type supports only nfs and nfs4; use type=bind for a host directory".to_owned()
-            );
-        }
-        let options = options.join(",");
-        let (addresses, others): (Vec<&str>, Vec<&str>) = options
-            .split(',')
-            .filter(|option| !option.is_empty())
-            .partition(|option| option.starts_with("addr="));
-        let server = addresses.first().and_then(|address| address.strip_prefix("addr="));
-        let source = match (self.device.strip_prefix(':'), server) {
-            (Some(path), Some(server)) if server.contains(':') => format!("[{server}]:{path}"),
-            (Some(path), Some(server)) => format!("{server}:{path}"),
-            (Some(_), None) => {
-                return Err(": the NFS server address is missing; add volume-opt=o=addr=SERVER".to_owned());
-            }
-            (None, _) => self.device,
-        };
-        Ok(Kind::Nfs(v1::mount::Nfs { source, options: others.join(",") }))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,6 +150,8 @@ mod tests {
         assert!(mount("type=bind,source=/a,target=/b,readonly").is_ok_and(|mount| mount.read_only));
         assert!(mount("source=data,target=/b,ro=True").is_ok_and(|mount| mount.read_only));
         assert!(mount("source=data,target=/b").is_ok());
+        let bind = mount("target=/b,volume-opt=type=none,\"volume-opt=o=bind,ro\",volume-opt=device=/a");
+        assert_eq!(bind, mount("type=bind,source=/a,target=/b,readonly"));
         assert!(mount("target=/b,volume-nocopy").is_ok_and(|mount| mount.volume_no_copy));
         let tmpfs = mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=0770").unwrap().kind;
         let wanted = v1::mount::Tmpfs { size_bytes: 1 << 20, mode: Some(0o770) };

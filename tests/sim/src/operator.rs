@@ -274,7 +274,13 @@ impl World {
                     specs::use_shared_storage(&mut spec);
                     let (name, labels) = (format!("copied-{number}"), BTreeMap::new());
                     let warm_copies = 1 + self.operator.rng.in_range(0..2) as u32;
-                    self.send_command(CreateVolume { name, labels, scope: VolumeScope::Single, warm_copies });
+                    self.send_command(CreateVolume {
+                        name,
+                        labels,
+                        scope: VolumeScope::Single,
+                        warm_copies,
+                        driver_options: [].into(),
+                    });
                 }
             }
         }
@@ -362,6 +368,7 @@ impl World {
                     labels: BTreeMap::new(),
                     scope,
                     warm_copies: 0,
+                    driver_options: [].into(),
                 });
             }
             _ => self.send_command(RemoveVolume(volume)),

@@ -1,6 +1,7 @@
 //! Tests the Docker Engine API with unmodified clients.
 
 mod access;
+mod compose;
 mod containers;
 mod discovery;
 mod swarm_objects;

@@ -262,3 +262,15 @@ fn only_a_single_replica_gets_its_own_address_for_its_service() {
     assert_eq!(resolve(&table, 11, RecordType::AAAA), "fd00:1::a80:b");
     assert_eq!(resolve(&table, 20, RecordType::A), "10.128.0.2");
 }
+
+#[test]
+fn a_shared_alias_skips_services_without_a_task() {
+    let address = |last| Ipv4Addr::new(10, 128, 0, last);
+    let mut table = sample_table();
+    let stopped = service("stopped", &["www", "own"], Some(address(3)), [].into());
+    table.services.insert(ServiceId::from_u128(3), stopped);
+    table.services.insert(ServiceId::from_u128(2), service("db", &["www"], None, [address(20)].into()));
+    let zone = Zone::new(&Arc::new(table));
+    assert_eq!(zone.find("www"), Some(&[address(2), address(20)][..]));
+    assert_eq!(zone.find("own"), Some(&[address(3)][..]));
+}

@@ -64,6 +64,7 @@ impl Command for CreateNetwork {
             let reason = format!("{mtu} is not between {} and {}", MTU_RANGE.start(), MTU_RANGE.end());
             return Err(invalid_field("mtu", reason));
         }
+        swarm_model::check_docker_as_sent(&spec.docker_as_sent).map_err(ApiError::Invalid)?;
         admission.check_subnet(&spec)?;
         admission.check_ipv6(&spec)?;
         let (size, limit) = (admission.store.networks().len() as u64 + 1, Network::MAX_NETWORK_NUMBER.into());
@@ -259,6 +260,9 @@ impl Admission<'_> {
                      gateway {gateway})"
             );
             return Err(invalid_field("network", reason));
+        }
+        if self.store.defers_static_addresses(spec) {
+            return Ok(());
         }
         let holder = match self.store.address_conflict(network, *ipv4, current.map(|service| service.id)) {
             None => return Ok(()),

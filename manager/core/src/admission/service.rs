@@ -230,6 +230,9 @@ impl Admission<'_> {
     }
 
     fn assign_ports(&self, spec: &ServiceSpec, current: Option<&Service>) -> Result<Vec<PortSpec>, ApiError> {
+        if spec.is_stopped_container() {
+            return Ok(Vec::new());
+        }
         let ports =
             assign_ports(self.store, self.claims, &|port| self.program_on_port(port), &spec.ports, current)?;
         proxy_ports::check_nodes(self.store, self.committed_store, self.claims, spec, &ports)?;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_model::{
-    DataOwner, Mount, NodeId, NodeState, OnNodeLoss, Service, ServiceSpec, SpecError, Volume, VolumeScope,
-    check_volume_name,
+    DataOwner, LocalVolume, Mount, NodeId, NodeState, OnNodeLoss, OperatorRole, Service, ServiceSpec,
+    SpecError, Volume, VolumeScope, check_volume_name,
 };
 
 use super::{
@@ -29,6 +29,8 @@ pub struct CreateVolume {
     pub scope: VolumeScope,
     /// The number of nodes that store a copy of the volume, a few seconds old.
     pub warm_copies: u32,
+    /// See [`Volume::driver_options`].
+    pub driver_options: BTreeMap<String, String>,
 }
 
 impl Command for CreateVolume {
@@ -36,7 +38,7 @@ impl Command for CreateVolume {
 
     /// Returns an existing volume that has the same options, as Docker does.
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self { name, labels, scope, warm_copies } = self;
+        let Self { name, labels, scope, warm_copies, driver_options } = self;
         admission.require_cluster()?;
         check_volume_name(&name).map_err(|error| ApiError::Invalid(SpecError::Name(error)))?;
         let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -49,8 +51,12 @@ impl Command for CreateVolume {
             return Err(ApiError::TooLarge { subject: "the total label size in bytes", size, limit });
         }
         check_warm_copies(scope, warm_copies)?;
+        admission.check_driver_options(&driver_options)?;
         if let Some(known) = admission.store.volume(&name) {
             admission.check_not_removed(known)?;
+            if known.driver_options != driver_options {
+                return Err(name_taken_error(&name, "a volume with different driver options"));
+            }
             return if (known.scope, &known.labels, known.warm_copies) == (scope, &labels, warm_copies) {
                 Ok(AdmissionDecision::AlreadyDone(CommandSubject::Volume(name)))
             } else {
@@ -63,7 +69,7 @@ impl Command for CreateVolume {
         admission.check_volume_count(1)?;
         let new =
             admission.discover_volume(&name, scope)?.unwrap_or_else(|| Volume::new(name.clone(), scope));
-        let volume = Volume { created_at: admission.now, labels, warm_copies, ..new };
+        let volume = Volume { created_at: admission.now, labels, warm_copies, driver_options, ..new };
         Ok(AdmissionDecision::Propose(AdmittedCommand {
             actions: vec![Action::CreateVolume(Box::new(volume))],
             claims: Claims { new_volumes: vec![(name.clone(), scope)], ..Claims::default() },
@@ -291,6 +297,18 @@ impl Admission<'_> {
         Ok(())
     }
 
+    /// Driver options redirect the mounts of other operators to a host path, so only an admin may set them.
+    fn check_driver_options(&self, options: &BTreeMap<String, String>) -> Result<(), ApiError> {
+        if let Some(by) = self.caller.actor_lacking_role(OperatorRole::Admin).filter(|_| !options.is_empty())
+        {
+            return Err(ApiError::Denied(format!(
+                "you are {by}; a volume with driver options requires the admin role"
+            )));
+        }
+        LocalVolume::check_options(options)
+            .map_err(|reason| ApiError::Invalid(SpecError::Invalid { field: "driver options", reason }))
+    }
+
     /// Rejects a volume that is being removed. Its name becomes free once every node has deleted the data.
     pub(super) fn check_not_removed(&self, volume: &Volume) -> Result<(), ApiError> {
         if !volume.removed {
@@ -382,6 +400,13 @@ impl Admission<'_> {
         }
         for volume in volumes.iter().filter_map(|name| self.store.volume(name)) {
             self.check_not_removed(volume)?;
+            if !volume.driver_options.is_empty() {
+                return Err(ApiError::FailedPrecondition(format!(
+                    "volume {} has driver options, so only the Docker API can mount it by name; repeat its \
+                     options with --mount volume-opt=KEY=VALUE, or with driver_opts in a Compose file",
+                    volume.name
+                )));
+            }
         }
         self.check_warm_failover(spec)?;
         let Some(single) = self.store.single_node_volumes(spec).next() else { return Ok(()) };

@@ -430,7 +430,8 @@ structs! {
         #[since(7, "--warm-copy")] failover,
         #[since(14, "volumes backed by a host path")] host_path,
         #[since(13, "cluster restore with warm (standby) volume copies")] owner_unverified,
-        #[since(14, "the last mounts of volumes")] unmounts
+        #[since(14, "the last mounts of volumes")] unmounts,
+        #[since(14, "a volume with driver options")] driver_options
     }
     RemovedBinds { service, sources, slot_nodes }
     Unmount { service, stack, mount, at, is_service_removed, slot_nodes }
@@ -482,7 +483,8 @@ structs! {
         labels, subnet, gateway, mtu, internal, attachable,
         #[since(9, "network create --ipv6")] ipv6,
         #[since(9, "IPv6 networks")] ipv6_subnet,
-        #[since(10, "network create --opt encrypted")] encrypted
+        #[since(10, "network create --opt encrypted")] encrypted,
+        #[since(14, "")] docker_as_sent
     }
     TunnelKey { index, key }
 }

@@ -20,14 +20,18 @@ pub fn add(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
         }
         "bind" => MountKind::Bind { create: creates_source(node), source },
         "volume" if source.is_empty() => MountKind::Anonymous { no_copy },
-        "volume" => match it.shared.volumes.get(&source).cloned() {
-            Some(MountKind::Volume { name, .. }) => {
-                let subpath = volume.map_or("", |volume| volume.text_of("subpath")).to_owned();
-                MountKind::Volume { name, no_copy, subpath }
+        "volume" => {
+            let Some(shared) = it.shared.volumes.get(&source).cloned() else {
+                return Err(node.error(format!("mounts the undefined volume {source:?}")));
+            };
+            let subpath = volume.map_or("", |volume| volume.text_of("subpath"));
+            let mut mount = shared.into_mount(target, read_only, subpath);
+            if let MountKind::Volume { no_copy: own, .. } = &mut mount.kind {
+                *own = no_copy;
             }
-            Some(kind) => kind,
-            None => return Err(node.error(format!("mounts the undefined volume {source:?}"))),
-        },
+            it.container().mounts.push(mount);
+            return Ok(());
+        }
         "tmpfs" => {
             let tmpfs = node.get("tmpfs");
             let part = |key| tmpfs.and_then(|tmpfs| tmpfs.get(key));

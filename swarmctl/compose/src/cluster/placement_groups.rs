@@ -116,7 +116,7 @@ impl<'a> ColocationInputs<'a> {
         let mounts = node.get("volumes").map_or(&[][..], Node::list);
         for mount in mounts.iter().filter(|mount| !run_mounts::is_from_command_line(mount)) {
             let source = mount.text_of("source");
-            match (mount.text_of("type"), shared.volumes.get(source)) {
+            match (mount.text_of("type"), shared.volumes.get(source).map(|it| &it.kind)) {
                 ("bind", _) if mount.is_true("#local") => {
                     let entry = tree
                         .get(source)

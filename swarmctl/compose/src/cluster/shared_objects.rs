@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use swarm_model::{FileKind, MountKind, NetworkSpec};
+use swarm_model::{FileKind, LocalVolume, MountKind, NetworkSpec};
 
 use super::draft::{read_pairs, text};
 use super::key_support::{
@@ -19,7 +19,7 @@ use crate::yaml_node::{Node, Value};
 pub struct SharedObjects {
     pub project: String,
     pub networks: BTreeMap<String, String>,
-    pub volumes: BTreeMap<String, MountKind>,
+    pub volumes: BTreeMap<String, LocalVolume>,
     pub secrets: BTreeMap<String, String>,
     pub configs: BTreeMap<String, String>,
     /// Maps each `container_name` to the name of its service.
@@ -80,7 +80,7 @@ pub static FILE_RULES: &[KeyRule<File>] = &[
 #[derive(Default)]
 pub struct VolumeDraft {
     volume: Volume,
-    kind: Option<MountKind>,
+    kind: Option<LocalVolume>,
 }
 
 pub fn read(project: &Project, stack: &mut Stack) -> Result<SharedObjects, Error> {
@@ -109,7 +109,9 @@ pub fn read(project: &Project, stack: &mut Stack) -> Result<SharedObjects, Error
             .map_err(|error| error.under_key(key).under_key("volumes"))?;
         let is_stack_volume = draft.kind.is_none() && !node.is_true("external");
         let name = node.text_of("name").to_owned();
-        let kind = draft.kind.unwrap_or_else(|| MountKind::volume(name.clone()));
+        let kind = draft
+            .kind
+            .unwrap_or_else(|| LocalVolume { kind: MountKind::volume(name.clone()), read_only: false });
         shared.volumes.insert(key.clone(), kind);
         if is_stack_volume {
             stack.volumes.insert(name, draft.volume);
@@ -183,24 +185,6 @@ fn parse_pool_address<T: FromStr>(pool: &Node, key: &str, example: &str) -> Resu
 }
 
 /// Converts the `driver_opts` of the `local` driver, which are arguments of `mount`, to an NFS or bind mount.
-fn driver_mount(node: &Node) -> Result<Option<MountKind>, Error> {
-    let (device, options) = (node.text_of("device"), node.text_of("o"));
-    let mut others: Vec<&str> = options.split(',').filter(|option| !option.is_empty()).collect();
-    match node.text_of("type") {
-        "nfs" | "nfs4" => {
-            let server = others.iter().find_map(|option| option.strip_prefix("addr=")).unwrap_or_default();
-            others.retain(|option| !option.starts_with("addr="));
-            let source =
-                if device.starts_with(':') { format!("{server}{device}") } else { device.to_owned() };
-            Ok(Some(MountKind::Nfs { source, options: others.join(",") }))
-        }
-        "" | "none" if others.contains(&"bind") => {
-            Ok(Some(MountKind::Bind { source: device.to_owned(), create: false }))
-        }
-        "" if device.is_empty() => Ok(None),
-        other => {
-            let error = node.error(format!("has the unsupported mount type {other:?}"));
-            Err(error.advice("use `type: nfs`, or remove `driver_opts`"))
-        }
-    }
+fn driver_mount(node: &Node) -> Result<Option<LocalVolume>, Error> {
+    LocalVolume::parse(&read_pairs(node)).map_err(|reason| node.error(format!("is invalid: {reason}")))
 }

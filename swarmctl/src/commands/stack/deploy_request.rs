@@ -30,6 +30,7 @@ fn stack_spec(name: &str, stack: &cluster::Stack, pull: Pull) -> Result<v1::Stac
         // 0 applies only to a new volume. An existing volume keeps its number of warm copies (standby replicas).
         warm_copies: 0,
         directory: volume.host_path.as_ref().map(Into::into),
+        driver_options: [].into(),
     };
     let file = |((kind, name), file): (&(FileKind, String), &cluster::File)| {
         Ok(v1::CreateFileRequest {
@@ -101,6 +102,7 @@ fn network_request(network: &NetworkSpec) -> v1::CreateNetworkRequest {
         ipv6: network.ipv6,
         ipv6_subnet: string_or_empty(network.ipv6_subnet),
         encrypted: network.encrypted,
+        docker_as_sent: String::new(),
     }
 }
 

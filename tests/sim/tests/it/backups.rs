@@ -35,7 +35,7 @@ fn schedule_is_stored_with_its_volume_and_records_results() {
     let mut world = TestWorld::with_agents(101, 1, 1);
     let create = |name: &str, scope| {
         let (name, labels) = (name.to_owned(), BTreeMap::new());
-        CreateVolume { name, labels, scope, warm_copies: 0 }
+        CreateVolume { name, labels, scope, warm_copies: 0, driver_options: [].into() }
     };
     world.command(create("data", VolumeScope::Single)).expect("it is made");
     world.command(create("cache", VolumeScope::PerNode)).expect("it is made");

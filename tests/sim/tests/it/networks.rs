@@ -385,3 +385,27 @@ fn encryption_is_on_once_no_node_reports_cleartext_traffic() {
     world.run_for(Duration::from_secs(1));
     assert_eq!(state(&mut world), (ClusterEncryption::Starting, 3));
 }
+
+#[test]
+fn a_container_needs_its_port_and_static_address_only_when_it_starts() {
+    let mut world = TestWorld::with_agents(205, 1, 2);
+    create_network(&mut world, "app", Some("10.9.0.0/24"));
+    let container = |name: &str, stopped| {
+        let (key, value) = ServiceSpec::KEPT_CONTAINER_LABEL;
+        let labels = [(key.to_owned(), value.to_owned())].into();
+        let ports = vec![specs::port(Some(8080), swarm_model::PortMode::Ingress)];
+        let mut spec = ServiceSpec { labels, ports, stopped, ..service_on(name, 1, &["app"]) };
+        let address = StaticAddress { ipv4: Ipv4Addr::new(10, 9, 0, 77), ipv6: None };
+        spec.task.container.chosen_addresses.insert("app".to_owned(), address);
+        spec
+    };
+    world.run_service(&container("old", false), 1);
+    assert!(world.try_create(&container("other", false)).is_err());
+    assert_eq!(world.create(&container("new", true)).service.ports, []);
+    assert_eq!(world.update(container("old", true).into()).service.ports, []);
+    world.command(RemoveService("old".to_owned())).expect("the service exists");
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.update(container("new", false).into()).service.ports[0].published, Some(8080));
+    world.wait_running("new", 1);
+    assert!(world.running("new")[0].task.networks.values().eq([&Ipv4Addr::new(10, 9, 0, 77)]));
+}

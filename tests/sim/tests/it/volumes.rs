@@ -20,7 +20,13 @@ pub fn volume(world: &mut TestWorld, name: &str) -> VolumeView {
 
 pub fn create_volume(world: &mut TestWorld, name: &str, warm_copies: u32) {
     let scope = VolumeScope::Single;
-    let create = CreateVolume { name: name.to_owned(), labels: BTreeMap::new(), scope, warm_copies };
+    let create = CreateVolume {
+        name: name.to_owned(),
+        labels: BTreeMap::new(),
+        scope,
+        warm_copies,
+        driver_options: [].into(),
+    };
     world.command(create).expect("it is made");
 }
 
@@ -197,8 +203,13 @@ fn a_removed_volume_is_deleted_wherever_it_is_and_its_name_is_taken_until_then()
 fn existing_volume_keeps_its_scope_and_labels() {
     let mut world = TestWorld::with_agents(87, 1, 3);
     let labels = BTreeMap::from([("team".to_owned(), "shop".to_owned())]);
-    let make =
-        |scope| CreateVolume { name: "data".to_owned(), labels: labels.clone(), scope, warm_copies: 0 };
+    let make = |scope| CreateVolume {
+        name: "data".to_owned(),
+        labels: labels.clone(),
+        scope,
+        warm_copies: 0,
+        driver_options: [].into(),
+    };
     let created = world.command(make(VolumeScope::Single)).unwrap();
     assert_eq!(world.command(make(VolumeScope::Single)).unwrap(), created);
     let text = world.command(make(VolumeScope::PerNode)).unwrap_err().to_string();

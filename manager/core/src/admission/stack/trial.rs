@@ -300,8 +300,8 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
             let name = spec.name.clone();
             if let Some(existing) = self.store.network_by_name(&name) {
                 self.check_owner(ResourceKind::Network, &name, &existing.spec.labels)?;
-                let labels = existing.spec.labels.clone();
-                if existing.spec != (NetworkSpec { labels, ..spec.clone() }) {
+                let NetworkSpec { labels, docker_as_sent, .. } = existing.spec.clone();
+                if existing.spec != (NetworkSpec { labels, docker_as_sent, ..spec.clone() }) {
                     return Err(ApiError::FailedPrecondition(format!(
                         "network {name} already exists with different options, which cannot be \
                          changed; choose another name, or remove the stack first"
@@ -355,7 +355,8 @@ impl<'a, 'b> DeploymentBuilder<'a, 'b> {
                      deploy that revision's Compose file with swarmctl up instead"
                 )));
             } else {
-                self.admit(CreateVolume { name: name.clone(), labels, scope, warm_copies })
+                let driver_options = BTreeMap::new();
+                self.admit(CreateVolume { name: name.clone(), labels, scope, warm_copies, driver_options })
                     .map_err(|error| error.for_object(ResourceKind::Volume, &name))?;
                 self.changes.push(StackChange::new(ChangeAction::Create, ResourceKind::Volume, name.clone()));
             }

@@ -14,6 +14,8 @@ use crate::store::{Store, stack_of};
 const ADDRESS_RESERVATION_FORMAT: u32 = 13;
 /// The first state format in which a stack's network gets an automatic subnet of twice the default size.
 const DOUBLE_SUBNET_FORMAT: u32 = 14;
+/// The first state format in which a stopped container may request a static address that is in use.
+const DEFERRED_ADDRESS_FORMAT: u32 = 14;
 
 /// The size of an automatically chosen subnet, in blocks. Each network's numeric ID has one default block.
 #[derive(Clone, Copy)]
@@ -155,11 +157,18 @@ impl Store {
         Some(StoreChange::TaskUpdated(before))
     }
 
+    /// Whether the static addresses of `spec` need to be available only once it is started.
+    pub fn defers_static_addresses(&self, spec: &ServiceSpec) -> bool {
+        spec.is_stopped_container() && self.state_format() >= DEFERRED_ADDRESS_FORMAT
+    }
+
     /// Checks that the static addresses of `spec` are available to its tasks.
     pub(super) fn check_static_addresses(&self, service: ServiceId, spec: &ServiceSpec) -> Result<()> {
         for (name, chosen) in &spec.task.container.chosen_addresses {
             let network = self.network_by_name(name).ok_or(ApplyError::NotFound("network"))?;
-            if self.address_conflict(network, chosen.ipv4, Some(service)).is_some() {
+            if !self.defers_static_addresses(spec)
+                && self.address_conflict(network, chosen.ipv4, Some(service)).is_some()
+            {
                 return Err(ApplyError::AddressTaken(chosen.ipv4));
             }
         }
