@@ -23,6 +23,7 @@ mod step_scheduler;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,6 +73,11 @@ pub struct BuildRequest {
     /// The image's full names. `RUN --mount=type=cache` directories are scoped to the first name's repository.
     pub names: Vec<String>,
     pub no_cache: bool,
+    /// Commands have only a loopback interface.
+    pub without_network: bool,
+    /// Additional entries for the `/etc/hosts` of commands.
+    pub extra_hosts: Vec<(String, IpAddr)>,
+    pub shm_bytes: Option<u64>,
     /// Receives a partial image of the layers built so far, each time another one is ready.
     pub finished_layers: Option<watch::Sender<Arc<BuiltImage>>>,
 }
@@ -89,6 +95,8 @@ pub enum BuildEvent {
     Started {
         step: usize,
         total: usize,
+        /// The step's line in the Dockerfile.
+        line: u32,
         name: String,
     },
     /// The step's layer was found in the cache.
@@ -99,6 +107,7 @@ pub enum BuildEvent {
     Output {
         step: usize,
         line: String,
+        is_stderr: bool,
     },
     Done {
         step: usize,
@@ -114,7 +123,7 @@ pub enum BuildError {
     #[error("{0}")]
     Image(String),
     #[error("Dockerfile: line {line}: {step}: {reason}{}", output.iter().map(|line| format!("\n  {line}")).collect::<String>())]
-    Step { line: u32, step: String, reason: String, output: Vec<String> },
+    Step { line: u32, step: String, reason: String, output: Vec<String>, exit: Option<Box<CommandExit>> },
     #[error("the build was cancelled")]
     Cancelled,
     #[error("cannot {action}")]
@@ -123,6 +132,13 @@ pub enum BuildError {
         #[source]
         source: io::Error,
     },
+}
+
+/// A `RUN` command that exited with an error.
+#[derive(Debug)]
+pub struct CommandExit {
+    pub command: String,
+    pub code: i32,
 }
 
 impl BuildError {
@@ -287,11 +303,12 @@ struct FinishedStep {
 struct StepError {
     reason: String,
     output: VecDeque<String>,
+    exit: Option<Box<CommandExit>>,
 }
 
 impl<T: std::fmt::Display> From<T> for StepError {
     fn from(reason: T) -> Self {
-        Self { reason: reason.to_string(), output: VecDeque::new() }
+        Self { reason: reason.to_string(), output: VecDeque::new(), exit: None }
     }
 }
 

@@ -15,13 +15,16 @@ mod from_docker;
 mod go_json;
 mod image_defaults;
 pub mod inspect;
+mod node_prune;
 mod response;
 mod routes;
 mod server;
 mod sessions;
+mod stored_image;
 mod task_stream;
 pub mod to_docker;
 mod watch;
 
 pub use cluster::Cluster;
+pub use node_prune::{NodePruneError, prune_nodes};
 pub use server::Server;

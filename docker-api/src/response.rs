@@ -44,6 +44,7 @@ fn json_line(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// The body of a streamed response. Its producer is cancelled when the client disconnects.
+#[derive(Clone)]
 pub struct Output(mpsc::Sender<io::Result<Bytes>>);
 
 #[derive(Clone, Copy)]

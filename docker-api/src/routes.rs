@@ -3,14 +3,19 @@
 mod anonymous_volumes;
 mod archive;
 mod attach;
+mod build;
 mod containers;
 mod create;
 mod detach_keys;
+mod disk_usage;
 mod earlier_runs;
 mod events;
 mod exec;
 mod files;
 mod first_placement;
+mod image_layers;
+mod image_prune;
+mod image_transfers;
 mod images;
 #[cfg(test)]
 mod interface_tests;
@@ -41,14 +46,10 @@ use crate::response::json;
 
 /// The unsupported endpoints: the path, the feature, and the `swarmctl` command that replaces it.
 const NOT_IMPLEMENTED: &[(&str, &str, &str)] = &[
-    ("/build", "building images", "build"),
-    ("/build/{*rest}", "building images", "build"),
-    ("/session", "building images", "build"),
-    ("/grpc", "building images", "build"),
-    ("/commit", "committing a container", "build"),
-    ("/images/prune", "pruning images", "image prune"),
+    ("/build/cancel", build::BUILDKIT, "build"),
+    ("/session", build::BUILDKIT, "build"),
+    ("/grpc", build::BUILDKIT, "build"),
     ("/images/search", "searching a registry", "images"),
-    ("/system/df", "reporting disk usage", "system df"),
     ("/containers/{id}/attach/ws", "attaching over WebSocket", "attach"),
     ("/containers/{id}/pause", "pausing a container", "kill --signal STOP"),
     ("/containers/{id}/unpause", "pausing a container", "kill --signal CONT"),
@@ -66,15 +67,7 @@ pub fn router() -> Router {
         .route("/events", get(events::subscribe))
         .route("/auth", post(registry_auth::login))
         .route("/plugins", get(async || json([(); 0])))
-        .route("/distribution/{*name}", get(images::inspect_distribution))
-        .route("/images/json", get(images::list))
-        .route("/images/create", post(images::pull))
-        .route("/images/load", post(images::load))
-        .route("/images/get", get(images::save))
-        .route(
-            "/images/{*name}",
-            get(images::dispatch_get).post(images::dispatch_post).delete(images::remove),
-        )
+        .merge(image_routes())
         .merge(swarm_routes())
         .merge(file_routes("/secrets", FileKind::Secret))
         .merge(file_routes("/configs", FileKind::Config))
@@ -87,6 +80,24 @@ pub fn router() -> Router {
         router = router.route(path, any(reject));
     }
     router.fallback(async || Error::not_found("page not found")).method_not_allowed_fallback(wrong_method)
+}
+
+fn image_routes() -> Router {
+    Router::new()
+        .route("/build", post(build::build))
+        .route("/build/prune", post(image_prune::prune_build_cache))
+        .route("/commit", post(image_layers::commit))
+        .route("/system/df", get(disk_usage::report))
+        .route("/distribution/{*name}", get(images::inspect_distribution))
+        .route("/images/json", get(images::list))
+        .route("/images/create", post(images::create))
+        .route("/images/load", post(image_transfers::load))
+        .route("/images/get", get(image_transfers::save))
+        .route("/images/prune", post(image_prune::prune_images))
+        .route(
+            "/images/{*name}",
+            get(images::dispatch_get).post(images::dispatch_post).delete(images::remove),
+        )
 }
 
 fn swarm_routes() -> Router {

@@ -34,6 +34,7 @@ impl TaskStream {
         let (mut client, outgoing) = (cluster.task_streams(), ReceiverStream::new(outgoing));
         let response = match request {
             What::Attach(_) => client.attach(outgoing).await,
+            What::Build(_) => client.build(outgoing).await,
             What::CopyIn(_) | What::CopyOut(_) => client.copy(outgoing).await,
             What::Stats(_) => client.stats(outgoing).await,
             What::Top(_) => client.top(outgoing).await,

@@ -14,7 +14,10 @@ use bollard_stubs::models as docker;
 
 pub use crate::catalog::Catalog;
 pub use container_spec::{command_words, container_spec, file_target, health_check, health_test, mount};
-pub use image::{ImageDocument, familiar_name, image, image_reference, split_tag, tags_and_digests};
+pub use image::{
+    ImageDocument, blob_sizes, familiar_name, history_steps, image, image_reference, split_tag,
+    tags_and_digests,
+};
 pub use node::{generic_resources, node};
 pub use resources::{MTU_OPTION, config, network, network_as_sent, network_endpoint, secret, volume};
 pub use service::{Service, counted_resources, port, service, service_spec, task_spec, update_status};

@@ -3,6 +3,7 @@
 //! A name is written only after a majority of the managers have all of the image's blobs on disk. Blobs that no name or
 //! service references are garbage collected. A lock protects incoming content until it has a name.
 
+mod add_layer;
 mod backup;
 mod by_id;
 mod config;
@@ -29,10 +30,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use swarm_image::archive::KnownLayers;
 use swarm_image::{
-    ContentStore, Descriptor, Digest, ImageManifest, Platform, Progress, Reference, Registry, RegistryConfig,
-    RegistryOptions, StoreError, archive,
+    ContentStore, Credentials, Descriptor, Digest, ImageManifest, Platform, Progress, Reference, Registry,
+    RegistryConfig, RegistryOptions, StoreError, archive,
 };
-use swarm_manager_core::api::{GetImageUse, PutImage, RemoveImage};
+use swarm_manager_core::api::{ApiError, GetImageUse, ListImages, PutImage, RemoveImage};
 use swarm_model::{Image, Principal, Timestamp};
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore};
 
@@ -58,10 +59,19 @@ const MAX_BLOB_FETCHES: usize = 4;
 const MAX_CACHED_FRAME_LISTS: usize = 16;
 
 enum ImportNames {
-    /// Uses the names in the archive, and skips unnamed images.
-    FromArchive,
+    /// Uses the names in the archive, and skips unnamed images unless `keeps_untagged` is set.
+    FromArchive { keeps_untagged: bool },
     /// Uses these names instead of the archive's. The archive must contain exactly one image.
     Explicit(Vec<Reference>),
+}
+
+#[derive(Debug)]
+pub struct PullRequest {
+    pub name: String,
+    /// E.g. `linux/amd64`. Empty means this manager's platform.
+    pub platform: String,
+    /// Replaces the stored login for this pull.
+    pub login: Option<Credentials>,
 }
 
 /// A cloneable handle to this manager's image store.
@@ -133,8 +143,11 @@ impl Images {
         &self,
         by: Principal,
         source: impl Read + Send + 'static,
+        keeps_untagged: bool,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
-        let loaded = self.import(by, source, ImportNames::FromArchive, KnownLayers::default()).await;
+        let loaded = self
+            .import(by, source, ImportNames::FromArchive { keeps_untagged }, KnownLayers::default())
+            .await;
         // A name may now point to another image, or the imported content may have no name.
         self.collect_garbage();
         loaded
@@ -149,10 +162,15 @@ impl Images {
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let _gc_guard = self.0.gc_lock.read().await;
         let mut import = self.read_archive(source, known).await?;
-        if let ImportNames::Explicit(names) = names {
-            match import.images.as_mut_slice() {
-                [only] => only.names = names,
-                images => return Err(ImageError::NotSingleImage { images: images.len() }),
+        match (names, import.images.as_mut_slice()) {
+            (ImportNames::Explicit(names), [only]) => only.names = names,
+            (ImportNames::Explicit(_), images) => {
+                return Err(ImageError::NotSingleImage { images: images.len() });
+            }
+            (ImportNames::FromArchive { keeps_untagged }, images) => {
+                for image in images.iter_mut().filter(|image| keeps_untagged && image.names.is_empty()) {
+                    image.names.push(parse_reference(Image::UNTAGGED_REPOSITORY)?);
+                }
             }
         }
         let named = import.images.iter().filter(|image| !image.names.is_empty());
@@ -184,14 +202,14 @@ impl Images {
         import.map_err(|_| ImageError::Interrupted)?.map_err(ImageError::Import)
     }
 
-    /// Pulls an image from its registry, for this manager's platform.
+    /// Pulls an image from its registry.
     pub async fn pull(
         &self,
         by: Principal,
-        name: &str,
+        request: PullRequest,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
-        let pulled = self.pull_and_name(by, name, progress).await;
+        let pulled = self.pull_and_name(by, request, progress).await;
         self.collect_garbage();
         pulled
     }
@@ -199,37 +217,40 @@ impl Images {
     async fn pull_and_name(
         &self,
         by: Principal,
-        name: &str,
+        PullRequest { name, platform, login }: PullRequest,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<Arc<Image>, ImageError> {
-        let reference = parse_reference(name)?;
+        let (reference, platform) = (parse_reference(&name)?, parse_platform(&platform)?);
         let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
         let _gc_guard = self.0.gc_lock.read().await;
-        let platform = Platform::current();
-        let (registry, mut retry) = (self.registry_client().await?, TransferRetry::default());
-        let manifest = loop {
+        let manifest = self.download(&reference, &platform, login, progress).await?;
+        self.publish(by, &reference.without_digest().unwrap_or(reference), &manifest, &platform).await
+    }
+
+    /// Copies an image from its registry to this manager. The caller must protect the content from garbage collection.
+    async fn download(
+        &self,
+        reference: &Reference,
+        platform: &Platform,
+        login: Option<Credentials>,
+        progress: impl Fn(Progress) + Send + Sync,
+    ) -> Result<ImageManifest, ImageError> {
+        let (registry, mut retry) =
+            (self.registry_client_as(reference, login).await?, TransferRetry::default());
+        loop {
             let on_progress = |step| {
                 retry.record_progress();
                 progress(step);
             };
-            let pulled = registry.pull(&reference, &platform, &self.0.content, on_progress).await;
+            let pulled = registry.pull(reference, platform, &self.0.content, on_progress).await;
             match pulled {
-                Ok(manifest) => break manifest,
+                Ok(manifest) => return Ok(manifest),
                 Err(error) => match retry.next_delay(&error) {
                     Some(delay) => tokio::time::sleep(delay).await,
-                    None => return Err(ImageError::from_registry(&reference, error)),
+                    None => return Err(ImageError::from_registry(reference, error)),
                 },
             }
-        };
-        let roots = BTreeSet::from([manifest.root_descriptor().digest]);
-        self.copy_to_majority(roots.clone()).await?;
-        let total = manifest.blobs().map(|blob| blob.size).sum();
-        let stored = reference.without_digest().unwrap_or(reference);
-        let image = self
-            .name_image(by, &stored, manifest.root_descriptor(), total, &platform_of(&manifest, &platform))
-            .await?;
-        // Copies again, because another manager may have garbage collected the blobs before the image was named.
-        self.copy_to_majority(roots).await.map(|()| image)
+        }
     }
 
     /// Removes a name, or all names of an image ID, and then the unreferenced content. `force` is required if services
@@ -270,9 +291,26 @@ impl Images {
         self.store_name(by, image).await
     }
 
-    async fn store_name(&self, by: Principal, image: Image) -> Result<Arc<Image>, ImageError> {
-        let named = self.0.engine.command(by, PutImage(image)).await?;
+    /// Writes a name. An image has its placeholder name ([`Image::untagged_name`]) only while it has no other name.
+    async fn store_name(&self, by: Principal, mut image: Image) -> Result<Arc<Image>, ImageError> {
+        let placeholder = image.untagged_name();
+        let mut existing = self.0.engine.query(ListImages).await?;
+        existing.retain(|other| other.digest == image.digest);
+        if Image::untagged_id(&image.name).is_some() {
+            if let Some(same) = existing.pop() {
+                return Ok(same);
+            }
+            image.name.clone_from(&placeholder);
+        }
+        let named = self.0.engine.command(by.clone(), PutImage(image)).await?;
         self.0.name_written.notify_one();
+        if existing.iter().any(|other| other.name == placeholder) {
+            // Services that use the placeholder keep running the image, because their specs have its digest.
+            match self.0.engine.command(by, RemoveImage { name: placeholder, force: true }).await {
+                Ok(()) | Err(ApiError::NotFound { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         Ok(named)
     }
 
@@ -335,6 +373,14 @@ pub fn parse_new_name(name: &str) -> Result<Reference, ImageError> {
 
 fn parse_reference(name: &str) -> Result<Reference, ImageError> {
     name.parse().map_err(|source| ImageError::InvalidName { source })
+}
+
+/// Parses a platform. An empty text means this manager's platform.
+fn parse_platform(text: &str) -> Result<Platform, ImageError> {
+    if text.is_empty() {
+        return Ok(Platform::current());
+    }
+    text.parse::<Platform>().map_err(|error| ImageError::InvalidOption(error.to_string()))
 }
 
 fn platform_of(manifest: &ImageManifest, requested: &Platform) -> Platform {

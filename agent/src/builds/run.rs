@@ -17,12 +17,12 @@ use swarm_build::Run;
 use swarm_errors::chain;
 use swarm_model::ContainerSpec as TaskContainer;
 use swarm_network::NodeNetwork;
-use swarm_runtime::logs::ReadOptions;
+use swarm_runtime::logs::{ReadOptions, Stream};
 use swarm_runtime::{Container, ContainerSpec, EtcFiles, Exit, Network, Outcome, Resources, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use super::step_cache::ScratchDir;
-use super::{Build, BuildEvent, ERROR_TAIL_LINES, StepError, StepResults};
+use super::{Build, BuildEvent, CommandExit, ERROR_TAIL_LINES, StepError, StepResults};
 use crate::container::resolv_conf;
 use mounts::{RunMounts, remove_mount_points};
 
@@ -109,7 +109,7 @@ impl Build {
 
         let cleanup = self.new_container_guard();
         let id = cleanup.id.clone();
-        let netns = match run.without_network {
+        let netns = match run.without_network || self.request.without_network {
             true => swarm_network::loopback_only_netns().map_err(|error| chain(&error))?,
             false => self.network.attach_outbound(&id).map_err(|error| chain(&error))?,
         };
@@ -128,14 +128,13 @@ impl Build {
                 ..Resources::default()
             },
             oom_score_adj: OOM_SCORE,
+            shm_bytes: self.request.shm_bytes,
             // Allows setuid, as Docker does. Many Dockerfiles use `sudo`, and a Dockerfile could use `USER root`
             // anyway.
             new_privileges: true,
             init: true,
             etc_files: EtcFiles {
-                hosts: Some(format!(
-                    "127.0.0.1\tlocalhost {HOSTNAME}\n::1\tlocalhost ip6-localhost ip6-loopback\n"
-                )),
+                hosts: Some(self.hosts_file()),
                 resolv_conf: Some(resolv_conf(&TaskContainer::default())),
                 hostname: None,
             },
@@ -145,7 +144,7 @@ impl Build {
             swarm_runtime::StartError::Failed { failure, .. } => failure.to_string(),
             error => chain(&error),
         })?;
-        self.wait_for_command(step, &container)?;
+        self.wait_for_command(step, run, &container)?;
         drop((caches, sockets));
         let files = step_directory.join("files");
         self.runtime.move_layer(&id, &files)?;
@@ -154,8 +153,14 @@ impl Build {
         Ok(files)
     }
 
+    fn hosts_file(&self) -> String {
+        let usual = format!("127.0.0.1\tlocalhost {HOSTNAME}\n::1\tlocalhost ip6-localhost ip6-loopback\n");
+        let extra = self.request.extra_hosts.iter().map(|(name, address)| format!("{address}\t{name}\n"));
+        std::iter::once(usual).chain(extra).collect()
+    }
+
     /// Waits for the command to exit, and forwards its output.
-    fn wait_for_command(&self, step: usize, container: &Container) -> Result<(), StepError> {
+    fn wait_for_command(&self, step: usize, run: &Run, container: &Container) -> Result<(), StepError> {
         let mut last_lines = VecDeque::new();
         // Forwarding output may block on the client, so a separate thread enforces the time and disk limits.
         let stopped = CancellationToken::new();
@@ -171,6 +176,7 @@ impl Build {
             return Err(StepError { output: last_lines, ..failed });
         }
         forwarded?;
+        let mut exit = None;
         let reason = match container.exit_status().map_err(|error| chain(&error))? {
             Some(Outcome::Exited(Exit { code: 0, .. })) => return Ok(()),
             Some(Outcome::Exited(Exit { oom: true, .. })) => {
@@ -178,10 +184,13 @@ impl Build {
                  this node)"
                     .to_owned()
             }
-            Some(Outcome::Exited(Exit { code, .. })) => format!("failed with exit code {code}"),
+            Some(Outcome::Exited(Exit { code, .. })) => {
+                exit = Some(Box::new(CommandExit { command: self.mask_secrets(run.args.join(" ")), code }));
+                format!("failed with exit code {code}")
+            }
             Some(Outcome::Lost) | None => "the build container was killed by another process".to_owned(),
         };
-        Err(StepError { reason, output: last_lines })
+        Err(StepError { reason, output: last_lines, exit })
     }
 
     /// Stops a command that times out or is about to fill the disk.
@@ -216,13 +225,14 @@ impl Build {
         stopped: &CancellationToken,
     ) -> Result<(), StepError> {
         let mut reader = self.runtime.log_reader(container.id(), ReadOptions::default());
-        let mut forward = |line: String| -> Result<(), StepError> {
+        let mut forward = |line: String, is_stderr: bool| -> Result<(), StepError> {
             let line = self.mask_secrets(line);
             if last_lines.len() == ERROR_TAIL_LINES {
                 last_lines.pop_front();
             }
             last_lines.push_back(line.clone());
-            let sent = self.send_or_drop_event(BuildEvent::Output { step, line }, || stopped.is_cancelled());
+            let sent = self
+                .send_or_drop_event(BuildEvent::Output { step, line, is_stderr }, || stopped.is_cancelled());
             Ok(sent.map_err(|error| error.to_string())?)
         };
         // The unfinished line of each stream.
@@ -233,8 +243,9 @@ impl Build {
             let entries = reader.read_batch().map_err(|error| chain(&error))?;
             if entries.is_empty() {
                 if is_last {
-                    let mut unterminated = partial_lines.into_iter().filter(|line| !line.is_empty());
-                    return unterminated.try_for_each(forward);
+                    let mut unterminated =
+                        partial_lines.into_iter().zip([false, true]).filter(|(line, _)| !line.is_empty());
+                    return unterminated.try_for_each(|(line, is_stderr)| forward(line, is_stderr));
                 }
                 is_last = poll_exit(container)?;
             }
@@ -244,7 +255,7 @@ impl Build {
                     line.push_str(&String::from_utf8_lossy(&entry.bytes));
                 }
                 if !entry.partial {
-                    forward(std::mem::take(line))?;
+                    forward(std::mem::take(line), matches!(entry.stream, Stream::Stderr))?;
                 }
             }
         }

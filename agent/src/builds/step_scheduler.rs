@@ -75,7 +75,12 @@ impl Build {
     ) -> Result<(), BuildError> {
         let (step, number) = (&plan.steps[index], index + 1);
         let total = plan.steps.len();
-        self.send_event(BuildEvent::Started { step: number, total, name: step.name.clone() })?;
+        self.send_event(BuildEvent::Started {
+            step: number,
+            total,
+            line: step.line,
+            name: step.name.clone(),
+        })?;
         // The scheduler waits for this step's result, so a panic must become an error.
         let finished = catch_unwind(AssertUnwindSafe(|| self.run_step(number, step, results)));
         // After a cancellation, report the cancellation instead of the error that it caused.
@@ -83,11 +88,12 @@ impl Build {
         let finished = finished.unwrap_or_else(|_| {
             Err("internal error: the build step crashed; see the swarmd log on the build node".into())
         });
-        let finished = finished.map_err(|StepError { reason, output }| BuildError::Step {
+        let finished = finished.map_err(|StepError { reason, output, exit }| BuildError::Step {
             line: step.line,
             step: step.name.clone(),
             reason,
             output: output.into(),
+            exit,
         })?;
         self.send_event(BuildEvent::Done { step: number })?;
         results.0[index].get_or_init(|| finished);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -184,14 +185,15 @@ async fn wait_for_disconnect(inbound: &mut Streaming<wire::ToTask>) {
 }
 
 fn build_failure(line: u32, reason: String) -> wire::BuildFailure {
-    wire::BuildFailure { line, reason, output: Vec::new() }
+    wire::BuildFailure { line, reason, ..Default::default() }
 }
 
 fn to_wire_failure(error: BuildError) -> wire::BuildFailure {
     match error {
         BuildError::Dockerfile(swarm_build::Error { line, reason }) => build_failure(line, reason),
-        BuildError::Step { line, step, reason, output } => {
-            wire::BuildFailure { line, reason: format!("{step}: {reason}"), output }
+        BuildError::Step { line, step, reason, output, exit } => {
+            let (command, exit_code) = exit.map(|exit| (exit.command, exit.code)).unwrap_or_default();
+            wire::BuildFailure { line, reason: format!("{step}: {reason}"), output, exit_code, command }
         }
         error @ (BuildError::Image(_) | BuildError::Cancelled | BuildError::Node { .. }) => {
             build_failure(0, chain(&error))
@@ -216,6 +218,9 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         tells_finished_layers: _,
         ssh_agents: _,
         is_for_deployment: _,
+        without_network,
+        extra_hosts,
+        shm_bytes,
     } = params;
     let normalize = |name: &String| name.parse::<Reference>().map(|name| name.to_string());
     let names = names.iter().map(normalize).collect::<Result<_, _>>().map_err(|error| chain(&error))?;
@@ -244,8 +249,19 @@ fn convert_request(params: wire::BuildImage, files: &Path) -> Result<BuildReques
         ssh_agents: None,
         names,
         no_cache,
+        without_network,
+        extra_hosts: extra_hosts.into_iter().map(parse_extra_host).collect::<Result<_, _>>()?,
+        shm_bytes: Some(shm_bytes).filter(|bytes| *bytes > 0),
         finished_layers: None,
     })
+}
+
+fn parse_extra_host((name, address): (String, String)) -> Result<(String, IpAddr), String> {
+    let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
+    match address.parse() {
+        Ok(address) if is_name => Ok((name, address)),
+        _ => Err(format!("invalid extra host {name:?} with address {address:?}: must be NAME:IP")),
+    }
 }
 
 impl ManagerClient {
@@ -389,13 +405,15 @@ fn to_wire_event(event: BuildEvent) -> News {
         BuildEvent::PullingImage { name, progress } => {
             News::Work(wire::BuildWork { what: format!("fetching image {name}"), progress })
         }
-        BuildEvent::Started { step, total: _, name } => {
-            News::Begun(wire::BuildStep { number: number(step), name })
+        BuildEvent::Started { step, total: _, line, name } => {
+            News::Begun(wire::BuildStep { number: number(step), name, line })
         }
         BuildEvent::Cached { step } => {
             News::Ended(wire::BuildStepEnded { number: number(step), cached: true })
         }
-        BuildEvent::Output { step, line } => News::Output(wire::BuildOutput { number: number(step), line }),
+        BuildEvent::Output { step, line, is_stderr } => {
+            News::Output(wire::BuildOutput { number: number(step), line, is_stderr })
+        }
         BuildEvent::Done { step } => {
             News::Ended(wire::BuildStepEnded { number: number(step), cached: false })
         }

@@ -189,7 +189,7 @@ fn a_plain_dockerfile_builds_and_a_rebuild_is_fully_cached() {
         assert_eq!(built.image.layers.len(), 4);
         assert_eq!(built.image.config.cmd, ["cat", "greeting"]);
         assert_eq!(built.image.config.working_dir, "/app/data");
-        let output = BuildEvent::Output { step: 3, line: "text".to_owned() };
+        let output = BuildEvent::Output { step: 3, line: "text".to_owned(), is_stderr: false };
         assert!(built.events.contains(&output), "{:?}", built.events);
         assert_eq!(built.cached_steps(), 0);
 
@@ -392,7 +392,9 @@ fn a_cancelled_build_kills_its_command_and_cleans_up() {
         let cancel = CancellationToken::new();
         let request = builder.request("FROM busybox\nRUN echo up && sleep 1000\n");
         let build = tokio::spawn(builder.host.executor().build(request, events, cancel.clone()));
-        while received.recv().await.unwrap() != (BuildEvent::Output { step: 1, line: "up".to_owned() }) {}
+        while received.recv().await.unwrap()
+            != (BuildEvent::Output { step: 1, line: "up".to_owned(), is_stderr: false })
+        {}
         cancel.cancel();
         let ended = tokio::time::timeout(Duration::from_secs(60), build).await.unwrap().unwrap();
         assert!(matches!(ended, Err(BuildError::Cancelled)), "{ended:?}");

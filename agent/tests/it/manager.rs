@@ -288,6 +288,7 @@ impl Images for Service {
 
     unimplemented_calls! {
         load(Streaming<wire::LoadImageRequest>) -> wire::LoadImageResponse;
+        add_layer(Streaming<wire::AddLayerRequest>) -> wire::Image;
         pull(wire::PullImageRequest) -> Self::PullStream;
         list(wire::ListImagesRequest) -> wire::ListImagesResponse;
         remove(wire::RemoveImageRequest) -> wire::RemoveImageResponse;

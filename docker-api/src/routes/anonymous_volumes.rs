@@ -16,6 +16,7 @@ pub async fn assign_names(cluster: &Cluster, id: &str, spec: &mut v1::ServiceSpe
     let request = v1::ResolveImageRequest {
         name: container.image.get_or_insert_default().name.clone(),
         with_volumes: true,
+        login: None,
     };
     for path in cluster.images().resolve(request).await?.into_inner().volumes {
         let target = path.trim_end_matches('/').to_owned();

@@ -1,100 +1,98 @@
 //! `/images`, which is the cluster's image store, and `/distribution`.
 
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
-use serde::Serialize;
+use serde_json::{Value, json};
 use swarm_proto::v1;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 
-use crate::call::ApiCall;
+use super::image_transfers::{self, tagged_name};
+use super::{image_layers, registry_auth};
+use crate::call::{ApiCall, ApiVersion};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, none_if_not_found};
-use crate::from_docker::{sorted_map, str_or_empty};
-use crate::response::{JSON_CONTENT_TYPE, TAR_CONTENT_TYPE, empty, json, stream};
-use crate::to_docker::{self, ImageDocument, familiar_name, split_tag, to_seconds, to_signed};
+use crate::response::{empty, json};
+use crate::stored_image::{StoredImage, is_untagged, no_such_image};
+use crate::to_docker::{self, ImageDocument, familiar_name, split_tag};
 
-/// The largest chunk of an image upload that the managers accept in one gRPC message.
-const MAX_CHUNK_BYTES: usize = 1 << 20;
-
-/// A progress message with `stream` and `error`, which Docker's API types lack but older clients need.
-#[derive(Default, Serialize)]
-struct ProgressLine {
-    #[serde(flatten)]
-    info: docker::CreateImageInfo,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stream: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
+/// `all` changes nothing, because the store has no intermediate images.
 pub async fn list(call: ApiCall) -> Result {
-    let filters = call.filters(&["reference", "label", "dangling"])?;
+    let filters = call.filters(&["reference", "label", "dangling", "before", "since", "until"])?;
     let (reference, dangling) = (filters.glob_filter("reference")?, filters.flag("dangling")?);
-    let mut by_digest: BTreeMap<String, Vec<v1::Image>> = BTreeMap::new();
-    // No image is dangling, because every stored image has a name.
-    for image in call.cluster().list_images().await?.into_iter().filter(|_| dangling != Some(true)) {
+    let (cluster, until, old_filter) = (call.cluster(), filters.until_micros()?, call.query_text("filter"));
+    let is_wanted = |image: &v1::Image| {
         let name = familiar_name(&image.name);
-        let matches =
-            |name| reference.is_match(name) && call.query_text("filter").is_none_or(|wanted| wanted == name);
-        if matches(name) || matches(split_tag(name).0) {
-            by_digest.entry(image.digest.clone()).or_default().push(image);
+        let matches = |name| reference.is_match(name) && old_filter.is_none_or(|wanted| wanted == name);
+        match is_untagged(image) {
+            true => dangling != Some(false) && !filters.has("reference") && old_filter.is_none(),
+            false => dangling != Some(true) && (matches(name) || matches(split_tag(name).0)),
+        }
+    };
+    let mut images = StoredImage::list(cluster, is_wanted).await?;
+    images.retain(|image| image.created_micros() < until && filters.matches_labels("label", &image.labels()));
+    for (key, order) in [("before", Ordering::Less), ("since", Ordering::Greater)] {
+        for other in filters.values(key) {
+            let created = StoredImage::find(cluster, other).await?.created_micros();
+            images.retain(|image| image.created_micros().cmp(&created) == order);
         }
     }
-    let mut summaries = Vec::new();
-    for (id, names) in by_digest {
-        // An image whose content is damaged is still listed.
-        let details = inspect(call.cluster(), &id).await.unwrap_or_default();
-        let labels = details.config.and_then(|config| config.labels);
-        let created = str_or_empty(&details.created).parse().map(jiff::Timestamp::as_second);
-        let (repo_tags, repo_digests) = to_docker::tags_and_digests(&names);
-        if filters.matches_labels("label", &sorted_map(labels.clone())) {
-            summaries.push(docker::ImageSummary {
-                id,
-                repo_tags,
-                repo_digests,
-                created: created.unwrap_or_else(|_| to_seconds(names[0].meta.unwrap_or_default().created_at)),
-                size: to_signed(names[0].total_bytes),
-                labels: labels.unwrap_or_default(),
-                // Docker's value for "not calculated".
-                shared_size: -1,
-                containers: -1,
-                ..Default::default()
-            });
-        }
+    let mut summaries: Vec<_> = images.iter().map(StoredImage::summary).collect();
+    for summary in
+        summaries.iter_mut().filter(|it| it.repo_digests.is_empty() && call.version < ApiVersion(1, 43))
+    {
+        summary.repo_tags.push("<none>:<none>".to_owned());
+        summary.repo_digests.push("<none>@<none>".to_owned());
     }
-    summaries.sort_by_key(|image| std::cmp::Reverse(image.created));
     json(summaries)
 }
 
-async fn inspect(cluster: &Cluster, name: &str) -> Result<docker::ImageInspect> {
-    let found = match cluster.images().inspect(v1::InspectImageRequest { name: name.to_owned() }).await {
-        // An invalid image name counts as not found, because `docker inspect` tries any object name as an image.
-        Err(status) if status.code() == tonic::Code::InvalidArgument => None,
-        found => none_if_not_found(found)?,
-    };
-    let found = found.ok_or_else(|| no_such_image(name))?.into_inner();
-    let mut document = ImageDocument::parse(&found.config)
+async fn inspect(cluster: &Cluster, name: &str) -> Result {
+    let image = StoredImage::find(cluster, name).await?;
+    let mut document = ImageDocument::parse(image.config.to_string().as_bytes())
         .map_err(|error| Error::failed(format!("the configuration of image {name} is invalid: {error}")))?;
     for env in document.config.iter_mut().filter_map(|config| config.env.as_mut()) {
         cluster.redact_env(env);
     }
-    Ok(to_docker::image(&found.images, document))
+    let mut details = json!(to_docker::image(&image.names, document));
+    // Clients index these fields, which newer API versions have removed or omit when they are empty.
+    for key in ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "Volumes"] {
+        details["Config"][key] = details["Config"][key].take();
+    }
+    let text = |value: &Value| Value::from(value.as_str().unwrap_or_default());
+    for key in ["User", "WorkingDir"] {
+        details["Config"][key] = text(&details["Config"][key]);
+    }
+    for (key, source) in [
+        ("Author", "author"),
+        ("Comment", "comment"),
+        ("Container", "container"),
+        ("DockerVersion", "docker_version"),
+        ("Parent", "parent"),
+    ] {
+        details[key] = text(&image.config[source]);
+    }
+    let container = &image.config["container_config"];
+    details["ContainerConfig"] = json!({ "Image": text(&container["Image"]) });
+    details["VirtualSize"] = details["Size"].clone();
+    json(details)
 }
 
-/// Returns Docker's error for a missing image. Clients match on its exact text.
-fn no_such_image(name: &str) -> Error {
-    Error::not_found(format!("No such image: {name}"))
+async fn history(cluster: &Cluster, name: &str) -> Result {
+    let mut items = StoredImage::find(cluster, name).await?.history();
+    // The instructions contain the values of `ENV` and `ARG`, so restricted callers get only the first word.
+    for item in items.iter_mut().filter(|_| cluster.is_restricted) {
+        item.created_by.truncate(item.created_by.find([' ', '=']).unwrap_or(item.created_by.len()));
+    }
+    json(items)
 }
 
 /// Dispatches a GET request by the last path segment. The router cannot, because image names may contain slashes.
 pub async fn dispatch_get(call: ApiCall) -> Result {
     match call.id.rsplit_once('/') {
-        Some((name, "json")) => json(inspect(call.cluster(), name).await?),
-        Some((name, "get")) => stream_archive(call.cluster(), vec![name.to_owned()]).await,
-        Some((_, "history")) => Err(Error::not_implemented("image history", "image history")),
+        Some((name, "json")) => inspect(call.cluster(), name).await,
+        Some((name, "get")) => image_transfers::stream_archive(call.cluster(), vec![name.to_owned()]).await,
+        Some((name, "history")) => history(call.cluster(), name).await,
         _ => Err(Error::not_found("page not found")),
     }
 }
@@ -110,121 +108,51 @@ pub async fn dispatch_post(call: ApiCall) -> Result {
                 .ok_or_else(|| no_such_image(name))?;
             empty(StatusCode::CREATED)
         }
-        Some((_, "push")) => Err(Error::not_implemented("pushing images", "image push")),
+        Some((name, "push")) => image_transfers::push(&call, name).await,
         _ => Err(Error::not_found("page not found")),
     }
 }
 
-/// Applies the `tag` parameter, which holds a tag or a digest, to an image name.
-fn tagged_name(call: &ApiCall, name: &str) -> String {
-    let repository = split_tag(name.split('@').next().unwrap_or(name)).0;
-    match call.query_text("tag") {
-        Some(digest) if digest.contains(':') => format!("{repository}@{digest}"),
-        Some(tag) => format!("{repository}:{tag}"),
-        None => name.to_owned(),
+pub async fn create(call: ApiCall) -> Result {
+    match call.query_text("fromSrc") {
+        Some(_) => image_layers::import(call).await,
+        None => image_transfers::pull(call).await,
     }
 }
 
+/// `noprune` changes nothing, because the store has no intermediate images.
 pub async fn remove(call: ApiCall) -> Result {
-    let request = v1::RemoveImageRequest { name: call.id.clone(), force: call.query_flag("force") };
-    none_if_not_found(call.cluster().images().remove(request).await)?
-        .ok_or_else(|| no_such_image(&call.id))?;
-    json([docker::ImageDeleteResponseItem { untagged: Some(call.id), deleted: None }])
-}
-
-pub async fn save(call: ApiCall) -> Result {
-    stream_archive(call.cluster(), call.query_values("names").map(str::to_owned).collect()).await
-}
-
-async fn stream_archive(cluster: &Cluster, names: Vec<String>) -> Result {
-    let mut chunks = cluster.images().save(v1::SaveImagesRequest { names }).await?.into_inner();
-    let mut next = chunks.message().await?;
-    stream(TAR_CONTENT_TYPE, |output| async move {
-        while let Some(chunk) = next {
-            output.send_bytes(chunk.data).await;
-            next = chunks.message().await?;
+    let (cluster, force) = (call.cluster(), call.query_flag("force"));
+    // The lookup fails for an image with damaged content, which must still be removable.
+    let image = StoredImage::find(cluster, &call.id).await.ok();
+    if let Some(image) = image.as_ref().filter(|image| !force && image.names.len() == 1) {
+        // The managers only check for services that use the removed name, but the last name takes the image with it.
+        let mut specs = cluster.list_services().await?.into_iter().filter_map(|service| service.spec);
+        if let Some(user) = specs.find(|spec| spec.task.as_ref().is_some_and(|task| image.is_used_by(task))) {
+            return Err(Error::conflict(format!(
+                "conflict: unable to delete {} (must be forced) - image is being used by {}",
+                call.id, user.name
+            )));
         }
-        Ok(())
-    })
-}
-
-pub async fn pull(call: ApiCall) -> Result {
-    if call.query_text("fromSrc").is_some() {
-        return Err(Error::not_implemented("importing a root file system", "build"));
     }
-    let name = tagged_name(&call, call.required_query("fromImage")?);
-    let mut steps =
-        call.cluster().images().pull(v1::PullImageRequest { name: name.clone() }).await?.into_inner();
-    // Delay the response until the download starts: clients expect a missing image or bad login as an HTTP error.
-    let mut next = steps.message().await?;
-    while next.as_ref().is_some_and(|step| step.total_bytes == 0 && step.image.is_none()) {
-        next = steps.message().await?;
-    }
-    stream(JSON_CONTENT_TYPE, |output| async move {
-        let status = |text: String| docker::CreateImageInfo { status: Some(text), ..Default::default() };
-        let (name, mut next) = (familiar_name(&name), Ok(next));
-        let message = loop {
-            match next {
-                Ok(Some(v1::PullImageProgress { image: Some(image), .. })) => {
-                    output.send_json(status(format!("Digest: {}", image.digest))).await;
-                    output.send_json(status(format!("Status: Downloaded newer image for {name}"))).await;
-                    return Ok(());
-                }
-                Ok(Some(step)) => {
-                    let detail = docker::ProgressDetail {
-                        current: Some(to_signed(step.done_bytes)),
-                        total: Some(to_signed(step.total_bytes)),
-                    };
-                    let (id, progress_detail) = (Some(name.to_owned()), Some(detail));
-                    let info =
-                        docker::CreateImageInfo { id, progress_detail, ..status("Downloading".to_owned()) };
-                    output.send_json(info).await;
-                }
-                Ok(None) => break "the manager closed the connection during the pull".to_owned(),
-                Err(Error { message, .. }) => break message,
-            }
-            next = steps.message().await.map_err(Error::from);
-        };
-        let error_detail = Some(docker::ErrorDetail { code: None, message: Some(message.clone()) });
-        let info = docker::CreateImageInfo { error_detail, ..Default::default() };
-        output.send_json(ProgressLine { info, error: Some(message), stream: None }).await;
-        Ok(())
-    })
-}
-
-pub async fn load(call: ApiCall) -> Result {
-    let (sender, chunks) = mpsc::channel(1);
-    let mut images = call.cluster().images();
-    let upload = async move {
-        while let Some(mut data) = call.next_chunk().await? {
-            while !data.is_empty() {
-                // Sending fails if the manager has already read all the data that it needs.
-                let _ = sender
-                    .send(v1::LoadImageRequest { chunk: data.split_to(data.len().min(MAX_CHUNK_BYTES)) })
-                    .await;
-            }
-        }
-        Ok::<_, Error>(())
+    let request = v1::RemoveImageRequest { name: call.id.clone(), force };
+    none_if_not_found(cluster.images().remove(request).await)?.ok_or_else(|| no_such_image(&call.id))?;
+    let Some(image) = image else {
+        return json([docker::ImageDeleteResponseItem { untagged: Some(call.id.clone()), deleted: None }]);
     };
-    let ((), loaded) =
-        tokio::try_join!(upload, async { Ok(images.load(ReceiverStream::new(chunks)).await?) })?;
-    stream(JSON_CONTENT_TYPE, |output| async move {
-        for image in loaded.into_inner().images {
-            let stream = Some(format!("Loaded image: {}\n", familiar_name(&image.name)));
-            output.send_json(ProgressLine { stream, ..Default::default() }).await;
-        }
-        Ok(())
-    })
+    let remaining = cluster.list_images().await?;
+    json(
+        image.removal_report(|name| {
+            !remaining.iter().any(|it| it.name == name.name && it.digest == name.digest)
+        }),
+    )
 }
 
 pub async fn inspect_distribution(call: ApiCall) -> Result {
     let name = call.id.strip_suffix("/json").ok_or_else(|| Error::not_found("page not found"))?.to_owned();
-    let resolved = call
-        .cluster()
-        .images()
-        .resolve(v1::ResolveImageRequest { name, with_volumes: false })
-        .await?
-        .into_inner();
+    let request =
+        v1::ResolveImageRequest { name, login: registry_auth::request_login(&call), ..Default::default() };
+    let resolved = call.cluster().images().resolve(request).await?.into_inner();
     let platform = |it: v1::Platform| docker::OciPlatform {
         architecture: Some(it.arch),
         os: Some(it.os),

@@ -46,7 +46,7 @@ async fn unknown_and_unsupported_routes_do_not_count_as_served() {
         ("HEAD", "/missing"),
         ("GET", "/images/{name}/missing"),
         ("PUT", "/version"),
-        ("POST", "/commit"),
+        ("POST", "/session"),
     ] {
         assert!(!is_served(method, path).await, "{method} {path}");
     }

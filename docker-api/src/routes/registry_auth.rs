@@ -1,8 +1,13 @@
 //! Registry credentials. Docker clients send them with each request, and the cluster stores one login per registry.
+//!
+//! Only `docker login` and `--with-registry-auth` store credentials. Other requests use them once.
+
+use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bollard_stubs::models as docker;
+use serde::de::DeserializeOwned;
 use swarm_proto::v1;
 use swarm_proto::v1::update_registry_request::Credentials;
 
@@ -48,9 +53,41 @@ pub async fn store_from_header(call: &ApiCall) -> Result<Option<String>> {
     })
 }
 
-/// Parses the `X-Registry-Auth` header. Like Docker, it ignores a malformed header.
+/// Returns the login that the client sent for this request. Without one, the cluster's login applies.
+pub fn request_login(call: &ApiCall) -> Option<v1::RegistryLogin> {
+    to_login(parse_auth_header(call)?)
+}
+
+/// Returns the logins that the client sent for the base images of a build, by registry.
+pub fn build_logins(call: &ApiCall) -> BTreeMap<String, v1::RegistryLogin> {
+    let sent: BTreeMap<String, docker::AuthConfig> =
+        parse_header(call, "x-registry-config").unwrap_or_default();
+    let login = |(address, auth): (String, _)| Some((registry_host(&address).to_owned(), to_login(auth)?));
+    sent.into_iter().filter_map(login).collect()
+}
+
+/// Returns the registry of an image name.
+pub fn registry_of(image: &str) -> &str {
+    match image.split_once('/') {
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => registry_host(host),
+        _ => registry_host(""),
+    }
+}
+
+fn to_login(auth: docker::AuthConfig) -> Option<v1::RegistryLogin> {
+    let docker::AuthConfig { username, password, serveraddress: _ } = auth;
+    // Like Docker, send the login to the image's registry regardless of `serveraddress`.
+    let (username, password) = (username.filter(|it| !it.is_empty())?, password.filter(|it| !it.is_empty())?);
+    Some(v1::RegistryLogin { username, password })
+}
+
 fn parse_auth_header(call: &ApiCall) -> Option<docker::AuthConfig> {
-    let encoded = call.headers.get("x-registry-auth")?.to_str().ok()?.trim_end_matches('=');
+    parse_header(call, "x-registry-auth")
+}
+
+/// Parses a header with JSON in base64. Like Docker, it ignores a malformed header.
+fn parse_header<T: DeserializeOwned>(call: &ApiCall, name: &str) -> Option<T> {
+    let encoded = call.headers.get(name)?.to_str().ok()?.trim_end_matches('=');
     go_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(encoded.replace('+', "-").replace('/', "_")).ok()?)
         .ok()
 }

@@ -80,5 +80,7 @@ fn truncate_config(mut config: ImageConfig) -> ImageConfig {
         list.shrink_to_fit();
     }
     config.labels.retain(|name, value| fits(name.len() + value.len()));
-    ImageConfig { healthcheck: None, stop_signal: None, shell: Vec::new(), diff_ids: Vec::new(), ..config }
+    config.stop_signal.take_if(|signal| !fits(signal.len()));
+    config.healthcheck.take_if(|check| !check.test.iter().all(|word| fits(word.len())));
+    ImageConfig { shell: Vec::new(), diff_ids: Vec::new(), ..config }
 }

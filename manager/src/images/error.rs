@@ -53,6 +53,8 @@ pub enum ImageError {
         #[source]
         source: Box<RegistryError>,
     },
+    #[error("{0}")]
+    InvalidOption(String),
     #[error("cannot load the image archive")]
     Import(#[source] ImportError),
     #[error("the image in the archive has no name: tag it before saving it, e.g. with `docker tag`")]

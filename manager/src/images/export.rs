@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_image::{
-    ContentStore, Descriptor, Digest, ImageBlobs, ImageManifest, MAX_DOCUMENT_BYTES, ManifestError, Progress,
-    Reference, archive, media_type_of,
+    ContentStore, Credentials, Descriptor, Digest, ImageBlobs, ImageManifest, MAX_DOCUMENT_BYTES,
+    ManifestError, Progress, Reference, archive, media_type_of,
 };
 use swarm_manager_core::api::{GetImage, ListImages};
 use swarm_model::{Image, Principal};
@@ -41,6 +41,17 @@ impl Images {
             return Ok(found);
         }
         let reference = parse_reference(text)?;
+        if let (None, Some(digest)) = (reference.tag(), reference.digest()) {
+            // `NAME@DIGEST` also selects an image that is stored under a tag of that repository.
+            let mut images = self.0.engine.query(ListImages).await?;
+            images.retain(|image| {
+                image.digest == digest.to_string()
+                    && parse_reference(&image.name).is_ok_and(|name| name.name() == reference.name())
+            });
+            if !images.is_empty() {
+                return Ok(images);
+            }
+        }
         let plain = reference.without_digest().unwrap_or_else(|| reference.clone());
         let image = self.0.engine.query(GetImage(plain.to_string())).await?;
         match reference.digest() {
@@ -75,10 +86,12 @@ impl Images {
         Ok(tagged)
     }
 
-    /// Sends an archive with the images that have these names. An ID selects all names of its image.
+    /// Sends an archive with the images that have these names. An ID selects all names of its image, or none
+    /// with `omits_names_of_ids`.
     pub async fn save<E: Send + 'static>(
         &self,
         names: &[String],
+        omits_names_of_ids: bool,
         chunks: mpsc::Sender<Result<Bytes, E>>,
     ) -> Result<(), ImageError> {
         let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
@@ -87,7 +100,10 @@ impl Images {
         for name in names {
             let named = self.find_entries(name).await?;
             let parts = self.image_blobs(&named[0].digest).await?;
-            let names = named.iter().filter_map(|image| image.name.parse().ok());
+            let omits_names = omits_names_of_ids && !self.find_by_id(name).await?.is_empty();
+            let tagged =
+                named.iter().filter(|image| !omits_names && Image::untagged_id(&image.name).is_none());
+            let names = tagged.filter_map(|image| image.name.parse().ok());
             match images.iter_mut().find(|(known, _)| *known == parts) {
                 Some((_, known)) => known.extend(names),
                 None => images.push((parts, names.collect())),
@@ -105,6 +121,7 @@ impl Images {
     pub async fn push(
         &self,
         name: &str,
+        login: Option<Credentials>,
         progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<(Digest, u64), ImageError> {
         let _permit = self.0.transfer_permits.try_acquire().map_err(|_| ImageError::Busy)?;
@@ -116,7 +133,8 @@ impl Images {
         let reference = parse_reference(&image.name)?;
         let _gc_guard = self.0.gc_lock.read().await;
         let parts = self.image_blobs(&image.digest).await?;
-        let (registry, mut retry) = (self.registry_client().await?, TransferRetry::default());
+        let (registry, mut retry) =
+            (self.registry_client_as(&reference, login).await?, TransferRetry::default());
         loop {
             let on_progress = |step| {
                 retry.record_progress();

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
-use swarm_image::{Credentials, Registry, RegistryConfig, RegistryError, registry_domain};
+use swarm_image::{Credentials, Reference, Registry, RegistryConfig, RegistryError, registry_domain};
 use swarm_manager_core::api::{CreateFile, ListFiles, RemoveFile, UpdateFile};
 use swarm_model::{FileContent, FileKind, FileObject, Principal};
 
@@ -55,6 +55,21 @@ impl Images {
             *client = (access.clone(), Registry::new(self.0.options.with_overrides(access)));
         }
         Ok(client.1.clone())
+    }
+
+    /// Like [`Self::registry_client`], but `login` replaces the stored login for the registry of `reference`.
+    pub(super) async fn registry_client_as(
+        &self,
+        reference: &Reference,
+        login: Option<Credentials>,
+    ) -> Result<Registry, ImageError> {
+        let Some(login) = login else { return self.registry_client().await };
+        let access = self.registries().await?.into_iter().map(|(name, known)| (name, known.access)).collect();
+        let mut options = self.0.options.with_overrides(access);
+        options.configs.entry(reference.domain().to_owned()).or_default().credentials = Some(login);
+        // With the shared cache, other requests could use the tokens that this login obtains.
+        options.cache = Arc::default();
+        Ok(Registry::new(options))
     }
 
     /// Returns the settings that a node needs to pull from `domain`: those of the registry and its mirrors, by domain.

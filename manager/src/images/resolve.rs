@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use swarm_image::{Platform, Reference, RegistryError};
+use swarm_image::{Credentials, Platform, Reference, RegistryError};
 use swarm_manager_core::api::{ApiError, GetImage, ListImages};
 use swarm_model::{Image, ImageRef, PullSource};
 
@@ -40,6 +40,16 @@ impl Images {
     /// Resolves an image name, or the ID of an image in the cluster's store. Fails if the image is not found, the
     /// registry is unreachable, or the ID is ambiguous.
     pub async fn resolve(&self, name: &str, lookup: QueryRegistry) -> Result<ResolvedImage, ImageError> {
+        self.resolve_as(name, lookup, None).await
+    }
+
+    /// Like [`Self::resolve`], but `login` replaces the stored login.
+    pub async fn resolve_as(
+        &self,
+        name: &str,
+        lookup: QueryRegistry,
+        login: Option<Credentials>,
+    ) -> Result<ResolvedImage, ImageError> {
         if let Some(image) = self.find_by_id(name).await?.first() {
             return Ok(resolved_from_store(&parse_reference(&image.name)?, image));
         }
@@ -49,7 +59,7 @@ impl Images {
             StoreLookup::SimilarNames(candidates) => candidates,
         };
         match lookup {
-            QueryRegistry::Yes => self.resolve_in_registry(&reference, candidates).await,
+            QueryRegistry::Yes => self.resolve_in_registry(&reference, candidates, login).await,
             QueryRegistry::No => Ok(ResolvedImage {
                 image: ImageRef {
                     name: stored_name(&reference),
@@ -82,7 +92,7 @@ impl Images {
                 let digest = tokio::time::timeout(RESOLVE_TIMEOUT, client.fetch_digest(&reference)).await;
                 match digest.map_err(|_| ImageError::Interrupted)? {
                     Ok(digest) if !is_new(&digest.to_string()) => Ok(None),
-                    Ok(_) => self.resolve_in_registry(&reference, Vec::new()).await.map(Some),
+                    Ok(_) => self.resolve_in_registry(&reference, Vec::new(), None).await.map(Some),
                     Err(error) => Err(ImageError::from_registry(&reference, error)),
                 }
             }
@@ -109,9 +119,10 @@ impl Images {
         &self,
         reference: &Reference,
         candidates: Vec<String>,
+        login: Option<Credentials>,
     ) -> Result<ResolvedImage, ImageError> {
         let (name, registry) = (reference.familiar_name(), reference.domain().to_owned());
-        let client = self.registry_client().await?;
+        let client = self.registry_client_as(reference, login).await?;
         let response = tokio::time::timeout(RESOLVE_TIMEOUT, client.resolve(reference)).await;
         match response {
             Ok(Ok(resolved)) => Ok(ResolvedImage {

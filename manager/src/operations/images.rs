@@ -6,12 +6,13 @@ use std::io::Read;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use swarm_image::{Digest, Progress, Reference};
+use swarm_image::{Credentials, Digest, Progress, Reference};
 use swarm_model::{Image, Principal};
+use swarm_proto::v1;
 use tokio::sync::mpsc;
 
 use super::{OperationError, Operations};
-use crate::images::{ImageError, PinnedLayers};
+use crate::images::{ImageError, PinnedLayers, PullRequest};
 
 /// The maximum number of queued progress updates. Updates may be dropped, because a newer one supersedes them.
 const MAX_QUEUED_UPDATES: usize = 16;
@@ -35,9 +36,21 @@ impl Operations {
         &self,
         by: Principal,
         source: impl Read + Send + 'static,
+        keeps_untagged: bool,
     ) -> Result<Vec<Arc<Image>>, OperationError> {
         self.engine.check_disk_space()?;
-        Ok(self.images.load(by, source).await?)
+        Ok(self.images.load(by, source, keeps_untagged).await?)
+    }
+
+    /// Creates an image whose top layer is the tar archive in `source`.
+    pub async fn add_image_layer(
+        &self,
+        by: Principal,
+        image: v1::NewImage,
+        source: impl Read + Send + 'static,
+    ) -> Result<Arc<Image>, OperationError> {
+        self.engine.check_disk_space()?;
+        Ok(self.images.add_layer(by, image, source).await?)
     }
 
     /// Imports the only image of an archive that a node has built, under `names`. The archive may omit `pinned` layers.
@@ -56,31 +69,35 @@ impl Operations {
     pub fn pull_image(
         &self,
         by: Principal,
-        name: String,
+        request: PullRequest,
     ) -> Result<ProgressReceiver<Arc<Image>>, OperationError> {
         self.engine.check_disk_space()?;
         let images = self.images.clone();
         Ok(spawn_transfer(async move |meter| {
-            let image = images.pull(by, &name, |step| meter.report(&step)).await?;
+            let image = images.pull(by, request, |step| meter.report(&step)).await?;
             Ok((image.total_bytes, image))
         }))
     }
 
     /// Starts a push, whose result is the digest in the registry. The push is cancelled when the receiver is dropped.
-    pub fn push_image(&self, name: String) -> ProgressReceiver<Digest> {
+    pub fn push_image(&self, name: String, login: Option<Credentials>) -> ProgressReceiver<Digest> {
         let images = self.images.clone();
         spawn_transfer(async move |meter| {
-            let (digest, bytes) = images.push(&name, |step| meter.report(&step)).await?;
+            let (digest, bytes) = images.push(&name, login, |step| meter.report(&step)).await?;
             Ok((bytes, digest))
         })
     }
 
     /// Streams an archive in chunks, until the receiver is dropped.
-    pub fn save_images(&self, names: Vec<String>) -> mpsc::Receiver<Result<Bytes, OperationError>> {
+    pub fn save_images(
+        &self,
+        names: Vec<String>,
+        omits_names_of_ids: bool,
+    ) -> mpsc::Receiver<Result<Bytes, OperationError>> {
         let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let images = self.images.clone();
         tokio::spawn(async move {
-            if let Err(error) = images.save(&names, chunks.clone()).await {
+            if let Err(error) = images.save(&names, omits_names_of_ids, chunks.clone()).await {
                 let _ = chunks.send(Err(error.into())).await;
             }
         });

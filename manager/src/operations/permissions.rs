@@ -77,6 +77,7 @@ pub const PERMISSIONS: &[(&str, Audience, Routing)] = &[
     ("Files/List", Readers, Read),
     ("Files/Remove", Deployers, Write),
     ("Files/Update", Deployers, Write),
+    ("Images/AddLayer", Deployers, Upload),
     ("Images/CollectGarbage", Managers, Local),
     ("Images/GetBlob", Nodes, Local),
     ("Images/GetDefaults", Readers, Read),

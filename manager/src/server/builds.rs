@@ -102,7 +102,7 @@ async fn record_build_failure(
     names: Vec<String>,
     failure: v1::BuildFailure,
 ) {
-    let v1::BuildFailure { line, reason, output: _ } = failure;
+    let v1::BuildFailure { line, reason, .. } = failure;
     let reason = if line == 0 { reason } else { format!("line {line}: {reason}") };
     if let Err(error) = operations.command(by, RecordFailedBuild { names, reason }).await {
         tracing::debug!(%error, "cannot record a failed build in the audit trail");

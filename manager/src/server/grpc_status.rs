@@ -72,6 +72,7 @@ impl From<ImageError> for Status {
             ImageError::Api(error) => return from_api_error(error),
             ImageError::InvalidName { .. }
             | ImageError::Import(_)
+            | ImageError::InvalidOption(_)
             | ImageError::Unnamed
             | ImageError::NotSingleImage { .. }
             | ImageError::AmbiguousPush { .. }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use swarm_errors::chain;
-use swarm_image::{Digest, ImageConfig, StoreError};
+use swarm_image::{Credentials, Digest, ImageConfig, StoreError};
 use swarm_manager_core::api::{ApiError, GetNodeImages, GetService, ListImages};
 use swarm_model::{NodeId, NodeRole};
 use swarm_proto::v1;
@@ -18,6 +18,7 @@ use swarm_proto::v1::images_server::Images;
 use swarm_proto::v1::share_image_request::Stage as WireStage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::callers::{principal, split_principal};
@@ -25,7 +26,7 @@ use super::grpc_status::from_api_error;
 use super::sessions::calling_member;
 use super::{Reply, ResponseStream, stream_response, views};
 use crate::images::peer_tracker::{DownloadStage, TrackerRequest};
-use crate::images::{ImageDetails, QueryRegistry, TRANSFER_IN_PROGRESS};
+use crate::images::{ImageDetails, PullRequest, QueryRegistry, TRANSFER_IN_PROGRESS};
 use crate::operations::{OperationError, Operations, TransferProgress};
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -59,15 +60,39 @@ impl Images for ImageCalls {
     async fn load(&self, request: Request<Streaming<v1::LoadImageRequest>>) -> Reply<v1::LoadImageResponse> {
         let (sender, archive) = Upload::channel();
         let by = principal(&request)?;
-        let uploading = tokio::spawn(receive_upload(request.into_inner(), |request| request.chunk, sender));
-        let loaded = self.operations.load_images(by, archive).await;
+        let mut stream = request.into_inner();
+        let first = start_upload(&mut stream).await?;
+        let _ = sender.try_send(Ok(first.chunk));
+        let uploading = tokio::spawn(receive_upload(stream, |request| request.chunk, sender));
+        let loaded = self.operations.load_images(by, archive, first.keeps_untagged).await;
         uploading.abort();
         Ok(Response::new(v1::LoadImageResponse { images: views::wire_images(&loaded?) }))
     }
 
+    async fn add_layer(&self, request: Request<Streaming<v1::AddLayerRequest>>) -> Reply<v1::Image> {
+        let (by, mut stream) = (principal(&request)?, request.into_inner());
+        let v1::AddLayerRequest { image, chunk, mut is_last } = start_upload(&mut stream).await?;
+        let (sender, archive) = Upload::channel();
+        let _ = sender.try_send(Ok(chunk));
+        let _uploading = AbortOnDropHandle::new(tokio::spawn(async move {
+            let data = |request: v1::AddLayerRequest| {
+                is_last = request.is_last;
+                request.chunk
+            };
+            receive_upload(stream, data, sender.clone()).await;
+            // A tar archive that is cut off between two files looks complete.
+            if !is_last {
+                let _ = sender.send(Err("the upload was interrupted")).await;
+            }
+        }));
+        let image = self.operations.add_image_layer(by, image.unwrap_or_default(), archive).await?;
+        Ok(Response::new(image.as_ref().into()))
+    }
+
     async fn pull(&self, request: Request<v1::PullImageRequest>) -> Reply<Self::PullStream> {
-        let (by, request) = split_principal(request)?;
-        Ok(stream_response(self.operations.pull_image(by, request.name)?, |step| {
+        let (by, v1::PullImageRequest { name, login, platform }) = split_principal(request)?;
+        let request = PullRequest { name, platform, login: login.map(to_credentials) };
+        Ok(stream_response(self.operations.pull_image(by, request)?, |step| {
             let TransferProgress { done_bytes, total_bytes, result } = step?;
             let message = if result.is_some() { "done" } else { "pulling" }.to_owned();
             let image = result.map(|image| image.as_ref().into());
@@ -110,7 +135,8 @@ impl Images for ImageCalls {
 
     async fn resolve(&self, request: Request<v1::ResolveImageRequest>) -> Reply<v1::ResolveImageResponse> {
         let (images, request) = (&self.operations.images, request.into_inner());
-        let resolved = images.resolve(&request.name, QueryRegistry::Yes).await?;
+        let resolved =
+            images.resolve_as(&request.name, QueryRegistry::Yes, request.login.map(to_credentials)).await?;
         let volumes =
             if request.with_volumes { images.declared_volumes(&resolved.image).await? } else { None };
         let platforms = resolved.platforms.iter().map(Into::into).collect();
@@ -128,10 +154,7 @@ impl Images for ImageCalls {
         let not_found = || Status::not_found("the service does not use an image with this digest");
         let image = images.find(|image| image.digest.as_ref() == Some(&digest)).ok_or_else(not_found)?;
         let config = Arc::unwrap_or_clone(self.operations.images.config(image).await?.ok_or_else(not_found)?);
-        let ImageConfig {
-            entrypoint, cmd: args, env, user, working_dir: workdir, exposed_ports, labels, ..
-        } = config;
-        Ok(Response::new(v1::ImageDefaults { entrypoint, args, env, user, workdir, exposed_ports, labels }))
+        Ok(Response::new(to_defaults(config)))
     }
 
     async fn tag(&self, request: Request<v1::TagImageRequest>) -> Reply<v1::Image> {
@@ -141,14 +164,16 @@ impl Images for ImageCalls {
     }
 
     async fn save(&self, request: Request<v1::SaveImagesRequest>) -> Reply<Self::SaveStream> {
-        let chunks = self.operations.save_images(request.into_inner().names);
+        let v1::SaveImagesRequest { names, omits_names_of_ids } = request.into_inner();
+        let chunks = self.operations.save_images(names, omits_names_of_ids);
         Ok(stream_response(chunks, |chunk: Result<Bytes, OperationError>| {
             Ok(v1::BlobChunk { total_bytes: 0, data: chunk? })
         }))
     }
 
     async fn push(&self, request: Request<v1::PushImageRequest>) -> Reply<Self::PushStream> {
-        Ok(stream_response(self.operations.push_image(request.into_inner().name), |step| {
+        let v1::PushImageRequest { name, login } = request.into_inner();
+        Ok(stream_response(self.operations.push_image(name, login.map(to_credentials)), |step| {
             let TransferProgress { done_bytes, total_bytes, result } = step?;
             let digest = result.map(|digest| digest.to_string()).unwrap_or_default();
             Ok(v1::PushImageProgress { done_bytes, total_bytes, digest })
@@ -337,10 +362,44 @@ fn send_blob(
 
 pub type UploadChunk = Result<Bytes, &'static str>;
 
+fn to_defaults(config: ImageConfig) -> v1::ImageDefaults {
+    let health = config.healthcheck.as_ref();
+    let nanos =
+        |time: Option<Duration>| u64::try_from(time.unwrap_or_default().as_nanos()).unwrap_or(u64::MAX);
+    v1::ImageDefaults {
+        entrypoint: config.entrypoint,
+        args: config.cmd,
+        env: config.env,
+        user: config.user,
+        workdir: config.working_dir,
+        exposed_ports: config.exposed_ports,
+        labels: config.labels,
+        volumes: config.volumes,
+        stop_signal: config.stop_signal.unwrap_or_default(),
+        health_test: health.map(|it| it.test.clone()).unwrap_or_default(),
+        health_interval_nanos: nanos(health.and_then(|it| it.interval)),
+        health_timeout_nanos: nanos(health.and_then(|it| it.timeout)),
+        health_start_period_nanos: nanos(health.and_then(|it| it.start_period)),
+        health_retries: health.and_then(|it| it.retries).unwrap_or(0),
+    }
+}
+
+fn to_credentials(v1::RegistryLogin { username, password }: v1::RegistryLogin) -> Credentials {
+    Credentials { username, password }
+}
+
+/// Returns the first message of an upload, which has its options. An upload without messages has the defaults.
+async fn start_upload<T: Default>(stream: &mut Streaming<T>) -> Result<T, Status> {
+    let first = tokio::time::timeout(UPLOAD_TIMEOUT, stream.message()).await;
+    Ok(first
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for upload data"))??
+        .unwrap_or_default())
+}
+
 /// Receives the uploaded archive from the caller, no faster than it is read.
 pub async fn receive_upload<T>(
     mut stream: Streaming<T>,
-    data: fn(T) -> Bytes,
+    mut data: impl FnMut(T) -> Bytes,
     chunks: mpsc::Sender<UploadChunk>,
 ) {
     loop {

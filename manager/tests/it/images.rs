@@ -36,8 +36,10 @@ fn client(cluster: &Cluster) -> v1::images_client::ImagesClient<Channel> {
 }
 
 async fn load(cluster: &Cluster, archive: &[u8]) -> Result<Vec<v1::Image>, Status> {
-    let chunks: Vec<_> =
-        archive.chunks(1_000).map(|chunk| v1::LoadImageRequest { chunk: chunk.to_vec().into() }).collect();
+    let chunks: Vec<_> = archive
+        .chunks(1_000)
+        .map(|chunk| v1::LoadImageRequest { chunk: chunk.to_vec().into(), keeps_untagged: false })
+        .collect();
     Ok(client(cluster).load(tokio_stream::iter(chunks)).await?.into_inner().images)
 }
 
@@ -162,7 +164,7 @@ async fn an_invalid_image_archive_is_rejected() {
         assert_eq!(status.code(), Code::InvalidArgument, "{}", status.message());
     }
     assert!(client(&cluster).list(v1::ListImagesRequest {}).await.unwrap().into_inner().images.is_empty());
-    let pull = v1::PullImageRequest { name: "localhost:1/nothing:1".to_owned() };
+    let pull = v1::PullImageRequest { name: "localhost:1/nothing:1".to_owned(), ..Default::default() };
     let mut steps = client(&cluster).pull(pull).await.unwrap().into_inner();
     let status = tokio::time::timeout(WAIT_TIMEOUT, steps.message()).await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition, "{}", status.message());

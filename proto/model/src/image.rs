@@ -17,3 +17,19 @@ pub struct Image {
     pub total_bytes: u64,
     pub platform: Platform,
 }
+
+impl Image {
+    /// The repository of untagged images. The store replaces any tag in it with the digits of the image's digest. No
+    /// registry can have this domain.
+    pub const UNTAGGED_REPOSITORY: &str = "untagged.invalid/image";
+
+    /// Returns the digits of the image's ID if `name` is the placeholder name of an untagged image.
+    pub fn untagged_id(name: &str) -> Option<&str> {
+        name.strip_prefix(Self::UNTAGGED_REPOSITORY)?.strip_prefix(':')
+    }
+
+    /// Returns the name under which the store keeps this image while it has no tag.
+    pub fn untagged_name(&self) -> String {
+        format!("{}:{}", Self::UNTAGGED_REPOSITORY, self.digest.trim_start_matches("sha256:"))
+    }
+}

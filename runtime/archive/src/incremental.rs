@@ -4,6 +4,8 @@
 //! The archive then starts with the fingerprints of removed files, followed by the new files, each with its fingerprint
 //! in the user name field.
 
+mod spooled;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
@@ -16,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Inclusion, LimitedReader, MAX_HEADER_BYTES, SourceEntry, append_entry, walk};
+pub use spooled::SpooledArchive;
 
 /// The maximum number of files in all directories together. Each file needs a few hundred bytes of memory at both ends.
 const MAX_FILES: usize = 1_000_000;

@@ -16,7 +16,7 @@ use rustix::fs::{Mode, OFlags, open};
 
 mod incremental;
 
-pub use incremental::{FileFingerprint, Listing, ReceivedTree};
+pub use incremental::{FileFingerprint, Listing, ReceivedTree, SpooledArchive};
 
 /// The maximum size of the headers before one file's content.
 const MAX_HEADER_BYTES: u64 = 8 << 20;

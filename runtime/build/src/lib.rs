@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+mod changes;
+mod outline;
 mod plan;
 mod step;
 
@@ -46,10 +48,12 @@ mod suggest;
 mod tests;
 
 pub use cache_key::step_cache_key;
+pub use changes::apply_changes;
 pub use copy::{Copy, CopyFrom, InlineFile};
 pub use global_arguments::unused_build_args;
 pub use ignore::Ignore;
 pub use mount::{CacheSharing, Mount, MountKind};
+pub use outline::{OutlineEntry, outline};
 pub use parse::find_line_with;
 pub use path_pattern::Pattern;
 pub use plan::plan;

@@ -19,6 +19,7 @@ use crate::{
     StoreError, TarError,
 };
 
+mod add_layer;
 mod docker;
 mod known_layers;
 mod members;
@@ -28,6 +29,7 @@ mod save;
 mod verify;
 mod write;
 
+pub use add_layer::{add_image, add_layer};
 pub use known_layers::KnownLayers;
 pub use save::{SaveError, save};
 pub use write::{ReceiverInventory, write};

@@ -53,7 +53,7 @@ pub enum ImageCommand {
     },
     /// Remove the images that no service uses from the image store and from all nodes
     Prune {
-        /// Accepted for Docker compatibility; untagged images are removed automatically, so prune always covers tagged images
+        /// Accepted for Docker compatibility; prune always covers tagged images too
         #[arg(short, long)]
         all: bool,
         /// Only images added before this time, e.g. until=24h, until=2020-01-02 or Unix seconds

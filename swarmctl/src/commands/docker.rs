@@ -52,6 +52,8 @@ async fn run_docker(host: &str, arguments: &[OsString], mut signals: Termination
     use rustix::process::{Pid, Signal, kill_process};
     let mut docker = docker_command()
         .env("DOCKER_HOST", host)
+        // The API serves only the classic builder.
+        .env("DOCKER_BUILDKIT", std::env::var_os("DOCKER_BUILDKIT").unwrap_or_else(|| "0".into()))
         .args(arguments)
         .spawn()
         .map_err(|error| spawn_failure(&error))?;

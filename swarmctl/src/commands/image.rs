@@ -31,7 +31,7 @@ pub async fn run(client: &Client, command: ImageCommand) -> Result<()> {
         ImageCommand::Inspect { images, format } => inspect::inspect(client, images, format.as_ref()).await,
         ImageCommand::Load { input, quiet } => load(client, input, quiet).await,
         ImageCommand::Ls { name, list: args } => list(client, name, &args).await,
-        // `--all` has no effect, because every stored image has a name.
+        // `--all` has no effect, because tagged images are pruned too.
         ImageCommand::Prune { all: _, filter, force } => super::prune::images(client, &filter, force).await,
         ImageCommand::Pull { image, quiet } => pull(client, image, quiet).await,
         ImageCommand::Push { image, quiet } => push(client, image, quiet).await,
@@ -112,7 +112,10 @@ fn chunk_stream(
                             total.map_or(String::new(), |total| format!("of {}", format_size(total)))
                         ));
                     }
-                    Some((v1::LoadImageRequest { chunk: buffer.freeze() }, (reader, sent)))
+                    Some((
+                        v1::LoadImageRequest { chunk: buffer.freeze(), keeps_untagged: false },
+                        (reader, sent),
+                    ))
                 }
                 Err(error) => {
                     if let Ok(mut failed) = failed.lock() {
@@ -138,7 +141,8 @@ async fn pull(client: &Client, image: String, quiet: bool) -> Result<()> {
 }
 
 pub async fn pull_into_store(client: &Client, image: String, quiet: bool) -> Result<v1::Image> {
-    let mut stream = client.images().pull(v1::PullImageRequest { name: image }).await?.into_inner();
+    let mut stream =
+        client.images().pull(v1::PullImageRequest { name: image, ..Default::default() }).await?.into_inner();
     let display = TransferProgress::start("pulling", quiet);
     let mut pulled = None;
     while let Some(progress) = stream.next().await {
@@ -151,7 +155,8 @@ pub async fn pull_into_store(client: &Client, image: String, quiet: bool) -> Res
 }
 
 async fn push(client: &Client, image: String, quiet: bool) -> Result<()> {
-    let mut stream = client.images().push(v1::PushImageRequest { name: image.clone() }).await?.into_inner();
+    let mut stream =
+        client.images().push(v1::PushImageRequest { name: image.clone(), login: None }).await?.into_inner();
     let display = TransferProgress::start("pushing", quiet);
     let mut digest = String::new();
     while let Some(progress) = stream.next().await {
@@ -196,7 +201,8 @@ async fn save(client: &Client, names: Vec<String>, output: Option<&Path>) -> Res
         return Err(Failure::usage("cannot write a tar archive to a terminal")
             .hint("swarmctl image save -o FILE IMAGE, or redirect stdout to a file"));
     }
-    let mut stream = client.images().save(v1::SaveImagesRequest { names }).await?.into_inner();
+    let mut stream =
+        client.images().save(v1::SaveImagesRequest { names, omits_names_of_ids: false }).await?.into_inner();
     let Some(path) = output else {
         let mut out = std::io::stdout().lock();
         while let Some(chunk) = stream.next().await {
@@ -238,7 +244,8 @@ async fn list(client: &Client, name: Option<String>, args: &ListArgs) -> Result<
 
 fn image_row(image: &v1::Image, full: bool) -> Row {
     let name = familiar_name(&image.name);
-    let (repository, tag) = split_tag(name);
+    let is_untagged = swarm_model::Image::untagged_id(&image.name).is_some();
+    let (repository, tag) = if is_untagged { ("<none>", None) } else { split_tag(name) };
     let created = image.meta.map_or(0, |meta| meta.created_at);
     let id = image.digest.trim_start_matches("sha256:");
     Row::default()

@@ -4,6 +4,7 @@ mod access;
 mod compose;
 mod containers;
 mod discovery;
+mod images;
 mod swarm_objects;
 
 use std::fs::File;

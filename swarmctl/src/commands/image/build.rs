@@ -256,7 +256,7 @@ fn default_image_name(service: &v1::ServiceSpec, bases: &[String]) -> String {
 }
 
 fn build_failure(failure: v1::BuildFailure) -> Failure {
-    let v1::BuildFailure { line, reason, output: _ } = failure;
+    let v1::BuildFailure { line, reason, .. } = failure;
     Failure::failed(if line == 0 { reason } else { format!("line {line} of the Dockerfile: {reason}") })
 }
 
@@ -285,7 +285,7 @@ fn prepare_request(args: BuildArgs) -> Result<(v1::BuildImage, BuildContext)> {
         files_id: source.cache_id().into(),
         tells_finished_layers: args.deploy.is_some(),
         ssh_agents: args.ssh.into_iter().map(|agent| agent.id).collect(),
-        is_for_deployment: false,
+        ..Default::default()
     };
     Ok((request, source))
 }

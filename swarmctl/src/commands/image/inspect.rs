@@ -1,7 +1,7 @@
 //! `image inspect` and `image history`, in Docker's output formats.
 
 use serde_json::Value;
-use swarm_docker::inspect;
+use swarm_docker::{inspect, to_docker};
 use swarm_proto::v1;
 
 use super::super::print_objects;
@@ -46,9 +46,7 @@ pub async fn get(client: &Client, name: String) -> Result<Value> {
 
 /// The digests and sizes of an image's layers and configuration.
 pub async fn blob_sizes(client: &Client, name: String) -> Result<Vec<(String, u64)>> {
-    let manifest = fetch_documents(client, name).await?.manifest;
-    let blobs = manifest["layers"].as_array().into_iter().flatten().chain([&manifest["config"]]);
-    Ok(blobs.filter_map(|blob| Some((blob["digest"].as_str()?.to_owned(), blob["size"].as_u64()?))).collect())
+    Ok(to_docker::blob_sizes(&fetch_documents(client, name).await?.manifest))
 }
 
 pub struct HistoryOptions {
@@ -69,18 +67,10 @@ pub async fn history(client: &Client, name: String, options: &HistoryOptions) ->
 
 /// Returns the history, newest first. A layer without a history entry gets an extra row.
 fn history_rows(ImageDocuments { images, manifest, config }: &ImageDocuments, full: bool) -> Vec<Row> {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let mut layers = list(&manifest["layers"]).into_iter().map(|layer| layer["size"].as_u64().unwrap_or(0));
-    let mut entries = Vec::new();
-    for step in list(&config["history"]) {
-        let is_empty = step["empty_layer"].as_bool().unwrap_or(false);
-        let size = if is_empty { 0 } else { layers.next().unwrap_or(0) };
-        entries.push((step, size));
-    }
-    entries.extend(layers.map(|size| (Value::Null, size)));
+    let entries = to_docker::history_steps(manifest, config);
     let id = images.first().map(|image| image.digest.trim_start_matches("sha256:")).unwrap_or_default();
     let ids = std::iter::once(short_id(id, full)).chain(std::iter::repeat("<missing>".to_owned()));
-    entries.iter().rev().zip(ids).map(|((step, size), id)| history_row(step, *size, id, full)).collect()
+    entries.iter().zip(ids).map(|((step, size), id)| history_row(step, *size, id, full)).collect()
 }
 
 fn history_row(step: &Value, bytes: u64, id: String, full: bool) -> Row {

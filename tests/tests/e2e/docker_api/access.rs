@@ -89,7 +89,7 @@ fn check_bad_requests(socket: &Path) {
         ("POST /services/create", replicas, 400, "invalid Replicas"),
         ("POST /services/create", &" ".repeat(5 << 20), 413, "exceeds the limit"),
         ("POST /secrets/create", r#"{"Name":"a","Data":"?"}"#, 400, "base64"),
-        ("POST /images/load", "no archive", 400, "archive"),
+        ("POST /images/load?quiet=1", "no archive", 400, "archive"),
     ] {
         let (actual, body) = request(socket, target, body);
         assert!(
@@ -100,7 +100,8 @@ fn check_bad_requests(socket: &Path) {
 }
 
 fn check_unsupported_commands(sh: &Shell) {
-    sh.fails("echo FROM busybox:1 | DOCKER_BUILDKIT=0 docker build -", "swarmctl build");
+    let (status, body) = request(&sh.socket(), "POST /session", "");
+    assert!(status == 501 && body.to_string().contains("DOCKER_BUILDKIT=0"), "{status} {body}");
     let Some(compose) = tool("compose/bin/docker-compose", "DOCKER_COMPOSE") else { return };
     sh.write("compose.yaml", "{name: app, services: {a: {image: 'busybox:1'}}}");
     sh.fails(&format!("{} up -d", compose.display()), "swarmctl up");

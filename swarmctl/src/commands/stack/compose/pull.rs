@@ -85,7 +85,7 @@ async fn pull(client: &Client, name: &str, image_pull: &ImagePull, quiet: bool) 
     let digest = if is_stored {
         image::pull_into_store(client, name.to_owned(), quiet).await?.digest
     } else {
-        let request = v1::ResolveImageRequest { name: name.to_owned(), with_volumes: false };
+        let request = v1::ResolveImageRequest { name: name.to_owned(), ..Default::default() };
         client.images().resolve(request).await?.into_inner().digest
     };
     for spec in &image_pull.deployed_services {
