@@ -1,5 +1,6 @@
 //! `docker cp`, `export` and `diff`: the files of a container, whether or not it runs.
 
+use std::io::Write;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use axum::http::StatusCode;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use flate2::write::MultiGzDecoder;
 use serde::Serialize;
 use swarm_proto::v1;
 use swarm_proto::v1::begin_task_stream::What;
@@ -19,11 +21,15 @@ use crate::cluster::Cluster;
 use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::response::{TAR_CONTENT_TYPE, empty, json, stream};
-use crate::task_stream::TaskStream;
+use crate::task_stream::{TaskSender, TaskStream};
 use crate::to_docker::format_time;
 
 /// Enough bytes for the first tar entry's header, with the longest name and link target.
 const HEADER_BYTES: usize = 16 << 10;
+/// The first byte of gzip data. A tar archive starts with a file name instead.
+const GZIP_FIRST_BYTE: u8 = 0x1f;
+/// The amount of gzip data that is decompressed at once. It can expand a thousandfold.
+const GZIP_STEP_BYTES: usize = 4 << 10;
 const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes send no longer list of changes.
 const MAX_CHANGES_BYTES: usize = 64 << 20;
@@ -207,8 +213,10 @@ fn normalize(path: &Path) -> PathBuf {
     normal
 }
 
+/// Extracts the request's archive. The archive's owners are kept with and without `copyUIDGID`. A file never replaces a
+/// directory or the reverse, whatever `noOverwriteDirNonDir` is.
 pub async fn upload(call: ApiCall) -> Result {
-    // The trailing slash requires the target to be an existing directory. As in Docker, file owners are kept.
+    // The trailing slash requires the target to be an existing directory.
     let path = format!("{}/", absolute_path_param(&call)?.trim_end_matches('/'));
     let unpacked = unpack(&call, path).await;
     call.discard_body().await;
@@ -220,9 +228,7 @@ async fn unpack(call: &ApiCall, path: String) -> Result<()> {
     read_chunk(&mut archive, StatusCode::NOT_FOUND).await?;
     let sender = archive.stream.sender.clone();
     let send = async {
-        while let Some(data) = call.next_chunk().await? {
-            sender.send_input(data).await;
-        }
+        send_body(call, &sender).await?;
         sender.close_input().await;
         std::future::pending().await
     };
@@ -230,4 +236,25 @@ async fn unpack(call: &ApiCall, path: String) -> Result<()> {
         result = send => result,
         result = archive.next_chunk() => result.map(drop),
     }
+}
+
+/// Sends the request's body, and decompresses it if it is gzip data.
+async fn send_body(call: &ApiCall, sender: &TaskSender) -> Result<()> {
+    let invalid = |error| Error::invalid(format!("cannot decompress the archive: {error}"));
+    let (mut is_gzip, mut decoder) = (None, MultiGzDecoder::new(Vec::new()));
+    while let Some(data) = call.next_chunk().await? {
+        is_gzip = is_gzip.or(data.first().map(|byte| *byte == GZIP_FIRST_BYTE));
+        if is_gzip != Some(true) {
+            sender.send_input(data).await;
+            continue;
+        }
+        for step in data.chunks(GZIP_STEP_BYTES) {
+            decoder.write_all(step).map_err(invalid)?;
+            sender.send_input(std::mem::take(decoder.get_mut()).into()).await;
+        }
+    }
+    if is_gzip == Some(true) {
+        sender.send_input(decoder.finish().map_err(invalid)?.into()).await;
+    }
+    Ok(())
 }

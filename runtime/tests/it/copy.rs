@@ -1,4 +1,4 @@
-//! Tests of copying files out of and into running containers.
+//! Tests of copying files out of and into running and idle containers.
 
 use std::fs;
 use std::io::Write;
@@ -6,11 +6,11 @@ use std::os::fd::OwnedFd;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use swarm_runtime::{Container, CopySpec, SessionEvent};
+use swarm_runtime::{Container, CopySpec, MergedLayers, SessionEvent, read_layer};
 use swarm_test_support::Deadline;
 
 use crate::session_client::{output, shell};
-use crate::support::Host;
+use crate::support::{Host, bind};
 
 fn read_all(file: &OwnedFd) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -106,6 +106,53 @@ fn a_tree_is_copied_out_and_back_in() {
     let (code, stderr_text) = copy_in(&container, "/no/such/x", |_| panic!("there is nothing to pack for"));
     assert_eq!((code, stderr_text.as_str()), (1, "no such directory: /no/such\n"));
     host.runtime.remove("copy").unwrap();
+}
+
+#[test]
+fn a_kept_layer_has_files_before_between_and_after_its_containers() {
+    let host = Host::new();
+    let spec = |id: &str, script: &str| {
+        let mut spec = host.shell(id, script);
+        spec.mounts = vec![bind("private", "/volume", false)];
+        spec
+    };
+    let start = |spec: swarm_runtime::ContainerSpec| {
+        host.runtime.use_kept_layer(&spec.id, "kept").unwrap();
+        host.runtime.restart(spec)
+    };
+    let idle = host.runtime.start_idle(spec("idle", "touch /ran"), "kept").unwrap();
+    for path in ["/early", "/volume/early"] {
+        let copied = copy_in(&idle, path, |name| {
+            let mut archive = Vec::new();
+            swarm_archive::pack(&host.layer().join("etc/passwd"), name, false, &mut archive).unwrap();
+            archive
+        });
+        assert_eq!(copied, (0, String::new()));
+    }
+    host.runtime.remove("idle").unwrap();
+    // Neither a failed start nor the clean-up after it deletes the files.
+    let mut broken = spec("broken", "");
+    broken.args = vec!["missing".to_owned()];
+    assert!(start(broken).is_err());
+    host.runtime.discard_writable_layer("broken").unwrap();
+    host.runtime.remove("broken").unwrap();
+
+    let container = start(spec("real", "exec sleep 600")).unwrap();
+    let script = "cmp /early /volume/early && test ! -e /ran && rm /etc/passwd && echo late | tee /late";
+    assert_eq!(output(&container, &shell(script)), "late\n");
+    assert!(host.runtime.layer_usage("real", u64::MAX).unwrap().files >= 3);
+    let layer = host.runtime.kept_layer("kept").unwrap();
+    let exist = || Ok(["/late", "/bin/sh", "/etc/passwd"].map(|path| fs::symlink_metadata(path).is_ok()));
+    // In the layer itself, a deleted file is a whiteout.
+    assert_eq!(read_layer(&layer, exist).unwrap(), [true, false, true]);
+    let merged =
+        MergedLayers::mount(&[host.layer(), layer.clone()], &host.home.path().join("scratch")).unwrap();
+    assert_eq!(merged.read(exist).unwrap(), [true, true, false]);
+    drop(merged);
+    host.runtime.remove("real").unwrap();
+    assert_eq!(fs::read_to_string(layer.join("late")).unwrap(), "late\n");
+    host.runtime.remove_kept_layer("kept").unwrap();
+    assert!(!layer.exists());
 }
 
 #[test]

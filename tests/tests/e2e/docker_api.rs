@@ -4,6 +4,7 @@ mod access;
 mod compose;
 mod containers;
 mod discovery;
+mod files;
 mod images;
 mod swarm_objects;
 
