@@ -19,7 +19,7 @@ services:
     configs: [motd]
   migrate:
     image: busybox:1
-    command: [sh, -c, 'echo migrated | tee /data/state']
+    command: [sh, -c, 'echo migrated >/data/state; cat /data/state']
     volumes: ['data:/data']
     depends_on: {db: {condition: service_healthy}}
   web:
