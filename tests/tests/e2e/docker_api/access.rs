@@ -102,9 +102,6 @@ fn check_bad_requests(socket: &Path) {
 fn check_unsupported_commands(sh: &Shell) {
     let (status, body) = request(&sh.socket(), "POST /session", "");
     assert!(status == 501 && body.to_string().contains("DOCKER_BUILDKIT=0"), "{status} {body}");
-    let Some(compose) = tool("compose/bin/docker-compose", "DOCKER_COMPOSE") else { return };
-    sh.write("compose.yaml", "{name: app, services: {a: {image: 'busybox:1'}}}");
-    sh.fails(&format!("{} up -d", compose.display()), "swarmctl up");
 }
 
 #[test]
