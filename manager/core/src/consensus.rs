@@ -12,6 +12,7 @@ mod message;
 mod proposals;
 mod rollback;
 mod snapshot;
+mod stale_rejections;
 mod vote_guard;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -243,7 +244,10 @@ impl Consensus {
             return Ok(());
         }
         let screened = self.screen_for_rollback(&mut message);
-        if screened == ScreenResult::Drop || !self.screen_for_election(&message) {
+        if screened == ScreenResult::Drop
+            || !self.screen_rejection(&mut message)
+            || !self.screen_for_election(&message)
+        {
             self.election.override_timeout(&mut self.raw_node);
             return Ok(());
         }
