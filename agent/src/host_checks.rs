@@ -25,6 +25,7 @@ const CHECKS: &[(Check, &[ReportKind])] = &[
     (kernel::check_security_modules, &[ClusterDoctor]),
     (|host| vec![machine::check_free_space(&host.directory)], &[ClusterDoctor]),
     (|host| vec![machine::check_disk_latency(&host.directory)], &[ClusterDoctor]),
+    (|_| vec![machine::check_root_certificates()], &[ClusterDoctor]),
     (machine::check_data_path, &[ClusterDoctor]),
     (machine::check_firewalls, &[ClusterDoctor, NetworkDoctor, NodeHealth(NodeCheck::Network)]),
     (machine::check_other_disks, &[NodeHealth(NodeCheck::Disk)]),

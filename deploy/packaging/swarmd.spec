@@ -10,7 +10,7 @@ License: Apache-2.0
 AutoReqProv: no
 Requires: glibc >= %{swarm_glibc}
 Requires: libgcc
-Recommends: ca-certificates
+Requires: ca-certificates
 
 %description
 Contains the node daemon swarmd and the client swarmctl.

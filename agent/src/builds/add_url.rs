@@ -75,12 +75,18 @@ impl Build {
         let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
         let is_invalid = matches!(&*name, "" | "." | "..") || name.contains(['/', '\0']);
         let name = if is_invalid { "download" } else { &name };
-        let client = Client::builder()
-            .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
-            .dns_resolver(std::sync::Arc::new(NodeResolver(node_runtime)))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(IDLE_TIMEOUT)
-            .build();
+        let builder = || {
+            Client::builder()
+                .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
+                .dns_resolver(std::sync::Arc::new(NodeResolver(node_runtime.clone())))
+                .connect_timeout(CONNECT_TIMEOUT)
+                .read_timeout(IDLE_TIMEOUT)
+        };
+        // The default client fails to build on a host without CA certificates, which plain HTTP does not need.
+        let client = builder().build().or_else(|error| match url.scheme() {
+            "http" => builder().tls_certs_only([]).build(),
+            _ => Err(error),
+        });
         let failed = |error: reqwest::Error| io::Error::other(chain(&error.without_url()));
         let sent = client.map_err(failed)?.get(url.clone()).send().await;
         let response = sent.and_then(Response::error_for_status).map_err(failed)?;

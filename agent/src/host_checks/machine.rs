@@ -1,4 +1,4 @@
-//! Checks the machine's cgroups, overlayfs support, disk, network interfaces and firewalls.
+//! Checks the machine's cgroups, overlayfs support, disk, CA certificates, network interfaces and firewalls.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -76,6 +76,19 @@ pub fn check_overlayfs() -> Finding {
             SUBJECT,
             format!("not available, so containers cannot start: {error}"),
             "modprobe overlay",
+        ),
+    }
+}
+
+/// Only a warning, because a host can work with plain HTTP or a registry's own CA.
+pub fn check_root_certificates() -> Finding {
+    const SUBJECT: &str = "CA certificates";
+    match swarm_image::certificate_verifier("") {
+        Ok(_) => Finding::ok(SUBJECT, "installed"),
+        Err(_) => Finding::warning(
+            SUBJECT,
+            "not found, so HTTPS to registries, ACME CAs, webhooks and S3 fails",
+            "install the package ca-certificates",
         ),
     }
 }

@@ -56,6 +56,7 @@ impl Bucket {
         let endpoint = endpoint.map_or_else(amazon, str::to_owned);
         let invalid = |reason: String| io::Error::other(format!("{endpoint}, bucket {bucket}: {reason}"));
         let url: Url = endpoint.parse().map_err(|error| invalid(format!("{error}")))?;
+        let is_plain = url.scheme() == "http";
         let found = rusty_s3::Bucket::new(url, style, bucket.clone(), region.clone());
         let _ = rustls::crypto::ring::default_provider().install_default();
         let http = Client::builder()
@@ -64,6 +65,8 @@ impl Bucket {
             // Do not follow redirects, because a signature is valid for only one host.
             .redirect(reqwest::redirect::Policy::none())
             .referer(false);
+        // The default client fails to build on a host without CA certificates, which plain HTTP does not need.
+        let http = if is_plain { http.tls_certs_only([]) } else { http };
         let prefix = [prefix.trim_matches('/'), name, ""].join("/");
         Ok(Self {
             bucket: found.map_err(|error| invalid(format!("{error}")))?,
