@@ -76,7 +76,20 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
-      - run: sha256sum swarm* >SHA256SUMS
+      # `swarmctl --package URL` finds each package by the end of its name in SHA256SUMS.
+      - name: Write the checksums of all files
+        run: |
+          sha256sum swarm* >SHA256SUMS
+          for suffix in _{amd64,arm64}.deb .{x86_64,aarch64}.rpm -linux-{x86_64,aarch64}.tar.gz -macos.tar.gz; do
+            if [ "$(grep -c -e "$suffix\$" SHA256SUMS)" != 1 ]; then
+              echo "::error::the release needs exactly one file that ends in $suffix"
+              exit 1
+            fi
+          done
+          if grep -F '~' SHA256SUMS; then
+            echo "::error::these packages lack the release's version, and GitHub would rename them"
+            exit 1
+          fi
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." swarm* SHA256SUMS
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,119 +1,76 @@
 //! Runs commands as root on a server, with the system's `ssh` and the user's SSH configuration.
 
+mod connection;
 mod destination;
+mod errors;
+mod master;
+mod remote_command;
 pub mod tunnel;
+mod user_config;
 
-use std::io::IsTerminal;
 use std::process::Stdio;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
-use crate::failure::{Failure, FailureCode, Result};
+use crate::failure::Result;
 pub use destination::Destination;
 
 /// The timeout includes the time to confirm a host key or type a password.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(90);
-/// A remote command's output beyond this size is discarded.
-const MAX_OUTPUT_BYTES: u64 = 64 << 10;
-/// The exit code of `ssh` for its own errors.
-const SSH_ERROR_EXIT_CODE: i32 = 255;
-/// The script sets `PATH`, because `sudo` drops /usr/local/bin on some distributions.
-const RUN_AS_ROOT_SCRIPT: &str = r#"set -- env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"; [ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
+/// Only this much of the end of a remote command's output is kept.
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-/// How to treat a host that is not in `known_hosts`. A changed key is always rejected.
-#[derive(Debug, Clone, Copy)]
-pub enum NewHostKey {
-    /// Prompts on a terminal, and otherwise rejects the key.
-    Prompt,
-    Accept,
+static LISTED_HOSTS: OnceLock<ListedHosts> = OnceLock::new();
+
+/// The hosts that this process installs, upgrades or maintains.
+struct ListedHosts {
+    hosts: Vec<Destination>,
+    accepts_new_keys: bool,
 }
 
-/// The arguments of `ssh` that run `command` as root.
-async fn ssh_arguments(host: &Destination, new_key: NewHostKey, command: &[&str]) -> Result<Vec<String>> {
-    let mut options = vec![
-        "ConnectTimeout=10",
-        "ServerAliveInterval=5",
-        "ServerAliveCountMax=6",
-        "RemoteCommand=none",
-        "ClearAllForwardings=yes",
-    ];
-    options.push(match new_key {
-        NewHostKey::Prompt if forbids_new_keys(host).await => "StrictHostKeyChecking=yes",
-        NewHostKey::Prompt => "StrictHostKeyChecking=ask",
-        NewHostKey::Accept => "StrictHostKeyChecking=accept-new",
-    });
-    if !std::io::stderr().is_terminal() {
-        options.push("BatchMode=yes");
-    }
-    let remote = shlex::try_join(["sh", "-c", RUN_AS_ROOT_SCRIPT, "sh"].iter().chain(command).copied())
-        .map_err(|error| {
-            Failure::failed(format!("cannot run the command over SSH: invalid argument: {error}"))
-        })?;
-    let options = options.iter().map(|option| format!("-o{option}"));
-    Ok(options.chain(["-Tax".to_owned()]).chain(host.arguments()).chain([remote]).collect())
+/// Registers the hosts of a provisioning command, before the first login.
+///
+/// Without `accepts_new_keys`, an unknown host key needs a confirmation on a terminal. A changed key is always rejected.
+pub fn set_listed_hosts(hosts: &[Destination], accepts_new_keys: bool) {
+    LISTED_HOSTS.get_or_init(|| ListedHosts { hosts: hosts.to_vec(), accepts_new_keys });
 }
 
-/// Whether the user's SSH configuration rejects unknown host keys without prompting.
-async fn forbids_new_keys(host: &Destination) -> bool {
-    let config =
-        Command::new("ssh").arg("-G").args(host.arguments()).stdin(Stdio::null()).kill_on_drop(true).output();
-    let Ok(Ok(config)) = tokio::time::timeout(LOGIN_TIMEOUT, config).await else { return true };
-    String::from_utf8_lossy(&config.stdout).lines().any(|line| line == "stricthostkeychecking true")
+fn listed_with(host: &Destination) -> Option<&'static ListedHosts> {
+    LISTED_HOSTS.get().filter(|listed| listed.hosts.contains(host))
 }
 
 /// Runs `command` and returns its stdout. Fails if the login or the command fails, or after `limit`.
-pub async fn run(
-    host: &Destination,
-    new_key: NewHostKey,
-    command: &[&str],
-    stdin: Stdio,
-    limit: Duration,
-) -> Result<String> {
-    let mut child =
-        spawn(Command::new("ssh").args(ssh_arguments(host, new_key, command).await?).stdin(stdin))?;
-    let (stdout, stderr) = (read_output(child.stdout.take()), read_output(child.stderr.take()));
-    let finished = tokio::time::timeout(limit, async { tokio::join!(stdout, stderr, child.wait()) });
-    let (stdout, stderr, status) = finished.await.map_err(|_| timeout_failure(host, limit))?;
-    match status?.code() {
-        Some(0) => Ok(stdout),
-        code => Err(command_failure(host, code, &stderr)),
-    }
+pub async fn run(host: &Destination, command: &[&str], stdin: Stdio, limit: Duration) -> Result<String> {
+    let session = async {
+        let mut child = start_session(host, command, stdin).await?;
+        let (stdout, stderr) = (read_output(child.stdout.take()), read_output(child.stderr.take()));
+        let (stdout, stderr, status) = tokio::join!(stdout, stderr, child.wait());
+        match (status?.code(), remote_command::own_output(&stdout)) {
+            (Some(0), Some(output)) => Ok(swarm_model::terminal_text::strip(output)),
+            (code, _) => Err(errors::session_failure(host, code, &stdout, &stderr)),
+        }
+    };
+    tokio::time::timeout(limit, session).await.map_err(|_| errors::timeout_failure(host, limit))?
 }
 
-fn spawn(command: &mut Command) -> Result<Child> {
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
-    child.map_err(|error| {
-        Failure::failed("cannot run ssh").cause(error.to_string()).hint("install the OpenSSH client")
-    })
+/// Starts `command` as root on the host's connection, with pipes for stdout and stderr.
+async fn start_session(host: &Destination, command: &[&str], stdin: Stdio) -> Result<Child> {
+    let remote = remote_command::encode(command)?;
+    let mut ssh = connection::session_command(host).await?;
+    ssh.arg(remote).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    ssh.spawn().map_err(|error| errors::spawn_failure(&error))
 }
 
-/// Reads a pipe to its end. Escape sequences are removed, because the text may be printed.
+/// Reads a pipe to its end. The text may contain escape sequences.
 async fn read_output(pipe: Option<impl AsyncRead + Unpin>) -> String {
     let mut bytes = Vec::new();
     if let Some(mut pipe) = pipe {
-        let _ = (&mut pipe).take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await;
-        let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
-    }
-    swarm_model::terminal_text::strip(&String::from_utf8_lossy(&bytes))
-}
-
-fn timeout_failure(host: &Destination, limit: Duration) -> Failure {
-    Failure::new(FailureCode::Timeout, format!("{host}: SSH timed out after {} s", limit.as_secs()))
-}
-
-/// Builds the error for a failed command. Matching on stderr is unreliable, so it only selects the hint.
-fn command_failure(host: &Destination, code: Option<i32>, stderr: &str) -> Failure {
-    let failure = match code {
-        Some(SSH_ERROR_EXIT_CODE) => {
-            let arguments = host.arguments().join(" ");
-            Failure::new(FailureCode::Unreachable, format!("{host}: SSH connection failed"))
-                .hint(format!("check that you can log in, and confirm the host key: ssh {arguments}"))
+        while pipe.read_buf(&mut bytes).await.is_ok_and(|count| count > 0) {
+            bytes.drain(..bytes.len().saturating_sub(MAX_OUTPUT_BYTES));
         }
-        _ if stderr.contains("sudo:") => Failure::failed(format!("{host}: remote command failed"))
-            .hint("log in as root, or as a user who can run sudo without a password"),
-        _ => Failure::failed(format!("{host}: remote command failed")),
-    };
-    failure.cause(stderr.trim().trim_start_matches("error: ").replace('\n', "\n       "))
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
 }

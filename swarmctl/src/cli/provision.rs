@@ -13,8 +13,8 @@ use crate::ssh::Destination;
 
 #[derive(Debug, Args)]
 pub struct InstallArgs {
-    /// The .deb, .rpm or .tar.gz package to install, or a directory of packages [default: this swarmctl and the swarmd next to it]
-    #[arg(long, env = "SWARMCTL_PACKAGE", value_name = "PATH")]
+    /// The .deb, .rpm or .tar.gz package to install, a directory of packages, or the https:// URL of a release [default: this swarmctl and the swarmd next to it]
+    #[arg(long, env = "SWARMCTL_PACKAGE", value_name = "PATH|URL")]
     pub package: Option<PathBuf>,
     /// Add the SSH keys of unknown hosts to known_hosts without asking; changed keys are still rejected
     #[arg(long)]

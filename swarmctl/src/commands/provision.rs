@@ -3,11 +3,13 @@
 //! The commands store no progress on the client. Each run reads the state of the hosts and the cluster. Join tokens and
 //! unlock keys travel only inside API calls through the SSH tunnel.
 
+mod download;
 mod health;
 mod host;
 mod join;
 mod maintain;
 mod package;
+mod requirements;
 mod upgrade;
 
 pub use join::{add, create};

@@ -39,6 +39,13 @@ impl ContextStore {
             })
     }
 
+    /// Creates the directory for the SSH host keys that the user's SSH configuration would discard.
+    pub fn host_key_directory(&self) -> Result<PathBuf> {
+        let directory = self.0.join("known_hosts");
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        Ok(directory)
+    }
+
     /// Returns the sorted names of all contexts.
     pub fn names(&self) -> Result<Vec<String>> {
         let entries = match fs::read_dir(self.0.join("contexts")) {

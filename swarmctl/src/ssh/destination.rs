@@ -24,6 +24,15 @@ impl Destination {
         self.port.map(|port| format!("-p{port}")).into_iter().chain([user + &self.host]).collect()
     }
 
+    pub(super) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns `None` if the user name is invalid.
+    pub(super) fn with_user(&self, user: &str) -> Option<Self> {
+        is_valid_name(user).then(|| Self { user: Some(user.to_owned()), ..self.clone() })
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let text = text.strip_prefix("ssh://").unwrap_or(text);
         let (user, address) = text.rsplit_once('@').map_or((None, text), |(user, rest)| (Some(user), rest));

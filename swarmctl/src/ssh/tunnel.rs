@@ -8,10 +8,10 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use swarm_proto::v1;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Join};
-use tokio::process::{ChildStdin, ChildStdout, Command};
+use tokio::process::{ChildStdin, ChildStdout};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, NewHostKey};
+use super::{Destination, LOGIN_TIMEOUT, MAX_OUTPUT_BYTES, connection, errors, remote_command};
 use crate::failure::{Failure, FailureCode, Result};
 
 /// The marker that the relay prints when it is ready. Shell startup files may print other text before it.
@@ -19,8 +19,6 @@ const READY_MARKER: &str = "swarmctl-relay-1\n";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pings detect a daemon that hangs behind a working SSH connection.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Runs `ssh` with SIGINT ignored, because cleanup after Ctrl-C needs the tunnel. `ssh` exits at stdin's EOF.
-const SSH_WITHOUT_SIGINT: &str = r#"trap '' INT; exec ssh "$@""#;
 
 type Stream = Join<BufReader<ChildStdout>, ChildStdin>;
 
@@ -75,14 +73,16 @@ impl Tunnel {
 
     async fn dial(&self) -> Result<Stream> {
         let mut failures = Vec::new();
-        for host in self.hosts() {
+        let mut hosts = self.hosts();
+        hosts.sort_by_cached_key(connection::is_delayed);
+        for host in hosts {
             match tokio::time::timeout(LOGIN_TIMEOUT, self.dial_host(&host)).await {
                 Ok(Ok(stream)) => {
                     self.lock().sort_by_key(|other| *other != host);
                     return Ok(stream);
                 }
                 Ok(Err(failure)) => failures.push(failure),
-                Err(_) => failures.push(super::timeout_failure(&host, LOGIN_TIMEOUT)),
+                Err(_) => failures.push(errors::timeout_failure(&host, LOGIN_TIMEOUT)),
             }
         }
         let mut failure = if failures.len() == 1 {
@@ -97,13 +97,11 @@ impl Tunnel {
 
     async fn dial_host(&self, host: &Destination) -> Result<Stream> {
         let relay: Vec<&str> = self.relay_command.iter().map(String::as_str).collect();
-        let arguments = super::ssh_arguments(host, NewHostKey::Prompt, &relay).await?;
-        let mut child = super::spawn(
-            Command::new("sh").args(["-c", SSH_WITHOUT_SIGINT, "sh"]).args(arguments).stdin(Stdio::piped()),
-        )?;
+        let mut child = super::start_session(host, &relay, Stdio::piped()).await?;
         let stderr = tokio::spawn(super::read_output(child.stderr.take()));
         let stdin = child.stdin.take().expect("stdin is piped");
-        let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped")).take(MAX_OUTPUT_BYTES);
+        let mut stdout =
+            BufReader::new(child.stdout.take().expect("stdout is piped")).take(MAX_OUTPUT_BYTES as u64);
         let mut start = Vec::new();
         while stdout.read_until(b'\n', &mut start).await? > 0 {
             if start.ends_with(READY_MARKER.as_bytes()) {
@@ -113,13 +111,14 @@ impl Tunnel {
         }
         drop((stdin, stdout));
         let code = child.wait().await?.code();
-        if code == Some(FailureCode::Usage as i32) {
+        let stdout = String::from_utf8_lossy(&start);
+        if code == Some(FailureCode::Usage as i32) && remote_command::own_output(&stdout).is_some() {
             return Err(Failure::failed(format!(
                 "{host}: the installed swarmctl is too old for access over SSH"
             ))
             .hint("upgrade the hosts: swarmctl cluster upgrade HOST..."));
         }
-        Err(super::command_failure(host, code, &stderr.await.unwrap_or_default()))
+        Err(errors::session_failure(host, code, &stdout, &stderr.await.unwrap_or_default()))
     }
 }
 

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod exit_codes;
+#[cfg(target_os = "linux")]
+mod ssh_servers;
 mod text_files;
 mod top;
 

@@ -93,6 +93,8 @@ fn an_upgrade_keeps_tasks_and_stops_at_the_first_unhealthy_node() {
     let servers = Servers::start(3).with_fast_checksums().with_boot_ids();
     let laptop = &servers.laptop;
     laptop.ok(&["cluster", "create", ACCEPT_HOST_KEYS, &servers.package(1), "s1", "s2", "s3"]);
+    let logins = || ["s1", "s2", "s3"].map(|server| servers.logins(server));
+    assert_eq!(logins(), [1; 3]);
     laptop.ok("cluster update --autolock=true");
     deploy(&servers);
     let tasks = || laptop.ok("service ps ssh_web --format '{{.ID}} {{.State}}'");
@@ -117,7 +119,9 @@ fn an_upgrade_keeps_tasks_and_stops_at_the_first_unhealthy_node() {
     assert_eq!(daemons().iter().filter(|pid| before.contains(pid)).count(), 2);
 
     servers.shell("rm s?/local/broken");
+    let expected_logins = logins().map(|count| count + 1);
     assert_eq!(laptop.ok(&[&upgrade[..], &["--start-stopped"]].concat()), "All nodes are up to date.\n");
+    assert_eq!(logins(), expected_logins);
     let after = daemons();
     for pid in &after {
         assert_eq!(servers.shell(&format!("tail -c 2 /proc/{pid}/exe")), "2\n");
@@ -146,7 +150,9 @@ fn maintain_the_leader(servers: &Servers) {
     assert!(list().contains(&format!("Drain {leader}")));
     assert_eq!(servers.shell("cat s?/local/boots"), "");
 
+    let logins = servers.logins(leader);
     laptop.ok(&maintain("touch /run/reboot-required"));
+    assert_eq!(servers.logins(leader), logins + 1, "the simulated reboot keeps the connection");
     assert_eq!(servers.shell(&format!("cat {leader}/local/boots")), "1\n");
     assert_eq!(list().matches("Active").count(), 3);
     assert_eq!(nodes(servers), ["s1 Ready Reachable", "s2 Ready Reachable", "s3 Ready Reachable"]);

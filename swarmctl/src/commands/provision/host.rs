@@ -10,18 +10,19 @@ use swarm_proto::v1::local_client::LocalClient;
 use tonic::transport::Channel;
 
 use super::package::{Package, PackageFormat, Platform};
+use super::requirements::GlibcVersion;
 use crate::client::Client;
 use crate::context::Target;
 use crate::failure::{Failure, FailureCode, Result};
 use crate::output::format_memory;
 use crate::ssh::tunnel::Tunnel;
-use crate::ssh::{self, Destination, LOGIN_TIMEOUT, NewHostKey};
+use crate::ssh::{self, Destination, LOGIN_TIMEOUT};
 
 const HOST_SCRIPT: &str = include_str!("host.sh");
 /// The path of the new `swarmctl` after [`Host::stage`]. The installed version may be too old to relay API calls.
 pub const STAGED_SWARMCTL: &str = "/usr/local/lib/swarm-staging/usr/bin/swarmctl";
 pub const PARALLEL_UPLOADS: usize = 4;
-/// The timeout of one `host.sh` step, long enough to upload 100 MB at 1 Mbit/s.
+/// The timeout of one `host.sh` step, long enough to upload 100 MB at 1 Mbit/s or to wait for the package manager.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 pub const OMIT_HOST_HINT: &str =
@@ -52,6 +53,7 @@ pub struct Host {
     pub platform: Platform,
     pub runs_daemon: bool,
     pub has_package_manager: bool,
+    runs_cloud_init: bool,
 }
 
 /// A connection to a host's daemon, and the daemon's status at that time.
@@ -77,7 +79,7 @@ impl DaemonConnection {
 impl Host {
     /// Inspects the hosts without changing them. Logs in to one host at a time, because `ssh` may prompt the user.
     pub async fn probe_all(destinations: &[Destination], accept_new_keys: bool) -> Result<Vec<Self>> {
-        let new_key = if accept_new_keys { NewHostKey::Accept } else { NewHostKey::Prompt };
+        ssh::set_listed_hosts(destinations, accept_new_keys);
         let mut hosts = Vec::new();
         for (index, destination) in destinations.iter().enumerate() {
             if destinations[..index].contains(destination) {
@@ -85,8 +87,7 @@ impl Host {
             }
             eprintln!("{destination}: connecting");
             let output =
-                ssh::run(destination, new_key, &script_command(&["probe"]), Stdio::null(), LOGIN_TIMEOUT)
-                    .await?;
+                ssh::run(destination, &script_command(&["probe"]), Stdio::null(), LOGIN_TIMEOUT).await?;
             let invalid = || {
                 Failure::failed(format!("{destination}: cannot check the host: unexpected output over SSH"))
                     .cause(output.trim())
@@ -101,13 +102,16 @@ impl Host {
         let fact = |key: &str| facts.get(key).copied();
         let platform = Platform {
             arch: fact("arch")?.to_owned(),
+            glibc: GlibcVersion::parse(fact("glibc")?),
             native_format: PackageFormat::from_name(fact("native")?)?,
             installed_format: PackageFormat::from_name(fact("installed")?),
         };
         let runs_daemon = fact("pid")?.parse::<u32>().ok()? != 0;
         let hostname = fact("hostname")?.to_owned();
         let has_package_manager = !fact("packages")?.is_empty();
-        Some(Self { destination: destination.clone(), hostname, platform, runs_daemon, has_package_manager })
+        let runs_cloud_init = fact("cloud_init")? == "running";
+        let destination = destination.clone();
+        Some(Self { destination, hostname, platform, runs_daemon, has_package_manager, runs_cloud_init })
     }
 
     pub fn report(&self, progress: impl Display) {
@@ -128,7 +132,11 @@ impl Host {
 
     /// Installs the staged package and starts or restarts the daemon.
     pub async fn activate(&self, package: &Package) -> Result<()> {
-        self.report("installing");
+        self.report(if self.runs_cloud_init {
+            "installing when cloud-init has finished"
+        } else {
+            "installing"
+        });
         self.run_step(&["activate", package.format.name()], Stdio::null()).await.map(drop)
     }
 
@@ -140,7 +148,7 @@ impl Host {
     pub async fn patch(&self, command: Option<&str>, limit: Duration) -> Result<()> {
         self.report("patching; the output is in /run/swarm-patch.log on the host");
         let step = script_command(&["patch_host", command.unwrap_or_default()]);
-        ssh::run(&self.destination, NewHostKey::Prompt, &step, Stdio::null(), limit).await.map(drop)
+        ssh::run(&self.destination, &step, Stdio::null(), limit).await.map(drop)
     }
 
     pub async fn needs_reboot(&self) -> Result<bool> {
@@ -181,7 +189,7 @@ impl Host {
     }
 
     async fn run_step(&self, step: &[&str], stdin: Stdio) -> Result<String> {
-        ssh::run(&self.destination, NewHostKey::Prompt, &script_command(step), stdin, STEP_TIMEOUT).await
+        ssh::run(&self.destination, &script_command(step), stdin, STEP_TIMEOUT).await
     }
 
     /// Connects to the host's daemon through the `swarmctl` binary at the given path on the host.

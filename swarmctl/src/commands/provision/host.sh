@@ -32,7 +32,36 @@ probe() {
   if [ -e /usr/bin/swarmd ]; then installed=$native; fi
   if [ -e /usr/local/bin/swarmd ]; then installed=tar; fi
   printf '\n%s\n' "hostname=$(uname -n)" "arch=$(uname -m)" "native=$native" "installed=$installed" "pid=$(daemon_pid)" \
-    "packages=$(package_manager)"
+    "packages=$(package_manager)" "glibc=$(glibc_version)" "cloud_init=$(if runs_cloud_init; then echo running; fi)"
+}
+
+# Prints nothing on a host with another C library.
+glibc_version() {
+  { getconf GNU_LIBC_VERSION || ldd --version; } 2>/dev/null | sed -n '1s/.* \([0-9][0-9]*\.[0-9][0-9.]*\)$/\1/p'
+}
+
+runs_cloud_init() { [ -e /run/cloud-init/status.json ] && [ ! -e /run/cloud-init/result.json ]; }
+
+# On the first boot, cloud-init may still change package sources and install packages. It may also never finish.
+wait_for_cloud_init() {
+  for _ in $(seq 300); do
+    runs_cloud_init || break
+    sleep 1
+  done
+}
+
+# when_unlocked COMMAND...: repeats the command for five minutes while another program holds the package manager's lock.
+# apt-get can only wait for the lock of dpkg, and rpm only waits on a terminal.
+when_unlocked() {
+  deadline=$(($(date +%s) + 300))
+  until attempt=$(LC_ALL=C "$@" 2>&1); do
+    case $attempt in
+      *"Could not get lock"* | *"transaction lock"*) [ "$(date +%s)" -ge "$deadline" ] || { sleep 2 && continue; } ;;
+    esac
+    printf '%s\n' "$attempt"
+    return 1
+  done
+  printf '%s\n' "$attempt"
 }
 
 package_manager() {
@@ -80,12 +109,30 @@ copy_files() {
   done
 }
 
+install_deb() {
+  # needrestart would prompt, or restart unrelated services.
+  export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+  # A new image has no package lists from which to install this dependency. The installation reports a missing list.
+  dpkg-query --show --showformat '${Status}' ca-certificates 2>/dev/null | grep -q 'ok installed' ||
+    when_unlocked apt-get update -qq || true
+  when_unlocked apt-get install -qq --reinstall --allow-downgrades --no-install-recommends --no-remove "$staging/package.deb"
+}
+
+install_rpm() {
+  # rpm does not install dependencies.
+  if ! rpm --quiet --query --whatprovides ca-certificates; then
+    case $(package_manager) in
+      dnf | yum | zypper) "$(package_manager)" install -y ca-certificates ;;
+    esac
+  fi
+  # RPM 6 rejects unsigned packages by default. The checksum of this package has been verified.
+  when_unlocked rpm --upgrade --replacepkgs --oldpackage --define '_pkgverify_level digest' "$staging/package.rpm"
+}
+
 install_package() {
   case $1 in
-    # apt-get waits for the automatic updates of a newly booted server; dpkg would fail.
-    deb) DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall --allow-downgrades --no-install-recommends \
-      --no-remove -o DPkg::Lock::Timeout=300 "$staging/package.deb" ;;
-    rpm) rpm --upgrade --replacepkgs --oldpackage "$staging/package.rpm" ;;
+    deb) install_deb ;;
+    rpm) install_rpm ;;
     tar) copy_files ;;
   esac
 }
@@ -93,6 +140,7 @@ install_package() {
 # activate FORMAT: installs the staged package and starts its daemon.
 activate() {
   lock
+  wait_for_cloud_init
   # The output is captured, so that a lost connection cannot interrupt the package manager.
   output=$(install_package "$1" 2>&1 9>&-) || fail "cannot install the package: $output"
   systemctl daemon-reload
@@ -109,7 +157,7 @@ clean() {
 upgrade_packages() {
   case $(package_manager) in
     # A new kernel is a new package. Changed configuration files are kept.
-    apt-get) apt-get update -q -o APT::Update::Error-Mode=any && apt-get upgrade -qy --with-new-pkgs -o DPkg::Lock::Timeout=300 \
+    apt-get) when_unlocked apt-get update -q -o APT::Update::Error-Mode=any && apt-get upgrade -qy --with-new-pkgs -o DPkg::Lock::Timeout=300 \
       -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold ;;
     dnf) dnf -y --refresh upgrade ;;
     yum) yum -y update ;;
@@ -123,6 +171,7 @@ upgrade_packages() {
 # patch_host COMMAND: runs the command, or upgrades all packages if it is empty.
 patch_host() {
   lock
+  wait_for_cloud_init
   export DEBIAN_FRONTEND=noninteractive
   log=/run/swarm-patch.log
   (umask 077 && : >"$log")

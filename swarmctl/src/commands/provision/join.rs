@@ -1,5 +1,6 @@
 //! `cluster create` and `node add`. Neither restarts a running daemon nor takes a node out of another cluster.
 
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 
 use futures_util::{StreamExt, TryStreamExt, future, stream};
@@ -23,11 +24,12 @@ pub async fn create(args: CreateClusterArgs) -> Result<()> {
         return Err(Failure::usage(format!("--managers {managers} exceeds the number of hosts")));
     }
     let files = ContextStore::open()?;
+    let packages = check_arguments(&new)?;
     let hosts = Host::probe_all(&new.hosts, new.install.accept_new_host_keys).await?;
     let running = running_daemons(&hosts).await?;
     let cluster = running[0].as_ref().map(|daemon| daemon.status.cluster_id.clone()).unwrap_or_default();
     check_context(&files, &name, &cluster)?;
-    let mut daemons = prepare_hosts(&hosts, running, &cluster, &new).await?;
+    let mut daemons = prepare_hosts(&hosts, running, &cluster, packages).await?;
 
     let first = &mut daemons[0];
     if first.status.cluster_id.is_empty() {
@@ -38,7 +40,8 @@ pub async fn create(args: CreateClusterArgs) -> Result<()> {
             availability: v1::NodeAvailability::Active as i32,
             ..Default::default()
         };
-        first.status = first.local.init(request).await.map_err(|error| hosts[0].failure(error))?.into_inner();
+        first.status =
+            first.local.init(request).await.map_err(|error| node_failure(&hosts[0], error))?.into_inner();
     }
     let (manager, cluster) = (first.client.clone(), first.status.cluster_id.clone());
     for (index, (host, daemon)) in hosts.iter().zip(&daemons).enumerate() {
@@ -60,11 +63,12 @@ pub async fn create(args: CreateClusterArgs) -> Result<()> {
 
 pub async fn add(manager: &Client, args: AddNodeArgs) -> Result<()> {
     let AddNodeArgs { role, new } = args;
+    let packages = check_arguments(&new)?;
     // Request a join token now, so that a caller without the admin role fails before any host is changed.
     get_join_token(manager, role).await?;
     let cluster = manager.clusters().get(v1::GetClusterRequest {}).await?.into_inner().id;
     let hosts = Host::probe_all(&new.hosts, new.install.accept_new_host_keys).await?;
-    let daemons = prepare_hosts(&hosts, running_daemons(&hosts).await?, &cluster, &new).await?;
+    let daemons = prepare_hosts(&hosts, running_daemons(&hosts).await?, &cluster, packages).await?;
     for (host, daemon) in hosts.iter().zip(&daemons) {
         join(host, daemon, manager, role, &new).await?;
         if let Some(context) = manager.ssh_context() {
@@ -73,6 +77,19 @@ pub async fn add(manager: &Client, args: AddNodeArgs) -> Result<()> {
         println!("{}", daemon.status.hostname);
     }
     health::wait_for_tunnel(manager, new.install.timeout).await
+}
+
+/// Rejects invalid arguments before the first login, and returns the source of the packages.
+fn check_arguments(args: &NewHostsArgs) -> Result<PackageSource> {
+    let is_address = |text: &&str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
+    if let Some(address) = args.advertise_addr.as_deref().filter(is_address).filter(|_| args.hosts.len() > 1)
+    {
+        return Err(Failure::usage(format!(
+            "invalid --advertise-addr {address}: several hosts cannot share one address"
+        ))
+        .hint("pass an interface name such as eth1, or omit the flag to use each host's own address"));
+    }
+    PackageSource::new(args.install.package.as_deref())
 }
 
 /// Fails if the context exists, unless an earlier run created it for the same cluster.
@@ -98,9 +115,8 @@ async fn prepare_hosts(
     hosts: &[Host],
     running: Vec<Option<DaemonConnection>>,
     cluster: &str,
-    args: &NewHostsArgs,
+    mut packages: PackageSource,
 ) -> Result<Vec<DaemonConnection>> {
-    let mut packages = PackageSource::new(args.install.package.clone());
     let (mut names, mut missing) = (Vec::new(), Vec::new());
     for (host, daemon) in hosts.iter().zip(&running) {
         let name = daemon.as_ref().map_or(&host.hostname, |daemon| &daemon.status.hostname);
@@ -110,7 +126,9 @@ async fn prepare_hosts(
         names.push(name);
         match daemon {
             Some(daemon) => check_cluster(host, daemon, cluster)?,
-            None => missing.push((host, packages.choose(&host.platform).map_err(|it| host.failure(it))?)),
+            None => {
+                missing.push((host, packages.choose(&host.platform).await.map_err(|it| host.failure(it))?))
+            }
         }
     }
     let installs = stream::iter(&missing).map(|(host, package)| install(host, package));
@@ -174,7 +192,7 @@ async fn join(
         let (token, managers) = get_join_token(manager, role).await?;
         let advertise_address = args.advertise_addr.clone().unwrap_or_default();
         let request = v1::JoinRequest { token, managers, advertise_address, ..Default::default() };
-        daemon.local.clone().join(request).await.map_err(|error| host.failure(error))?;
+        daemon.local.clone().join(request).await.map_err(|error| node_failure(host, error))?;
     } else if matches!(role, Role::Manager) && daemon.status.role() != v1::NodeRole::Manager {
         return Err(host
             .failure(Failure::failed("the node has already joined as a worker"))
@@ -184,6 +202,19 @@ async fn join(
     health::wait(host, daemon, manager, HealthGoal::Ready, args.install.timeout).await?;
     host.report("ready");
     Ok(())
+}
+
+/// Explains a failed init or join. Matching on the message only selects the hint.
+fn node_failure(host: &Host, error: tonic::Status) -> Failure {
+    let hint = if error.message().contains("no manager could be reached") {
+        "open the cluster's ports in the security group, ufw or firewalld (\"Firewalls\" in docs/install.md), and run \
+         this command again; the hosts must reach each other at their own addresses, without NAT"
+    } else if error.message().contains("--data-path-addr") {
+        "omit --advertise-addr or pass an interface name; a cloud server's public address is usually behind NAT"
+    } else {
+        return host.failure(error);
+    };
+    host.failure(error).hint(hint)
 }
 
 /// Returns the join token and the managers' addresses.

@@ -1,5 +1,6 @@
 //! Chooses the package for a host, and verifies its checksum.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -8,11 +9,14 @@ use sha2::{Digest, Sha256};
 use swarm_compose::text_file;
 use tempfile::TempPath;
 
+use super::download::Release;
+use super::requirements::{self, GlibcVersion, Requirements};
 use crate::failure::{Failure, Result};
 
 const SYSTEMD_UNIT: &str = include_str!("../../../../deploy/systemd/swarmd.service");
 const CHECKSUM_FILE: &str = "SHA256SUMS";
 const MAX_CHECKSUMS_BYTES: usize = 1 << 20;
+const MAX_DOWNLOAD_BYTES: u64 = 512 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PackageFormat {
@@ -42,6 +46,8 @@ impl PackageFormat {
 pub struct Platform {
     /// The CPU architecture, as printed by `uname -m`.
     pub arch: String,
+    /// `None` if the host has another C library.
+    pub glibc: Option<GlibcVersion>,
     /// The format of the host's package manager.
     pub native_format: PackageFormat,
     pub installed_format: Option<PackageFormat>,
@@ -70,6 +76,22 @@ impl Platform {
         }
     }
 
+    /// Fails if a program of the package cannot run on the host.
+    fn check(&self, package: &Package) -> Result<()> {
+        let name = &package.name;
+        if let Some(Requirements { arch, .. }) = package.requirements.iter().find(|it| it.arch != self.arch) {
+            return Err(
+                self.no_package_failure(format!("{name}: built for {arch}, but the host is {}", self.arch))
+            );
+        }
+        let needed = package.requirements.iter().filter_map(|it| it.glibc).max();
+        let Some(needed) = needed.filter(|_| needed > self.glibc) else { return Ok(()) };
+        let found = self.glibc.map_or_else(|| "no glibc".to_owned(), |it| format!("glibc {it}"));
+        Err(Failure::failed("swarmd cannot run on this host")
+            .cause(format!("{name}: built for glibc {needed} or later, but the host has {found}"))
+            .hint("pass --package with a release, which needs glibc 2.34, or build on a system as old as the host"))
+    }
+
     fn no_package_failure(&self, reason: String) -> Failure {
         let names: Vec<String> = self
             .acceptable_formats()
@@ -86,109 +108,213 @@ impl Platform {
                 )
             })
             .unwrap_or_default();
-        Failure::failed("no suitable package to install swarmd on this host")
-            .cause(reason + &kept)
-            .hint(format!("pass --package with {}", names.join(" or ")))
+        Failure::failed("no suitable package to install swarmd on this host").cause(reason + &kept).hint(
+            format!(
+                "pass --package with {}, or with a directory or release URL that has it",
+                names.join(" or ")
+            ),
+        )
     }
 }
 
+#[derive(Clone)]
 pub struct Package {
     pub name: String,
     pub path: PathBuf,
     pub format: PackageFormat,
     pub sha256: String,
+    requirements: Vec<Requirements>,
 }
 
-/// The source of packages: a file, a directory, or this machine's binaries.
+impl Package {
+    fn read(name: &str, path: PathBuf, format: PackageFormat) -> Result<Self> {
+        let sha256 = sha256(&path).map_err(|error| read_failure(&path, &error))?;
+        Ok(Self { name: name.to_owned(), requirements: requirements::read(&path), path, format, sha256 })
+    }
+}
+
+enum Location {
+    OwnBinaries,
+    Directory(PathBuf),
+    Release(Release),
+}
+
+/// The source of packages: a file, a directory, a release on a web server, or this machine's binaries.
 pub struct PackageSource {
-    path: Option<PathBuf>,
-    local_archive: Option<TempPath>,
+    location: Location,
+    /// The one file of the location to use, if the user named one.
+    file: Option<String>,
+    /// The contents of the checksum file, by file name, once it has been read.
+    checksums: Option<BTreeMap<String, String>>,
+    /// Each package is downloaded, packed and verified only once.
+    verified: Vec<Package>,
+    temporary_files: Vec<TempPath>,
 }
 
 impl PackageSource {
-    pub fn new(path: Option<PathBuf>) -> Self {
-        Self { path, local_archive: None }
+    /// `argument` is the value of `--package`. Nothing is read or downloaded until a host needs a package.
+    pub fn new(argument: Option<&Path>) -> Result<Self> {
+        let (location, file) = match (argument, argument.and_then(Path::to_str)) {
+            (None, _) => (Location::OwnBinaries, None),
+            (_, Some(url)) if url.contains("://") => {
+                let is_file =
+                    |name: &str| name == CHECKSUM_FILE || PackageFormat::from_file_name(name).is_some();
+                let (release, file) = Release::new(url, is_file)?;
+                (Location::Release(release), file.filter(|name| name != CHECKSUM_FILE))
+            }
+            (Some(directory), _) if directory.is_dir() => (Location::Directory(directory.to_owned()), None),
+            (Some(file), _) => {
+                let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                (Location::Directory(file.with_file_name("")), Some(name))
+            }
+        };
+        Ok(Self { location, file, checksums: None, verified: Vec::new(), temporary_files: Vec::new() })
     }
 
-    pub fn choose(&mut self, platform: &Platform) -> Result<Package> {
-        let path = match &self.path {
-            Some(directory) if directory.is_dir() => find_package(directory, platform)?,
-            Some(file) => file.clone(),
-            None => return self.pack_local_binaries(platform),
+    /// Returns a complete and verified package whose programs can run on the platform.
+    pub async fn choose(&mut self, platform: &Platform) -> Result<Package> {
+        if self.checksums.is_none() {
+            self.checksums = self.read_checksums().await?;
+        }
+        let (name, format) = self.select(platform)?;
+        let package = if let Some(package) = self.verified.iter().find(|package| package.name == name) {
+            package.clone()
+        } else {
+            let package = self.fetch(&name, format).await?;
+            self.verified.push(package.clone());
+            package
         };
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let sha256 = sha256(&path).map_err(|error| read_failure(&path, &error))?;
-        let format = PackageFormat::from_file_name(&name)
-            .filter(|format| platform.acceptable_formats().contains(format));
-        let format = format.ok_or_else(|| {
-            platform.no_package_failure(format!("{name} has the wrong format for this host"))
-        })?;
-        let package = Package { name, path, format, sha256 };
-        verify_checksum(&package)?;
+        platform.check(&package)?;
         Ok(package)
     }
 
-    fn pack_local_binaries(&mut self, platform: &Platform) -> Result<Package> {
-        let swarmctl = std::env::current_exe()?;
-        let swarmd = swarmctl.with_file_name("swarmd");
-        if !swarmd.exists() {
-            return Err(platform.no_package_failure(format!("{} not found", swarmd.display())));
-        }
-        if platform.arch != std::env::consts::ARCH
-            || !platform.acceptable_formats().contains(&PackageFormat::Tar)
+    /// A release must have a checksum file, and a directory may have one.
+    async fn read_checksums(&self) -> Result<Option<BTreeMap<String, String>>> {
+        let downloaded;
+        let path = match &self.location {
+            Location::OwnBinaries => return Ok(None),
+            Location::Directory(directory) => directory.join(CHECKSUM_FILE),
+            Location::Release(release) => {
+                downloaded = release.download(CHECKSUM_FILE, MAX_CHECKSUMS_BYTES as u64).await?;
+                downloaded.to_path_buf()
+            }
+        };
+        let text = match File::open(&path).and_then(|file| text_file::read_strict(file, MAX_CHECKSUMS_BYTES))
         {
-            return Err(platform.no_package_failure(
-                "the local swarmd and swarmctl binaries cannot be installed on this host, which \
-                 needs another CPU architecture or package format"
-                    .to_owned(),
-            ));
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text.map_err(|error| read_failure(Path::new(CHECKSUM_FILE), &error))?,
+        };
+        let lines = text.lines().filter_map(|line| line.trim().split_once(char::is_whitespace));
+        let entry = |(sum, path): (&str, &str)| {
+            Some((
+                path.trim_start_matches([' ', '*']).rsplit('/').next()?.to_owned(),
+                sum.to_ascii_lowercase(),
+            ))
+        };
+        Ok(Some(lines.filter_map(entry).collect()))
+    }
+
+    fn select(&self, platform: &Platform) -> Result<(String, PackageFormat)> {
+        if let Some(name) = &self.file {
+            let format =
+                PackageFormat::from_file_name(name).filter(|it| platform.acceptable_formats().contains(it));
+            let wrong = || platform.no_package_failure(format!("{name} has the wrong format for this host"));
+            return Ok((name.clone(), format.ok_or_else(wrong)?));
         }
-        let archive = self.local_archive.take().map_or_else(|| pack(&swarmd, &swarmctl), Ok)?;
-        let path = self.local_archive.insert(archive).to_path_buf();
-        let name = "swarmd and swarmctl".to_owned();
-        Ok(Package { name, sha256: sha256(&path)?, path, format: PackageFormat::Tar })
+        match &self.location {
+            Location::OwnBinaries => {
+                check_own_binaries(platform)?;
+                Ok(("swarmd and swarmctl".to_owned(), PackageFormat::Tar))
+            }
+            Location::Directory(directory) => {
+                let entries =
+                    std::fs::read_dir(directory).map_err(|error| read_failure(directory, &error))?;
+                let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+                find_package(&directory.display().to_string(), names.collect(), platform)
+            }
+            Location::Release(release) => {
+                let names = self.checksums.iter().flat_map(BTreeMap::keys).cloned();
+                find_package(&format!("{}{CHECKSUM_FILE}", release.url()), names.collect(), platform)
+            }
+        }
+    }
+
+    async fn fetch(&mut self, name: &str, format: PackageFormat) -> Result<Package> {
+        let expected = self.checksums.as_ref().and_then(|checksums| checksums.get(name)).cloned();
+        if self.checksums.is_some() && expected.is_none() {
+            // The checksum file next to a single local file may belong to another download.
+            if self.file.is_none() || matches!(self.location, Location::Release(_)) {
+                return Err(Failure::failed(format!("{name} is not listed in {CHECKSUM_FILE}"))
+                    .hint("use the packages and the checksum file of the same release"));
+            }
+            eprintln!("warning: {name} is not listed in {CHECKSUM_FILE}, so it is not verified");
+        }
+        let path = match &self.location {
+            Location::Directory(directory) => directory.join(name),
+            Location::OwnBinaries => {
+                let swarmctl = std::env::current_exe()?;
+                self.keep(pack(&swarmctl.with_file_name("swarmd"), &swarmctl)?)
+            }
+            Location::Release(release) => {
+                eprintln!("Downloading {}{name}", release.url());
+                let file = release.download(name, MAX_DOWNLOAD_BYTES).await?;
+                self.keep(file)
+            }
+        };
+        let package = Package::read(name, path, format)?;
+        if expected.is_some_and(|expected| expected != package.sha256) {
+            return Err(Failure::failed(format!("{name} does not match its checksum in {CHECKSUM_FILE}"))
+                .hint("download or build the package again"));
+        }
+        Ok(package)
+    }
+
+    fn keep(&mut self, file: TempPath) -> PathBuf {
+        let path = file.to_path_buf();
+        self.temporary_files.push(file);
+        path
     }
 }
 
-fn find_package(directory: &Path, platform: &Platform) -> Result<PathBuf> {
-    let entries = std::fs::read_dir(directory).map_err(|error| read_failure(directory, &error))?;
-    let mut names: Vec<String> =
-        entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+fn check_own_binaries(platform: &Platform) -> Result<()> {
+    let swarmd = std::env::current_exe()?.with_file_name("swarmd");
+    let reason = if std::env::consts::OS != "linux" {
+        "this machine does not run Linux, so its own binaries cannot be installed".to_owned()
+    } else if !swarmd.exists() {
+        format!("{} not found", swarmd.display())
+    } else if platform.arch != std::env::consts::ARCH {
+        format!("this machine is {}, but the host is {}", std::env::consts::ARCH, platform.arch)
+    } else if !platform.acceptable_formats().contains(&PackageFormat::Tar) {
+        "the local swarmd and swarmctl binaries are not a package".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(platform.no_package_failure(reason))
+}
+
+/// Picks the platform's package from the file names in `location`.
+fn find_package(
+    location: &str,
+    mut names: Vec<String>,
+    platform: &Platform,
+) -> Result<(String, PackageFormat)> {
     names.retain(|name| name.starts_with("swarmd-") || name.starts_with("swarmd_"));
     names.sort();
     for format in platform.acceptable_formats() {
         let suffix = platform.package_suffix(format);
         let mut found = names.iter().filter(|name| name.ends_with(&suffix));
         match (found.next(), found.next()) {
-            (Some(name), None) => return Ok(directory.join(name)),
+            (Some(name), None) => return Ok((name.clone(), format)),
             (Some(first), Some(second)) => {
                 return Err(Failure::usage(format!(
-                    "{} has several versions of the swarmd package: {first}, {second}",
-                    directory.display()
+                    "{location} has several versions of the swarmd package: {first}, {second}"
                 ))
                 .hint("remove the other versions, or pass one file to --package"));
             }
             (None, _) => {}
         }
     }
-    Err(platform.no_package_failure(format!("{} has no package for this host", directory.display())))
-}
-
-/// Compares the package with the checksum file next to it, if that file lists the package.
-fn verify_checksum(package: &Package) -> Result<()> {
-    let path = package.path.with_file_name(CHECKSUM_FILE);
-    let text = match File::open(&path).and_then(|file| text_file::read_strict(file, MAX_CHECKSUMS_BYTES)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        text => text.map_err(|error| read_failure(&path, &error))?,
-    };
-    let mut lines = text.lines().filter_map(|line| line.trim().split_once(char::is_whitespace));
-    match lines.find(|(_, name)| name.rsplit([' ', '*', '/']).next() == Some(&package.name)) {
-        Some((expected, _)) if !expected.eq_ignore_ascii_case(&package.sha256) => {
-            Err(Failure::failed(format!("{} does not match its checksum in {CHECKSUM_FILE}", package.name))
-                .hint("download or build the package again"))
-        }
-        _ => Ok(()),
-    }
+    Err(platform.no_package_failure(format!("{location} has no package for this host")))
 }
 
 fn pack(swarmd: &Path, swarmctl: &Path) -> io::Result<TempPath> {
@@ -217,61 +343,4 @@ fn read_failure(path: &Path, error: &io::Error) -> Failure {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::PackageFormat::{Deb, Rpm, Tar};
-    use super::*;
-
-    const EMPTY: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-
-    fn choose(
-        path: &Path,
-        arch: &str,
-        native_format: PackageFormat,
-        installed_format: Option<PackageFormat>,
-    ) -> String {
-        let platform = Platform { arch: arch.to_owned(), native_format, installed_format };
-        PackageSource::new(Some(path.into()))
-            .choose(&platform)
-            .map_or_else(|it| it.to_one_line(), |it| it.name)
-    }
-
-    #[test]
-    fn a_host_gets_its_native_format_unless_it_has_another_installation() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path();
-        for name in ["swarmd_1_amd64.deb", "swarmd-1-1.aarch64.rpm", "swarmd-1-linux-x86_64.tar.gz"] {
-            File::create(path.join(name)).unwrap();
-        }
-        assert_eq!(choose(path, "x86_64", Deb, None), "swarmd_1_amd64.deb");
-        assert_eq!(choose(path, "aarch64", Rpm, None), "swarmd-1-1.aarch64.rpm");
-        assert_eq!(choose(path, "x86_64", Rpm, None), "swarmd-1-linux-x86_64.tar.gz");
-        assert_eq!(choose(path, "x86_64", Deb, Some(Tar)), "swarmd-1-linux-x86_64.tar.gz");
-        assert!(
-            choose(path, "x86_64", Rpm, Some(Rpm))
-                .ends_with("from its rpm package, and the format cannot be changed")
-        );
-        assert!(choose(path, "aarch64", Deb, None).ends_with("has no package for this host"));
-        assert!(
-            choose(&path.join("swarmd_1_amd64.deb"), "x86_64", Rpm, None)
-                .ends_with("wrong format for this host")
-        );
-        File::create(path.join("swarmd_2_amd64.deb")).unwrap();
-        assert!(choose(path, "x86_64", Deb, None).contains("has several versions"));
-    }
-
-    #[test]
-    fn a_package_must_match_its_listed_checksum() {
-        let directory = tempfile::tempdir().unwrap();
-        let package = directory.path().join("a.deb");
-        for line in [format!("{EMPTY}  a.deb\n"), format!("\u{feff}{} *./a.deb\r\n", EMPTY.to_uppercase())] {
-            std::fs::write(directory.path().join(CHECKSUM_FILE), line).unwrap();
-            std::fs::write(&package, "").unwrap();
-            assert_eq!(choose(&package, "x86_64", Deb, None), "a.deb");
-            std::fs::write(&package, "changed").unwrap();
-            assert_eq!(
-                choose(&package, "x86_64", Deb, None),
-                "a.deb does not match its checksum in SHA256SUMS"
-            );
-        }
-    }
-}
+mod tests;

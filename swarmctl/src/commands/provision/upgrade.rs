@@ -61,7 +61,7 @@ pub async fn upgrade(context: Result<Target>, args: UpgradeClusterArgs) -> Resul
 
 /// Uploads the packages to all hosts and connects to their daemons. No running daemon is restarted.
 async fn stage_packages(destinations: &[Destination], args: &UpgradeClusterArgs) -> Result<Vec<StagedNode>> {
-    let mut packages = PackageSource::new(args.install.package.clone());
+    let mut packages = PackageSource::new(args.install.package.as_deref())?;
     let mut chosen = Vec::new();
     for host in Host::probe_all(destinations, args.install.accept_new_host_keys).await? {
         if host.platform.installed_format.is_none() {
@@ -74,7 +74,7 @@ async fn stage_packages(destinations: &[Destination], args: &UpgradeClusterArgs)
                 .failure(Failure::failed("swarmd is not running"))
                 .hint("start swarmd on that host, or pass --start-stopped to upgrade and start it"));
         }
-        chosen.push((packages.choose(&host.platform).map_err(|failure| host.failure(failure))?, host));
+        chosen.push((packages.choose(&host.platform).await.map_err(|failure| host.failure(failure))?, host));
     }
     let uploads = stream::iter(&chosen).map(|(package, host)| host.stage(package));
     let current: Vec<bool> = uploads.buffered(PARALLEL_UPLOADS).try_collect().await?;

@@ -102,6 +102,11 @@ impl Servers {
         fs::read_to_string(self.local_path(number, "pid")).unwrap().trim().to_owned()
     }
 
+    /// The number of SSH logins to a server so far.
+    pub fn logins(&self, server: &str) -> usize {
+        fs::read_to_string(self.path(&format!("{server}/sshd.log"))).unwrap().matches("Accepted ").count()
+    }
+
     pub fn shell(&self, script: &str) -> String {
         let output =
             run_bounded(Command::new("sh").args(["-ec", script]).current_dir(self.path(""))).unwrap();
