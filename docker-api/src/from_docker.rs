@@ -18,7 +18,7 @@ pub use network::network_request;
 pub use older_clients::keep_unknown_fields;
 pub use options::Warnings;
 pub use run::standalone_service;
-pub use service::service_spec;
+pub use service::{SentServiceSpec, service_spec};
 pub use volume::{ANONYMOUS_VOLUME_LABEL, apply_driver_options, volume_request};
 
 /// Converts a number to an unsigned type. An absent number becomes 0.

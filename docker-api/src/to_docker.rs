@@ -20,7 +20,7 @@ pub use image::{
 };
 pub use node::{generic_resources, node};
 pub use resources::{MTU_OPTION, config, network, network_as_sent, network_endpoint, secret, volume};
-pub use service::{Service, counted_resources, port, service, service_spec, task_spec, update_status};
+pub use service::{counted_resources, port, service, service_spec, task_spec, update_status};
 pub use task::{Task, desired_state, health, task};
 
 /// Docker's built-in networks. Each name is also the network's ID.

@@ -6,72 +6,116 @@ use bollard_stubs::models as docker;
 use swarm_proto::v1;
 
 use super::mount::mount;
-use super::{is_set, nanos_to_micros, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned};
+use super::{
+    Warnings, is_set, nanos_to_micros, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned,
+};
 use crate::error::{Error, Result};
 use crate::to_docker::{Catalog, file_target, image_reference};
 
+const CREDENTIAL_SPEC: &str = "a Windows credential spec";
+
+/// Converts a spec whose options without effect the caller has already handled.
 pub(super) fn container_spec(
     spec: docker::TaskSpecContainerSpec,
     current: v1::ContainerSpec,
     catalog: &Catalog,
 ) -> Result<v1::ContainerSpec> {
-    let privileges = spec.privileges.unwrap_or_default();
-    let seccomp = privileges.seccomp.unwrap_or_default().mode;
-    let selinux = privileges.se_linux_context.unwrap_or_default();
-    reject_if_set(&[
-        ("a custom seccomp profile", str_or_empty(&seccomp) == "custom"),
-        ("a Windows credential spec", privileges.credential_spec.is_some()),
-        ("an SELinux context", [selinux.user, selinux.role, selinux.typ, selinux.level].iter().any(is_set)),
-    ])?;
-    let secrets =
-        spec.secrets.into_iter().flatten().map(|secret| to_file_use(v1::FileKind::Secret, secret, catalog));
-    let configs = spec
-        .configs
-        .into_iter()
-        .flatten()
-        .map(|it| to_file_use(v1::FileKind::Config, as_secret(it), catalog));
-    let mounts = spec.mounts.into_iter().flatten().map(mount).collect::<Result<_>>()?;
-    let ulimits = spec.ulimits.into_iter().flatten().map(ulimit).collect::<Result<_>>()?;
-    let (dns, no_new_privileges) =
-        (spec.dns_config.unwrap_or_default(), is_set(&privileges.no_new_privileges));
+    convert_container(spec, current, catalog, &mut Warnings::default())
+}
+
+pub(super) fn convert_container(
+    spec: docker::TaskSpecContainerSpec,
+    current: v1::ContainerSpec,
+    catalog: &Catalog,
+    warnings: &mut Warnings,
+) -> Result<v1::ContainerSpec> {
+    #[rustfmt::skip]
+    let docker::TaskSpecContainerSpec {
+        image, labels, command, args, hostname, env, dir, user, groups, privileges, tty, open_stdin, read_only, mounts,
+        stop_signal, stop_grace_period, healthcheck, hosts, dns_config, secrets, oom_score_adj, configs, isolation, init,
+        sysctls, capability_add, capability_drop, ulimits,
+    } = spec;
+    reject_if_set(&[("--isolation hyperv", str_or_empty(&isolation) == "hyperv")])?;
+    warnings.ignored_if_set(&[
+        ("--isolation", str_or_empty(&isolation) == "process"),
+        ("a variable without \"=\"", env.iter().flatten().any(|variable| !variable.contains('='))),
+    ]);
+    let privileges = convert_privileges(privileges.unwrap_or_default(), warnings)?;
+    let secrets = secrets.into_iter().flatten().map(|it| to_file_use(v1::FileKind::Secret, it, catalog));
+    let configs = configs.into_iter().flatten().filter_map(|config| as_secret(config, warnings));
+    let configs = configs.map(|it| to_file_use(v1::FileKind::Config, it, catalog));
+    let files = secrets.chain(configs).collect::<Result<_>>()?;
+    let mounts = mounts.into_iter().flatten().map(mount).collect::<Result<_>>()?;
+    let ulimits = ulimits.into_iter().flatten().map(ulimit).collect::<Result<_>>()?;
+    let hosts = hosts.iter().flatten().map(|line| parse_host_entries(line)).collect::<Result<Vec<_>>>()?;
+    let docker::TaskSpecContainerSpecDnsConfig { nameservers, search, options } =
+        dns_config.unwrap_or_default();
     Ok(v1::ContainerSpec {
-        image: Some(merge_image_ref(spec.image.unwrap_or_default(), current.image)),
-        entrypoint: spec.command.unwrap_or_default(),
-        args: spec.args.unwrap_or_default(),
-        env: env_with_values(spec.env),
-        workdir: spec.dir.unwrap_or_default(),
-        user: spec.user.unwrap_or_default(),
-        groups: spec.groups.unwrap_or_default(),
-        hostname: spec.hostname.unwrap_or_default(),
-        hosts: spec
-            .hosts
-            .iter()
-            .flatten()
-            .map(|line| parse_host_entries(line))
-            .collect::<Result<Vec<_>>>()?
-            .concat(),
-        labels: sorted_map(spec.labels),
+        image: Some(merge_image_ref(image.unwrap_or_default(), current.image)),
+        entrypoint: command.unwrap_or_default(),
+        args: args.unwrap_or_default(),
+        env: env_with_values(env),
+        workdir: dir.unwrap_or_default(),
+        user: user.unwrap_or_default(),
+        groups: groups.unwrap_or_default(),
+        hostname: hostname.unwrap_or_default(),
+        hosts: hosts.concat(),
+        labels: sorted_map(labels),
         mounts: in_current_order(mounts, &current.mounts),
-        read_only: is_set(&spec.read_only),
-        init: is_set(&spec.init),
-        tty: is_set(&spec.tty),
-        open_stdin: is_set(&spec.open_stdin),
-        cap_add: merge_capabilities(spec.capability_add.unwrap_or_default(), current.cap_add),
-        cap_drop: merge_capabilities(spec.capability_drop.unwrap_or_default(), current.cap_drop),
-        sysctls: sorted_map(spec.sysctls),
+        read_only: is_set(&read_only),
+        init: is_set(&init),
+        tty: is_set(&tty),
+        open_stdin: is_set(&open_stdin),
+        cap_add: merge_capabilities(capability_add.unwrap_or_default(), current.cap_add),
+        cap_drop: merge_capabilities(capability_drop.unwrap_or_default(), current.cap_drop),
+        sysctls: sorted_map(sysctls),
         ulimits: in_current_order(ulimits, &current.ulimits),
-        stop_signal: spec.stop_signal.unwrap_or_default(),
-        stop_grace_period: nanos_to_micros("StopGracePeriod", spec.stop_grace_period)?,
-        health: spec.healthcheck.map(health_check).transpose()?,
-        seccomp_unconfined: str_or_empty(&seccomp) == "unconfined",
-        no_new_privileges,
-        new_privileges: current.new_privileges && !no_new_privileges,
-        dns: dns.nameservers.unwrap_or_default(),
-        dns_search: dns.search.unwrap_or_default(),
-        dns_options: dns.options.unwrap_or_default(),
-        oom_score_adj: to_unsigned("OomScoreAdj", spec.oom_score_adj)?,
-        files: merge_files(secrets.chain(configs).collect::<Result<_>>()?, &current.files),
+        stop_signal: stop_signal.unwrap_or_default(),
+        stop_grace_period: nanos_to_micros("StopGracePeriod", stop_grace_period)?,
+        health: healthcheck.map(health_check).transpose()?,
+        seccomp_unconfined: privileges.seccomp_unconfined,
+        no_new_privileges: privileges.no_new_privileges,
+        new_privileges: current.new_privileges && !privileges.no_new_privileges,
+        dns: nameservers.unwrap_or_default(),
+        dns_search: search.unwrap_or_default(),
+        dns_options: options.unwrap_or_default(),
+        oom_score_adj: to_unsigned("OomScoreAdj", oom_score_adj)?,
+        files: merge_files(files, &current.files),
         ..current
+    })
+}
+
+struct Privileges {
+    seccomp_unconfined: bool,
+    no_new_privileges: bool,
+}
+
+fn convert_privileges(
+    privileges: docker::TaskSpecContainerSpecPrivileges,
+    warnings: &mut Warnings,
+) -> Result<Privileges> {
+    #[rustfmt::skip]
+    let docker::TaskSpecContainerSpecPrivileges {
+        credential_spec, se_linux_context, seccomp, app_armor, no_new_privileges,
+    } = privileges;
+    let docker::TaskSpecContainerSpecPrivilegesSeccomp { mode, profile } = seccomp.unwrap_or_default();
+    let docker::TaskSpecContainerSpecPrivilegesAppArmor { mode: app_armor } = app_armor.unwrap_or_default();
+    // Containers get no SELinux label, which is what `disable` requests.
+    let docker::TaskSpecContainerSpecPrivilegesSeLinuxContext { disable: _, user, role, typ, level } =
+        se_linux_context.unwrap_or_default();
+    let docker::TaskSpecContainerSpecPrivilegesCredentialSpec { config, file, registry } =
+        credential_spec.unwrap_or_default();
+    reject_if_set(&[
+        ("a custom seccomp profile", str_or_empty(&mode) == "custom" || is_set(&profile)),
+        ("an SELinux context", [user, role, typ, level].iter().any(is_set)),
+    ])?;
+    warnings.ignored_if_set(&[
+        (CREDENTIAL_SPEC, [config, file, registry].iter().any(is_set)),
+        ("an AppArmor profile", str_or_empty(&app_armor) == "default"),
+    ]);
+    Ok(Privileges {
+        seccomp_unconfined: str_or_empty(&mode) == "unconfined",
+        no_new_privileges: is_set(&no_new_privileges),
     })
 }
 
@@ -109,9 +153,12 @@ fn parse_host_entries(line: &str) -> Result<Vec<v1::HostEntry>> {
         .collect())
 }
 
-fn ulimit(limit: docker::ResourcesUlimits) -> Result<v1::Ulimit> {
-    let (soft, hard) = (to_limit("ulimit", limit.soft)?, to_limit("ulimit", limit.hard)?);
-    Ok(v1::Ulimit { name: limit.name.unwrap_or_default(), soft, hard })
+fn ulimit(docker::ResourcesUlimits { name, soft, hard }: docker::ResourcesUlimits) -> Result<v1::Ulimit> {
+    Ok(v1::Ulimit {
+        name: name.unwrap_or_default(),
+        soft: to_limit("ulimit", soft)?,
+        hard: to_limit("ulimit", hard)?,
+    })
 }
 
 pub(super) fn log_driver(
@@ -121,11 +168,17 @@ pub(super) fn log_driver(
     name.filter(|name| !name.is_empty()).map(|name| v1::LogDriver { name, options: sorted_map(options) })
 }
 
-fn as_secret(config: docker::TaskSpecContainerSpecConfigs) -> docker::TaskSpecContainerSpecSecrets {
-    let docker::TaskSpecContainerSpecFile1 { name, uid, gid, mode } = config.file.unwrap_or_default();
+/// Returns `None` for a config with a runtime target, which holds a credential spec and is not mounted.
+fn as_secret(
+    config: docker::TaskSpecContainerSpecConfigs,
+    warnings: &mut Warnings,
+) -> Option<docker::TaskSpecContainerSpecSecrets> {
+    let docker::TaskSpecContainerSpecConfigs { file, runtime, config_id, config_name } = config;
+    warnings.ignored_if_set(&[(CREDENTIAL_SPEC, runtime.is_some())]);
+    let docker::TaskSpecContainerSpecFile1 { name, uid, gid, mode } =
+        file.or(runtime.is_none().then(Default::default))?;
     let file = Some(docker::TaskSpecContainerSpecFile { name, uid, gid, mode });
-    let (secret_id, secret_name) = (config.config_id, config.config_name);
-    docker::TaskSpecContainerSpecSecrets { file, secret_id, secret_name }
+    Some(docker::TaskSpecContainerSpecSecrets { file, secret_id: config_id, secret_name: config_name })
 }
 
 fn to_file_use(
@@ -133,21 +186,20 @@ fn to_file_use(
     reference: docker::TaskSpecContainerSpecSecrets,
     catalog: &Catalog,
 ) -> Result<v1::FileUse> {
-    let file = reference.file.unwrap_or_default();
+    let docker::TaskSpecContainerSpecSecrets { file, secret_id, secret_name } = reference;
+    let docker::TaskSpecContainerSpecFile { name, uid, gid, mode } = file.unwrap_or_default();
     let owner = |id: &Option<String>| match str_or_empty(id) {
         "" => Ok(0),
         id => id.parse().map_err(|_| Error::invalid(format!("invalid UID or GID {id:?}: must be a number"))),
     };
     Ok(v1::FileUse {
         kind: kind.into(),
-        source: catalog
-            .file_name(str_or_empty(&reference.secret_id))
-            .unwrap_or(str_or_empty(&reference.secret_name))
-            .to_owned(),
-        uid: owner(&file.uid)?,
-        gid: owner(&file.gid)?,
-        mode: file.mode,
-        target: file.name.unwrap_or_default(),
+        source: catalog.file_name(str_or_empty(&secret_id)).unwrap_or(str_or_empty(&secret_name)).to_owned(),
+        uid: owner(&uid)?,
+        gid: owner(&gid)?,
+        // Docker ignores the bits above the permissions too.
+        mode: mode.map(|mode| mode & 0o777),
+        target: name.unwrap_or_default(),
         ..Default::default()
     })
 }
@@ -168,7 +220,8 @@ fn merge_files(mut files: Vec<v1::FileUse>, current: &[v1::FileUse]) -> Vec<v1::
 }
 
 fn health_check(check: docker::HealthConfig) -> Result<v1::HealthCheck> {
-    let words = check.test.unwrap_or_default();
+    let docker::HealthConfig { test, interval, timeout, retries, start_period, start_interval } = check;
+    let words = test.unwrap_or_default();
     let invalid =
         || Error::invalid(format!("invalid health check {words:?}: must start with NONE, CMD or CMD-SHELL"));
     Ok(v1::HealthCheck {
@@ -176,11 +229,11 @@ fn health_check(check: docker::HealthConfig) -> Result<v1::HealthCheck> {
             .split_first()
             .map(|(kind, rest)| parse_health_test(kind, rest).ok_or_else(invalid))
             .transpose()?,
-        interval_micros: nanos_to_micros("Interval", check.interval)?.unwrap_or(0),
-        timeout_micros: nanos_to_micros("Timeout", check.timeout)?.unwrap_or(0),
-        retries: to_unsigned("Retries", check.retries)?,
-        start_period_micros: nanos_to_micros("StartPeriod", check.start_period)?.unwrap_or(0),
-        start_interval_micros: nanos_to_micros("StartInterval", check.start_interval)?.unwrap_or(0),
+        interval_micros: nanos_to_micros("Interval", interval)?.unwrap_or(0),
+        timeout_micros: nanos_to_micros("Timeout", timeout)?.unwrap_or(0),
+        retries: to_unsigned("Retries", retries)?,
+        start_period_micros: nanos_to_micros("StartPeriod", start_period)?.unwrap_or(0),
+        start_interval_micros: nanos_to_micros("StartInterval", start_interval)?.unwrap_or(0),
     })
 }
 

@@ -1,51 +1,102 @@
 //! Converts service specs. Fields that Docker's types cannot express keep their value from the `current` parameter.
 
+use std::collections::BTreeMap;
+
 use bollard_stubs::models as docker;
+use serde::{Deserialize, Serialize};
 use swarm_proto::v1;
 
-use super::container_spec::{container_spec, in_current_order, log_driver};
-use super::{is_set, nanos_to_micros, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned};
+use super::container_spec::{convert_container, in_current_order, log_driver};
+use super::{
+    Warnings, is_set, nanos_to_micros, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned,
+};
 use crate::error::{Error, Result};
 use crate::to_docker::{self, BRIDGE_NETWORK, Catalog, HOST_NETWORK, NONE_NETWORK, non_default};
 
-/// Converts an update or rollback config, which are two Docker types with the same fields.
-macro_rules! policy {
-    ($policy:expr) => {
-        match $policy {
-            None => None,
-            Some(policy) => Some(v1::UpdatePolicy {
-                parallelism: Some(to_unsigned("Parallelism", policy.parallelism)?),
-                delay_micros: nanos_to_micros("Delay", policy.delay)?.unwrap_or(0),
-                failure_action: failure_action(str_or_empty(&policy.failure_action)).into(),
-                monitor_micros: nanos_to_micros("Monitor", policy.monitor)?,
-                max_failure_ratio: policy.max_failure_ratio.unwrap_or(0.0),
-                order: parse_update_order(str_or_empty(&policy.order)).into(),
-            }),
-        }
-    };
+/// [`docker::ServiceSpec`], except that `RollbackConfig` accepts every failure action, as Docker does.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SentServiceSpec {
+    name: Option<String>,
+    labels: Option<std::collections::HashMap<String, String>>,
+    task_template: Option<docker::TaskSpec>,
+    mode: Option<docker::ServiceSpecMode>,
+    update_config: Option<docker::ServiceSpecUpdateConfig>,
+    rollback_config: Option<docker::ServiceSpecUpdateConfig>,
+    networks: Option<Vec<docker::NetworkAttachmentConfig>>,
+    endpoint_spec: Option<docker::EndpointSpec>,
 }
 
 pub fn service_spec(
-    spec: docker::ServiceSpec,
+    spec: SentServiceSpec,
     current: v1::ServiceSpec,
     catalog: &Catalog,
+    warnings: &mut Warnings,
 ) -> Result<v1::ServiceSpec> {
-    let mut template = spec.task_template.unwrap_or_default();
-    // Clients before API 1.25 set the networks on the service.
-    template.networks = template.networks.filter(|networks| !networks.is_empty()).or(spec.networks);
-    let endpoint = spec.endpoint_spec.unwrap_or_default();
-    let is_dnsrr = endpoint.mode == Some(docker::EndpointSpecModeEnum::DNSRR);
-    Ok(v1::ServiceSpec {
-        name: spec.name.filter(|name| !name.is_empty()).unwrap_or(current.name),
-        labels: sorted_map(spec.labels),
-        mode: Some(convert_service_mode(spec.mode.unwrap_or_default(), current.mode)?),
-        task: Some(task_spec(template, current.task.unwrap_or_default(), catalog)?),
-        ports: merge_ports(endpoint.ports.unwrap_or_default(), current.ports)?,
-        update: policy!(spec.update_config).map(|policy| keep_zero_monitor(policy, current.update)),
-        rollback: policy!(spec.rollback_config).map(|policy| keep_zero_monitor(policy, current.rollback)),
+    #[rustfmt::skip]
+    let SentServiceSpec {
+        name, labels, task_template, mode, update_config, rollback_config, networks, endpoint_spec,
+    } = spec;
+    let mut template = task_template.unwrap_or_default();
+    // Clients before API 1.25, and docker-py, set the networks on the service.
+    template.networks = template.networks.filter(|networks| !networks.is_empty()).or(networks);
+    let docker::EndpointSpec { mode: endpoint_mode, ports } = endpoint_spec.unwrap_or_default();
+    let is_dnsrr = endpoint_mode == Some(docker::EndpointSpecModeEnum::DNSRR);
+    let mut spec = v1::ServiceSpec {
+        name: name.filter(|name| !name.is_empty()).unwrap_or(current.name),
+        labels: sorted_map(labels),
+        mode: Some(convert_service_mode(mode.unwrap_or_default(), current.mode)?),
+        task: Some(task_spec(template, current.task.unwrap_or_default(), catalog, warnings)?),
+        ports: merge_ports(ports.unwrap_or_default(), current.ports)?,
+        update: update_config.map(|config| update_policy(config, current.update)).transpose()?,
+        rollback: rollback_config.map(|config| update_policy(config, current.rollback)).transpose()?,
         endpoint_mode: if is_dnsrr { v1::EndpointMode::Dnsrr } else { v1::EndpointMode::Vip }.into(),
         ..current
-    })
+    };
+    drop_contradictions(&mut spec, warnings);
+    Ok(spec)
+}
+
+/// Replaces the combinations that Docker accepts and the managers reject with what they mean in Docker.
+fn drop_contradictions(spec: &mut v1::ServiceSpec, warnings: &mut Warnings) {
+    use v1::restart_policy::Condition;
+    use v1::service_mode::Mode;
+    use v1::update_policy::FailureAction;
+    if let Some(policy) = spec.rollback.as_mut().filter(|it| it.failure_action() == FailureAction::Rollback) {
+        policy.set_failure_action(FailureAction::Pause);
+        warnings.push("a rollback cannot be rolled back, so a failed rollback is paused");
+    }
+    let (mode, Some(task)) = (spec.mode.and_then(|mode| mode.mode), &mut spec.task) else { return };
+    if let (Some(Mode::Global(_) | Mode::GlobalJob(_)), Some(placement)) = (mode, &mut task.placement)
+        && std::mem::take(&mut placement.max_replicas_per_node) != 0
+    {
+        warnings.push("--replicas-max-per-node has no effect on a global service");
+    }
+    // Docker never restarts a job's completed task either.
+    if let (Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)), Some(restart)) = (mode, &mut task.restart)
+        && restart.condition() == Condition::Any
+    {
+        restart.set_condition(Condition::OnFailure);
+    }
+}
+
+fn update_policy(
+    config: docker::ServiceSpecUpdateConfig,
+    current: Option<v1::UpdatePolicy>,
+) -> Result<v1::UpdatePolicy> {
+    #[rustfmt::skip]
+    let docker::ServiceSpecUpdateConfig {
+        parallelism, delay, failure_action: action, monitor, max_failure_ratio, order,
+    } = config;
+    let policy = v1::UpdatePolicy {
+        parallelism: Some(to_unsigned("Parallelism", parallelism)?),
+        delay_micros: nanos_to_micros("Delay", delay)?.unwrap_or(0),
+        failure_action: failure_action(str_or_empty(&action)).into(),
+        monitor_micros: nanos_to_micros("Monitor", monitor)?,
+        max_failure_ratio: max_failure_ratio.unwrap_or(0.0),
+        order: parse_update_order(str_or_empty(&order)).into(),
+    };
+    Ok(keep_zero_monitor(policy, current))
 }
 
 /// Keeps the current monitor period if it is 0 and the request has none, because Go clients omit zero values.
@@ -78,16 +129,23 @@ fn convert_service_mode(
     current: Option<v1::ServiceMode>,
 ) -> Result<v1::ServiceMode> {
     use v1::service_mode::{Global, GlobalJob, Mode, Replicated, ReplicatedJob};
-    let mode = match (mode.replicated, mode.global, mode.replicated_job, mode.global_job) {
+    let docker::ServiceSpecMode { replicated, global, replicated_job, global_job } = mode;
+    let mode = match (replicated, global, replicated_job, global_job) {
         (replicated, None, None, None) => {
-            let replicas = to_unsigned("Replicas", replicated.and_then(|it| it.replicas).or(Some(1)))?;
+            let docker::ServiceSpecModeReplicated { replicas } = replicated.unwrap_or_default();
+            let replicas = to_unsigned("Replicas", replicas.or(Some(1)))?;
             Mode::Replicated(Replicated { replicas })
         }
         (None, Some(_), None, None) => Mode::Global(Global {}),
         (None, None, None, Some(_)) => Mode::GlobalJob(GlobalJob {}),
-        (None, None, Some(job), None) => {
-            let concurrent = job.max_concurrent.or(Some(1));
-            let total_completions = to_unsigned("TotalCompletions", job.total_completions.or(concurrent))?;
+        (
+            None,
+            None,
+            Some(docker::ServiceSpecModeReplicatedJob { max_concurrent, total_completions }),
+            None,
+        ) => {
+            let concurrent = max_concurrent.or(Some(1));
+            let total_completions = to_unsigned("TotalCompletions", total_completions.or(concurrent))?;
             let max_concurrent = to_unsigned("MaxConcurrent", concurrent)?;
             let all_at_once = Mode::ReplicatedJob(ReplicatedJob { total_completions, max_concurrent: 0 });
             if max_concurrent == total_completions && current.and_then(|it| it.mode) == Some(all_at_once) {
@@ -115,11 +173,14 @@ fn merge_ports(
 ) -> Result<Vec<v1::PortSpec>> {
     use v1::port_spec::Mode;
     let read = |port: docker::EndpointPortConfig| {
+        // A port's name is only a description, which the record keeps.
+        let docker::EndpointPortConfig { name: _, protocol, target_port, published_port, publish_mode } =
+            port;
         Ok(v1::PortSpec {
-            protocol: parse_protocol(str_or_empty(&port.protocol))?,
-            mode: if str_or_empty(&port.publish_mode) == "host" { Mode::Host } else { Mode::Ingress }.into(),
-            target: to_unsigned("TargetPort", port.target_port)?,
-            published: to_unsigned("PublishedPort", port.published_port)?,
+            protocol: parse_protocol(str_or_empty(&protocol))?,
+            mode: if str_or_empty(&publish_mode) == "host" { Mode::Host } else { Mode::Ingress }.into(),
+            target: to_unsigned("TargetPort", target_port)?,
+            published: to_unsigned("PublishedPort", published_port)?,
             ..Default::default()
         })
     };
@@ -144,59 +205,104 @@ fn merge_ports(
     Ok([current, added].concat())
 }
 
-fn task_spec(task: docker::TaskSpec, current: v1::TaskSpec, catalog: &Catalog) -> Result<v1::TaskSpec> {
-    let resources = task.resources.unwrap_or_default();
-    reject_if_set(&[
-        ("a task runtime other than \"container\"", !matches!(str_or_empty(&task.runtime), "" | "container")),
-        ("Resources.SwapBytes", is_set(&resources.swap_bytes)),
-    ])?;
-    let container =
-        task.container_spec.ok_or_else(|| Error::invalid("TaskTemplate.ContainerSpec is required"))?;
-    let mut container = container_spec(container, current.container.unwrap_or_default(), catalog)?;
-    let (limits, reservations) =
-        (resources.limits.unwrap_or_default(), resources.reservations.unwrap_or_default());
-    let generic = reservations.generic_resources.into_iter().flatten().map(generic_resource);
-    container.generic_resources = generic.collect::<Result<_>>()?;
-    container.log_driver = task.log_driver.and_then(|driver| log_driver(driver.name, driver.options));
-    set_networks(&mut container, task.networks.unwrap_or_default(), catalog)?;
+fn task_spec(
+    task: docker::TaskSpec,
+    current: v1::TaskSpec,
+    catalog: &Catalog,
+    warnings: &mut Warnings,
+) -> Result<v1::TaskSpec> {
+    #[rustfmt::skip]
+    let docker::TaskSpec {
+        plugin_spec, container_spec, network_attachment_spec, resources, restart_policy: restart, placement,
+        force_update, runtime, networks, log_driver: driver,
+    } = task;
+    let is_other_runtime = plugin_spec.is_some() || network_attachment_spec.is_some();
+    reject_if_set(&[(
+        "a task runtime other than \"container\"",
+        is_other_runtime || !matches!(str_or_empty(&runtime), "" | "container"),
+    )])?;
+    let container = container_spec.ok_or_else(|| Error::invalid("TaskTemplate.ContainerSpec is required"))?;
+    let is_pinned = str_or_empty(&container.image).contains('@');
+    let mut container =
+        convert_container(container, current.container.unwrap_or_default(), catalog, warnings)?;
+    let docker::TaskSpecResources { limits, reservations, swap_bytes, memory_swappiness } =
+        resources.unwrap_or_default();
+    let docker::Limit { nano_cpus: cpu_limit, memory_bytes: memory_limit, pids } = limits.unwrap_or_default();
+    let docker::ResourceObject { nano_cpus, memory_bytes, generic_resources } =
+        reservations.unwrap_or_default();
+    let (networks, placement) = (networks.unwrap_or_default(), placement.unwrap_or_default());
+    warnings.ignored_if_set(&[
+        ("Resources.SwapBytes", is_set(&swap_bytes)),
+        ("Resources.MemorySwappiness", memory_swappiness.is_some_and(|it| it != -1)),
+        ("a driver option of a network attachment", networks.iter().any(|it| is_set(&it.driver_opts))),
+        // The Docker CLI sends the platforms of the digest that it resolved, and the managers use the same platforms.
+        ("a list of platforms other than the image's", is_set(&placement.platforms) && !is_pinned),
+    ]);
+    container.generic_resources = count_generic_resources(generic_resources.unwrap_or_default(), warnings)?;
+    container.log_driver = convert_log_driver(driver.unwrap_or_default(), warnings);
+    set_networks(&mut container, networks, catalog)?;
     Ok(v1::TaskSpec {
         container: Some(container),
         limits: Some(v1::Limits {
-            cpu_nanos: to_unsigned("NanoCPUs", limits.nano_cpus)?,
-            memory_bytes: to_unsigned("MemoryBytes", limits.memory_bytes)?,
-            pids: to_unsigned("Pids", limits.pids.max(Some(0)))?,
+            cpu_nanos: to_unsigned("NanoCPUs", cpu_limit)?,
+            memory_bytes: to_unsigned("MemoryBytes", memory_limit)?,
+            pids: to_unsigned("Pids", pids.max(Some(0)))?,
             ..current.limits.unwrap_or_default()
         }),
         reservations: Some(v1::Resources {
-            cpu_nanos: to_unsigned("NanoCPUs", reservations.nano_cpus)?,
-            memory_bytes: to_unsigned("MemoryBytes", reservations.memory_bytes)?,
+            cpu_nanos: to_unsigned("NanoCPUs", nano_cpus)?,
+            memory_bytes: to_unsigned("MemoryBytes", memory_bytes)?,
         }),
-        restart: Some(restart_policy(
-            &task.restart_policy.unwrap_or_default(),
-            current.restart.unwrap_or_default(),
-        )?),
-        placement: Some(convert_placement(
-            task.placement.unwrap_or_default(),
-            current.placement.unwrap_or_default(),
-        )?),
-        force_update: task.force_update.unwrap_or(current.force_update),
+        restart: Some(restart_policy(&restart.unwrap_or_default(), current.restart.unwrap_or_default())?),
+        placement: Some(convert_placement(placement, current.placement.unwrap_or_default(), warnings)?),
+        force_update: force_update.unwrap_or(current.force_update),
     })
 }
 
-fn generic_resource(resource: docker::GenericResourcesInner) -> Result<(String, u64)> {
-    reject_if_set(&[("reserving a generic resource by name", resource.named_resource_spec.is_some())])?;
-    let counted = resource.discrete_resource_spec.unwrap_or_default();
-    Ok((counted.kind.unwrap_or_default(), to_limit("generic resource count", counted.value)?))
+fn convert_log_driver(driver: docker::TaskSpecLogDriver, warnings: &mut Warnings) -> Option<v1::LogDriver> {
+    let docker::TaskSpecLogDriver { name, options } = driver;
+    let is_local = matches!(str_or_empty(&name), "" | "json-file" | "local" | "none");
+    warnings.ignored_if_set(&[
+        ("--log-opt for a driver other than syslog and journald", is_local && is_set(&options)),
+        ("--log-driver none", str_or_empty(&name) == "none"),
+    ]);
+    log_driver(name, options)
 }
 
+fn count_generic_resources(
+    resources: docker::GenericResources,
+    warnings: &mut Warnings,
+) -> Result<BTreeMap<String, u64>> {
+    let mut counts = BTreeMap::new();
+    let mut add = |kind: Option<String>, count: u64| {
+        let total: &mut u64 = counts.entry(kind.unwrap_or_default()).or_default();
+        *total = total.saturating_add(count);
+    };
+    for docker::GenericResourcesInner { named_resource_spec, discrete_resource_spec } in resources {
+        if let Some(docker::GenericResourcesInnerDiscreteResourceSpec { kind, value }) =
+            discrete_resource_spec
+        {
+            add(kind, to_limit("generic resource count", value)?);
+        }
+        if let Some(docker::GenericResourcesInnerNamedResourceSpec { kind, value }) = named_resource_spec {
+            let name = str_or_empty(&value);
+            warnings.push(format!(
+                "generic resource {name:?} cannot be reserved by name; each task gets any one of its kind"
+            ));
+            add(kind, 1);
+        }
+    }
+    Ok(counts)
+}
+
+/// The caller warns about driver options, which no network has.
 pub(super) fn set_networks(
     container: &mut v1::ContainerSpec,
     attachments: Vec<docker::NetworkAttachmentConfig>,
     catalog: &Catalog,
 ) -> Result<()> {
     (container.host_network, container.no_network, container.networks) = (false, false, Vec::new());
-    for docker::NetworkAttachmentConfig { target, aliases, driver_opts } in attachments {
-        reject_if_set(&[("a network attachment with driver options", is_set(&driver_opts))])?;
+    for docker::NetworkAttachmentConfig { target, aliases, driver_opts: _ } in attachments {
         match (catalog.find_network(str_or_empty(&target)), str_or_empty(&target)) {
             (Some(network), _) => {
                 container.networks.push(v1::NetworkUse {
@@ -223,7 +329,8 @@ fn restart_policy(
 ) -> Result<v1::RestartPolicy> {
     use docker::TaskSpecRestartPolicyConditionEnum as Docker;
     use v1::restart_policy::Condition;
-    let condition = match policy.condition {
+    let docker::TaskSpecRestartPolicy { condition, delay, max_attempts, window } = *policy;
+    let condition = match condition {
         None | Some(Docker::EMPTY) => Condition::Unspecified,
         Some(Docker::ANY) => Condition::Any,
         Some(Docker::ON_FAILURE) => Condition::OnFailure,
@@ -231,20 +338,38 @@ fn restart_policy(
     };
     Ok(v1::RestartPolicy {
         condition: condition.into(),
-        delay_micros: nanos_to_micros("Delay", policy.delay)?,
-        max_attempts: to_unsigned("MaxAttempts", policy.max_attempts)?,
-        window_micros: nanos_to_micros("Window", policy.window)?.unwrap_or(0),
+        delay_micros: nanos_to_micros("Delay", delay)?,
+        max_attempts: to_unsigned("MaxAttempts", max_attempts)?,
+        window_micros: nanos_to_micros("Window", window)?.unwrap_or(0),
         ..current
     })
 }
 
-/// Ignores the requested platforms, because the managers derive them from the image.
-fn convert_placement(placement: docker::TaskSpecPlacement, current: v1::Placement) -> Result<v1::Placement> {
-    let spreads = placement.preferences.into_iter().flatten().filter_map(|it| it.spread?.spread_descriptor);
+fn convert_placement(
+    placement: docker::TaskSpecPlacement,
+    current: v1::Placement,
+    warnings: &mut Warnings,
+) -> Result<v1::Placement> {
+    // The managers derive the platforms from the image. The caller warns about others.
+    let docker::TaskSpecPlacement { constraints, preferences, max_replicas, platforms: _ } = placement;
+    let mut spreads = Vec::new();
+    for docker::TaskSpecPlacementPreferences { spread } in preferences.unwrap_or_default() {
+        let docker::TaskSpecPlacementSpread { spread_descriptor } = spread.unwrap_or_default();
+        let text = format!("spread={}", str_or_empty(&spread_descriptor));
+        match swarm_model::SpreadBy::parse(&text) {
+            Ok(_) => spreads.push(text),
+            Err(_) => warnings.push(format!(
+                "placement preference {text:?} has no effect: tasks spread only by node.labels.KEY or engine.labels.KEY"
+            )),
+        }
+    }
+    // Remove spaces as the managers do, so that a constraint keeps its place in the list.
+    let respell = |text: String| swarm_model::Constraint::parse(&text).map_or(text, |it| it.to_string());
+    let constraints = constraints.into_iter().flatten().map(respell).collect();
     Ok(v1::Placement {
-        constraints: in_current_order(placement.constraints.unwrap_or_default(), &current.constraints),
-        preferences: spreads.map(|label| format!("spread={label}")).collect(),
-        max_replicas_per_node: to_unsigned("MaxReplicas", placement.max_replicas)?,
+        constraints: in_current_order(constraints, &current.constraints),
+        preferences: spreads,
+        max_replicas_per_node: to_unsigned("MaxReplicas", max_replicas)?,
         ..current
     })
 }

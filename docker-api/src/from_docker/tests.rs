@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use swarm_proto::v1;
 use swarm_proto::v1::mount::{Kind, Nfs, Tmpfs};
 
-use super::{keep_unknown_fields, service_spec};
+use super::{Warnings, keep_unknown_fields, service_spec};
 use crate::call::ApiVersion;
 use crate::go_json;
 use crate::to_docker::{self, Catalog};
@@ -114,7 +114,7 @@ fn round_trip(client: ApiVersion, edit: impl Fn(&mut Value)) -> v1::ServiceSpec 
     let mut json = json!(to_docker::service_spec(&spec(), &catalog));
     edit(&mut json);
     let sent = go_json::from_slice(json.to_string().as_bytes()).expect("a spec");
-    let mut written = service_spec(sent, spec(), &catalog).expect("a valid spec");
+    let mut written = service_spec(sent, spec(), &catalog, &mut Warnings::default()).expect("a valid spec");
     keep_unknown_fields(&mut written, &spec(), client);
     written
 }

@@ -11,7 +11,7 @@ use super::task::task_spec;
 use crate::to_docker::{self, Catalog};
 
 pub fn service(service: &v1::Service, profile: v1::PrivilegeProfile) -> Value {
-    let docker = to_docker::service(service, &Catalog::default()).service;
+    let docker = to_docker::service(service, &Catalog::default());
     let addresses = docker.endpoint.iter().flat_map(|it| it.virtual_ips.iter().flatten());
     let addresses = addresses
         .zip(&service.addresses)

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use swarm_proto::v1;
 use swarm_proto::v1::FileKind;
 
+use super::services::precondition_error;
 use crate::call::ApiCall;
 use crate::error::{Error, Result, none_if_not_found};
 use crate::from_docker::{is_set, reject_if_set, sorted_map, str_or_empty};
@@ -48,24 +49,31 @@ pub async fn inspect(call: ApiCall, kind: FileKind) -> Result {
     if kind == FileKind::Secret { json(to_docker::secret(&file)) } else { json(to_docker::config(&file)) }
 }
 
-fn decode_content(spec: &docker::SecretSpec) -> Result<Bytes> {
-    let decoded = BASE64_STANDARD.decode(str_or_empty(&spec.data).replace(['\r', '\n'], ""));
+fn decode_content(data: &str) -> Result<Bytes> {
+    let decoded = BASE64_STANDARD.decode(data.replace(['\r', '\n'], ""));
     decoded.map(Bytes::from).map_err(|_| Error::invalid("invalid Data: must be base64"))
 }
 
-pub async fn create(call: ApiCall, kind: FileKind) -> Result {
-    let spec: docker::SecretSpec = call.json().await?;
-    let templating = spec.templating.as_ref().map_or("", |driver| &driver.name);
+/// Whether the content is a template. Fails for the drivers that would have to produce the content.
+fn is_template(driver: Option<docker::Driver>, templating: Option<docker::Driver>) -> Result<bool> {
+    // Docker's only template driver has no options.
+    let docker::Driver { name, options: _ } = templating.unwrap_or_default();
     reject_if_set(&[
-        ("an external secret driver", is_set(&spec.driver)),
-        ("a template driver other than \"golang\"", !matches!(templating, "" | "golang")),
+        ("an external secret driver", is_set(&driver)),
+        ("a template driver other than \"golang\"", !matches!(name.as_str(), "" | "golang")),
     ])?;
+    Ok(!name.is_empty())
+}
+
+/// A config's spec has the fields of a secret's spec, except for `Driver`.
+pub async fn create(call: ApiCall, kind: FileKind) -> Result {
+    let docker::SecretSpec { name, labels, data, driver, templating } = call.json().await?;
     let request = v1::CreateFileRequest {
         kind: kind.into(),
-        is_template: !templating.is_empty(),
-        content: decode_content(&spec)?,
-        name: spec.name.unwrap_or_default(),
-        labels: sorted_map(spec.labels),
+        is_template: is_template(driver, templating)?,
+        content: decode_content(str_or_empty(&data))?,
+        name: name.unwrap_or_default(),
+        labels: sorted_map(labels),
     };
     let id = call.cluster().files().create(request).await?.into_inner().id;
     created(docker::ServiceCreateResponse { id: Some(id), warnings: None })
@@ -73,28 +81,33 @@ pub async fn create(call: ApiCall, kind: FileKind) -> Result {
 
 /// Updates the labels. As in Docker, nothing else can change.
 pub async fn update(call: ApiCall, kind: FileKind) -> Result {
-    let (version, spec): (_, docker::SecretSpec) = (call.object_version()?, call.json().await?);
+    let version = call.object_version()?;
+    let docker::SecretSpec { name, labels, data, driver, templating } = call.json().await?;
     let current = get(&call, kind, &call.id).await?;
-    reject_if_set(&[(
-        "renaming a secret or config",
-        is_set(&spec.name) && str_or_empty(&spec.name) != current.name,
-    )])?;
+    reject_if_set(&[
+        ("renaming a secret or config", is_set(&name) && str_or_empty(&name) != current.name),
+        ("adding a template driver", is_template(driver, templating)? && !current.is_template),
+    ])?;
     // Only verify the content: `docker stack deploy` always resends it, and storing it would restart the services.
-    let unchanged_content = to_docker::non_default(&decode_content(&spec)?);
+    let unchanged_content = to_docker::non_default(&decode_content(str_or_empty(&data))?);
     let request = v1::UpdateFileRequest {
         kind: kind.into(),
         file: current.id,
         version,
         content: None,
-        labels: sorted_map(spec.labels),
+        labels: sorted_map(labels),
         signal: String::new(),
         unchanged_content,
     };
-    call.cluster().files().update(request).await?;
+    call.cluster().files().update(request).await.map_err(precondition_error)?;
     empty(StatusCode::OK)
 }
 
 pub async fn remove(call: ApiCall, kind: FileKind) -> Result {
-    call.cluster().files().remove(v1::RemoveFileRequest { kind: kind.into(), file: call.id.clone() }).await?;
+    call.cluster()
+        .files()
+        .remove(v1::RemoveFileRequest { kind: kind.into(), file: call.id.clone() })
+        .await
+        .map_err(precondition_error)?;
     empty(StatusCode::NO_CONTENT)
 }

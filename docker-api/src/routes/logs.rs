@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use swarm_proto::v1;
 use tonic::Streaming;
 
+use super::earlier_runs;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::Container;
@@ -19,11 +20,11 @@ const MAX_CACHED_TASKS: usize = 20_000;
 
 pub async fn service_logs(call: ApiCall) -> Result {
     let service = Container::from_service(call.cluster().service(&call.id).await?.into(), None);
-    stream_logs(&call, &service, call.query_flag("details")).await
+    stream_logs(&call, &service, true).await
 }
 
 pub async fn task_logs(call: ApiCall) -> Result {
-    stream_logs(&call, &call.cluster().task(&call.id).await?.into(), call.query_flag("details")).await
+    stream_logs(&call, &call.cluster().task(&call.id).await?.into(), true).await
 }
 
 pub async fn container_logs(call: ApiCall) -> Result {
@@ -32,7 +33,7 @@ pub async fn container_logs(call: ApiCall) -> Result {
 }
 
 /// Streams the logs of `source`. If it has no task, the logs of all tasks of its service are streamed.
-async fn stream_logs(call: &ApiCall, source: &Container, id_prefixes: bool) -> Result {
+async fn stream_logs(call: &ApiCall, source: &Container, details_have_ids: bool) -> Result {
     let framing = Framing {
         tty: source.container_spec().tty,
         stdout: call.query_flag("stdout"),
@@ -57,14 +58,42 @@ async fn stream_logs(call: &ApiCall, source: &Container, id_prefixes: bool) -> R
     } else {
         Duration::MAX
     };
-    let entries = call.cluster().logs().subscribe(request).await?.into_inner();
-    let id_prefixes =
-        id_prefixes.then(|| IdPrefixes { cluster: call.cluster().clone(), by_task: BTreeMap::new() });
-    let format =
-        LogFormatter { framing, timestamps: call.query_flag("timestamps"), until_micros, id_prefixes };
+    let cluster = call.cluster().clone();
+    let earlier = earlier_runs::log_requests(&cluster, source, &request).await?;
+    let entries = cluster.logs().subscribe(request).await?.into_inner();
+    let has_details = call.query_flag("details");
+    let mut format = LogFormatter {
+        framing,
+        timestamps: call.query_flag("timestamps"),
+        until_micros,
+        id_prefixes: (has_details && details_have_ids)
+            .then(|| IdPrefixes { cluster: call.cluster().clone(), by_task: BTreeMap::new() }),
+        attributes: has_details.then(|| attributes(source)),
+    };
     stream(framing.content_type(call.version), |output| async move {
+        for request in earlier {
+            format.write(cluster.logs().subscribe(request).await?.into_inner(), &output).await?;
+        }
         tokio::time::timeout(duration, format.write(entries, &output)).await.unwrap_or(Ok(()))
     })
+}
+
+/// Returns the `KEY=VALUE` pairs that the logging options `labels` and `env` select.
+fn attributes(source: &Container) -> Vec<String> {
+    let container = source.container_spec();
+    let is_selected = |option: &str, key: &str| {
+        let keys = container.log_driver.as_ref().and_then(|driver| driver.options.get(option));
+        keys.is_some_and(|keys| keys.split(',').any(|it| it == key))
+    };
+    let labels = container.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let env = container.env.iter().filter_map(|variable| variable.split_once('='));
+    let selected: BTreeMap<_, _> = labels
+        .filter(|it| is_selected("labels", it.0))
+        .chain(env.filter(|it| is_selected("env", it.0)))
+        .collect();
+    let encode =
+        |(key, value)| form_urlencoded::Serializer::new(String::new()).append_pair(key, value).finish();
+    selected.into_iter().map(encode).collect()
 }
 
 /// Writes a task's output as the container wrote it.
@@ -75,7 +104,7 @@ pub async fn replay(
     output: &Output,
 ) -> Result<()> {
     let entries = cluster.logs().subscribe(request).await?.into_inner();
-    LogFormatter { framing, timestamps: false, until_micros: u64::MAX, id_prefixes: None }
+    LogFormatter { framing, timestamps: false, until_micros: u64::MAX, id_prefixes: None, attributes: None }
         .write(entries, output)
         .await
 }
@@ -85,6 +114,8 @@ struct LogFormatter {
     timestamps: bool,
     until_micros: u64,
     id_prefixes: Option<IdPrefixes>,
+    /// Present if the client requested details.
+    attributes: Option<Vec<String>>,
 }
 
 /// Caches the node, service and task IDs that `docker service logs` requires at the start of each log line.
@@ -94,7 +125,7 @@ struct IdPrefixes {
 }
 
 impl LogFormatter {
-    async fn write(mut self, mut entries: Streaming<v1::LogEntry>, output: &Output) -> Result<()> {
+    async fn write(&mut self, mut entries: Streaming<v1::LogEntry>, output: &Output) -> Result<()> {
         let mut missing = None;
         while let Some(entry) = entries.message().await? {
             if !entry.notice.is_empty() {
@@ -118,7 +149,10 @@ impl LogFormatter {
     async fn line_prefix(&mut self, entry: &v1::LogEntry) -> Result<Option<String>> {
         let at = jiff::Timestamp::from_microsecond(entry.at.try_into().unwrap_or(0)).unwrap_or_default();
         let time = if self.timestamps { format!("{at:.9} ") } else { String::new() };
-        let Some(IdPrefixes { cluster, by_task }) = &mut self.id_prefixes else { return Ok(Some(time)) };
+        let Some(attributes) = &self.attributes else { return Ok(Some(time)) };
+        let Some(IdPrefixes { cluster, by_task }) = &mut self.id_prefixes else {
+            return Ok(Some(format!("{time}{} ", attributes.join(","))));
+        };
         if !by_task.contains_key(&entry.task_id) {
             if by_task.len() >= MAX_CACHED_TASKS {
                 by_task.clear();
@@ -129,6 +163,8 @@ impl LogFormatter {
             });
             by_task.insert(entry.task_id.clone(), ids);
         }
-        Ok(by_task[&entry.task_id].as_ref().map(|ids| format!("{time}{ids} ")))
+        Ok(by_task[&entry.task_id]
+            .as_ref()
+            .map(|ids| format!("{time}{} ", [std::slice::from_ref(ids), attributes].concat().join(","))))
     }
 }

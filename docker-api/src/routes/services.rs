@@ -2,13 +2,17 @@
 
 use axum::http::StatusCode;
 use bollard_stubs::models as docker;
+use serde_json::{Value, json};
 use swarm_proto::v1;
 
-use super::registry_auth;
+use super::{registry_auth, storage};
 use crate::call::ApiCall;
+use crate::cluster::Cluster;
 use crate::container::is_standalone;
 use crate::error::{Error, Result};
 use crate::response::{created, empty, json};
+use crate::service_as_sent::{Conversion, insert_defaults, items, read_back, set_if_absent};
+use crate::to_docker::Catalog;
 use crate::{from_docker, to_docker};
 
 pub fn mode_name(service: &v1::Service) -> &'static str {
@@ -33,49 +37,123 @@ pub async fn list(call: ApiCall) -> Result {
                 filters.matches_prefix("name", &spec.name) && filters.matches_labels("label", &spec.labels)
             })
     };
-    let convert = |service| {
-        let mut converted = to_docker::service(service, &catalog);
-        converted.service.service_status.take_if(|_| !call.query_flag("status"));
-        converted
-    };
+    let with_status = call.query_flag("status");
+    let convert = |service| to_json(call.cluster(), service, &catalog, with_status);
     json(services.iter().filter(matches).map(convert).collect::<Vec<_>>())
+}
+
+/// Returns a spec as it was sent. A restricted caller gets the canonical form, because a record can hold redacted values.
+pub fn spec_json(cluster: &Cluster, spec: &v1::ServiceSpec, catalog: &Catalog) -> Value {
+    if cluster.is_restricted {
+        return read_back(&v1::ServiceSpec { docker_as_sent: String::new(), ..spec.clone() }, catalog);
+    }
+    read_back(spec, catalog)
+}
+
+fn to_json(cluster: &Cluster, service: &v1::Service, catalog: &Catalog, with_status: bool) -> Value {
+    let mut converted = to_docker::service(service, catalog);
+    converted.service_status.take_if(|_| !with_status);
+    converted.spec = None;
+    let mut object = json!(converted);
+    set_if_absent(&mut object, "/ServiceStatus/CompletedTasks", json!(0));
+    // Only `previous_spec` is redacted, and older managers send no other.
+    let previous = service.spec_before_update.as_ref().filter(|_| !cluster.is_restricted);
+    for (key, spec) in
+        [("Spec", service.spec.as_ref()), ("PreviousSpec", previous.or(service.previous_spec.as_ref()))]
+    {
+        if let Some(spec) = spec {
+            object[key] = spec_json(cluster, spec, catalog);
+        }
+    }
+    let endpoint = object["Spec"]["EndpointSpec"].clone();
+    for port in items(&mut object, "/Endpoint/Ports") {
+        let is_same =
+            |it: &&Value| ["TargetPort", "Protocol", "PublishMode"].iter().all(|key| it[key] == port[key]);
+        let sent = endpoint["Ports"].as_array().into_iter().flatten().find(is_same);
+        if let Some(name) = sent.and_then(|it| it.get("Name")) {
+            port["Name"] = name.clone();
+        }
+    }
+    // Docker fills in the endpoint only when it allocates a port or a network for the service.
+    let container = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    if service.ports.is_empty() && container.is_none_or(|it| it.networks.is_empty()) {
+        object["Endpoint"]["Spec"] = json!({});
+    } else if !endpoint.is_null() {
+        object["Endpoint"]["Spec"] = endpoint;
+    }
+    object
 }
 
 pub async fn inspect(call: ApiCall) -> Result {
     let (service, catalog) = tokio::try_join!(call.cluster().service(&call.id), call.cluster().catalog())?;
-    let mut converted = to_docker::service(&service, &catalog);
-    converted.service.service_status = None;
-    json(converted)
+    let mut object = to_json(call.cluster(), &service, &catalog, false);
+    if let Some(spec) = service.spec.as_ref().filter(|_| call.query_flag("insertDefaults")) {
+        insert_defaults(&mut object["Spec"], spec, &catalog);
+    }
+    json(object)
 }
 
 pub async fn create(call: ApiCall) -> Result {
     let defaults = v1::ServiceSpec { name: from_docker::generated_name("service"), ..Default::default() };
-    let spec = from_docker::service_spec(call.json().await?, defaults, &call.cluster().catalog().await?)?;
-    let login = registry_auth::store_from_header(&call).await?;
+    let (sent, catalog) = (call.json().await?, call.cluster().catalog().await?);
+    let (spec, mut warnings) = convert(&call, sent, &defaults, &catalog).await?;
+    warnings.extend(registry_auth::store_from_header(&call).await?);
     let request = v1::CreateServiceRequest { spec: Some(spec), request_id: String::new() };
     let response = call.cluster().services().create(request).await?.into_inner();
-    let warnings = to_docker::non_default(&login.into_iter().chain(response.warnings).collect());
+    warnings.extend(response.warnings);
+    let warnings = to_docker::non_default(&warnings);
     created(docker::ServiceCreateResponse { id: response.service.map(|service| service.id), warnings })
 }
 
+async fn convert(
+    call: &ApiCall,
+    sent: from_docker::SentServiceSpec,
+    current: &v1::ServiceSpec,
+    catalog: &Catalog,
+) -> Result<(v1::ServiceSpec, Vec<String>)> {
+    let mut conversion = Conversion::new(sent, current, catalog)?;
+    check_files_exist(&conversion.spec, catalog)?;
+    storage::resolve_volumes(call.cluster(), &mut conversion.spec).await?;
+    Ok(conversion.finish(current, catalog, call.version))
+}
+
+/// Reports a missing secret or config with status 400, because clients take 404 to mean the service or its image.
+fn check_files_exist(spec: &v1::ServiceSpec, catalog: &Catalog) -> Result<()> {
+    let mut files = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.files);
+    let Some(file) = files.find(|it| !catalog.file_ids.contains_key(&(it.kind, it.source.clone()))) else {
+        return Ok(());
+    };
+    let kind = if file.kind() == v1::FileKind::Secret { "secret" } else { "config" };
+    Err(Error::invalid(format!("{kind} not found: {}", file.source)))
+}
+
 pub async fn update(call: ApiCall) -> Result {
-    let (cluster, version, spec) = (call.cluster(), call.object_version()?, call.json().await?);
+    let (cluster, version, sent) = (call.cluster(), call.object_version()?, call.json().await?);
+    // Logins belong to the cluster, so both values select the same login.
+    if let Some(other) =
+        call.query_text("registryAuthFrom").filter(|it| !["spec", "previous-spec"].contains(it))
+    {
+        return Err(Error::invalid(format!(
+            "invalid registryAuthFrom {other:?}: must be spec or previous-spec"
+        )));
+    }
     let (service, catalog) = tokio::try_join!(cluster.service(&call.id), cluster.catalog())?;
     let warnings = match call.query_text("rollback") {
         None | Some("none") => {
             let current = service.spec.unwrap_or_default();
-            let mut spec = from_docker::service_spec(spec, current.clone(), &catalog)?;
-            from_docker::keep_unknown_fields(&mut spec, &current, call.version);
+            let (spec, mut warnings) = convert(&call, sent, &current, &catalog).await?;
+            check_identity(&spec, &current)?;
             let name = &current.name;
-            let stopped =
-                current.stopped.then(|| format!("service {name} is stopped; run `swarmctl start {name}`"));
-            let login = registry_auth::store_from_header(&call).await?;
-            let response = cluster.update_service(&service.id, version, spec).await?;
-            login.into_iter().chain(stopped).chain(response.warnings).collect()
+            warnings.extend(registry_auth::store_from_header(&call).await?);
+            warnings.extend(
+                current.stopped.then(|| format!("service {name} is stopped; run `swarmctl start {name}`")),
+            );
+            warnings.extend(cluster.update_service(&service.id, version, spec).await?.warnings);
+            warnings
         }
         Some("previous") => {
             let request = v1::RollbackServiceRequest { service_id: service.id, version, to_revision: 0 };
-            cluster.services().rollback(request).await?.into_inner().warnings
+            cluster.services().rollback(request).await.map_err(precondition_error)?.into_inner().warnings
         }
         Some(other) => {
             return Err(Error::invalid(format!(
@@ -83,7 +161,29 @@ pub async fn update(call: ApiCall) -> Result {
             )));
         }
     };
-    json(docker::ServiceUpdateResponse { warnings: Some(warnings) })
+    json(json!({ "Warnings": to_docker::non_default(&warnings) }))
+}
+
+/// Rejects another name or mode with Docker's status code.
+fn check_identity(spec: &v1::ServiceSpec, current: &v1::ServiceSpec) -> Result<()> {
+    let mode = |spec: &v1::ServiceSpec| spec.mode.and_then(|it| it.mode).as_ref().map(std::mem::discriminant);
+    let message = if spec.name != current.name {
+        "renaming services is not supported; create a new service instead"
+    } else if mode(spec) != mode(current) {
+        "service mode change is not allowed; remove the service and create it again"
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(StatusCode::NOT_IMPLEMENTED, message))
+}
+
+/// Docker's Swarm endpoints report a failed precondition with status 400.
+pub fn precondition_error(status: tonic::Status) -> Error {
+    let is_precondition = status.code() == tonic::Code::FailedPrecondition;
+    match Error::from(status) {
+        error if is_precondition && error.status == StatusCode::CONFLICT => Error::invalid(error.message),
+        error => error,
+    }
 }
 
 pub async fn remove(call: ApiCall) -> Result {

@@ -1,10 +1,10 @@
 //! `/swarm`: the cluster's settings, and the membership of the node that serves the API.
 
-use std::collections::HashMap;
-
-use axum::http::StatusCode;
+use axum::http::header::WARNING;
+use axum::http::{HeaderValue, StatusCode};
 use bollard_stubs::models as docker;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use swarm_model::OperatorRole;
 use swarm_proto::v1;
 use tonic::{Code, Status};
@@ -12,9 +12,10 @@ use tonic::{Code, Status};
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::from_docker::{is_set, nanos_to_micros, reject_if_set};
+use crate::from_docker::{Warnings, is_set, reject_if_set, str_or_empty};
+use crate::go_json;
 use crate::response::{empty, json};
-use crate::to_docker::{format_time, object_version, to_nanos};
+use crate::swarm_settings::{AddressPools, Change, cluster_info};
 
 #[derive(Serialize)]
 struct Swarm {
@@ -24,35 +25,26 @@ struct Swarm {
     join_tokens: docker::JoinTokens,
 }
 
-pub fn cluster_info(cluster: &v1::Cluster) -> docker::ClusterInfo {
-    let meta = cluster.meta.unwrap_or_default();
-    let heartbeat_period = Some(to_nanos(u64::from(cluster.heartbeat_ms) * 1_000));
-    docker::ClusterInfo {
-        id: Some(cluster.id.clone()),
-        version: object_version(meta.version),
-        created_at: format_time(meta.created_at),
-        updated_at: format_time(meta.updated_at),
-        spec: Some(docker::SwarmSpec {
-            name: Some("default".to_owned()),
-            labels: Some(HashMap::new()),
-            dispatcher: Some(docker::SwarmSpecDispatcher { heartbeat_period }),
-            ca_config: Some(docker::SwarmSpecCaConfig {
-                node_cert_expiry: Some(to_nanos(cluster.certificate_life)),
-                ..Default::default()
-            }),
-            encryption_config: Some(docker::SwarmSpecEncryptionConfig {
-                auto_lock_managers: Some(cluster.autolock),
-            }),
-            ..Default::default()
-        }),
-        tls_info: Some(docker::TlsInfo {
-            trust_root: Some(cluster.root_certificate.clone()),
-            ..Default::default()
-        }),
-        root_rotation_in_progress: Some(cluster.rotation.is_some()),
-        data_path_port: Some(cluster.data_port),
-        ..Default::default()
+/// The fields of init and join requests that Docker's API description lacks.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct UndocumentedFields {
+    availability: Option<docker::NodeSpecAvailabilityEnum>,
+    auto_lock_managers: Option<bool>,
+}
+
+/// Returns an empty response. Docker defines no body for these requests, so the warnings go into HTTP headers.
+pub fn done_with_warnings(warnings: Warnings) -> Result {
+    add_warnings(empty(StatusCode::OK)?, warnings)
+}
+
+fn add_warnings(mut response: axum::response::Response, warnings: Warnings) -> Result {
+    for warning in warnings.into_vec() {
+        if let Ok(value) = HeaderValue::from_str(&format!("299 - {warning:?}")) {
+            response.headers_mut().append(WARNING, value);
+        }
     }
+    Ok(response)
 }
 
 pub async fn inspect(call: ApiCall) -> Result {
@@ -63,7 +55,7 @@ pub async fn inspect(call: ApiCall) -> Result {
         join_token(cluster, v1::NodeRole::Manager)
     )?;
     json(Swarm {
-        info: cluster_info(&settings),
+        info: cluster_info(&settings, cluster.is_restricted),
         join_tokens: docker::JoinTokens { worker: Some(worker), manager: Some(manager) },
     })
 }
@@ -78,13 +70,18 @@ async fn join_token(cluster: &Cluster, role: v1::NodeRole) -> Result<String> {
 }
 
 pub async fn update(call: ApiCall) -> Result {
-    let (cluster, spec) = (call.cluster(), call.json().await?);
+    let (cluster, spec) = (call.cluster(), call.json::<Option<docker::SwarmSpec>>().await?);
     let current = cluster.settings().await?;
     if call.object_version()? != current.meta.unwrap_or_default().version {
         return Err(Error::conflict("update out of sequence"));
     }
-    reject_unsupported(&spec, &current)?;
-    apply_spec(cluster, spec, &current).await?;
+    let mut warnings = Warnings::default();
+    let change = Change::new(spec.unwrap_or_default(), None, &current, &mut warnings)?;
+    let rotates_root = change.rotates_root;
+    apply(cluster, change).await?;
+    if rotates_root {
+        cluster.clusters().rotate_root(v1::RotateRootRequest {}).await?;
+    }
     for (flag, role) in
         [("rotateWorkerToken", v1::NodeRole::Worker), ("rotateManagerToken", v1::NodeRole::Manager)]
     {
@@ -95,34 +92,19 @@ pub async fn update(call: ApiCall) -> Result {
     if call.query_flag("rotateManagerUnlockKey") {
         cluster.clusters().rotate_unlock_key(v1::RotateUnlockKeyRequest {}).await?;
     }
-    empty(StatusCode::OK)
+    done_with_warnings(warnings)
 }
 
-fn reject_unsupported(spec: &docker::SwarmSpec, current: &v1::Cluster) -> Result<()> {
-    let (ca, raft) = (spec.ca_config.clone().unwrap_or_default(), spec.raft.clone().unwrap_or_default());
-    if is_set(&ca.force_rotate) {
-        return Err(Error::not_implemented("rotating the CA", "cluster ca --rotate"));
+async fn apply(cluster: &Cluster, change: Change) -> Result<()> {
+    // This comes first, because a cluster with older managers rejects it.
+    if let Some(settings) = change.docker_settings {
+        cluster.clusters().set_docker_settings(settings).await?;
     }
-    let dispatcher = cluster_info(current).spec.and_then(|spec| spec.dispatcher);
-    reject_if_set(&[
-        ("an external CA", is_set(&ca.external_cas) || is_set(&ca.signing_ca_cert)),
-        ("--task-history-limit", is_set(&spec.orchestration)),
-        ("--dispatcher-heartbeat", is_set(&spec.dispatcher) && spec.dispatcher != dispatcher),
-        ("tuning Raft snapshots", is_set(&raft.snapshot_interval) || is_set(&raft.keep_old_snapshots)),
-        ("a default logging driver", is_set(&spec.task_defaults)),
-        ("a label on the swarm", is_set(&spec.labels)),
-    ])
-}
-
-async fn apply_spec(cluster: &Cluster, spec: docker::SwarmSpec, current: &v1::Cluster) -> Result<()> {
-    let lifetime = nanos_to_micros("NodeCertExpiry", spec.ca_config.and_then(|ca| ca.node_cert_expiry))?;
-    if let Some(certificate_life) =
-        lifetime.filter(|lifetime| ![0, current.certificate_life].contains(lifetime))
-    {
-        cluster.clusters().set_certificate_life(v1::SetCertificateLifeRequest { certificate_life }).await?;
+    if let Some(certificate_life) = change.certificate_life {
+        let request = v1::SetCertificateLifeRequest { certificate_life, for_testing: false };
+        cluster.clusters().set_certificate_life(request).await?;
     }
-    let autolock = spec.encryption_config.and_then(|config| config.auto_lock_managers);
-    if let Some(autolock) = autolock.filter(|autolock| *autolock != current.autolock) {
+    if let Some(autolock) = change.autolock {
         cluster.clusters().set_autolock(v1::SetAutolockRequest { autolock }).await?;
     }
     Ok(())
@@ -133,35 +115,96 @@ pub async fn unlock_key(call: ApiCall) -> Result {
     json(docker::UnlockKeyResponse { unlock_key: Some(key.unlock_key) })
 }
 
+async fn membership_request<T: serde::de::DeserializeOwned>(
+    call: &ApiCall,
+) -> Result<(T, UndocumentedFields)> {
+    let body = call.json::<Value>().await?.to_string();
+    let parsed =
+        go_json::from_slice(body.as_bytes()).and_then(|it| Ok((it, go_json::from_slice(body.as_bytes())?)));
+    parsed.map_err(|error| Error::invalid(format!("invalid JSON in the request body: {error}")))
+}
+
+/// Returns the address to advertise. As in Docker, it defaults to the host of the listen address.
+fn advertise_address(advertise: Option<String>, listen: &str, warnings: &mut Warnings) -> String {
+    let (host, port) = listen.rsplit_once(':').unwrap_or((listen, ""));
+    let host = if matches!(host, "0.0.0.0" | "[::]") { "" } else { host };
+    if !host.is_empty() || !matches!(port, "" | "2377") {
+        warnings.push("--listen-addr has no effect; a manager listens on the address of `swarmd --listen`");
+    }
+    advertise.filter(|address| !address.is_empty()).unwrap_or_else(|| host.to_owned())
+}
+
 pub async fn init(call: ApiCall) -> Result {
-    let (cluster, body): (_, docker::SwarmInitRequest) = (call.cluster(), call.json().await?);
-    if is_set(&body.force_new_cluster) {
+    let (body, UndocumentedFields { availability, auto_lock_managers }) = membership_request(&call).await?;
+    #[rustfmt::skip]
+    let docker::SwarmInitRequest {
+        listen_addr, advertise_addr, data_path_addr, data_path_port, default_addr_pool, force_new_cluster, subnet_size, spec,
+    } = body;
+    if is_set(&force_new_cluster) {
         return Err(Error::not_implemented("--force-new-cluster", "cluster recover"));
     }
-    reject_if_set(&[("--default-addr-pool", is_set(&body.default_addr_pool))])?;
-    let spec = body.spec.unwrap_or_default();
-    reject_unsupported(&spec, &v1::Cluster::default())?;
+    let (cluster, mut spec, mut warnings) = (call.cluster(), spec.unwrap_or_default(), Warnings::default());
+    if is_set(&auto_lock_managers) {
+        spec.encryption_config = Some(docker::SwarmSpecEncryptionConfig { auto_lock_managers });
+    }
+    let pools =
+        AddressPools { ranges: default_addr_pool.unwrap_or_default(), subnet_size: subnet_size.unwrap_or(0) };
+    // An invalid setting must not leave a cluster behind.
+    Change::new(spec.clone(), Some(&pools), &v1::Cluster::default(), &mut Warnings::default())?;
     let request = v1::InitRequest {
-        advertise_address: body.advertise_addr.unwrap_or_default(),
-        data_address: body.data_path_addr.unwrap_or_default(),
-        data_port: body.data_path_port.unwrap_or(0),
-        ..Default::default()
+        advertise_address: advertise_address(advertise_addr, str_or_empty(&listen_addr), &mut warnings),
+        data_address: data_path_addr.unwrap_or_default(),
+        data_port: data_path_port.unwrap_or(0),
+        gateway_pool: String::new(),
+        availability: match str_or_empty(&availability) {
+            "pause" => v1::NodeAvailability::Pause,
+            "drain" => v1::NodeAvailability::Drain,
+            _ => v1::NodeAvailability::Active,
+        }
+        .into(),
     };
-    let node = cluster.local().init(request).await.map_err(membership_error)?.into_inner();
-    apply_spec(cluster, spec, &cluster.settings().await?).await?;
-    json(node.node_id)
+    let node = match cluster.local().init(request).await {
+        Ok(node) => node.into_inner(),
+        Err(status) => return Err(entry_error(cluster, status).await),
+    };
+    apply(cluster, Change::new(spec, Some(&pools), &cluster.settings().await?, &mut warnings)?).await?;
+    add_warnings(json(node.node_id)?, warnings)
 }
 
 pub async fn join(call: ApiCall) -> Result {
-    let body: docker::SwarmJoinRequest = call.json().await?;
+    // Only init requests have an autolock field.
+    let (body, UndocumentedFields { availability, auto_lock_managers: _ }) =
+        membership_request(&call).await?;
+    let docker::SwarmJoinRequest { listen_addr, advertise_addr, data_path_addr, remote_addrs, join_token } =
+        body;
+    // The node would run tasks that the operator wants to keep away from it.
+    reject_if_set(&[("joining with --availability", !matches!(str_or_empty(&availability), "" | "active"))])?;
+    let mut warnings = Warnings::default();
     let request = v1::JoinRequest {
-        token: body.join_token,
-        managers: body.remote_addrs,
-        advertise_address: body.advertise_addr.unwrap_or_default(),
-        data_address: body.data_path_addr.unwrap_or_default(),
+        token: join_token,
+        managers: remote_addrs,
+        advertise_address: advertise_address(advertise_addr, &listen_addr, &mut warnings),
+        data_address: data_path_addr.unwrap_or_default(),
     };
-    call.cluster().local().join(request).await.map_err(membership_error)?;
-    empty(StatusCode::OK)
+    match call.cluster().local().join(request).await {
+        Ok(_) => done_with_warnings(warnings),
+        Err(status) => Err(entry_error(call.cluster(), status).await),
+    }
+}
+
+/// Converts the error of an init or join. If the node is a member, it starts with the sentence that clients look for.
+async fn entry_error(cluster: &Cluster, status: Status) -> Error {
+    let error = membership_error(status);
+    let local = cluster.local().status(v1::LocalStatusRequest {}).await;
+    if error.status == StatusCode::SERVICE_UNAVAILABLE
+        && local.is_ok_and(|it| !it.get_ref().node_id.is_empty())
+    {
+        return Error::unavailable(format!(
+            "This node is already part of a swarm. Details: {}",
+            error.message
+        ));
+    }
+    error
 }
 
 pub async fn leave(call: ApiCall) -> Result {

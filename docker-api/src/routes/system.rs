@@ -1,17 +1,22 @@
 //! `/_ping`, `/version` and `/info`.
 
+use std::collections::{BTreeSet, HashMap};
+
 use axum::http::header::CACHE_CONTROL;
 use axum::response::IntoResponse;
 use bollard_stubs::models as docker;
+use swarm_model::OperatorRole;
 use swarm_proto::v1;
 
-use super::swarm::cluster_info;
 use crate::call::{ApiCall, ApiVersion};
 use crate::cluster::Cluster;
 use crate::container::Container;
 use crate::error::Result;
 use crate::response::json;
-use crate::to_docker::{BRIDGE_NETWORK, HOST_NETWORK, format_time, now_micros, to_signed};
+use crate::swarm_settings::{self, cluster_info};
+use crate::to_docker::{
+    BRIDGE_NETWORK, HOST_NETWORK, format_time, generic_resources, non_default, now_micros, to_signed,
+};
 
 /// The Docker release that has the same API version. Some clients enable features based on this value.
 const ENGINE_VERSION: &str = concat!("28.3.0+swarmd.", env!("CARGO_PKG_VERSION"));
@@ -24,8 +29,11 @@ pub async fn ping() -> impl IntoResponse {
 pub async fn version() -> Result {
     let arch = swarm_model::Platform::canonical_arch(std::env::consts::ARCH);
     let (current, minimum) = (ApiVersion::CURRENT.to_string(), ApiVersion::MINIMUM.to_string());
-    let details =
-        [("ApiVersion", current.as_str()), ("MinAPIVersion", &minimum), ("Os", "linux"), ("Arch", &arch)];
+    #[rustfmt::skip]
+    let details = [
+        ("ApiVersion", current.as_str()), ("MinAPIVersion", &minimum), ("Os", "linux"), ("Arch", &arch),
+        ("Experimental", "false"), ("BuildTime", ""), ("GitCommit", ""), ("GoVersion", ""), ("KernelVersion", ""),
+    ];
     let details = Some(details.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
     let engine = docker::SystemVersionComponents {
         name: "Engine".to_owned(),
@@ -42,30 +50,103 @@ pub async fn version() -> Result {
         go_version: Some(String::new()),
         os: Some("linux".to_owned()),
         arch: Some(arch),
-        ..Default::default()
+        kernel_version: Some(String::new()),
+        experimental: None,
+        build_time: Some(String::new()),
     })
 }
 
-pub async fn info(call: ApiCall) -> Result {
-    let cluster = call.cluster();
+/// Returns an architecture as `uname -m` prints it, which is the form in `/info` and `/nodes`.
+pub fn machine_name(arch: &str) -> String {
+    match arch {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    }
+    .to_owned()
+}
+
+/// The value of `ControlAvailable`. A task that may deploy has control on a worker too, because `docker stack` needs it.
+pub fn controls_cluster(cluster: &Cluster, node: &v1::Node) -> bool {
+    node.manager_status() != v1::ManagerStatus::Unspecified || cluster.role != OperatorRole::ReadOnly
+}
+
+/// Returns the fields that are the same on every node. A text is empty if nodes do not report the value.
+fn constant_info() -> docker::SystemInfo {
     let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
-    let mut info = docker::SystemInfo {
+    let (unknown, no_commit) = (|| Some(String::new()), || Some(docker::Commit { id: Some(String::new()) }));
+    let docker_hub = docker::IndexInfo {
+        name: Some("docker.io".to_owned()),
+        mirrors: names(&[]),
+        secure: Some(true),
+        official: Some(true),
+    };
+    docker::SystemInfo {
         server_version: Some(ENGINE_VERSION.to_owned()),
         os_type: Some("linux".to_owned()),
         operating_system: Some("swarmd cluster".to_owned()),
         driver: Some("overlayfs".to_owned()),
+        driver_status: Some(Vec::new()),
         logging_driver: Some("json-file".to_owned()),
+        cgroup_driver: "cgroupfs".parse().ok(),
         index_server_address: Some("https://index.docker.io/v1/".to_owned()),
-        system_time: format_time(now_micros()),
-        debug: Some(false),
-        live_restore_enabled: Some(true),
+        registry_config: Some(docker::RegistryServiceConfig {
+            insecure_registry_cidrs: names(&[]),
+            index_configs: Some([("docker.io".to_owned(), docker_hub)].into()),
+            mirrors: names(&[]),
+        }),
         plugins: Some(docker::PluginsInfo {
             volume: names(&["local"]),
             network: names(&[BRIDGE_NETWORK, HOST_NETWORK, "null", "overlay"]),
             log: names(&["journald", "json-file", "local", "syslog"]),
             authorization: None,
         }),
+        security_options: names(&["name=seccomp,profile=builtin"]),
+        runtimes: Some(HashMap::from([("swarmd".to_owned(), docker::Runtime::default())])),
+        default_runtime: Some("swarmd".to_owned()),
+        isolation: Some(docker::SystemInfoIsolationEnum::EMPTY),
+        live_restore_enabled: Some(true),
+        memory_limit: Some(true),
+        swap_limit: Some(true),
+        cpu_cfs_period: Some(true),
+        cpu_cfs_quota: Some(true),
+        cpu_shares: Some(true),
+        cpu_set: Some(true),
+        pids_limit: Some(true),
+        ipv4_forwarding: Some(true),
+        oom_kill_disable: Some(false),
+        debug: Some(false),
+        experimental_build: Some(false),
+        kernel_version: unknown(),
+        os_version: unknown(),
+        docker_root_dir: unknown(),
+        init_binary: unknown(),
+        http_proxy: unknown(),
+        https_proxy: unknown(),
+        no_proxy: unknown(),
+        containerd_commit: no_commit(),
+        runc_commit: no_commit(),
+        init_commit: no_commit(),
         ..Default::default()
+    }
+}
+
+pub async fn info(call: ApiCall) -> Result {
+    let cluster = call.cluster();
+    // A node that is not a manager cannot count the cluster's objects.
+    let mut info = docker::SystemInfo {
+        system_time: format_time(now_micros()),
+        architecture: Some(std::env::consts::ARCH.to_owned()),
+        labels: Some(Vec::new()),
+        containers: Some(0),
+        containers_running: Some(0),
+        containers_paused: Some(0),
+        containers_stopped: Some(0),
+        images: Some(0),
+        nfd: Some(0),
+        n_goroutines: Some(0),
+        n_events_listener: Some(0),
+        ..constant_info()
     };
     // The `Local` gRPC service exists only on a node's own socket.
     match cluster.local().status(v1::LocalStatusRequest {}).await.ok().map(tonic::Response::into_inner) {
@@ -87,6 +168,7 @@ fn describe_non_manager(info: &mut docker::SystemInfo, local: v1::LocalStatus) {
         _ => docker::LocalNodeState::ACTIVE,
     };
     let manager = |address| docker::PeerNode { node_id: None, addr: Some(address) };
+    info.id = Some(local.node_id.clone());
     info.name = Some(local.hostname);
     info.swarm = Some(docker::SwarmInfo {
         node_id: Some(local.node_id),
@@ -112,33 +194,34 @@ async fn describe_cluster(
         Container::list(cluster, |_| true)
     )?;
     let node_id = node_id.unwrap_or_else(|| settings.leader_id.clone());
-    let engine =
-        nodes.iter().find(|node| node.id == node_id).and_then(|node| node.engine.clone()).unwrap_or_default();
+    let node = nodes.iter().find(|node| node.id == node_id).cloned().unwrap_or_default();
+    let (control_available, engine) = (controls_cluster(cluster, &node), node.engine.unwrap_or_default());
     let resources = engine.resources.unwrap_or_default();
     let running = containers.iter().filter(|container| container.state().is_up()).count();
     let managers = nodes.into_iter().filter(|node| node.manager_status() != v1::ManagerStatus::Unspecified);
     let peer = |node: v1::Node| docker::PeerNode { node_id: Some(node.id), addr: Some(node.manager_address) };
     info.id = Some(node_id.clone());
     info.name = Some(engine.hostname);
-    info.architecture = engine.platform.map(|platform| platform.arch);
+    info.architecture = engine.platform.map(|platform| machine_name(&platform.arch));
+    info.generic_resources = non_default(&generic_resources(&engine.generic_resources));
+    info.warnings = non_default(&swarm_settings::warnings(&settings));
     info.labels = Some(engine.labels.iter().map(|(key, value)| format!("{key}={value}")).collect());
     info.ncpu = Some(to_signed(resources.cpu_nanos / 1_000_000_000));
     info.mem_total = Some(to_signed(resources.memory_bytes));
-    info.images = images.len().try_into().ok();
+    info.images = images.iter().map(|image| &image.digest).collect::<BTreeSet<_>>().len().try_into().ok();
     info.containers = containers.len().try_into().ok();
     info.containers_running = running.try_into().ok();
     info.containers_stopped = (containers.len() - running).try_into().ok();
-    info.containers_paused = Some(0);
     info.swarm = Some(docker::SwarmInfo {
         node_id: Some(node_id),
         node_addr: Some(engine.data_address),
         local_node_state: Some(docker::LocalNodeState::ACTIVE),
-        control_available: Some(true),
+        control_available: Some(control_available),
         error: Some(String::new()),
         remote_managers: Some(managers.map(peer).collect()),
         nodes: Some(settings.nodes.into()),
         managers: Some(settings.managers.into()),
-        cluster: Some(cluster_info(&settings)),
+        cluster: Some(cluster_info(&settings, cluster.is_restricted)),
     });
     Ok(())
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bollard_stubs::models as docker;
-use serde::Serialize;
 use swarm_proto::v1;
 
 use super::node::{discrete_resource, platform};
@@ -12,16 +11,7 @@ use super::{
     to_hash_map, to_nanos, to_signed,
 };
 
-/// A Docker service with `PreviousSpec`, which Docker's API description lacks.
-#[derive(Serialize)]
-pub struct Service {
-    #[serde(flatten)]
-    pub service: docker::Service,
-    #[serde(rename = "PreviousSpec", skip_serializing_if = "Option::is_none")]
-    pub previous_spec: Option<docker::ServiceSpec>,
-}
-
-pub fn service(service: &v1::Service, catalog: &Catalog) -> Service {
+pub fn service(service: &v1::Service, catalog: &Catalog) -> docker::Service {
     let meta = service.meta.unwrap_or_default();
     let virtual_ip = |address: &v1::NetworkAddress| docker::ServiceEndpointVirtualIps {
         network_id: Some(address.network_id.clone()),
@@ -30,7 +20,7 @@ pub fn service(service: &v1::Service, catalog: &Catalog) -> Service {
     // Like Docker, hide an update status older than the last change: `docker service scale` would take it as its own.
     let update =
         service.update.as_ref().filter(|it| it.completed_at == 0 || it.completed_at >= meta.updated_at);
-    let converted = docker::Service {
+    docker::Service {
         id: Some(service.id.clone()),
         version: object_version(meta.version),
         created_at: format_time(meta.created_at),
@@ -53,10 +43,6 @@ pub fn service(service: &v1::Service, catalog: &Catalog) -> Service {
                 service.update.as_ref().map_or(meta.created_at, |update| update.started_at),
             ),
         }),
-    };
-    Service {
-        service: converted,
-        previous_spec: service.previous_spec.as_ref().map(|it| service_spec(it, catalog)),
     }
 }
 

@@ -127,7 +127,7 @@ mod tests {
 
     async fn write() -> InboxItem {
         let permit = Arc::new(tokio::sync::Semaphore::new(1)).acquire_owned().await.unwrap();
-        let request = Request::command(SetCertificateLife(Duration::ZERO));
+        let request = Request::command(SetCertificateLife { life: Duration::ZERO, for_testing: false });
         InboxItem::Request(Principal::Manager, request, oneshot::channel().0, permit)
     }
 

@@ -63,6 +63,7 @@ pub const PERMISSIONS: &[(&str, Audience, Routing)] = &[
     ("Clusters/SetBackups", Admins, Write),
     ("Clusters/SetBindPaths", Admins, Write),
     ("Clusters/SetCertificateLife", Admins, Write),
+    ("Clusters/SetDockerSettings", Admins, Write),
     ("Clusters/SetEncryption", Admins, Write),
     ("Clusters/SetHealthPort", Admins, Write),
     ("Clusters/SetNodeLoss", Admins, Write),

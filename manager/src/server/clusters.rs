@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use swarm_manager_core::api::{
     GetCluster, GetProxy, GetSecrets, ProxyNodeView, RenewTunnelKeys, SetAlertWebhook, SetBindPaths,
-    SetCertificateLife, SetClusterBackups, SetEncryption, SetHealthPort, SetNodeLoss, SetPrivileges,
-    SetProxy,
+    SetCertificateLife, SetClusterBackups, SetDockerSettings, SetEncryption, SetHealthPort, SetNodeLoss,
+    SetPrivileges, SetProxy,
 };
 use swarm_model::{AlertFormat, Constraint, ProxySettings};
 use swarm_pki::JoinToken;
@@ -73,7 +73,14 @@ impl Clusters for Operations {
     ) -> Reply<v1::Cluster> {
         let (by, request) = split_principal(request)?;
         let life = Duration::from_micros(request.certificate_life);
-        Ok(Response::new(views::wire_cluster(&self.command(by, SetCertificateLife(life)).await?)))
+        let command = SetCertificateLife { life, for_testing: request.for_testing };
+        Ok(Response::new(views::wire_cluster(&self.command(by, command).await?)))
+    }
+
+    async fn set_docker_settings(&self, request: Request<v1::DockerSettings>) -> Reply<v1::Cluster> {
+        let (by, settings) = split_principal(request)?;
+        let command = SetDockerSettings(settings.try_into().map_err(from_convert_error)?);
+        Ok(Response::new(views::wire_cluster(&self.command(by, command).await?)))
     }
 
     async fn set_node_loss(&self, request: Request<v1::NodeLoss>) -> Reply<v1::Cluster> {

@@ -57,7 +57,8 @@ impl Services for Operations {
     async fn get(&self, request: Request<v1::GetServiceRequest>) -> Reply<v1::Service> {
         let service = self.query(GetService(request.into_inner().service)).await?;
         let previous_spec = RollbackService::previous_spec(&service.service).map(|spec| spec.as_ref().into());
-        Ok(Response::new(v1::Service { previous_spec, ..views::wire_service(&service) }))
+        let spec_before_update = service.service.spec_before_update().map(|spec| spec.as_ref().into());
+        Ok(Response::new(v1::Service { previous_spec, spec_before_update, ..views::wire_service(&service) }))
     }
 
     async fn list_revisions(

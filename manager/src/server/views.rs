@@ -39,6 +39,7 @@ pub fn wire_cluster(view: &ClusterView) -> v1::Cluster {
             many: cluster.node_loss.mass_outage.to_wire(),
         }),
         bind_paths: cluster.bind_paths.clone(),
+        docker_settings: Some((&cluster.docker_settings).into()),
         health_port: cluster.health_port.into(),
         alert_webhook_origin: cluster.alert_webhook.as_ref().map(webhook::origin).unwrap_or_default(),
         proxy_options: Some((&cluster.proxy.options).into()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, Timestamp};
+use crate::{ClusterEncryption, ClusterId, DataPort, MAX_CERTIFICATE_LIFE, SpecError, Timestamp};
 
 /// The newest format of the replicated state that this version reads and writes. Increase it for any action, field or
 /// way of applying an action that an older manager would misread or drop. `manager/core/src/store/format_versions.rs`
@@ -77,6 +77,43 @@ pub struct Cluster {
     /// The schedule on which the leader backs up the cluster state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Box<crate::BackupSchedule>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub docker_settings: DockerSettings,
+}
+
+/// The settings that only `docker swarm init` and `docker swarm update` change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerSettings {
+    /// The ranges of automatically chosen subnets, in order of use. Empty selects [`crate::Network::subnet_pool`].
+    pub subnet_pools: Vec<Ipv4Net>,
+    /// The prefix length of the subnets that are taken from `subnet_pools`.
+    pub subnet_size: u32,
+    /// How a Docker client spelled the cluster's settings. Only the Docker API reads it.
+    pub docker_as_sent: String,
+}
+
+impl DockerSettings {
+    const MAX_SUBNET_POOLS: usize = 64;
+
+    pub fn validate(&self) -> Result<(), SpecError> {
+        let (field, size, count) = ("default-addr-pool", self.subnet_size, self.subnet_pools.len());
+        if count > Self::MAX_SUBNET_POOLS {
+            return Err(SpecError::TooMany { field, count, limit: Self::MAX_SUBNET_POOLS });
+        }
+        for pool in &self.subnet_pools {
+            let is_reserved =
+                |it: Ipv4Addr| it.is_loopback() || it.is_link_local() || !(1..224).contains(&it.octets()[0]);
+            let reason = if pool.prefix_len() < 8 || is_reserved(pool.network()) {
+                format!("{pool} is a reserved range or larger than /8")
+            } else if !(u32::from(pool.prefix_len())..=29).contains(&size) {
+                format!("{pool} cannot be divided into /{size} subnets; the smallest subnet is /29")
+            } else {
+                continue;
+            };
+            return Err(SpecError::Invalid { field, reason });
+        }
+        crate::check_docker_as_sent(&self.docker_as_sent)
+    }
 }
 
 /// A problem as the alert webhook last received it.
@@ -240,7 +277,7 @@ impl std::fmt::Debug for JoinSecrets {
 }
 
 impl Cluster {
-    pub const MIN_CERTIFICATE_LIFE: Duration = Duration::from_secs(1);
+    pub const MIN_CERTIFICATE_LIFE: Duration = Duration::from_secs(60 * 60);
 
     /// Returns the root certificates that nodes must trust, as PEM. The last root issues new certificates.
     pub fn trusted_roots(&self) -> String {

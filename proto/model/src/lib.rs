@@ -76,8 +76,8 @@ pub use certificate::{
 pub use change::{ChangeAction, FieldChange, FieldValue, MAX_CHANGE_BYTES, StackChange, shorten};
 pub use change_detail::ChangeDetail;
 pub use cluster::{
-    AlertFormat, AnnouncedProblem, Autolock, Cluster, JoinSecrets, NodeLossTimeouts, PrivilegeProfile,
-    RootRotation, STATE_FORMAT, Secret,
+    AlertFormat, AnnouncedProblem, Autolock, Cluster, DockerSettings, JoinSecrets, NodeLossTimeouts,
+    PrivilegeProfile, RootRotation, STATE_FORMAT, Secret,
 };
 pub use container_files::{HELD_LABEL, STANDALONE_LABEL};
 pub use data::{DataOwner, FAILOVER_DELAY, LEASE_DURATION, OnNodeLoss};

@@ -113,6 +113,9 @@ pub struct Service {
     /// address. An address that no task has acts as another virtual IP, because clients may have cached it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub replica_addresses: BTreeMap<NetworkId, Vec<Ipv4Addr>>,
+    /// The spec that the last update replaced, if that update created no revision, e.g. because it only scaled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_spec: Option<Arc<ServiceSpec>>,
 }
 
 impl Service {
@@ -133,6 +136,12 @@ impl Service {
             | UpdateState::RollbackCompleted => None,
         });
         before.into_iter().chain([&self.spec])
+    }
+
+    /// Returns the spec before the last update, even if that update changed nothing. A rollback may restore another.
+    pub fn spec_before_update(&self) -> Option<&Arc<ServiceSpec>> {
+        let last_revision = self.revisions.range(..self.revision).next_back().map(|(_, spec)| spec);
+        self.replaced_spec.as_ref().or(last_revision)
     }
 
     /// Returns the task spec of `revision`, or `None` if that revision has been dropped.

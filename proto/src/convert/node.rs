@@ -10,6 +10,7 @@ use super::{ConvertError, WireField, check_limit, invalid};
 use crate::v1 as wire;
 
 messages! {
+    DockerSettings { subnet_pools, subnet_size, docker_as_sent }
     NodeSpec { role, availability, labels }
     EngineDescription {
         hostname,

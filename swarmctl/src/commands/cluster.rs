@@ -152,7 +152,10 @@ async fn leave(client: &Client, force: bool) -> Result<()> {
 
 async fn set_certificate_lifetime(client: &Client, lifetime: Duration) -> Result<()> {
     let certificate_life = u64::try_from(lifetime.as_micros()).unwrap_or(u64::MAX);
-    client.clusters().set_certificate_life(v1::SetCertificateLifeRequest { certificate_life }).await?;
+    client
+        .clusters()
+        .set_certificate_life(v1::SetCertificateLifeRequest { certificate_life, for_testing: false })
+        .await?;
     Ok(())
 }
 

@@ -277,7 +277,7 @@ fn a_root_ca_rotation_waits_for_down_nodes_and_survives_a_leader_change() {
     cluster.finish();
 }
 
-/// Sets the certificate lifetime through the API, which accepts shorter lifetimes than `swarmctl` does.
+/// Sets the certificate lifetime through the API, which accepts less than an hour from tests.
 fn set_certificate_life(cluster: &Cluster, life: Duration) {
     let certificate_life = u64::try_from(life.as_micros()).expect("less than ages");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -285,7 +285,9 @@ fn set_certificate_life(cluster: &Cluster, life: Duration) {
     eventually("the life is set", || {
         let set = async {
             let mut clusters = ClustersClient::new(cluster.channel(1).await);
-            clusters.set_certificate_life(v1::SetCertificateLifeRequest { certificate_life }).await
+            clusters
+                .set_certificate_life(v1::SetCertificateLifeRequest { certificate_life, for_testing: true })
+                .await
         };
         runtime.block_on(set).map_err(|error| {
             assert_eq!(error.code(), Code::Unavailable, "{error}");

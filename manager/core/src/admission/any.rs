@@ -37,6 +37,7 @@ any_command! {
     SetNodeLoss,
     SetBindPaths,
     SetHealthPort,
+    SetDockerSettings,
     SetProxy,
     SetPrivileges,
     SetAlertWebhook,

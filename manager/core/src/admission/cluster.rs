@@ -98,6 +98,7 @@ impl Command for Box<CreateCluster> {
             backups: None,
             data_port: create.data_port,
             tunnel_keys_since: None,
+            docker_settings: swarm_model::DockerSettings::default(),
             privileges: PrivilegeProfile::Docker,
             encryption: ClusterEncryption::Off,
             format: STATE_FORMAT,
@@ -149,16 +150,21 @@ impl Command for RotateRoot {
 }
 
 #[derive(Debug, Clone)]
-pub struct SetCertificateLife(pub Duration);
+pub struct SetCertificateLife {
+    pub life: Duration,
+    /// Lowers the minimum to one second, so that a test can wait for a certificate to expire.
+    pub for_testing: bool,
+}
 
 impl Command for SetCertificateLife {
     type Response = ClusterView;
 
     fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
-        let Self(life) = self;
+        let Self { life, for_testing } = self;
         admission.require_cluster()?;
-        if life < Cluster::MIN_CERTIFICATE_LIFE {
-            let reason = format!("must be at least {:?}", Cluster::MIN_CERTIFICATE_LIFE);
+        let minimum = if for_testing { Duration::from_secs(1) } else { Cluster::MIN_CERTIFICATE_LIFE };
+        if life < minimum {
+            let reason = "must be from 1h to 2160h (90 days)".to_owned();
             return Err(ApiError::Invalid(swarm_model::SpecError::Invalid { field: "cert-expiry", reason }));
         }
         if life > MAX_CERTIFICATE_LIFE {
@@ -283,6 +289,19 @@ impl Command for SetHealthPort {
             )));
         }
         admission.propose_cluster_change(Action::SetHealthPort { port })
+    }
+}
+
+/// Replaces the settings of `docker swarm`. Existing networks keep their subnets.
+#[derive(Debug, Clone)]
+pub struct SetDockerSettings(pub swarm_model::DockerSettings);
+
+impl Command for SetDockerSettings {
+    type Response = ClusterView;
+
+    fn admit(self, admission: &mut Admission<'_>) -> Result<AdmissionDecision, ApiError> {
+        self.0.validate().map_err(ApiError::Invalid)?;
+        admission.propose_cluster_change(Action::SetDockerSettings { settings: self.0 })
     }
 }
 

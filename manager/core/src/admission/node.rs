@@ -122,6 +122,11 @@ impl Command for UpdateNode {
             (NodeRole::Worker, NodeRole::Worker) | (NodeRole::Manager, NodeRole::Manager) => {}
         }
         check_labels(&spec)?;
+        // A node that already has such a label must remain drainable.
+        if spec.labels.contains_key("") && !node.spec.labels.contains_key("") {
+            let reason = "the key is empty".to_owned();
+            return Err(ApiError::Invalid(SpecError::Invalid { field: "label", reason }));
+        }
         let subject = CommandSubject::Node(node.id);
         // An unchanged `DrainWithData` is still written, so that volumes that could not be moved are retried.
         if spec == node.spec && spec.availability != Availability::DrainWithData {

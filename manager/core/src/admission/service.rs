@@ -100,6 +100,7 @@ impl Command for CreateService {
             data,
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
+            replaced_spec: None,
         };
         actions.push(Action::CreateService(Box::new(service)));
         let subject = CommandSubject::Service(id);
@@ -463,8 +464,16 @@ fn dependency_cutoff(service: &Service, spec: &ServiceSpec, now: Timestamp) -> T
 fn is_metadata_revision(service: &Service, spec: &ServiceSpec) -> bool {
     orchestrator::has_no_pending_update(service)
         && !spec.mode.is_job()
-        && ServiceSpec { mode: service.spec.mode, stopped: service.spec.stopped, ..spec.clone() }
-            != *service.spec
+        && ServiceSpec {
+            mode: service.spec.mode,
+            stopped: service.spec.stopped,
+            ..spelled_as(spec, &service.spec)
+        } != *service.spec
+}
+
+/// Returns `spec` with the Docker spelling of `other`, for comparisons: another spelling is not a change.
+fn spelled_as(spec: &ServiceSpec, other: &ServiceSpec) -> ServiceSpec {
+    ServiceSpec { docker_as_sent: other.docker_as_sent.clone(), ..spec.clone() }
 }
 
 /// Whether a change adds access rules during an update. It joins that update, but with its own revision, so that an
@@ -482,7 +491,7 @@ fn is_access_revision(service: &Service, spec: &ServiceSpec) -> bool {
 /// Whether a spec with unchanged tasks resumes a paused update: an identical spec or a changed update or rollback
 /// policy does. A change of replicas, labels or ports does not.
 fn resumes_update(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
-    before == spec || before.update != spec.update || before.rollback != spec.rollback
+    *before == spelled_as(spec, before) || before.update != spec.update || before.rollback != spec.rollback
 }
 
 /// Returns the update status after a change without a new revision. A stopped service's deadline restarts.

@@ -1,5 +1,6 @@
 //! Tests how creating, updating and rolling back a service affects its ports and revisions.
 
+mod docker;
 mod proxy;
 
 use std::sync::Arc;

@@ -49,6 +49,9 @@ pub(crate) enum Action {
     SetHealthPort {
         port: u16,
     },
+    SetDockerSettings {
+        settings: swarm_model::DockerSettings,
+    },
     SetProxy {
         settings: swarm_model::ProxySettings,
     },

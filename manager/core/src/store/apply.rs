@@ -178,6 +178,7 @@ impl Store {
             Action::SetHealthPort { port } => {
                 self.update_cluster(stamp, |cluster| cluster.health_port = port)
             }
+            Action::SetDockerSettings { settings } => self.set_docker_settings(stamp, settings),
             Action::SetProxy { settings } => self.update_cluster(stamp, |cluster| cluster.proxy = settings),
             Action::SetClusterBackups { schedule } => self.update_cluster(stamp, |it| it.backups = schedule),
             Action::RecordClusterBackup { failure } => self.record_cluster_backup(stamp, failure),

@@ -106,6 +106,7 @@ enums! {
         #[since(3, "cluster update --bind-path-add and --bind-path-rm")] SetBindPaths { paths },
         #[since(9, "cluster update --health-port")] SetHealthPort { port },
         #[since(14, "the proxy settings of cluster update")] SetProxy { settings },
+        #[since(14, "these settings of docker swarm")] SetDockerSettings { settings },
         #[since(14, "cluster backup --every")] SetClusterBackups { schedule },
         #[since(14, "cluster backup --every")] RecordClusterBackup { failure },
         #[since(13, "cluster update --privileges")] SetPrivileges { profile },
@@ -288,7 +289,8 @@ structs! {
         id, version, created_at, updated_at, spec, revision, revisions, ports, update,
         #[since(2, "recording which node holds each replica's data")] data,
         #[since(8, "overlay network addresses")] addresses,
-        #[since(14, "the addresses of a single replica")] replica_addresses
+        #[since(14, "the addresses of a single replica")] replica_addresses,
+        #[since(14, "")] replaced_spec
     }
     ServiceRecord { service, removed }
     ServiceUpdate { service, base, spec, revision, ports, update }
@@ -393,8 +395,10 @@ structs! {
         #[since(13, "cluster update --alert-webhook")] alert_failure,
         #[since(13, "--route")] issuers,
         #[since(14, "cluster backup --every")] backups,
+        #[since(14, "these settings of docker swarm")] docker_settings,
         #[since(14, "the proxy settings of cluster update")] proxy
     }
+    DockerSettings { subnet_pools, subnet_size, docker_as_sent }
     ProxySettings { options, constraints }
     ProxyOptions { trusted_proxies, proxy_protocol, http_port, https_port }
     AnnouncedProblem { title, is_warning, #[since(14, "cluster update --alert-format")] labels }

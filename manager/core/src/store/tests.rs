@@ -45,6 +45,7 @@ pub(crate) fn cluster() -> Cluster {
         backups: None,
         data_port: swarm_model::DataPort::default(),
         tunnel_keys_since: None,
+        docker_settings: swarm_model::DockerSettings::default(),
         privileges: swarm_model::PrivilegeProfile::Strict,
         encryption: swarm_model::ClusterEncryption::Off,
         format: swarm_model::STATE_FORMAT,
@@ -147,6 +148,7 @@ pub(crate) fn service(number: u8, name: &str, ports: Vec<PortSpec>) -> Service {
         data: BTreeMap::new(),
         addresses: BTreeMap::new(),
         replica_addresses: BTreeMap::new(),
+        replaced_spec: None,
     }
 }
 

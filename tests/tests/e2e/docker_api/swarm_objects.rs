@@ -37,6 +37,9 @@ fn docker_manages_swarm_objects_through_a_follower() {
     sh.check("docker swarm join-token -q worker", &sh.ok("swarmctl cluster join-token -q worker"));
     sh.fails("docker -H unix://$PWD/3.docker.sock node ls", "not a manager");
     sh.check("docker plugin ls -q", "");
+    sh.fails("docker swarm update --cert-expiry 1s", "from 1h");
+    sh.ok("docker swarm update --cert-expiry 48h --snapshot-interval 77");
+    sh.check("docker info -f '{{.Swarm.Cluster.Spec.Raft.SnapshotInterval}} {{len .Warnings}}'", "77 1");
 
     cluster.registry().push("app", "1", &busybox_image("app:1"));
     let image = format!("{}/app:1", cluster.registry().host());
@@ -73,6 +76,8 @@ fn check_services(sh: &Shell) {
     sh.ok("docker service rollback -q web");
     sh.wait_for_output("docker service inspect -f {{.UpdateStatus.State}} web", "rollback_completed");
     sh.ok("docker service scale web=2; docker service inspect --pretty web");
+    sh.check("docker service inspect -f {{.PreviousSpec.Mode.Replicated.Replicas}} web", "1");
+    sh.check("docker inspect -f '{{.Slot}} {{.Spec.ContainerSpec.Env}}' web.2", "2 [V=1]");
     sh.check(
         "docker service ls --format '{{.Name}} {{.Mode}} {{.Replicas}} {{.Image}}'",
         "web replicated 2/2 busybox:1",

@@ -82,6 +82,7 @@ impl World {
             data: BTreeMap::new(),
             addresses: BTreeMap::new(),
             replica_addresses: BTreeMap::new(),
+            replaced_spec: None,
         };
         Self {
             now: START,

@@ -5,7 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use swarm_model::{EndpointMode, Network, NetworkId, NodeId, Service, ServiceId, ServiceSpec};
+use swarm_model::{
+    DockerSettings, EndpointMode, Network, NetworkId, NodeId, Service, ServiceId, ServiceSpec,
+};
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
 use crate::store::{Store, stack_of};
@@ -36,7 +38,29 @@ impl SubnetSize {
     }
 }
 
+/// Returns the first subnet of the configured pools that overlaps none of the `used` ranges.
+fn first_free_subnet(settings: &DockerSettings, mut used: Vec<Ipv4Net>) -> Option<Ipv4Net> {
+    let prefix_len = u8::try_from(settings.subnet_size).ok()?;
+    let size = 1u64 << 32u8.checked_sub(prefix_len)?;
+    let bounds = |range: &Ipv4Net| [range.network(), range.broadcast()].map(|it| u64::from(it.to_bits()));
+    used.sort_by_key(Ipv4Net::network);
+    settings.subnet_pools.iter().find_map(|pool| {
+        let [mut start, end] = bounds(pool);
+        for [first, last] in used.iter().map(bounds) {
+            if first < start + size && last >= start {
+                start = (last + 1).next_multiple_of(size);
+            }
+        }
+        let address = u32::try_from(start).ok().filter(|_| start <= end)?;
+        Ipv4Net::new(address.into(), prefix_len).ok()
+    })
+}
+
 impl Store {
+    pub(super) fn set_docker_settings(&mut self, stamp: EntryStamp, settings: DockerSettings) -> Result {
+        self.update_cluster(stamp, |cluster| cluster.docker_settings = settings)
+    }
+
     pub(super) fn create_network(&mut self, stamp: EntryStamp, network: Network) -> Result {
         if self.tables.networks.contains_key(&network.id) {
             return Err(ApplyError::IdTaken("network"));
@@ -92,15 +116,22 @@ impl Store {
             others.any(|other| other.contains(&subnet) || subnet.contains(&other))
         };
         let spec = &network.spec;
+        let settings = &cluster.docker_settings;
+        let chosen = match spec.subnet {
+            None if !settings.subnet_pools.is_empty() => {
+                let nodes = self.nodes().map(|node| node.engine.data_address.into());
+                let used = self.networks().map(|other| other.subnet).chain([pool]).chain(nodes);
+                Some(first_free_subnet(settings, used.collect())?)
+            }
+            subnet => subnet,
+        };
         let is_free = |(number, subnet): &(u16, Ipv4Net)| {
             !taken.contains(number)
-                && (spec.subnet.is_some() || !overlaps(*subnet))
+                && (chosen.is_some() || !overlaps(*subnet))
                 && (!spec.ipv6 || spec.ipv6_subnet.is_some() || !overlaps_in_ipv6(*number))
         };
         let numbers = (last + 1..=Network::MAX_NETWORK_NUMBER).chain(1..=last);
-        numbers
-            .filter_map(|number| Some((number, spec.subnet.or_else(|| size.subnet_at(number))?)))
-            .find(is_free)
+        numbers.filter_map(|number| Some((number, chosen.or_else(|| size.subnet_at(number))?))).find(is_free)
     }
 
     /// Removes a network. Services that used it only in an earlier revision also lose their address there.

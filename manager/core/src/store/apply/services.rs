@@ -65,6 +65,8 @@ impl Store {
         let changed = Arc::make_mut(&mut service);
         changed.version = stamp.index;
         changed.updated_at = stamp.at;
+        let overwrites_revision = update.revision == before.revision && self.state_format() >= 14;
+        changed.replaced_spec = overwrites_revision.then(|| before.spec.clone());
         changed.spec = update.spec.clone();
         changed.revision = update.revision;
         changed.revisions.insert(update.revision, update.spec);

@@ -79,6 +79,7 @@ pub(super) fn describe_change(store: &Store, by: Option<&Actor>, action: &Action
         Action::SetCertificateLife { life } => cluster(Detail::CertificateLife(*life)),
         Action::SetNodeLoss { loss } => cluster(Detail::HeartbeatTimeouts(*loss)),
         Action::SetBindPaths { paths } => cluster(Detail::BindPaths(paths.clone())),
+        Action::SetDockerSettings { .. } => cluster(Detail::DockerSettings),
         Action::SetHealthPort { port } => cluster(Detail::HealthPort(*port)),
         Action::SetProxy { settings } => cluster(Detail::Options(store.cluster()?.proxy.changes(settings))),
         Action::SetClusterBackups { schedule } => cluster(schedule_detail(schedule.as_deref())),

@@ -42,6 +42,7 @@ fn legacy_detail_text(detail: &ChangeDetail) -> String {
             format!("silence: host {:?}, agent {:?}, many {:?}", it.host, it.agent, it.mass_outage)
         }
         Detail::BindPaths(paths) => format!("deployers may mount: {}", paths.join(", ")),
+        Detail::DockerSettings => detail.to_string(),
         Detail::HealthPort(port) => format!("health port {port}"),
         Detail::Privileges(profile) => format!("privilege profile {}", lowercase_name(profile)),
         Detail::AlertWebhook { is_set: true } => "alert webhook set".to_owned(),
