@@ -1,4 +1,5 @@
-//! A gRPC client for one Docker API caller. Its methods hide environment values in specs from restricted callers.
+//! A gRPC client for one Docker API caller. Its methods hide environment values in specs from restricted callers, and
+//! the containers of other nodes from callers with node scope.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt};
 
 use crate::catalog::Catalog;
+use crate::container::{is_standalone, newest_task};
 use crate::error::{Error, Result, none_if_not_found};
 
 /// The gRPC message size limit. It is high because a list response is one message, even in a large cluster.
@@ -33,6 +35,7 @@ pub struct Cluster {
     pub(crate) is_restricted: bool,
     /// The node that `/info` describes, if the connection does not go to a node's local socket.
     pub(crate) node_id: Option<String>,
+    has_node_scope: bool,
 }
 
 #[derive(Clone)]
@@ -60,7 +63,13 @@ impl Cluster {
         let send = move |request| {
             grpc.clone().oneshot(request).map_err(|error| Status::from_error(error.into())).boxed()
         };
-        Self { send_request: Arc::new(send), role, is_restricted: false, node_id: None }
+        Self {
+            send_request: Arc::new(send),
+            role,
+            is_restricted: false,
+            node_id: None,
+            has_node_scope: false,
+        }
     }
 
     /// Hides environment values, logging options and config contents.
@@ -70,6 +79,37 @@ impl Cluster {
 
     pub fn with_node_id(self, node_id: String) -> Self {
         Self { node_id: Some(node_id), ..self }
+    }
+
+    /// Hides the tasks and containers of all nodes but that of [`Self::with_node_id`].
+    pub fn with_node_scope(self) -> Self {
+        Self { has_node_scope: true, ..self }
+    }
+
+    /// Whether the caller sees the containers of this node. An empty ID stands for no node.
+    pub(crate) fn sees_node(&self, node_id: &str) -> bool {
+        !self.has_node_scope || self.node_id.as_deref() == Some(node_id)
+    }
+
+    /// The placement constraint that keeps a new container where the caller sees it.
+    pub fn node_constraint(&self) -> Option<String> {
+        self.node_id.as_ref().filter(|_| self.has_node_scope).map(|id| format!("node.id=={id}"))
+    }
+
+    /// Removes the services of `docker run` whose container is on a node that the caller does not see.
+    async fn in_scope(&self, mut services: Vec<v1::Service>) -> Result<Vec<v1::Service>> {
+        if !self.has_node_scope || !services.iter().any(is_standalone) {
+            return Ok(services);
+        }
+        let service_id = if let [only] = &services[..] { only.id.clone() } else { String::new() };
+        let request = v1::ListTasksRequest { service_id, ..Default::default() };
+        let tasks = self.tasks().list(request).await?.into_inner().tasks;
+        services.retain(|service| {
+            let own = tasks.iter().filter(|task| task.service_id == service.id);
+            // A container without a task stays visible, so that its creator can start it.
+            !is_standalone(service) || newest_task(own).is_none_or(|task| self.sees_node(&task.node_id))
+        });
+        Ok(services)
     }
 
     clients! {
@@ -124,12 +164,13 @@ impl Cluster {
 
     pub(crate) async fn service(&self, name: &str) -> Result<v1::Service> {
         let service = self.services().get(v1::GetServiceRequest { service: name.to_owned() }).await?;
-        Ok(self.redact_service(service.into_inner()))
+        let service = self.in_scope(vec![self.redact_service(service.into_inner())]).await?.pop();
+        service.ok_or_else(|| Error::not_found(format!("service {name} not found")))
     }
 
     pub(crate) async fn list_services(&self) -> Result<Vec<v1::Service>> {
         let services = self.services().list(v1::ListServicesRequest {}).await?.into_inner().services;
-        Ok(services.into_iter().map(|service| self.redact_service(service)).collect())
+        self.in_scope(services.into_iter().map(|service| self.redact_service(service)).collect()).await
     }
 
     pub(crate) async fn update_service(
@@ -159,6 +200,12 @@ impl Cluster {
     /// A new leader shows running tasks as assigned until their nodes report. This waits for those reports, because a
     /// proxy such as Traefik would drop the tasks.
     pub(crate) async fn list_tasks(&self, service_id: &str) -> Result<Vec<v1::Task>> {
+        let mut tasks = self.list_reported_tasks(service_id).await?;
+        tasks.retain(|task| self.sees_node(&task.node_id));
+        Ok(tasks)
+    }
+
+    async fn list_reported_tasks(&self, service_id: &str) -> Result<Vec<v1::Task>> {
         let request = v1::ListTasksRequest { service_id: service_id.to_owned(), ..Default::default() };
         let is_assigned =
             |task: &v1::Task| task.status.iter().any(|it| it.state() == v1::TaskState::Assigned);
@@ -209,6 +256,9 @@ impl Cluster {
 
     async fn task_and_spec(&self, name: &str) -> Result<(v1::Task, v1::TaskSpec)> {
         let mut task = self.tasks().get(v1::GetTaskRequest { task: name.to_owned() }).await?.into_inner();
+        if !self.sees_node(&task.node_id) {
+            return Err(Error::not_found(format!("task {name} not found")));
+        }
         let mut spec = task.spec.take().unwrap_or_default();
         self.redact(&mut spec);
         Ok((task, spec))

@@ -21,6 +21,7 @@ mod older_leader;
 mod operators;
 mod overview;
 mod raft;
+mod redaction;
 mod registries;
 mod routes;
 mod services;

@@ -35,6 +35,7 @@ pub fn event_details(event: &v1::Event) -> v1::EventDetails {
             image_after: after.to_owned(),
             is_setback: event.verb == "progress" && audit::reports_failure(&event.difference),
             brief: audit::abbreviate(&event.difference),
+            ..Default::default()
         }
     })
 }

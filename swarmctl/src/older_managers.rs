@@ -11,7 +11,8 @@ use crate::failure::{Failure, Result};
 pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()> {
     let has_rules =
         spec.routes.iter().any(|it| it.rules.as_ref().is_some_and(|it| *it != Default::default()));
-    let needs_format_14 = has_rules || spec.readiness.is_some();
+    let has_node_scope = spec.task.iter().flat_map(|it| &it.container).any(|it| it.docker_api_node_scope);
+    let needs_format_14 = has_rules || spec.readiness.is_some() || has_node_scope;
     check_format_14_support(client, needs_format_14.then_some(spec.name.as_str())).await?;
     let is_launched = |it: &v1::Dependency| it.condition() == v1::dependency::Condition::Launched;
     if spec.depends_on.iter().any(is_launched) && !has_format_14(client).await? {
@@ -29,7 +30,9 @@ pub async fn check_service(client: &Client, spec: &v1::ServiceSpec) -> Result<()
 pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
     let mut specs = stack.services.values().map(|member| &member.spec);
     let needs_format_14 = |spec: &&ServiceSpec| {
-        !spec.readiness.is_default() || spec.routes.iter().any(|it| !it.rules.is_empty())
+        !spec.readiness.is_default()
+            || spec.task.container.docker_api_node_scope
+            || spec.routes.iter().any(|it| !it.rules.is_empty())
     };
     check_format_14_support(client, specs.find(needs_format_14).map(|it| it.name.as_str())).await?;
     if has_format_14(client).await? {
@@ -63,7 +66,7 @@ pub async fn require_format_13(client: &Client, feature: &str) -> Result<()> {
     Ok(())
 }
 
-/// Fails if `service`, which has a readiness policy or route rules, is set and the managers would ignore them.
+/// Fails if `service`, which has an option of state format 14, is set and the managers would ignore them.
 async fn check_format_14_support(client: &Client, service: Option<&str>) -> Result<()> {
     match service {
         Some(service) if state_format(client).await? < Some(14) => Err(unsupported_failure(service)),

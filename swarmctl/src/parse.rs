@@ -288,6 +288,13 @@ pub fn network(text: &str) -> Result<(v1::NetworkUse, v1::ChosenAddress), String
     }
 }
 
+pub fn is_node_scope(text: &str) -> Result<bool, String> {
+    match text {
+        "node" | "cluster" => Ok(text == "node"),
+        _ => Err(format!("invalid Docker API scope {text:?}: must be cluster or node")),
+    }
+}
+
 pub fn docker_api(text: &str) -> Result<v1::DockerApiAccess, String> {
     match text {
         "restricted" => Ok(v1::DockerApiAccess::Restricted),

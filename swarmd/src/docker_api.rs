@@ -39,12 +39,14 @@ impl Drop for DockerSocket {
 /// Serves the Docker API to tasks, on a separate server so that they cannot use up root's connections.
 pub fn serve_to_tasks(manager: &Manager) {
     let server = Server::default();
-    manager.serve_docker_sockets(move |TaskConnection { stream, node, access, role, routes, identity }| {
+    manager.serve_docker_sockets(move |connection| {
+        let TaskConnection { stream, node, access, has_node_scope, role, routes, identity } = connection;
         let grpc = MapRequest::new(routes, move |mut request: http::Request<Body>| {
             request.extensions_mut().extend(identity.clone());
             request
         });
         let cluster = Cluster::new(grpc, role).with_node_id(node.to_string());
+        let cluster = if has_node_scope { cluster.with_node_scope() } else { cluster };
         server.spawn(
             stream,
             if access == DockerApiAccess::Restricted { cluster.restricted() } else { cluster },

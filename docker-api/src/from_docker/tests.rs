@@ -76,6 +76,7 @@ fn container() -> v1::ContainerSpec {
         networks: vec![v1::NetworkUse { name: "back".into(), aliases: texts(&["db"]) }], primary_network: "back".into(),
         chosen_addresses: vec![v1::ChosenAddress { network: "back".into(), ipv4: "10.0.0.5".into(), ipv6: String::new() }],
         network_of: "other".into(), no_network: false, docker_api: v1::DockerApiAccess::Admin.into(),
+        docker_api_node_scope: true, literal_text: true,
         log_driver: Some(v1::LogDriver { name: "syslog".into(), options: map() }),
     }
 }

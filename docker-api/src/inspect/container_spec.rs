@@ -43,6 +43,7 @@ pub(super) fn container_spec(container: &v1::ContainerSpec, profile: v1::Privile
         .set("PostStart", container.post_start.as_ref().map(hook_json))
         .set("PreStop", container.pre_stop.as_ref().map(hook_json))
         .set("DockerAPI", api_access_name(container.docker_api()))
+        .set("DockerAPIScope", if container.docker_api_node_scope { "node" } else { "cluster" })
 }
 
 /// Returns the image name with its registry and digest. Docker's form omits the default registry.

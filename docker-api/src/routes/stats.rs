@@ -109,6 +109,7 @@ pub async fn top(call: ApiCall) -> Result {
             "permission denied: listing processes requires --docker-api read-only or higher",
         ));
     }
+    let columns = ps_columns(call.query_text("ps_args").unwrap_or("-ef"))?;
     let container = Container::find(call.cluster(), &call.id).await?;
     let reply =
         TaskStream::request(call.cluster(), container.running_task_id()?, What::Top(v1::TopRequest {}))
@@ -116,19 +117,73 @@ pub async fn top(call: ApiCall) -> Result {
     let Received::Processes(list) = reply else {
         return Err(Error::failed("protocol error: the node sent no process list"));
     };
-    let row = |process: v1::TaskProcess| {
-        let seconds = process.cpu_millis / 1_000;
-        let time = format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60);
-        vec![
-            process.uid.to_string(),
-            process.pid.to_string(),
-            (process.memory_bytes >> 10).to_string(),
-            time,
-            process.command,
-        ]
-    };
+    let row = |process| columns.iter().map(|(_, _, value)| value(process)).collect();
     json(docker::ContainerTopResponse {
-        titles: Some(["UID", "PID", "RSS", "TIME", "CMD"].map(str::to_owned).into()),
-        processes: Some(list.processes.into_iter().map(row).collect()),
+        titles: Some(columns.iter().map(|(_, title, _)| (*title).to_owned()).collect()),
+        processes: Some(list.processes.iter().map(row).collect()),
     })
+}
+
+/// A column of `ps`: its name in `-o`, its title and its value.
+type Column = (&'static str, &'static str, fn(&v1::TaskProcess) -> String);
+
+const COLUMNS: [Column; 9] = [
+    ("uid", "UID", |it| it.uid.to_string()),
+    ("user", "USER", |it| if it.uid == 0 { "root".to_owned() } else { it.uid.to_string() }),
+    ("pid", "PID", |it| it.pid.to_string()),
+    ("rss", "RSS", |it| (it.memory_bytes >> 10).to_string()),
+    ("time", "TIME", |it| {
+        let seconds = it.cpu_millis / 1_000;
+        format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
+    }),
+    ("cmd", "CMD", |it| it.command.clone()),
+    ("args", "COMMAND", |it| it.command.clone()),
+    ("command", "COMMAND", |it| it.command.clone()),
+    ("comm", "COMMAND", |it| {
+        it.command.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default().to_owned()
+    }),
+];
+
+/// Returns the columns that the options of `ps` select. All processes of the container are always listed.
+fn ps_columns(arguments: &str) -> Result<Vec<Column>> {
+    let (mut words, mut names, mut default) =
+        (arguments.split_whitespace(), Vec::<&str>::new(), "uid,pid,rss,time,cmd");
+    while let Some(word) = words.next() {
+        let (flags, list) = word.split_once('o').map_or((word, None), |(flags, list)| (flags, Some(list)));
+        if !flags.chars().all(|flag| "-Aaefuwx".contains(flag)) {
+            return Err(Error::invalid(format!("ps option {word:?} is not supported: use -ef, aux or -o")));
+        }
+        if flags.contains('u') {
+            default = "user,pid,rss,time,command";
+        }
+        names.extend(list.and_then(|list| if list.is_empty() { words.next() } else { Some(list) }));
+    }
+    let column = |name: &str| {
+        COLUMNS.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
+            let known = COLUMNS.map(|(name, ..)| name).join(", ");
+            Error::invalid(format!("ps column {name:?} is not supported: must be one of {known}"))
+        })
+    };
+    let names = if names.is_empty() { default.to_owned() } else { names.join(",") };
+    names.split(',').map(column).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ps_options_select_columns() {
+        for (arguments, expected) in [
+            ("-ef", Some("UID PID RSS TIME CMD")),
+            ("aux", Some("USER PID RSS TIME COMMAND")),
+            ("-eopid,user", Some("PID USER")),
+            ("-e -o pid -o comm", Some("PID COMMAND")),
+            ("-o wchan", None),
+            ("--forest", None),
+        ] {
+            let titles = |columns: Vec<Column>| Vec::from_iter(columns.iter().map(|it| it.1)).join(" ");
+            assert_eq!(ps_columns(arguments).ok().map(titles).as_deref(), expected, "{arguments}");
+        }
+    }
 }

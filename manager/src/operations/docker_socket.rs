@@ -15,6 +15,8 @@ pub struct TaskConnection {
     pub stream: DuplexStream,
     pub node: NodeId,
     pub access: DockerApiAccess,
+    /// Whether the task sees only the containers of `node`.
+    pub has_node_scope: bool,
     pub role: OperatorRole,
     /// The manager's gRPC services. They reject calls that lack the request extensions in `identity`.
     pub routes: Routes,
@@ -22,12 +24,13 @@ pub struct TaskConnection {
 }
 
 impl Operations {
-    /// Returns the task's Docker API access level and audit identity. Fails unless it runs on `node` and has access.
+    /// Returns the task's Docker API access level, whether its scope is its node, and its audit identity. Fails unless
+    /// it runs on `node` and has access.
     pub async fn docker_access(
         &self,
         node: NodeId,
         task: TaskId,
-    ) -> Result<(DockerApiAccess, Actor), OperationError> {
+    ) -> Result<(DockerApiAccess, bool, Actor), OperationError> {
         let view = self.query(GetTask(task.to_string())).await?;
         let runs_there = view.task.node == Some(node) && view.task.outcome.is_none();
         let access =
@@ -38,6 +41,11 @@ impl Operations {
             ))
             .into());
         };
-        Ok((access, Actor { name: format!("task:{}.{}", view.service_name, view.task.slot), role }))
+        let has_node_scope = view.spec.as_ref().is_some_and(|it| it.task.container.docker_api_node_scope);
+        Ok((
+            access,
+            has_node_scope,
+            Actor { name: format!("task:{}.{}", view.service_name, view.task.slot), role },
+        ))
     }
 }

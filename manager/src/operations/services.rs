@@ -21,7 +21,7 @@ impl Operations {
         let _no_prune = self.images.guard_deployment(std::slice::from_ref(&spec)).await;
         let requested = spec.task.container.image.clone();
         let spec = Arc::new(self.resolve_spec(spec, query_registry).await?);
-        let mut warnings = data_warnings(&spec);
+        let mut warnings = spec_warnings(&spec);
         warnings.extend(image_warning(&requested, &spec));
         self.check_digest_pin(&requested, &spec, None).await?;
         let service = self.command(by, CreateService { spec, request_id }).await?;
@@ -45,15 +45,17 @@ impl Operations {
         let current = before.service.spec.clone();
         check_client_format(&current, client_format)?;
         let (requested, mut warnings) = (spec.task.container.image.clone(), Vec::new());
-        if keeps_image(&requested, &current.task.container.image, query_registry) {
+        // A forced update finds an unresolved image that has been loaded into the cluster's store since.
+        let looks_again = requested.digest.is_none() && spec.task.force_update != current.task.force_update;
+        if keeps_image(&requested, &current.task.container.image, query_registry) && !looks_again {
             spec.task.placement.platforms.clone_from(&current.task.placement.platforms);
         } else {
             spec = self.resolve_spec(spec, query_registry).await?;
             warnings.extend(image_warning(&requested, &spec));
             self.check_digest_pin(&requested, &spec, Some(&before.service)).await?;
         }
-        warnings.extend(data_warnings(&spec));
-        let old_warnings = data_warnings(&current);
+        warnings.extend(spec_warnings(&spec));
+        let old_warnings = spec_warnings(&current);
         warnings.retain(|warning| !old_warnings.contains(warning));
         let service =
             self.command(by, UpdateService { service, version, spec: Arc::new(spec), all_at_once }).await?;
@@ -107,9 +109,13 @@ impl Operations {
     }
 }
 
+pub(super) fn spec_warnings(spec: &ServiceSpec) -> Vec<String> {
+    [data_warnings(spec), spec.ineffective_settings()].concat()
+}
+
 /// Returns warnings for a service whose tasks are tied to their data. Does not check whether a host path is shared by
 /// all nodes, because accessing a dead file server blocks forever.
-pub(super) fn data_warnings(spec: &ServiceSpec) -> Vec<String> {
+fn data_warnings(spec: &ServiceSpec) -> Vec<String> {
     if !spec.keeps_data() {
         return Vec::new();
     }

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use swarm_manager_core::api::{ApiError, DeployStack, DeploymentView, GetStack};
 use swarm_model::{ImageRef, Principal, Service, ServiceSpec};
 
-use super::services::{data_warnings, image_warning, is_pinned};
+use super::services::{image_warning, is_pinned, spec_warnings};
 use super::{OperationError, Operations};
 use crate::images::{ImageError, QueryRegistry, ResolvedImage};
 
@@ -47,13 +47,18 @@ impl Operations {
             self.resolve_or_keep_image(spec, requested, existing, refresh)
         });
         deploy.spec.services = stream::iter(resolved).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
-        let is_new = |spec: &&ServiceSpec| !current.contains_key(spec.name.as_str());
-        let new = deploy.spec.services.iter().filter(is_new);
         let warnings_for = |spec: &ServiceSpec| {
             let name = spec.name.clone();
-            data_warnings(spec).into_iter().map(move |warning| format!("{name}: {warning}"))
+            let new = match current.get(name.as_str()) {
+                None => spec_warnings(spec),
+                Some(service) => {
+                    let known = service.spec.ineffective_settings();
+                    spec.ineffective_settings().into_iter().filter(|it| !known.contains(it)).collect()
+                }
+            };
+            new.into_iter().map(move |warning| format!("{name}: {warning}"))
         };
-        let mut warnings: Vec<String> = new.flat_map(warnings_for).collect();
+        let mut warnings: Vec<String> = deploy.spec.services.iter().flat_map(warnings_for).collect();
         warnings.extend(
             images
                 .iter()

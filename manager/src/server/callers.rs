@@ -1,14 +1,15 @@
 //! Identifies and authorises the caller of every gRPC call.
 
 use std::convert::Infallible;
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures_util::future::Either;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use swarm_manager_core::interface::{Operators, RemovedNodes};
-use swarm_model::{Actor, Principal};
+use swarm_model::{Actor, OperatorRole, Principal};
 use swarm_pki::{Caller, OperatorIdentity};
 use tokio::sync::watch;
 use tonic::Status;
@@ -16,8 +17,8 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::forward_to_leader;
 use super::grpc_status::removed_node_status;
+use super::{forward_to_leader, redaction};
 use crate::operations::permissions::check_permission;
 
 const PATH_PREFIX: &str = "/swarm.v1.";
@@ -127,11 +128,11 @@ impl<S: NamedService> NamedService for GuardedService<S> {
 
 impl<S> Service<Request<Body>> for GuardedService<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, Infallible>>>;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
@@ -141,18 +142,22 @@ where
         if self.authorizer.listener == Listener::Local {
             request.extensions_mut().insert(Caller::Root);
         }
-        match self.authorizer.authorize(&mut request) {
-            Ok(()) => Either::Left(self.service.call(request)),
-            Err(status) => Either::Right(ready(Ok(status.into_http()))),
+        if let Err(status) = self.authorizer.authorize(&mut request) {
+            return ready(Ok(status.into_http())).boxed();
         }
+        let caller = request.extensions().get::<Caller>();
+        if !matches!(caller, Some(Caller::Operator(it)) if it.role == OperatorRole::ReadOnly) {
+            return self.service.call(request).boxed();
+        }
+        let rewrite = redaction::rewrite_for(operation_name(request.uri().path()));
+        self.service.call(request).map_ok(move |it| redaction::redact_response(it, rewrite)).boxed()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use prost::Message;
-    use swarm_model::{ClusterId, NodeId, NodeRole, OperatorId, OperatorRole, RemovedNode, Timestamp};
+    use swarm_model::{ClusterId, NodeId, NodeRole, OperatorId, RemovedNode, Timestamp};
     use swarm_pki::NodeIdentity;
 
     use super::*;

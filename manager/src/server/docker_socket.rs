@@ -50,7 +50,7 @@ impl DockerSocket for DockerSocketCalls {
                  without its task ID",
             )
         })?;
-        let (access, actor) = operations.docker_access(node, task).await?;
+        let (access, has_node_scope, actor) = operations.docker_access(node, task).await?;
         let serve =
             operations.docker_server.get().ok_or_else(|| Status::unavailable("the manager is starting"))?;
         let (role, mut identity) = (actor.role, http::Extensions::new());
@@ -62,7 +62,7 @@ impl DockerSocket for DockerSocketCalls {
         identity.insert(actor);
         let routes = self.routes.get_or_init(|| operations.routes(Listener::Task)).clone();
         let (stream, ours) = tokio::io::duplex(CHUNK_BYTES);
-        serve(TaskConnection { stream, node, access, role, routes, identity });
+        serve(TaskConnection { stream, node, access, has_node_scope, role, routes, identity });
 
         let (reader, writer) = tokio::io::split(ours);
         let stopping = operations.stop_token.clone().cancelled_owned();

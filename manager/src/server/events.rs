@@ -5,9 +5,10 @@ mod wording;
 use swarm_manager_core::api::{EventQuery, EventView, QueryStart};
 use swarm_model::legacy_text::audit;
 use swarm_model::{
-    ChangeRecord, DowntimeCause, Event, EventId, EventPayload, MAX_CHANGE_BYTES, NodeRecord, ObjectKind,
-    OperatorRole, ShutdownNotice, TaskRecord, TaskStep, Timestamp, shorten,
+    ChangeDetail, ChangeRecord, DowntimeCause, Event, EventId, EventPayload, MAX_CHANGE_BYTES, NodeRecord,
+    ObjectKind, OperatorRole, ShutdownNotice, TaskRecord, TaskStep, Timestamp, shorten,
 };
+use swarm_proto::convert::WireField;
 use swarm_proto::v1::events_server::Events;
 use swarm_proto::v1::subscribe_events_request::Begin;
 use swarm_proto::{legacy, v1};
@@ -76,12 +77,33 @@ fn change_event(event: v1::Event, change: &ChangeRecord) -> v1::Event {
         let (is_setback, mut brief) = (detail.is_setback(), format!("{detail:#}"));
         shorten(&mut brief, MAX_CHANGE_BYTES);
         event.difference = change.description();
-        event.details = Some(v1::EventDetails { image_before, image_after, is_setback, brief });
+        event.details =
+            Some(v1::EventDetails { image_before, image_after, is_setback, brief, ..typed_details(detail) });
     } else {
         event.difference = wording::display_text(audit::without_repeated_state(&change.difference));
         event.details = Some(legacy::event_details(&event));
     }
     event
+}
+
+fn typed_details(detail: &ChangeDetail) -> v1::EventDetails {
+    let mut details = v1::EventDetails::default();
+    let mut add_option = |name: &str, before: String, after: String| {
+        details.options_before.insert(name.to_owned(), before);
+        details.options_after.insert(name.to_owned(), after);
+    };
+    match detail {
+        ChangeDetail::Options(options) => {
+            options.iter().for_each(|it| add_option(&it.field, it.before.to_string(), it.after.to_string()));
+        }
+        ChangeDetail::Autoscaled { before, after, .. } => {
+            add_option("replicas", before.to_string(), after.to_string());
+        }
+        ChangeDetail::UpdateProgress { state, .. } => details.update_state = state.to_wire(),
+        ChangeDetail::TaskAccessed { command, .. } => details.command.clone_from(command),
+        _ => {}
+    }
+    details
 }
 
 fn node_event(event: v1::Event, node: &NodeRecord) -> v1::Event {

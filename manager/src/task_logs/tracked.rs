@@ -177,6 +177,7 @@ mod tests {
             networks: [].into(),
             network_of: None,
             inherited_ports: [].into(),
+            host_ports: Vec::new(),
             hostname: None,
             outcome,
         };

@@ -89,6 +89,8 @@ impl ContainerSpec {
             read_only: _,
             no_new_privileges: _,
             cap_drop: _,
+            docker_api_node_scope: _,
+            literal_text: _,
             private_users: _,
             no_network: _,
             // These are metadata, or files in the container's own file system.

@@ -32,7 +32,9 @@ impl ServiceSpec {
     /// The order in which `policy` replaces tasks. It is always stop-first if only one task of a slot may write its data
     /// or have its address, and for sidecars and jobs. The default is start-first, unless two tasks of a slot would compete.
     pub fn update_order(&self, policy: &UpdatePolicy) -> UpdateOrder {
-        let is_alone = self.primary_service().is_some() || self.has_static_address() || self.mode.is_job();
+        let fills_node = self.mode.is_global() && self.task.placement.max_replicas_per_node == Some(1);
+        let is_alone =
+            self.primary_service().is_some() || self.has_static_address() || self.mode.is_job() || fills_node;
         if is_alone || self.keeps_data() || self.is_fenced() {
             return UpdateOrder::StopFirst;
         }

@@ -33,6 +33,8 @@ pub struct Placement {
 pub enum SpreadBy {
     NodeLabel(String),
     EngineLabel(String),
+    /// Any other descriptor. As in Docker Swarm, it has no effect.
+    Other(String),
 }
 
 /// `KEY==VALUE` or `KEY!=VALUE`. The whole value is compared, ignoring case.
@@ -189,14 +191,17 @@ impl ConstraintKey {
 }
 
 impl SpreadBy {
-    /// Parses `spread=node.labels.KEY` or `spread=engine.labels.KEY`.
+    /// Parses `spread=DESCRIPTOR`.
     pub fn parse(text: &str) -> Result<Self, ConstraintError> {
-        let key = text.strip_prefix("spread=").map(str::trim).and_then(ConstraintKey::parse);
-        match key {
-            Some(ConstraintKey::NodeLabel(key)) => Ok(Self::NodeLabel(key)),
-            Some(ConstraintKey::EngineLabel(key)) => Ok(Self::EngineLabel(key)),
-            _ => Err(ConstraintError::BadPreference(text.chars().take(MAX_CONSTRAINT_BYTES).collect())),
-        }
+        let is_valid = |it: &&str| it.len() <= MAX_CONSTRAINT_BYTES && !it.contains(char::is_control);
+        let Some(descriptor) = text.strip_prefix("spread=").map(str::trim).filter(is_valid) else {
+            return Err(ConstraintError::BadPreference(text.chars().take(MAX_CONSTRAINT_BYTES).collect()));
+        };
+        Ok(match ConstraintKey::parse(descriptor) {
+            Some(ConstraintKey::NodeLabel(key)) => Self::NodeLabel(key),
+            Some(ConstraintKey::EngineLabel(key)) => Self::EngineLabel(key),
+            _ => Self::Other(descriptor.to_owned()),
+        })
     }
 }
 
@@ -238,6 +243,7 @@ impl fmt::Display for SpreadBy {
         match self {
             Self::NodeLabel(key) => write!(f, "spread=node.labels.{key}"),
             Self::EngineLabel(key) => write!(f, "spread=engine.labels.{key}"),
+            Self::Other(descriptor) => write!(f, "spread={descriptor}"),
         }
     }
 }

@@ -96,8 +96,8 @@ pub struct PortSpec {
     pub mode: PortMode,
     /// The container's port, from 1 to 65535.
     pub target: u16,
-    /// The external port. `None` requests a port from [`PortSpec::AUTOMATIC_RANGE`], which host mode does not allow. It
-    /// is always set in a stored service's `ports`.
+    /// The external port. `None` requests a port from [`PortSpec::AUTOMATIC_RANGE`], which a stored service's `ports`
+    /// then contain. In host mode, each task gets its own port instead: see [`crate::Task::host_ports`].
     pub published: Option<u16>,
     #[serde(default, skip_serializing_if = "TrafficPolicy::is_default")]
     pub traffic: TrafficPolicy,
@@ -117,6 +117,14 @@ impl PortSpec {
     /// PROXY protocol relays listen above the ephemeral range. A prime count keeps round ports from colliding.
     const FIRST_RELAY_PORT: u16 = 61_000;
     const RELAY_PORT_COUNT: u16 = 4_523;
+
+    /// The ports that tasks get first. They are above Linux's ephemeral range, so host programs rarely listen there.
+    pub const PER_TASK_RANGE: std::ops::RangeInclusive<u16> = 61_000..=65_535;
+
+    /// Whether each task gets a free port of its node.
+    pub fn is_chosen_per_task(&self) -> bool {
+        self.mode == PortMode::Host && self.published.is_none()
+    }
 
     /// Merges in the host addresses of `other`, which publishes the same port. An empty list means all addresses.
     pub fn add_host_ips(&mut self, other: &Self) {

@@ -310,7 +310,7 @@ impl Assignment {
     pub fn conflicts_with(&self, other: &Self) -> bool {
         let ports = |ports: &[PortSpec]| -> BTreeSet<_> {
             let host = ports.iter().filter(|port| port.mode == PortMode::Host);
-            host.map(|port| (port.protocol, port.published)).collect()
+            host.filter_map(|port| Some((port.protocol, port.published?))).collect()
         };
         let ours = ports(&self.ports);
         let same_slot = (self.service, self.slot) == (other.service, other.slot);

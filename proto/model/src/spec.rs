@@ -144,6 +144,12 @@ pub struct ContainerSpec {
     /// The API behind a mount of the Docker socket. `None` mounts the node's own socket, as before state format 13.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker_api: Option<DockerApiAccess>,
+    /// Whether that API shows only the containers of the task's own node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub docker_api_node_scope: bool,
+    /// If set, the environment, host name and mounts are not templates, as in `docker run`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub literal_text: bool,
     /// With `None`, output is only stored on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_driver: Option<LogDriver>,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    DesiredState, FailureCause, HealthState, NamedResources, NetworkId, NodeId, PortStatus, ServiceId,
-    TaskId, TaskState, Timestamp, legacy_text,
+    DesiredState, FailureCause, HealthState, NamedResources, NetworkId, NodeId, PortSpec, PortStatus,
+    ServiceId, TaskId, TaskState, Timestamp, legacy_text,
 };
 
 /// A task's replicated state: the managers' decisions and the task's outcome.
@@ -53,6 +53,9 @@ pub struct Task {
     /// The container ports that the slot's previous task listened on. This task must open them to count as running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inherited_ports: BTreeSet<u16>,
+    /// The node's port for each host-mode port of the revision that has no number, in order. Set together with `node`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<u16>,
     /// The host name of the slot. With `None`, the host name is the start of the task's ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
@@ -198,6 +201,15 @@ impl TaskStatus {
 }
 
 impl Task {
+    /// Returns `ports`, which are those of the task's revision, with the task's own port numbers filled in.
+    pub fn with_host_ports(&self, ports: &[PortSpec]) -> impl Iterator<Item = PortSpec> {
+        let mut numbers = self.host_ports.iter().copied();
+        ports.iter().map(move |port| {
+            let published = if port.is_chosen_per_task() { numbers.next() } else { port.published };
+            PortSpec { published, ..port.clone() }
+        })
+    }
+
     /// Whether the task has not finished and has not been instructed to stop.
     pub fn is_live(&self) -> bool {
         self.outcome.is_none() && self.desired <= DesiredState::Running

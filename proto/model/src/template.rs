@@ -142,6 +142,8 @@ pub struct TemplateContext<'a> {
     pub hostname: &'a str,
     pub os: &'a str,
     pub arch: &'a str,
+    /// See [`ContainerSpec::literal_text`]. Secrets and configs that are templates are still expanded.
+    pub literal_text: bool,
 }
 
 const TASK_FIELDS: [&str; 10] = [
@@ -169,6 +171,7 @@ impl<'a> TemplateContext<'a> {
             hostname: &engine.hostname,
             os: &engine.platform.os,
             arch: &engine.platform.arch,
+            literal_text: assignment.spec.container.literal_text,
         }
     }
 
@@ -184,11 +187,12 @@ impl<'a> TemplateContext<'a> {
             hostname: "node-1",
             os: "linux",
             arch: "amd64",
+            literal_text: spec.task.container.literal_text,
         }
     }
 
     fn template_values(&self) -> Value {
-        let Self { service, service_name, service_labels, task, slot, node, hostname, os, arch } = self;
+        let Self { service, service_name, service_labels, task, slot, node, hostname, os, arch, .. } = self;
         let name = format!("{service_name}.{slot}.{task}");
         tmap! {
             "Service" => tmap! { "ID" => service.to_string(), "Name" => service_name, "Labels" => service_labels },
@@ -202,7 +206,7 @@ impl<'a> TemplateContext<'a> {
     }
 
     pub fn expand(&self, text: &str) -> Result<String, TemplateError> {
-        self.expand_with(text, [])
+        if self.literal_text { Ok(text.to_owned()) } else { self.expand_with(text, []) }
     }
 
     /// Expands a name cheaply enough for the leader to do it for thousands of tasks. Returns `None` if the template
@@ -224,7 +228,17 @@ impl<'a> TemplateContext<'a> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        Template::parse_with(text, lookups)?.expand_with(&self.template_values()).map_err(with_task_fields)
+        let Template { engine, budget } = Template::parse_with(text, lookups)?;
+        let template = Template { engine: engine.func("index", functions::index_or_empty), budget };
+        template.expand_with(&self.template_values()).map_err(with_task_fields)
+    }
+
+    /// Whether `text` is a valid template that uses a task's fields, rather than a template of another program.
+    pub fn is_task_template(text: &str) -> bool {
+        let actions = text.split("{{").skip(1).filter_map(|rest| Some(rest.split_once("}}")?.0));
+        let mut words = actions.flat_map(|action| action.split([' ', '(', '$']));
+        words.any(|word| [".Node.", ".Service.", ".Task."].iter().any(|field| word.starts_with(field)))
+            && Template::parse(text).is_ok()
     }
 
     /// Checks that the content of a secret or config is a valid template.

@@ -5,6 +5,7 @@ mod health;
 mod mode;
 mod route;
 mod sidecar;
+mod tolerated;
 mod traffic;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,8 @@ use crate::{
 const MAX_FIELD_ENTRIES: usize = 1_000;
 /// The maximum number of published ports of one service. Media servers publish ranges such as 10000-20000.
 const MAX_PORTS: usize = 16_384;
+/// With this many ports for each task, the ports that tasks can get suffice for a full node.
+const MAX_PER_TASK_PORTS: usize = 32;
 const MAX_HOST_IPS: usize = 16;
 /// The maximum length of one string in a spec. Environment variables are the longest strings in practice.
 const MAX_STRING_BYTES: usize = 128 << 10;
@@ -109,12 +112,6 @@ impl ServiceSpec {
                     context.expand_path(path).map_err(|error| invalid_field("mount", error.to_string()))?;
                     check_strings("mount", [options])?;
                 }
-                MountKind::Tmpfs { mode: Some(0o10000..), .. } => {
-                    return Err(invalid_field(
-                        "mount",
-                        "tmpfs-mode must have at most four octal digits".to_owned(),
-                    ));
-                }
                 MountKind::Anonymous { .. } | MountKind::Tmpfs { .. } => {}
             }
         }
@@ -165,23 +162,15 @@ impl ServiceSpec {
             if port.proxy_protocol {
                 self.check_relay_port(port)?;
             }
-            match (port.mode, port.published) {
-                (PortMode::Host, None) => {
-                    return Err(invalid_field(
-                        "publish",
-                        format!("port {} with mode=host needs a published port", port.target),
-                    ));
-                }
-                (PortMode::Ingress | PortMode::Host, Some(published))
-                    if !seen.insert((port.protocol, published)) =>
-                {
-                    return Err(invalid_field(
-                        "publish",
-                        format!("port {published}/{} is published twice", port.protocol),
-                    ));
-                }
-                (PortMode::Ingress | PortMode::Host, _) => {}
+            if let Some(published) = port.published.filter(|it| !seen.insert((port.protocol, *it))) {
+                let reason = format!("port {published}/{} is published twice", port.protocol);
+                return Err(invalid_field("publish", reason));
             }
+        }
+        let count = self.ports.iter().filter(|port| port.is_chosen_per_task()).count();
+        if count > MAX_PER_TASK_PORTS {
+            let field = "publish with mode=host and no published port";
+            return Err(SpecError::TooMany { field, count, limit: MAX_PER_TASK_PORTS });
         }
         Ok(())
     }
@@ -202,12 +191,6 @@ impl TaskSpec {
             limits.cpu_nanos.unwrap_or(0),
             limits.memory_bytes.unwrap_or(0),
         )?;
-        if limits.memory_bytes.is_some_and(|limit| limit < self.reservations.memory_bytes) {
-            return Err(invalid_field("limit-memory", "must not be lower than reserve-memory".to_owned()));
-        }
-        if limits.cpu_nanos.is_some_and(|limit| limit < self.reservations.cpu_nanos) {
-            return Err(invalid_field("limit-cpu", "must not be lower than reserve-cpu".to_owned()));
-        }
         check_count("constraint", self.placement.constraints.len())?;
         check_count("placement-pref", self.placement.preferences.len())?;
         check_strings("placement-group", &self.placement.group)?;
@@ -264,19 +247,13 @@ impl ContainerSpec {
                 FileTarget::Env { name } if name.is_empty() || name.contains(['=', '\0']) => {
                     return Err(invalid_field(field, format!("invalid environment variable name {name:?}")));
                 }
-                FileTarget::Path { path, mode, .. } => {
+                FileTarget::Path { path, .. } => {
                     let is_plain = |part: &str| !matches!(part, "" | "." | "..");
                     let parts = path.strip_prefix('/').filter(|_| path.len() <= MAX_PATH_BYTES);
                     if parts.is_none_or(|parts| !parts.split('/').all(is_plain)) || path.contains('\0') {
                         return Err(invalid_field(
                             field,
                             format!("target {path:?} is not a valid file path"),
-                        ));
-                    }
-                    if *mode > 0o777 {
-                        return Err(invalid_field(
-                            field,
-                            format!("invalid file mode {mode:o}: must be octal and at most 0777, e.g. 0440"),
                         ));
                     }
                     path
@@ -311,9 +288,6 @@ impl ContainerSpec {
 fn check_update(field: &'static str, policy: &UpdatePolicy) -> Result<(), SpecError> {
     if policy.max_failure_ratio_millionths > 1_000_000 {
         return Err(invalid_field(field, "the failure ratio must be between 0 and 1".to_owned()));
-    }
-    if field == "rollback" && policy.failure_action == crate::FailureAction::Rollback {
-        return Err(invalid_field(field, "the failure action must be pause or continue".to_owned()));
     }
     Ok(())
 }

@@ -57,4 +57,6 @@ fn required<T>(field: &'static str, value: Option<T>) -> Result<T, ConvertError>
 }
 
 #[cfg(test)]
+mod swarm_specs_tests;
+#[cfg(test)]
 mod tests;

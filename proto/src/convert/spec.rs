@@ -53,7 +53,8 @@ enums! {
 }
 
 /// Runs all checks of the service spec that need no cluster state.
-fn validate(spec: model::ServiceSpec) -> Result<model::ServiceSpec, ConvertError> {
+fn validate(mut spec: model::ServiceSpec) -> Result<model::ServiceSpec, ConvertError> {
+    spec.normalize();
     spec.validate()?;
     Ok(spec)
 }

@@ -273,7 +273,8 @@ impl Stack {
         network::add_link_aliases(project, &mut stack);
         stack.backups = backups::read(project, &shared, &stack)?;
         stack.drop_unused_files();
-        for (name, member) in &stack.services {
+        for (name, member) in &mut stack.services {
+            member.spec.normalize();
             let service = member.pre_start_of.as_ref().unwrap_or(name);
             let Some((_, node)) = project.entries("services").find(|(name, _)| *name == service) else {
                 continue;

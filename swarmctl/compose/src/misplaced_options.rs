@@ -19,6 +19,7 @@ pub const X_SWARM_OPTIONS: &[&str] = &[
     "keep_unhealthy",
     "restart_in_place",
     "docker_api",
+    "docker_api_scope",
 ];
 /// Option names that Compose or other tools also use, so they alone do not suggest a misplaced `x-swarm`.
 const GENERIC_OPTIONS: [&str; 2] = ["ports", "schedule"];

@@ -216,6 +216,8 @@ static DEFINITIONS: &[FlagDefinition] = &[
         |spec, text| parse::apply_security_opt(container(spec), text)),
     value_flag("docker-api", "restricted|read-only|deployer|admin|host", "Access level of the cluster's Docker API for tasks that mount /var/run/docker.sock; restricted is read-only and hides environment values and config contents; host mounts the node's own socket; all levels except restricted require the admin role [default: restricted]",
         |spec, text| { container(spec).docker_api = parse::docker_api(text)? as i32; Ok(()) }),
+    value_flag("docker-api-scope", "cluster|node", "Containers that a task sees through /var/run/docker.sock; node shows only those of the task's node [default: cluster]",
+        |spec, text| { container(spec).docker_api_node_scope = parse::is_node_scope(text)?; Ok(()) }),
     value_flag("pid", "host|private", "PID namespace; host shares the node's and requires the admin role",
         |spec, text| { container(spec).host_pid = parse::is_host_mode("pid", "private", text)?; Ok(()) }),
     value_flag("userns", "host|private", "User namespace; private maps container root to an unprivileged host UID [default: host]",

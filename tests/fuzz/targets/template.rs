@@ -21,6 +21,7 @@ fuzz_target!(|text: &str| {
         hostname: "node-1",
         os: "linux",
         arch: "amd64",
+        literal_text: false,
     };
     assert_eq!(context.expand(text), context.expand(text));
     let _ = TemplateContext::check_file(text);

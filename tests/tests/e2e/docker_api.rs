@@ -7,6 +7,7 @@ mod discovery;
 mod files;
 mod images;
 mod swarm_objects;
+mod swarm_specs;
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -9,6 +9,8 @@ use super::{PendingClaims, proxy_ports};
 use crate::store::Store;
 use crate::views::ApiError;
 
+const PER_TASK_PORTS_FORMAT: u32 = 14;
+
 struct PortAllocator<'a> {
     store: &'a Store,
     claims: &'a PendingClaims,
@@ -31,11 +33,17 @@ pub(super) fn assign_ports(
     if requested.is_empty() {
         return Ok(Vec::new());
     }
+    if store.state_format() < PER_TASK_PORTS_FORMAT && requested.iter().any(PortSpec::is_chosen_per_task) {
+        return Err(ApiError::FailedPrecondition(
+            "a port with mode=host needs a published port until swarmd is upgraded on all nodes".to_owned(),
+        ));
+    }
     let mut host_mode_ports = BTreeMap::new();
     for other in store.services().filter(|other| updated_service.is_none_or(|own| own.id != other.id)) {
         let ports = other.ports.iter().filter(|port| port.mode == PortMode::Host);
         host_mode_ports.extend(ports.filter_map(host_port).map(|port| (port, &**other)));
     }
+    check_no_task_has_port(store, requested)?;
     let reserved = reserved_ports(store);
     PortAllocator {
         store,
@@ -46,6 +54,21 @@ pub(super) fn assign_ports(
         program_on_port,
     }
     .assign_ports(requested)
+}
+
+/// Rejects a port number that a task got for a host-mode port without a number.
+fn check_no_task_has_port(store: &Store, requested: &[PortSpec]) -> Result<(), ApiError> {
+    let numbers = requested.iter().filter_map(|port| port.published);
+    let numbers: BTreeSet<u16> = numbers.filter(|it| it > PortSpec::AUTOMATIC_RANGE.end()).collect();
+    let mut tasks = store.tasks().take_while(|_| !numbers.is_empty()).filter(|task| task.outcome.is_none());
+    match tasks.find_map(|task| Some((task.id, task.host_ports.iter().find(|it| numbers.contains(*it))?))) {
+        Some((task, port)) => Err(ApiError::AlreadyExists {
+            object: format!("port {port}"),
+            holder: format!("task {task} in host mode"),
+            advice: "publish another port",
+        }),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn check_backend_count(subject: &'static str, tasks: u32) -> Result<(), ApiError> {
@@ -92,6 +115,10 @@ impl PortAllocator<'_> {
         for port in requested {
             let published = match port.published {
                 Some(published) => published,
+                None if port.is_chosen_per_task() => {
+                    ports.push(port.clone());
+                    continue;
+                }
                 None => {
                     let existing =
                         existing.get(&(port.mode, port.protocol, port.target)).map_or(&[][..], Vec::as_slice);

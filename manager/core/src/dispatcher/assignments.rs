@@ -170,7 +170,7 @@ impl Assignments {
             volume_sources: volume_sources(store, &spec, node),
             privileges: store.cluster().map(|cluster| cluster.privileges).unwrap_or_default(),
             spec: with_hostname(spec, task),
-            ports: task_ports(service, task.revision),
+            ports: task_ports(service, task),
             keeps_data: service.spec.keeps_data() || service.spec.is_fenced(),
             is_fenced: service.revisions.get(&task.revision).is_some_and(|spec| spec.is_fenced()),
             named_resources: task.named_resources.clone(),
@@ -254,10 +254,10 @@ fn bind_paths(store: &Store, spec: &TaskSpec) -> Vec<String> {
 }
 
 /// Returns the service's current routing mesh ports and the host-mode ports of the task's revision.
-fn task_ports(service: &Service, revision: u64) -> Vec<PortSpec> {
-    let own = service.revisions.get(&revision).map_or(&[][..], |spec| &spec.ports);
-    let host = own.iter().filter(|port| port.mode == PortMode::Host).cloned();
-    super::ingress_ports(service, revision).chain(host).collect()
+fn task_ports(service: &Service, task: &Task) -> Vec<PortSpec> {
+    let own = service.revisions.get(&task.revision).map_or(&[][..], |spec| &spec.ports);
+    let host = task.with_host_ports(own).filter(|port| port.mode == PortMode::Host);
+    super::ingress_ports(service, task.revision).chain(host).collect()
 }
 
 /// Returns the desired state that is sent to the agent, or `None` to remove the task. An exited task stays on its node,

@@ -325,6 +325,7 @@ fn build_endpoint(store: &Store, task: &Task) -> Option<swarm_model::Endpoint> {
     let service = &store.service_record(task.service)?.service;
     let name = format!("{}.{}", service.spec.name, task.slot);
     let node = store.node(task.node?)?;
+    let container = service.task_spec(task.revision).map(|spec| &spec.container);
     let facts = swarm_model::TemplateContext {
         service: service.id,
         service_name: &service.spec.name,
@@ -335,8 +336,9 @@ fn build_endpoint(store: &Store, task: &Task) -> Option<swarm_model::Endpoint> {
         hostname: &node.engine.hostname,
         os: &node.engine.platform.os,
         arch: &node.engine.platform.arch,
+        literal_text: container.is_some_and(|it| it.literal_text),
     };
-    let given = service.task_spec(task.revision).and_then(|spec| spec.container.hostname.as_deref());
+    let given = container.and_then(|it| it.hostname.as_deref());
     let hostname =
         given.map_or_else(|| task.default_hostname(), |given| facts.expand_fields(given).unwrap_or_default());
     Some(swarm_model::Endpoint { node: node.index, service: task.service, name, hostname })

@@ -110,7 +110,7 @@ fn scrape_target(
     let container = &service.task_spec(task.revision)?.container;
     // A sidecar has the addresses of its primary task.
     let primary = task.network_of.and_then(|id| store.task(id)).map_or(task, |primary| primary);
-    let host_port = service.ports.iter().find(|port| {
+    let host_port = task.with_host_ports(&service.revisions.get(&task.revision)?.ports).find(|port| {
         port.mode == PortMode::Host
             && port.protocol == Protocol::Tcp
             && port.target == endpoint.port

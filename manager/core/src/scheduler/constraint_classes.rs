@@ -59,6 +59,7 @@ fn spread_value<'a>(by: &SpreadBy, node: &'a Node) -> &'a str {
     match by {
         SpreadBy::NodeLabel(key) => node.spec.labels.get(key),
         SpreadBy::EngineLabel(key) => node.engine.labels.get(key),
+        SpreadBy::Other(_) => None,
     }
     .map_or("", String::as_str)
 }

@@ -253,6 +253,8 @@ structs! {
         #[since(13, "--primary-network")] primary_network,
         #[since(13, "--security-opt no-new-privileges")] no_new_privileges,
         #[since(13, "--docker-api")] docker_api,
+        #[since(14, "--docker-api-scope")] docker_api_node_scope,
+        #[since(14, "`docker run` with {{ in a value")] literal_text,
         #[since(13, "--log-driver")] log_driver
     }
     LogDriver { name, options }
@@ -326,7 +328,9 @@ enums! {
         Tmpfs { size_bytes, #[since(4, "tmpfs-mode")] mode }
     }
     RestartCondition { Any, OnFailure, None }
-    SpreadBy { NodeLabel(label), EngineLabel(label) }
+    SpreadBy {
+        NodeLabel(label), EngineLabel(label), #[since(14, "a placement preference without a label")] Other(text)
+    }
     ConstraintKey {
         NodeId, NodeHostname, NodeIp, NodeRole, PlatformOs, PlatformArch, NodeLabel(label), EngineLabel(label)
     }
@@ -351,6 +355,7 @@ structs! {
         #[since(8, "overlay network addresses")] networks,
         #[since(10, "--network service:NAME")] network_of,
         #[since(14, "the ports of a task's predecessor")] inherited_ports,
+        #[since(14, "a host-mode port without a published port")] host_ports,
         #[since(14, "the host name of a slot")] hostname
     }
     NewTask {

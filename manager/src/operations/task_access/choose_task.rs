@@ -130,6 +130,7 @@ mod tests {
             networks: [].into(),
             network_of: None,
             inherited_ports: [].into(),
+            host_ports: Vec::new(),
             hostname: None,
         };
         let status = TaskStatus::new(state, Timestamp::ZERO);

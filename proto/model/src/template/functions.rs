@@ -32,7 +32,7 @@ type TextFunction = (&'static str, fn(&[Value]) -> usize, fn(&[Value]) -> Result
 const TEXT_FUNCTIONS: [TextFunction; 15] = [
     ("print", max_escaped_len, |args| call_builtin("print", args)),
     ("println", max_escaped_len, |args| call_builtin("println", args)),
-    ("printf", max_printf_len, |args| call_builtin("printf", args)),
+    ("printf", max_printf_len, |args| call_builtin("printf", &with_zero_padding(args))),
     ("html", max_escaped_len, |args| call_builtin("html", args)),
     ("js", max_escaped_len, |args| call_builtin("js", args)),
     ("urlquery", max_escaped_len, |args| call_builtin("urlquery", args)),
@@ -60,7 +60,11 @@ const TEXT_FUNCTIONS: [TextFunction; 15] = [
         [Value::List(list), Value::String(separator)] => {
             Ok(list.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator).into())
         }
-        _ => Err(usage_error("join LIST SEPARATOR")),
+        // This is Docker Swarm's form. The Docker CLI has the form above.
+        [Value::String(separator), items @ ..] if items.iter().all(|it| matches!(it, Value::String(_))) => {
+            Ok(items.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator).into())
+        }
+        _ => Err(usage_error("join LIST SEPARATOR, or join SEPARATOR TEXT...")),
     }),
 ];
 
@@ -135,8 +139,40 @@ fn max_printf_len(args: &[Value]) -> usize {
 }
 
 fn max_joined_len(args: &[Value]) -> usize {
-    let items = args.first().and_then(Value::len).unwrap_or(0);
-    text_len(args).saturating_add(items.saturating_mul(text_len(&args[args.len().min(1)..])))
+    let (items, separator) = match args {
+        [Value::List(list), separator @ ..] => (list.len(), separator),
+        _ => (args.len(), &args[..args.len().min(1)]),
+    };
+    text_len(args).saturating_add(items.saturating_mul(text_len(separator)))
+}
+
+/// Pads the string arguments of verbs such as `%03s` with zeros, as Go does. The engine would pad them with spaces.
+fn with_zero_padding(args: &[Value]) -> Vec<Value> {
+    let mut padded = args.to_vec();
+    let Some(Value::String(format)) = args.first() else { return padded };
+    let (format, mut position) = (format.replace("%%", ""), 0);
+    for directive in format.split('%').skip(1) {
+        let (options, verb) = directive.split_at(directive.find(char::is_alphabetic).unwrap_or(0));
+        // With these options, verbs and arguments no longer correspond one to one.
+        if options.contains(['*', '[']) {
+            break;
+        }
+        position += 1;
+        let width = options.strip_prefix('0').and_then(|width| width.parse::<u16>().ok());
+        if let (Some(width), Some(Value::String(text))) = (width, args.get(position))
+            && verb.starts_with(['s', 'v'])
+        {
+            padded[position] = format!("{text:0>width$}", width = usize::from(width)).into();
+        }
+    }
+    padded
+}
+
+/// Go's `index` for a task's values, in which every map holds strings: a missing key gives the empty string.
+pub(super) fn index_or_empty(args: &[Value]) -> Result<Value> {
+    let (value, keys) = args.split_first().ok_or_else(|| usage_error("index VALUE KEY..."))?;
+    let found = keys.iter().try_fold(value.clone(), |value, key| value.index(key))?;
+    Ok(if matches!(found, Value::Nil) { "".into() } else { found })
 }
 
 /// Calls a built-in function of the engine, which is reachable only from inside a template.

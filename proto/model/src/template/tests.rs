@@ -27,6 +27,7 @@ fn context(labels: &BTreeMap<String, String>) -> TemplateContext<'_> {
         hostname: "host-1",
         os: "linux",
         arch: "amd64",
+        literal_text: false,
     }
 }
 
@@ -84,6 +85,30 @@ fn templates_can_use_task_fields() {
     assert_eq!(facts.expand("{{.Task.Name}}").unwrap(), format!("web.3.{}", facts.task));
     let error = facts.expand("{{.Task.Slut}}").unwrap_err().to_string();
     assert!(error.starts_with("unknown field .Slut; known fields: .Service.ID, .Service.Name"), "{error}");
+}
+
+#[test]
+fn task_templates_give_what_docker_swarm_gives() {
+    let labels = BTreeMap::from([("a.b".to_owned(), "x y".to_owned())]);
+    for (text, expected) in [
+        (r#"{{join "-" .Service.Name .Task.Slot}}"#, "web-3"),
+        (r#"{{.Task.Slot | join "." "a" "b"}}|{{join "-" "a"}}|{{join "-"}}"#, "a.b.3|a|"),
+        (r#"[{{index .Service.Labels "absent"}}]{{index .Service.Labels "a.b"}}"#, "[]x y"),
+        (r#"{{or (index .Service.Labels "absent") "default"}}"#, "default"),
+        (r#"{{eq (index .Service.Labels "absent") ""}} {{len (index .Service.Labels "absent")}}"#, "true 0"),
+        (r#"{{printf "%03s" .Task.Slot}}"#, "003"),
+        (r#"{{printf "%d%%%02v|%3s|%-3s|%02s" 1 .Task.Slot "a" "b" "long"}}"#, "1%03|  a|b  |long"),
+        (r#"{{printf "%.2s %q %x" .Service.Name .Task.Slot "a"}}"#, "we \"3\" 61"),
+        (r#"{{slice .Node.Hostname 0 4}} {{len .Service.Labels}} {{not .Task.Slot}}"#, "host 1 false"),
+        (r#"{{range $k, $v := .Service.Labels}}{{$k}}={{urlquery $v}}{{end}}"#, "a.b=x+y"),
+        (
+            r#"{{with .Node}}{{.Hostname}}{{end}} {{- /* note */ -}} {{.Service.Labels}}"#,
+            "host-1map[a.b:x y]",
+        ),
+    ] {
+        assert_eq!(context(&labels).expand(text).as_deref(), Ok(expected), "{text}");
+        assert_eq!(TemplateContext { literal_text: true, ..context(&labels) }.expand(text).unwrap(), text);
+    }
 }
 
 #[test]

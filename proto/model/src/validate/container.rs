@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{check_count, check_strings, invalid_field};
 use crate::host_access::{is_normalized_path, normalize_capability};
-use crate::{ContainerSpec, Device, ServiceSpec, SpecError, Ulimit, split_device_name};
+use crate::{ContainerSpec, Device, PortMode, ServiceSpec, SpecError, Ulimit, split_device_name};
 
 /// The maximum number of networks per task. Each network adds an interface to the task.
 const MAX_NETWORKS: usize = 32;
@@ -89,8 +89,6 @@ const NAMESPACED_SYSCTLS: [&str; 9] = [
 const CPU_SHARES_RANGE: std::ops::RangeInclusive<u64> = 2..=262_144;
 const BLKIO_WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 10..=1_000;
 const OOM_SCORE_RANGE: std::ops::RangeInclusive<i32> = -1_000..=1_000;
-/// The C library uses only this many name servers from `resolv.conf`.
-const MAX_NAME_SERVERS: usize = 3;
 
 pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
     check_capabilities("cap-add", &spec.cap_add)?;
@@ -116,9 +114,7 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
             "no-new-privileges cannot be both true and false".to_owned(),
         ));
     }
-    if spec.dns.len() > MAX_NAME_SERVERS {
-        return Err(SpecError::TooMany { field: "dns", count: spec.dns.len(), limit: MAX_NAME_SERVERS });
-    }
+    check_count("dns", spec.dns.len())?;
     check_private_users(spec)?;
     check_cpuset("cpuset-cpus", spec.cpuset_cpus.as_ref())?;
     check_cpuset("cpuset-mems", spec.cpuset_mems.as_ref())?;
@@ -162,9 +158,9 @@ fn check_private_users(spec: &ContainerSpec) -> Result<(), SpecError> {
     }
 }
 
-/// Checks the network options. Published ports require a container with its own network namespace.
+/// Checks the network options. The routing mesh requires a container with its own network namespace.
 pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
-    if spec.task.container.host_network && !spec.ports.is_empty() {
+    if spec.task.container.host_network && spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
         let reason = "ports cannot be published with --network host: the container uses the node's ports \
              directly"
             .to_owned();
@@ -206,8 +202,7 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
         return Err(SpecError::TooMany { field: "network", count, limit });
     }
     let is_name = |alias: &String| {
-        let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        (1..=MAX_ALIAS_BYTES).contains(&alias.len()) && alias.bytes().all(known)
+        (1..=MAX_ALIAS_BYTES).contains(&alias.len()) && alias.bytes().all(|byte| byte.is_ascii_graphic())
     };
     for aliases in networks.values() {
         check_count("alias", aliases.len())?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::{check_strings, invalid_field};
 use crate::{Command, ContainerSpec, HealthCheck, HealthTest, Hook, ServiceSpec, SpecError, only_tcp_port};
 
-/// The longest interval, period or timeout of a health check or hook.
-const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
+/// The longest interval, period or timeout of a health check or hook. Multiplied by any retry count, it fits a `Duration`.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// The longest URL path, including its query, that common servers accept.
 const MAX_PATH_BYTES: usize = 8 << 10;
 
@@ -38,6 +38,7 @@ fn check_health(check: &HealthCheck) -> Result<(), SpecError> {
     check_duration("health-start-interval", check.start_interval)?;
     match &check.test {
         None | Some(HealthTest::Off) => Ok(()),
+        Some(HealthTest::Command(Command::Shell(line))) => check_strings("health-cmd", [line]),
         Some(HealthTest::Command(command)) => check_command("health-cmd", command),
         Some(HealthTest::Http { port, path }) => {
             let printable = path.bytes().all(|byte| byte.is_ascii_graphic());
@@ -91,7 +92,9 @@ fn check_duration(field: &'static str, time: Option<Duration>) -> Result<(), Spe
         Some(time) if time < HealthCheck::MIN_DURATION => {
             Err(invalid_field(field, "must be at least 1ms".to_owned()))
         }
-        Some(time) if time > MAX_DURATION => Err(invalid_field(field, "must be at most 24h".to_owned())),
+        Some(time) if time > MAX_DURATION => {
+            Err(invalid_field(field, "must be at most 100 years".to_owned()))
+        }
         Some(_) | None => Ok(()),
     }
 }

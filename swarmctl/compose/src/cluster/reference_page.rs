@@ -71,6 +71,8 @@ x-swarm:
   on_node_loss: wait
   # Access through a mount of /var/run/docker.sock: restricted, read-only, deployer, admin or host. See docker-api.md.
   docker_api: read-only
+  # The containers that the task sees through that socket: cluster (default), or node for those of its own node.
+  docker_api_scope: node
 ```
 
 This page is generated from `swarmctl/compose/src/cluster` by `RENEW=1 cargo test -p swarm-compose reference`.

@@ -44,7 +44,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     rejected("provider", "provider plugins cannot run on a cluster", "run the dependency as a regular service"),
     rejected("models", "nodes have no built-in model runner", "run a model server as a service"),
     rejected("use_api_socket", "it would pass your registry credentials to the container", "mount /var/run/docker.sock instead"),
-    rejected("credential_spec", WINDOWS_ONLY_REASON, REMOVE_KEY_ADVICE),
+    approximated("credential_spec", "ignored; this option applies only to Windows containers", |_, _| Ok(true)),
     // Lifecycle and logging.
     supported("depends_on", |it, node| {
         let all = node.map().into_iter().flatten();
@@ -126,17 +126,24 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     with_details("no-new-privileges and seccomp=unconfined are supported; custom profiles are rejected", supported("security_opt", |it, node| node.list().iter().try_for_each(|option| apply_security_opt(it, option)))),
     only_values("userns_mode", &["host"], |_, _| Ok(())),
     only_values("pid", &["host"], |it, node| { it.container().host_pid = node.text() == Some("host"); Ok(()) }),
-    only_values("ipc", &["private", "shareable"], |_, _| Ok(())),
+    approximated("ipc", "`host` is ignored, as in Docker Swarm; each container has its own IPC namespace, and other values than `private` and `shareable` are rejected", |_, node| match node.text() {
+        Some("private" | "shareable") => Ok(false),
+        Some("host") => Ok(true),
+        _ => Err(node.error("is not supported: each container has its own IPC namespace").advice(REMOVE_KEY_ADVICE)),
+    }),
     rejected("uts", "containers cannot share the node's UTS namespace", "remove this key, or set `hostname` instead"),
     only_values("cgroup", &["private"], |_, _| Ok(())),
-    rejected("cgroup_parent", "swarmd manages the cgroup hierarchy", REMOVE_KEY_ADVICE),
+    approximated("cgroup_parent", "ignored, as in Docker Swarm; swarmd manages the cgroup hierarchy", |_, _| Ok(true)),
     only_values("runtime", &["runc"], |_, _| Ok(())),
     only_values("isolation", &["default"], |_, _| Ok(())),
     // File systems, secrets and configs.
     supported("read_only", |it, node| { it.container().read_only = node.value == Value::Bool(true); Ok(()) }),
     approximated("volumes.*.consistency", "ignored; mounts are always consistent on Linux", |_, _| Ok(true)),
     approximated("volumes.*.bind.selinux", "ignored; files are not relabelled for SELinux", |_, _| Ok(true)),
-    rejected("volumes.*.bind.propagation", "a container's mounts do not propagate to the node", REMOVE_KEY_ADVICE),
+    approximated("volumes.*.bind.propagation", "always private, so file systems that the node mounts later do not appear in the container; `shared` and `rshared` are rejected", |_, node| match text(node) {
+        mode if mode.ends_with("shared") => Err(node.error("is not supported: a container's mounts do not propagate to the node").advice(REMOVE_KEY_ADVICE)),
+        mode => Ok(mode.ends_with("slave")),
+    }),
     approximated("volumes.*.#local", "mounted directly if swarmctl runs on a node; otherwise text files and small directories that are read-only or tracked by git are uploaded with \
          each deployment; other paths are copied to a volume", |_, _| Ok(false)),
     with_details("an absolute source path is a path on the task's node; a missing directory is created unless it existed on that node before", supported("volumes", |it, node| node.list().iter().try_for_each(|mount| mounts::add(it, mount)))),
@@ -165,10 +172,10 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     with_details("chooses the primary network (`eth0`) when `gw_priority` is unset or tied", supported("networks.*.priority", |_, _| Ok(()))),
     with_details("chooses the primary network, which is `eth0`", supported("networks.*.gw_priority", |_, _| Ok(()))),
     supported("networks", network::join_networks),
-    rejected("mac_address", "the cluster assigns MAC and link-local addresses automatically", REMOVE_KEY_ADVICE),
+    approximated("mac_address", "ignored, as in Docker Swarm; the cluster assigns MAC addresses", |_, _| Ok(true)),
     approximated("links", "link names become network aliases of the linked service, visible to all services on its \
          networks", |_, _| Ok(true)),
-    rejected("external_links", "containers outside the cluster cannot join the cluster's networks", "run the container as a service, or add its address to `extra_hosts`"),
+    approximated("external_links", "ignored, as in Docker Swarm; run the container as a service, or add its address to `extra_hosts`", |_, _| Ok(true)),
     with_details("a single TCP port is the default port of `x-swarm.routes`", no_op("expose")),
     supported("ports", ports::publish),
     approximated("ports.*", "with `network_mode: host`, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
@@ -195,7 +202,7 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     }),
     only_values("deploy.update_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.service.spec.update.failure_action = parse_failure_action(node); Ok(()) }),
     with_details("without `order`, a new task starts before the old one stops, unless the service has a writable volume or bind mount, host ports, or one replica and no published port or route", supported("deploy.update_config", |it, node| apply_update_config(&mut it.service.spec.update, node))),
-    only_values("deploy.rollback_config.failure_action", &["pause", "continue"], |it, node| { it.service.spec.rollback.failure_action = parse_failure_action(node); Ok(()) }),
+    only_values("deploy.rollback_config.failure_action", &["pause", "continue", "rollback"], |it, node| { it.service.spec.rollback.failure_action = parse_failure_action(node); Ok(()) }),
     supported("deploy.rollback_config", |it, node| apply_update_config(&mut it.service.spec.rollback, node)),
     only_values("deploy.restart_policy.condition", &["any", "on-failure", "none"], |it, node| {
         it.task().restart.condition = match node.text() {
@@ -242,6 +249,9 @@ pub fn environment(node: &Node) -> Vec<String> {
 
 /// Escapes each `{{` that starts no Docker Swarm template, e.g. `{{.Node.Hostname}}`, so that it is passed unchanged.
 fn escape_other_templates(value: &str) -> String {
+    if swarm_model::TemplateContext::is_task_template(value) {
+        return value.to_owned();
+    }
     let mut parts = value.split("{{");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {

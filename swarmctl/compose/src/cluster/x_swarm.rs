@@ -52,6 +52,8 @@ pub fn apply(
                 let choices = DockerApiAccess::ALL.map(|access| (access.name(), access));
                 parse_choice(node, &choices).map(|access| draft.container().docker_api = Some(access))
             }
+            "docker_api_scope" => parse_choice(node, &[("cluster", false), ("node", true)])
+                .map(|is_node| draft.container().docker_api_node_scope = is_node),
             "keep_unhealthy" => parse_bool(node).map(|keep| draft.container().keep_unhealthy = keep),
             "restart_in_place" => {
                 parse_bool(node).map(|is_set| draft.service.spec.task.restart.in_place = is_set)

@@ -342,7 +342,7 @@ fn unsupported_keys_are_rejected_with_advice() {
     );
     check_rejected(
         "x-swarm: {cron: x}",
-        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, readiness, autoscale, canary, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api",
+        "compose.yaml:2:31: services.web.x-swarm.cron is an unknown key: valid keys: schedule, ports, routes, readiness, autoscale, canary, session_affinity, on_node_loss, keep_unhealthy, restart_in_place, docker_api, docker_api_scope",
     );
     check_rejected(
         "x-swarm: {ports: {80/tcp: {}}}",
@@ -486,6 +486,27 @@ fn only_a_forwarding_log_driver_changes_the_spec() {
 }
 
 #[test]
+fn stack_files_that_run_in_docker_swarm_are_accepted() {
+    for keys in [
+        "deploy: {mode: global, placement: {max_replicas_per_node: 1}}",
+        "deploy: {placement: {preferences: [{spread: node.hostname}]}}",
+        "deploy: {rollback_config: {failure_action: rollback}}",
+        "deploy: {mode: replicated-job, restart_policy: {condition: any}}",
+        "deploy: {resources: {limits: {memory: 8m}, reservations: {memory: 16m}}}",
+        "ports: [{target: 80, mode: host}]",
+        "secrets: [{source: key, target: ./key, mode: 777}]",
+        "cgroup_parent: x, external_links: [x], mac_address: '02:42:ac:11:65:43', ipc: host",
+        "credential_spec: {file: x.json}",
+        "volumes: ['/:/host:ro,rslave']",
+    ] {
+        assert_eq!(stack(keys).err(), None, "{keys}");
+    }
+    let template = "A={{if .Task.Slot}}{{len .Node.ID}}{{end}}";
+    check(&format!("environment: ['{template}']"), &[("/task/container/env", &format!("[{template:?}]"))]);
+}
+
+#[test]
 fn x_swarm_sets_the_docker_api_access() {
+    check("x-swarm: {docker_api_scope: node}", &[("/task/container/docker_api_node_scope", "true")]);
     check("x-swarm: {docker_api: read-only}", &[("/task/container/docker_api", r#""ReadOnly""#)]);
 }

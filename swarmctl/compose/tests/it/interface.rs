@@ -60,6 +60,7 @@ fn examples() -> Vec<Value> {
     examples.extend(["none", "client-ip"].map(|it| plain("session_affinity", json!(it))));
     examples.extend(["replace", "wait", "fence", "warm"].map(|it| plain("on_node_loss", json!(it))));
     examples.extend(DockerApiAccess::ALL.map(|it| plain("docker_api", json!(it.name()))));
+    examples.extend(["cluster", "node"].map(|it| plain("docker_api_scope", json!(it))));
     for key in ["keep_unhealthy", "restart_in_place"] {
         examples.extend([true, false].map(|it| plain(key, json!(it))));
     }

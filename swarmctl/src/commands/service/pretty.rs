@@ -169,6 +169,7 @@ fn print_container(container: &v1::ContainerSpec) {
         print_field(" Options", &join_labels(&driver.options));
     }
     print_field("Docker API", api_access_name(container.docker_api()));
+    print_field(" Scope", if container.docker_api_node_scope { "node" } else { "" });
     for mount in &container.mounts {
         println!("Mount:          {}{}", mount.target, if mount.read_only { " (read-only)" } else { "" });
     }

@@ -59,7 +59,8 @@ fn check_long_stop_timeout(sh: &Shell) {
     sh.wait_for_output("docker logs slow", "ready");
     sh.check("docker stop -t 30 slow; docker inspect -f {{.State.ExitCode}} slow", "slow\n3");
     sh.ok(&format!("docker rm slow; docker run -d --name slow --restart always --stop-timeout 1 {slow}"));
-    sh.fails("docker stop -t 30 slow", "--stop-timeout of 1 s");
+    sh.wait_for_output("docker logs slow", "ready");
+    sh.check("docker stop -t 30 slow; docker inspect -f {{.State.ExitCode}} slow", "slow\n3");
     sh.ok("docker rm -f slow");
 }
 
@@ -91,7 +92,11 @@ fn check_inspect_and_prune(sh: &Shell) {
 
 fn check_background(sh: &Shell) {
     let id = sh.ok(&format!("docker create --name box -l a=b --health-cmd 'test ! -e /sick' --health-interval 200ms busybox:1 {IDLE}"));
-    let _events = sh.background("docker events --since 1h -f container=box --format {{.Action}}", "events");
+    let actions = "--filter=event={create,start,health_status,die,stop,restart,destroy}";
+    let _events = sh.background(
+        &format!("docker events --since 1h -f container=box {actions} --format {{{{.Action}}}}"),
+        "events",
+    );
     sh.wait_for_output("cat events", "create");
     sh.check("docker start box; docker exec box hostname", &format!("box\n{}", &id[..12]));
     sh.wait_for_output("docker ps -q -f label=a=b -f health=healthy", &id[..12]);
@@ -109,7 +114,6 @@ fn check_background(sh: &Shell) {
     sh.wait_for_output("docker inspect -f {{.State.Health.Status}} box", "healthy");
     sh.ok("docker exec -d box touch /sick");
     sh.wait_for_output("docker inspect -f {{.State.Health.Status}} box", "unhealthy");
-    sh.fails("docker restart -t 300 box", "--stop-timeout of 10 s");
     sh.fails("docker rm box", "container is running");
     sh.check(
         "docker stop box; docker inspect -f {{.State.Status}} box; docker logs -n 1 box",
@@ -120,7 +124,7 @@ fn check_background(sh: &Shell) {
     let run = "start\nhealth_status: healthy";
     sh.wait_for_output(
         "cat events",
-        &format!("create\n{run}\ndie\n{run}\nhealth_status: unhealthy\ndie\ndestroy"),
+        &format!("create\n{run}\ndie\nstop\nstart\nrestart\nhealth_status: healthy\nhealth_status: unhealthy\ndie\nstop\ndestroy"),
     );
 }
 
@@ -139,7 +143,7 @@ fn a_leader_change_causes_no_container_events() {
     // The new leader must not show the container as stopped before its node has reported.
     sh.check("until docker ps --format {{.State}}; do :; done", "running");
     sh.wait_for_output("docker kill web.1", "web.1");
-    sh.wait_for_output("cat events", "create\nstart\ndie");
+    sh.wait_for_output("cat events", "create\nstart\nkill\ndie");
     cluster.restart(leader);
     cluster.finish();
 }

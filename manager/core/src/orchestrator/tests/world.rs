@@ -306,6 +306,7 @@ impl World {
                     networks: [].into(),
                     network_of: None,
                     inherited_ports: [].into(),
+                    host_ports: Vec::new(),
                     hostname: None,
                 };
                 assert!(self.tasks.insert(*id, task).is_none(), "an id was drawn twice");

@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use swarm_model::{
-    DesiredState, GenericDemand, GenericSupply, NamedResources, NodeId, Outcome, ServiceSpec, Task, TaskId,
+    DesiredState, GenericDemand, GenericSupply, NamedResources, NodeId, Outcome, PortSpec, ServiceSpec, Task,
+    TaskId,
 };
 
 use super::{ApplyError, EntryStamp, Result, StoreChange};
@@ -29,6 +30,7 @@ impl Store {
         let joined = new.place.map(|(node, _)| self.join_networks((new.service, new.slot), &spec, node));
         let (networks, displaced) = joined.transpose()?.unwrap_or_default();
         let network_of = new.place.and_then(|(node, _)| self.primary_task_on(&spec, new.slot, node));
+        let host_ports = new.place.map(|(node, _)| self.pick_host_ports(&spec, id, node)).unwrap_or_default();
         self.put_task(Arc::new(Task {
             id,
             service: new.service,
@@ -48,6 +50,7 @@ impl Store {
             networks,
             network_of,
             inherited_ports: new.inherited_ports,
+            host_ports,
             hostname,
         }));
         if let Some((node, _)) = new.place {
@@ -93,6 +96,25 @@ impl Store {
         spec.task.container.generic_resources.iter().filter_map(free).collect()
     }
 
+    /// Picks a port of the node for each host-mode port without a number. The search starts at a port that depends on
+    /// the task's ID, so that clients of a stopped task rarely reach its successor by accident.
+    fn pick_host_ports(&self, spec: &ServiceSpec, task: TaskId, node: NodeId) -> Vec<u16> {
+        let count = spec.ports.iter().filter(|port| port.is_chosen_per_task()).count();
+        if count == 0 || !spec.task.container.has_gateway() {
+            return Vec::new();
+        }
+        let unfinished = self.tasks_on_node(node).filter(|task| task.outcome.is_none());
+        let of_tasks = unfinished.flat_map(|task| task.host_ports.iter().copied());
+        let of_services = self.services().flat_map(|service| &service.ports).filter_map(|it| it.published);
+        let health_port = self.cluster().map(|cluster| cluster.health_port);
+        let taken: BTreeSet<u16> = of_tasks.chain(of_services).chain(health_port).collect();
+        let (first, last) = PortSpec::PER_TASK_RANGE.into_inner();
+        let start = first + (task.as_u128() % u128::from(last - first)) as u16;
+        let overflow = *PortSpec::AUTOMATIC_RANGE.end() + 1..first;
+        let candidates = (start..=last).chain(first..start).chain(overflow);
+        candidates.filter(|port| !taken.contains(port)).take(count).collect()
+    }
+
     pub(super) fn put_task(&mut self, task: Arc<Task>) {
         self.indexes.add_task(&task);
         self.tables.tasks.put(task);
@@ -111,7 +133,9 @@ impl Store {
         let named_resources = self.pick_resource_names(&spec, node);
         let (networks, displaced) = self.join_networks((before.service, before.slot), &spec, node)?;
         let network_of = self.primary_task_on(&spec, before.slot, node);
+        let host_ports = self.pick_host_ports(&spec, id, node);
         self.put_task(Arc::new(Task {
+            host_ports,
             named_resources,
             networks,
             network_of,
@@ -183,4 +207,64 @@ fn combine_changes(mut changes: Vec<StoreChange>, last: StoreChange) -> StoreCha
     }
     changes.push(last);
     StoreChange::Several(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_model::{Cluster, PortMode, Service, ServiceId, Timestamp};
+
+    use super::*;
+    use crate::store::tests::{cluster, ingress_port, node, spec};
+    use crate::store::{Action, Payload};
+
+    #[test]
+    fn tasks_on_one_node_get_different_free_host_ports() {
+        let automatic = PortSpec { mode: PortMode::Host, published: None, ..ingress_port(80) };
+        let first = *PortSpec::PER_TASK_RANGE.start();
+        let ports = vec![automatic.clone(), ingress_port(first + 2), automatic];
+        let node = node(1);
+        let service = Service {
+            id: ServiceId::from_u128(1),
+            version: 0,
+            created_at: Timestamp::ZERO,
+            updated_at: Timestamp::ZERO,
+            spec: Arc::new(ServiceSpec { ports: ports.clone(), ..spec("web") }),
+            revision: 1,
+            revisions: [].into(),
+            ports: ports.clone(),
+            update: None,
+            data: [].into(),
+            addresses: [].into(),
+            replica_addresses: [].into(),
+        };
+        let task = |slot: u16| {
+            let offset = Cluster::FIRST_TASK_OFFSET + slot;
+            Action::CreateTask(NewTask {
+                id: TaskId::from_u128(slot.into()),
+                service: service.id,
+                slot: slot.into(),
+                revision: 1,
+                desired: DesiredState::Running,
+                place: Some((
+                    node.id,
+                    addresses::address_in_block(cluster().gateway_pool, node.index, offset),
+                )),
+                not_before: None,
+                restarts: 0,
+                inherited_ports: [].into(),
+            })
+        };
+        let actions = vec![
+            Action::CreateCluster(Box::new(cluster())),
+            Action::CreateNode(Box::new(node.clone())),
+            Action::CreateService(Box::new(service.clone())),
+            task(1),
+            task(2),
+        ];
+        let mut store = Store::default();
+        assert_eq!(store.apply(1, Payload { at: Timestamp::from_micros(1), by: None, actions }).errors, []);
+        let published = store.tasks().flat_map(|task| task.with_host_ports(&ports));
+        let offsets: Vec<u16> = published.map(|port| port.published.unwrap() - first).collect();
+        assert_eq!(offsets, [1, 2, 3, 4, 2, 5]);
+    }
 }

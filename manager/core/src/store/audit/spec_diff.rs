@@ -245,6 +245,7 @@ impl SpecFields {
         self.set_flag("host-network", it.host_network);
         self.set_from_debug("network-of", &it.network_of);
         self.set_from_debug("docker-api", &it.docker_api);
+        self.set_text("docker-api-scope", if it.docker_api_node_scope { "node" } else { "" });
         self.set_flag("host-pid", it.host_pid);
         self.set_flag("private-users", it.private_users);
         let devices = it

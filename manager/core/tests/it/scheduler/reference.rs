@@ -207,6 +207,7 @@ fn label_value(by: &SpreadBy, node: &Node) -> String {
     match by {
         SpreadBy::NodeLabel(key) => node.spec.labels.get(key),
         SpreadBy::EngineLabel(key) => node.engine.labels.get(key),
+        SpreadBy::Other(_) => None,
     }
     .cloned()
     .unwrap_or_default()

@@ -74,7 +74,11 @@ pub async fn top(client: &Client, project: &ProjectArgs, services: &[String]) ->
 pub async fn port(client: &Client, project: &ProjectArgs, args: &ComposePortArgs) -> Result<()> {
     let ComposePortArgs { service, port: target, index, protocol } = args;
     let task = running_tasks(client, project, service, *index).await?.remove(0);
-    let service_ports = crate::commands::service::get(client, &task.service_id).await?.ports;
+    let mut service_ports = crate::commands::service::get(client, &task.service_id).await?.ports;
+    // The task has the numbers of its host-mode ports, which can differ between tasks.
+    let is_host = |port: &swarm_proto::v1::PortSpec| port.mode() == swarm_proto::v1::port_spec::Mode::Host;
+    service_ports.retain(|port| !is_host(port));
+    service_ports.extend(task.ports.iter().cloned().filter(is_host));
     let ports = published_ports::from_wire(&service_ports);
     let found = ports.iter().find_map(|port| {
         let is_match = port.target == *target && port.protocol.to_string().eq_ignore_ascii_case(protocol);
