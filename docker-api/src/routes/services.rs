@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::response::{created, empty, json};
 use crate::service_as_sent::{Conversion, insert_defaults, items, read_back, set_if_absent};
 use crate::to_docker::Catalog;
-use crate::{from_docker, to_docker};
+use crate::{from_docker, lazy_image, to_docker};
 
 pub fn mode_name(service: &v1::Service) -> &'static str {
     use v1::service_mode::Mode;
@@ -98,8 +98,7 @@ pub async fn create(call: ApiCall) -> Result {
     let (sent, catalog) = (call.json().await?, call.cluster().catalog().await?);
     let (spec, mut warnings) = convert(&call, sent, &defaults, &catalog).await?;
     warnings.extend(registry_auth::store_from_header(&call).await?);
-    let request = v1::CreateServiceRequest { spec: Some(spec), request_id: String::new() };
-    let response = call.cluster().services().create(request).await?.into_inner();
+    let response = lazy_image::create_service(call.cluster(), spec, call.version).await?;
     warnings.extend(response.warnings);
     let warnings = to_docker::non_default(&warnings);
     created(docker::ServiceCreateResponse { id: response.service.map(|service| service.id), warnings })
@@ -148,7 +147,9 @@ pub async fn update(call: ApiCall) -> Result {
             warnings.extend(
                 current.stopped.then(|| format!("service {name} is stopped; run `swarmctl start {name}`")),
             );
-            warnings.extend(cluster.update_service(&service.id, version, spec).await?.warnings);
+            let response =
+                lazy_image::update_service(cluster, &service.id, version, spec, call.version).await?;
+            warnings.extend(response.warnings);
             warnings
         }
         Some("previous") => {

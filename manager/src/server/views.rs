@@ -245,7 +245,11 @@ pub fn wire_task(view: &TaskView) -> v1::Task {
         node_hostname: view.node_hostname.to_string(),
         status: Some((&view.status).into()),
         image: spec.map(|spec| spec.task.container.image.name.clone()).unwrap_or_default(),
-        ports: spec.map(|spec| spec.ports.iter().map(Into::into).collect()).unwrap_or_default(),
+        ports: spec
+            .iter()
+            .flat_map(|spec| view.task.with_host_ports(&spec.ports))
+            .map(|it| (&it).into())
+            .collect(),
         networks: view.networks.iter().map(wire_address).collect(),
         ..view.task.as_ref().into()
     }
