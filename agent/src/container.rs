@@ -71,7 +71,7 @@ pub(crate) fn container_spec(
         |field, text: &str| facts.expand(text).map_err(|source| ContainerError::Template { field, source });
     let hostname = match &spec.hostname {
         Some(hostname) => expand("hostname", hostname)?,
-        None if spec.host_network => node.engine.hostname.clone(),
+        None if spec.host_network || spec.host_uts => node.engine.hostname.clone(),
         None => assignment.task.hostname(),
     };
     let env = spec.env.iter().map(|variable| expand("env", variable)).collect::<Result<Vec<_>, _>>()?;
@@ -104,6 +104,10 @@ pub(crate) fn container_spec(
         privileged: spec.privileged,
         devices: spec.devices.iter().map(runtime_device).collect(),
         host_pid: spec.host_pid,
+        host_uts: spec.host_uts,
+        host_ipc: spec.host_ipc,
+        device_rules: spec.device_cgroup_rules.iter().filter_map(|rule| runtime_device_rule(rule)).collect(),
+        domain_name: spec.domain_name.clone(),
         private_users: spec.private_users,
         new_privileges: spec.new_privileges
             || assignment.privileges == PrivilegeProfile::Docker && !spec.no_new_privileges,
@@ -127,13 +131,21 @@ pub(crate) fn container_spec(
         // CDI devices add hooks below.
         hooks: Hooks::default(),
     };
-    let mut devices =
-        spec.named_devices.iter().chain(assigned_devices(&assignment.named_resources)).peekable();
-    if devices.peek().is_some() {
-        let known = Devices::read(&node.device_directories);
-        known.add_to_spec(&mut container, devices).map_err(ContainerError::Device)?;
-    }
+    add_named_devices(&mut container, assignment, node)?;
     Ok(container)
+}
+
+fn add_named_devices(
+    container: &mut swarm_runtime::ContainerSpec,
+    assignment: &Assignment,
+    node: &NodeFacts,
+) -> Result<(), ContainerError> {
+    let named = assignment.spec.container.named_devices.iter();
+    let mut devices = named.chain(assigned_devices(&assignment.named_resources)).peekable();
+    if devices.peek().is_none() {
+        return Ok(());
+    }
+    Devices::read(&node.device_directories).add_to_spec(container, devices).map_err(ContainerError::Device)
 }
 
 /// Returns the stop signal of the spec, or else of the image, or else SIGTERM.
@@ -205,6 +217,8 @@ fn runtime_resources(
         memory_bytes: limits.memory_bytes,
         memory_swap_bytes: spec.memory_swap_bytes,
         cpu_nanos: limits.cpu_nanos,
+        cpu_period_micros: spec.cpu_period.and_then(|period| period.as_micros().try_into().ok()),
+        memory_swappiness: spec.memory_swappiness,
         cpu_shares: spec.cpu_shares.or(reserved),
         cpuset_cpus: spec.cpuset_cpus.clone(),
         cpuset_mems: spec.cpuset_mems.clone(),
@@ -220,6 +234,12 @@ fn runtime_device(device: &swarm_model::Device) -> swarm_runtime::Device {
         access: device.permissions.clone(),
         ..swarm_runtime::Device::default()
     }
+}
+
+fn runtime_device_rule(rule: &str) -> Option<swarm_runtime::DeviceRule> {
+    let swarm_model::DeviceCgroupRule { is_block, major, minor, access } =
+        swarm_model::DeviceCgroupRule::parse(rule)?;
+    Some(swarm_runtime::DeviceRule { is_block, major, minor, access })
 }
 
 fn runtime_ulimit(ulimit: &swarm_model::Ulimit) -> swarm_runtime::Ulimit {

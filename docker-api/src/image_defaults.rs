@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bollard_stubs::models::ImageConfig;
+use bollard_stubs::models::{HealthConfig, ImageConfig};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::container::Container;
-use crate::to_docker::to_hash_map;
+use crate::error::Result;
+use crate::to_docker::{non_default, to_hash_map, to_signed};
 
 const MAX_CACHED_IMAGES: usize = 256;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,6 +35,13 @@ pub async fn for_container(cluster: &Cluster, container: &Container) -> Arc<Imag
     }
     let (started, lookup) = cached_lookup(cluster, container, digest);
     tokio::time::timeout_at(started + LOOKUP_TIMEOUT, lookup).await.ok().flatten().unwrap_or_default()
+}
+
+/// Like [`for_container`], but fails instead of omitting the values.
+pub async fn fetch(cluster: &Cluster, container: &Container) -> Result<ImageConfig> {
+    let digest = container.container_spec().image.iter().map(|image| image.digest.as_str()).collect();
+    let request = v1::GetImageDefaultsRequest { service_id: container.service.id.clone(), digest };
+    Ok(to_image_config(cluster.images().get_defaults(request).await?.into_inner()))
 }
 
 fn cached_lookup(cluster: &Cluster, container: &Container, digest: &str) -> (Instant, Lookup) {
@@ -58,7 +66,18 @@ fn cached_lookup(cluster: &Cluster, container: &Container, digest: &str) -> (Ins
 }
 
 fn to_image_config(defaults: v1::ImageDefaults) -> ImageConfig {
+    let nanos = |nanos: u64| non_default(&to_signed(nanos));
     ImageConfig {
+        healthcheck: non_default(&HealthConfig {
+            test: non_default(&defaults.health_test),
+            interval: nanos(defaults.health_interval_nanos),
+            timeout: nanos(defaults.health_timeout_nanos),
+            start_period: nanos(defaults.health_start_period_nanos),
+            retries: non_default(&defaults.health_retries.into()),
+            start_interval: None,
+        }),
+        volumes: Some(defaults.volumes),
+        stop_signal: non_default(&defaults.stop_signal),
         entrypoint: Some(defaults.entrypoint),
         cmd: Some(defaults.args),
         env: Some(defaults.env),

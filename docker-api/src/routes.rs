@@ -32,16 +32,13 @@ mod system;
 mod tasks;
 mod volumes;
 
-use std::collections::HashMap;
-
 use axum::Router;
 use axum::http::{Method, StatusCode, Uri};
 use axum::routing::{any, get, post};
 use swarm_proto::v1::FileKind;
 
 use crate::call::ApiCall;
-use crate::container::COMPOSE_PROJECT_LABEL;
-use crate::error::{Error, Result};
+use crate::error::Error;
 use crate::response::json;
 
 /// The unsupported endpoints: the path, the feature, and the `swarmctl` command that replaces it.
@@ -168,13 +165,4 @@ fn container_routes() -> Router {
 
 async fn wrong_method(method: Method, uri: Uri) -> Error {
     Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} is not allowed for {}", uri.path()))
-}
-
-/// Rejects requests from Docker Compose, which is recognized by the labels that it puts on every object.
-fn reject_compose(labels: Option<&HashMap<String, String>>) -> Result<()> {
-    let has = |label| labels.is_some_and(|labels| labels.contains_key(label));
-    if has(COMPOSE_PROJECT_LABEL) && has("com.docker.compose.version") {
-        return Err(Error::not_implemented("`docker compose up`", "up"));
-    }
-    Ok(())
 }

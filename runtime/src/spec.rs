@@ -46,6 +46,9 @@ pub struct ContainerSpec {
     /// Supplementary groups by GID or name, in addition to the user's groups in the image's `/etc/group`.
     pub additional_groups: Vec<String>,
     pub hostname: String,
+    /// The NIS domain name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub domain_name: Option<String>,
     /// The container's network namespace. This field is not serialized.
     #[serde(skip)]
     pub network: Network,
@@ -80,6 +83,14 @@ pub struct ContainerSpec {
     /// OCI hooks that run while the container starts. `poststart` and `poststop` hooks are not run.
     pub hooks: Hooks,
     pub host_pid: bool,
+    /// Whether the container shares the host's UTS namespace. `hostname` and `domain_name` are then not applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_uts: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_ipc: bool,
+    /// Devices that the container may open in addition to `devices`. This field is not serialized.
+    #[serde(skip)]
+    pub device_rules: Vec<DeviceRule>,
     /// Whether all users, including root, map to unprivileged host IDs. Files keep their owners inside the container.
     pub private_users: bool,
     /// Whether programs can gain privileges, which `sudo` and similar programs need.
@@ -155,6 +166,9 @@ pub enum Mount {
         readonly: bool,
         #[serde(default)]
         exec: bool,
+        /// The UID and GID of the root directory. `None` means root.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<(u32, u32)>,
     },
     /// A path in an overlay of layers. Writes to the mount disappear with the container.
     Layers {
@@ -201,6 +215,16 @@ pub struct Device {
     pub gid: Option<u32>,
 }
 
+/// A rule that grants access to additional devices. `None` matches any device type or number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceRule {
+    pub is_block: Option<bool>,
+    pub major: Option<u32>,
+    pub minor: Option<u32>,
+    /// The permissions, as a combination of `r` (read), `w` (write) and `m` (mknod).
+    pub access: String,
+}
+
 /// Limits and weights of a container; `None` means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
@@ -209,8 +233,14 @@ pub struct Resources {
     /// The limit for memory plus swap. `u64::MAX` allows unlimited swap, and `None` allows no swap.
     #[serde(default)]
     pub memory_swap_bytes: Option<u64>,
-    /// CPU nanoseconds per second of wall time: 1.5 CPUs are 1,500,000,000. The limit is enforced per 100 ms.
+    /// CPU nanoseconds per second of wall time: 1.5 CPUs are 1,500,000,000.
     pub cpu_nanos: Option<u64>,
+    /// The period over which `cpu_nanos` is enforced; `None` means 100 ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_period_micros: Option<u64>,
+    /// From 0 to 100. Cgroup v2 has no such setting, so it has no effect there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_swappiness: Option<u32>,
     /// The share of a contended CPU in cgroup v1's unit: 1,024 is one CPU's worth.
     pub cpu_shares: Option<u64>,
     /// The limit for processes and threads; `None` means [`DEFAULT_PIDS_LIMIT`].
@@ -273,6 +303,14 @@ impl ContainerSpec {
             hostname: id.chars().take(MAX_HOSTNAME_BYTES).collect(),
             ..Self::default()
         }
+    }
+
+    /// Returns the `clone` flags of the namespaces that the container shares with the host.
+    pub(crate) fn shared_namespaces(&self) -> libc::c_int {
+        let flag = |is_shared, flag| if is_shared { flag } else { 0 };
+        flag(self.host_pid, libc::CLONE_NEWPID)
+            | flag(self.host_uts, libc::CLONE_NEWUTS)
+            | flag(self.host_ipc, libc::CLONE_NEWIPC)
     }
 
     /// Whether `id` is a valid container ID. The ID is used as a directory and cgroup name.
@@ -422,7 +460,8 @@ impl ContainerSpec {
                     format!("{name} cannot be set with host networking, because it would affect the host");
                 return invalid("sysctls", reason);
             }
-            let isolated = network || name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name.as_str());
+            let ipc = name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name.as_str());
+            let isolated = network || ipc && !self.host_ipc;
             if !dotted || name.contains("..") || !isolated {
                 return invalid(
                     "sysctls",

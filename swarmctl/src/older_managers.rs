@@ -42,6 +42,7 @@ pub async fn adapt_stack(client: &Client, stack: &mut Stack) -> Result<()> {
         return require_format(client, 14, "x-swarm.backup").await;
     }
     stack.services.values_mut().for_each(|member| member.spec.downgrade_dependencies());
+    stack.services.values_mut().for_each(|member| member.spec.exposed_ports.clear());
     if !predate_format_13(client).await? {
         return Ok(());
     }

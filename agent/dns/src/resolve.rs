@@ -1,5 +1,6 @@
 //! Resolves DNS requests from the zones of a task's networks, without I/O.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -34,8 +35,14 @@ pub enum Resolution {
     Invalid,
 }
 
-/// Answers from the task's networks. A name that exists in the task's `stack` resolves only within that stack.
-pub fn resolve_locally(zones: &[Arc<Zone>], stack: Option<&str>, request: &[u8]) -> Resolution {
+/// Answers from the task's networks. A name that exists in the task's `stack` resolves only within that stack. An
+/// alias in `links` resolves as the name that it stands for, if that name exists.
+pub fn resolve_locally(
+    zones: &[Arc<Zone>],
+    stack: Option<&str>,
+    links: &BTreeMap<String, String>,
+    request: &[u8],
+) -> Resolution {
     let Ok(request) = Message::from_vec(request) else { return Resolution::Invalid };
     if request.metadata.message_type != MessageType::Query {
         return Resolution::Invalid;
@@ -50,7 +57,10 @@ pub fn resolve_locally(zones: &[Arc<Zone>], stack: Option<&str>, request: &[u8])
         return Resolution::NotFound(request);
     }
     let own: Vec<_> = zones.iter().filter_map(|zone| zone.stack_zone(stack?)).collect();
-    match find_records(&own, query).or_else(|| find_records(zones, query)) {
+    let name = query.name().to_ascii().to_lowercase();
+    let name = name.trim_end_matches('.');
+    let find = |name: &str| find_records(&own, query, name).or_else(|| find_records(zones, query, name));
+    match links.get(name).and_then(|target| find(target)).or_else(|| find(name)) {
         Some(mut records) => {
             records.shuffle(&mut rand::rng());
             let mut response = empty_response(&request, ResponseCode::NoError);
@@ -104,8 +114,8 @@ pub fn encode(response: &Message, request: &Message, transport: Transport) -> Op
     Some(bytes)
 }
 
-/// Returns the records for `query`, or `None` if no network has the name. The list is empty for other record types.
-fn find_records(zones: &[Arc<Zone>], query: &Query) -> Option<Vec<Record>> {
+/// Answers `query` with the records of the name `text`. `None` if no network has that name; empty for other record types.
+fn find_records(zones: &[Arc<Zone>], query: &Query, text: &str) -> Option<Vec<Record>> {
     let name = query.name();
     let record = |data| Record::from_rdata(name.clone(), TTL_SECONDS, data);
     if query.query_type() == RecordType::PTR
@@ -115,8 +125,6 @@ fn find_records(zones: &[Arc<Zone>], query: &Query) -> Option<Vec<Record>> {
         let owner = zones.iter().find_map(|zone| zone.reverse_lookup(net.addr()))?;
         return Some(vec![record(RData::PTR(PTR(Name::from_ascii(owner).ok()?)))]);
     }
-    let text = name.to_ascii().to_lowercase();
-    let text = text.trim_end_matches('.');
     if query.query_type() == RecordType::SRV
         && let Some(targets) = srv_records(zones, text)
     {

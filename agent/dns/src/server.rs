@@ -1,5 +1,6 @@
 //! Serves a task's DNS requests over UDP and TCP.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -38,6 +39,8 @@ pub struct TaskDnsConfig {
     pub addresses: Vec<Ipv4Addr>,
     /// The task's stack. Its names take precedence on all networks.
     pub stack: Option<String>,
+    /// Aliases that only this task resolves, each with the name that it stands for. All are in lower case.
+    pub links: BTreeMap<String, String>,
     pub upstream: Upstream,
     /// Whether names without a dot are forwarded upstream. False if the task's resolver appends search domains itself.
     pub forwards_short_names: bool,
@@ -151,7 +154,7 @@ impl TaskDnsServer {
 
     fn try_resolve_locally(&self, request: &[u8], transport: Transport) -> LocalOutcome {
         let zones = self.dns.zones(&self.config.networks);
-        match resolve_locally(&zones, self.config.stack.as_deref(), request) {
+        match resolve_locally(&zones, self.config.stack.as_deref(), &self.config.links, request) {
             Resolution::Invalid => LocalOutcome::Ignore,
             Resolution::Resolved { request, mut response } => {
                 prefer_own_address(&mut response, &zones, &self.config.addresses);

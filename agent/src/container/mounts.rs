@@ -14,6 +14,7 @@ use crate::volumes::VolumeStore;
 
 /// The default mode of a tmpfs mount: world-writable and sticky, like `/tmp`.
 const TMPFS_MODE: u32 = 0o1777;
+const SHARED_MEMORY: &str = "/dev/shm";
 /// The maximum number of anonymous volumes that an image's `VOLUME` entries create.
 const MAX_IMAGE_VOLUMES: usize = 64;
 
@@ -44,6 +45,11 @@ pub(super) fn build_mounts(
         _ => convert_mount(mount, volumes, facts, assignment.is_fenced),
     };
     let mut mounts: Vec<_> = spec.mounts.iter().map(convert).collect::<Result<_, _>>()?;
+    // POSIX shared memory consists of files, so sharing the IPC namespace alone would not share it.
+    if spec.host_ipc && mounts.iter().all(|mount| mount.target() != SHARED_MEMORY) {
+        let (source, target) = (SHARED_MEMORY.into(), SHARED_MEMORY.to_owned());
+        mounts.push(swarm_runtime::Mount::Bind { source, target, readonly: false, from_image: false });
+    }
     // An image volume below another mount is skipped, so that its data is stored there and outlives the task.
     let is_covered =
         |target: &&String| mounts.iter().any(|mount| Path::new(target).starts_with(mount.target()));
@@ -175,8 +181,9 @@ fn convert_mount(
             swarm_runtime::Mount::Nfs { source, options, target, readonly }
         }
         MountKind::Anonymous { no_copy } => anonymous_volume(target, readonly, !no_copy),
-        MountKind::Tmpfs { size_bytes, mode } => swarm_runtime::Mount::Tmpfs {
-            exec: false,
+        MountKind::Tmpfs { size_bytes, mode, exec, uid, gid } => swarm_runtime::Mount::Tmpfs {
+            exec: *exec,
+            owner: Some((*uid, *gid)).filter(|owner| *owner != (0, 0)),
             target,
             size_bytes: size_bytes.unwrap_or(0),
             mode: mode.unwrap_or(TMPFS_MODE),

@@ -135,12 +135,13 @@ impl Server {
 }
 
 fn task_dns_config(config: TaskConfig, netns: OwnedFd) -> TaskDnsConfig {
-    let TaskConfig { networks, addresses, stack, forwarding, forwards_short_names, resolv_conf } = config;
+    let TaskConfig { networks, addresses, stack, links, forwarding, forwards_short_names, resolv_conf } =
+        config;
     let upstream = match forwarding {
         Forwarding::Disabled => Upstream::Disabled,
         Forwarding::NodeServers => Upstream::Node,
         Forwarding::Servers(servers) => Upstream::Custom { servers, netns: Arc::new(netns) },
     };
     let search_domains = SearchDomains::from_resolv_conf(&resolv_conf);
-    TaskDnsConfig { networks, addresses, stack, upstream, forwards_short_names, search_domains }
+    TaskDnsConfig { networks, addresses, stack, links, upstream, forwards_short_names, search_domains }
 }

@@ -2,6 +2,7 @@
 //!
 //! An agent connects only to a server that it started from its own executable, so the format is not versioned.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -36,6 +37,7 @@ pub(crate) struct TaskConfig {
     pub networks: Vec<NetworkId>,
     pub addresses: Vec<Ipv4Addr>,
     pub stack: Option<String>,
+    pub links: BTreeMap<String, String>,
     pub forwarding: Forwarding,
     pub forwards_short_names: bool,
     /// The content of the task's `resolv.conf`, which provides the search domains.

@@ -226,7 +226,7 @@ fn anonymous_volumes_are_removed_with_their_task_and_subpaths_cannot_escape() {
             mount(MountKind::Anonymous { no_copy: false }, "/bin"),
             mount(MountKind::Anonymous { no_copy: true }, "/empty"),
             mount(part("app/logs"), "/logs"),
-            mount(MountKind::Tmpfs { size_bytes: None, mode: Some(0o750) }, "/tmp"),
+            mount(MountKind::tmpfs(None, Some(0o750)), "/tmp"),
         ];
         session
             .assign(vec![with(1, mounts, script), with(2, vec![mount(part("out"), "/data")], "true")])

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
 
-use super::mount::mount;
+use super::mount::convert_mounts;
 use super::{
     Warnings, is_set, nanos_to_micros, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned,
 };
@@ -45,7 +45,7 @@ pub(super) fn convert_container(
     let configs = configs.into_iter().flatten().filter_map(|config| as_secret(config, warnings));
     let configs = configs.map(|it| to_file_use(v1::FileKind::Config, it, catalog));
     let files = secrets.chain(configs).collect::<Result<_>>()?;
-    let mounts = mounts.into_iter().flatten().map(mount).collect::<Result<_>>()?;
+    let mounts = convert_mounts(mounts.unwrap_or_default(), warnings)?;
     let ulimits = ulimits.into_iter().flatten().map(ulimit).collect::<Result<_>>()?;
     let hosts = hosts.iter().flatten().map(|line| parse_host_entries(line)).collect::<Result<Vec<_>>>()?;
     let docker::TaskSpecContainerSpecDnsConfig { nameservers, search, options } =

@@ -2,22 +2,61 @@
 
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
-use swarm_proto::v1::mount::{Kind, Nfs, Tmpfs};
+use swarm_proto::v1::mount::{Kind, Tmpfs};
 
-use super::{is_set, reject_if_set, sorted_map, str_or_empty, to_unsigned};
+use super::{Warnings, is_set, reject_if_set, sorted_map, str_or_empty, to_unsigned};
 use crate::error::{Error, Result};
 
-pub(super) fn mount(mount: docker::Mount) -> Result<v1::Mount> {
-    let source = mount.source.unwrap_or_default();
-    let (bind, volume) = (mount.bind_options.unwrap_or_default(), mount.volume_options.unwrap_or_default());
-    reject_if_set(&[("shared mount propagation", str_or_empty(&bind.propagation).ends_with("shared"))])?;
-    let kind = match mount.typ {
+pub(super) fn convert_mounts(mounts: Vec<docker::Mount>, warnings: &mut Warnings) -> Result<Vec<v1::Mount>> {
+    mounts.iter().for_each(|mount| warn_mount(mount, warnings));
+    mounts.into_iter().map(mount).collect()
+}
+
+/// Converts a `--mount`. [`warn_mount`] reports its options without effect.
+fn mount(mount: docker::Mount) -> Result<v1::Mount> {
+    // Consistency matters only on Docker Desktop, and image mounts are rejected by their type.
+    let docker::Mount {
+        target,
+        source,
+        typ,
+        read_only,
+        bind_options,
+        volume_options,
+        tmpfs_options,
+        consistency: _,
+        image_options: _,
+    } = mount;
+    // `warn_mount` handles the fields that these two patterns skip.
+    let docker::MountBindOptions {
+        create_mountpoint,
+        non_recursive,
+        propagation: _,
+        read_only_non_recursive: _,
+        read_only_force_recursive: _,
+    } = bind_options.unwrap_or_default();
+    let docker::MountVolumeOptions { no_copy, driver_config, subpath, labels: _ } =
+        volume_options.unwrap_or_default();
+    // Ignoring this option would expose the file systems that are mounted below the source.
+    reject_if_set(&[("bind-recursive=disabled", is_set(&non_recursive))])?;
+    let docker::MountVolumeOptionsDriverConfig { name: driver, options: driver_options } =
+        driver_config.unwrap_or_default();
+    reject_if_set(&[(
+        "a volume driver other than \"local\"",
+        !matches!(str_or_empty(&driver), "" | "local"),
+    )])?;
+    let (source, mut read_only) = (source.unwrap_or_default(), is_set(&read_only));
+    let kind = match typ {
         None | Some(docker::MountType::BIND) => Kind::BindSource(source),
-        Some(docker::MountType::VOLUME) => volume_kind(source, volume.driver_config.unwrap_or_default())?,
+        Some(docker::MountType::VOLUME) => Kind::VolumeName(source),
         Some(docker::MountType::TMPFS) => {
-            let options = mount.tmpfs_options.unwrap_or_default();
-            let mode = options.mode.map(|mode| to_unsigned("tmpfs mode", Some(mode))).transpose()?;
-            Kind::Tmpfs(Tmpfs { size_bytes: to_unsigned("SizeBytes", options.size_bytes)?, mode })
+            let docker::MountTmpfsOptions { size_bytes, mode, options } = tmpfs_options.unwrap_or_default();
+            let mode = mode.map(|mode| to_unsigned("tmpfs mode", Some(mode))).transpose()?;
+            let mut tmpfs =
+                Tmpfs { size_bytes: to_unsigned("SizeBytes", size_bytes)?, mode, ..Default::default() };
+            for option in options.iter().flatten() {
+                apply_tmpfs_option(&mut tmpfs, &mut read_only, &option.join("="))?;
+            }
+            Kind::Tmpfs(tmpfs)
         }
         Some(other) => {
             return Err(Error::invalid(format!(
@@ -25,43 +64,40 @@ pub(super) fn mount(mount: docker::Mount) -> Result<v1::Mount> {
             )));
         }
     };
-    Ok(v1::Mount {
-        target: mount.target.unwrap_or_default(),
-        read_only: is_set(&mount.read_only),
-        volume_no_copy: is_set(&volume.no_copy),
-        volume_subpath: volume.subpath.unwrap_or_default(),
-        bind_create: is_set(&bind.create_mountpoint),
+    let mut mount = v1::Mount {
+        target: target.unwrap_or_default(),
+        read_only,
+        volume_no_copy: is_set(&no_copy),
+        volume_subpath: subpath.unwrap_or_default(),
+        bind_create: is_set(&create_mountpoint),
         kind: Some(kind),
-    })
+    };
+    if typ == Some(docker::MountType::VOLUME) {
+        super::apply_driver_options(&mut mount, &sorted_map(driver_options))?;
+    }
+    Ok(mount)
 }
 
-/// Returns a volume's mount kind. The options of Docker's `local` driver can make it an NFS or bind mount.
-fn volume_kind(name: String, driver: docker::MountVolumeOptionsDriverConfig) -> Result<Kind> {
-    reject_if_set(&[(
-        "a volume driver other than \"local\"",
-        !matches!(str_or_empty(&driver.name), "" | "local"),
-    )])?;
-    let options = sorted_map(driver.options);
-    let [kind, device, flags] =
-        ["type", "device", "o"].map(|key| options.get(key).map_or("", String::as_str));
-    let (server, flags): (Vec<_>, Vec<_>) = flags.split(',').partition(|flag| flag.starts_with("addr="));
-    match kind {
-        _ if options.is_empty() => Ok(Kind::VolumeName(name)),
-        "nfs" | "nfs4" => {
-            let server =
-                server.first().filter(|_| device.starts_with(':')).and_then(|it| it.strip_prefix("addr="));
-            let source = [server.unwrap_or_default(), device].concat();
-            Ok(Kind::Nfs(Nfs { source, options: flags.join(",") }))
-        }
-        "" | "none" if flags.contains(&"bind") => Ok(Kind::BindSource(device.to_owned())),
-        _ => Err(Error::invalid(format!(
-            "the driver options of volume {name} are not supported: only NFS and bind mounts are"
-        ))),
+pub(super) fn warn_mount(mount: &docker::Mount, warnings: &mut Warnings) {
+    let bind = mount.bind_options.clone().unwrap_or_default();
+    warn_propagation(str_or_empty(&bind.propagation), warnings);
+    warnings.ignored_if_set(&[
+        // A read-only mount is always read-only recursively.
+        ("bind-recursive=writable", is_set(&bind.read_only_non_recursive)),
+        ("volume-label", mount.volume_options.as_ref().is_some_and(|volume| is_set(&volume.labels))),
+    ]);
+    for option in mount.tmpfs_options.iter().flat_map(|tmpfs| &tmpfs.options).flatten() {
+        warn_tmpfs_option(&option.join("="), warnings);
     }
 }
 
+fn warn_propagation(propagation: &str, warnings: &mut Warnings) {
+    let propagates = propagation.ends_with("shared") || propagation.ends_with("slave");
+    warnings.ignored_if_set(&[(&format!("the mount propagation {propagation}"), propagates)]);
+}
+
 /// Parses a `--volume` value: `[SOURCE:]TARGET[:OPTIONS]`.
-pub(super) fn parse_volume_flag(text: &str) -> Result<v1::Mount> {
+pub(super) fn parse_volume_flag(text: &str, warnings: &mut Warnings) -> Result<v1::Mount> {
     let (source, rest) = text.split_once(':').unwrap_or(("", text));
     let (target, options) = rest.split_once(':').unwrap_or((rest, "rw"));
     let is_bind = source.starts_with('/');
@@ -71,8 +107,9 @@ pub(super) fn parse_volume_flag(text: &str) -> Result<v1::Mount> {
         match option {
             "ro" => mount.read_only = true,
             "nocopy" => mount.volume_no_copy = true,
-            "rw" | "z" | "Z" | "private" | "rprivate" | "slave" | "rslave" | "cached" | "delegated"
-            | "consistent" => {}
+            "slave" | "rslave" | "shared" | "rshared" => warn_propagation(option, warnings),
+            // These are defaults, SELinux labels, which containers do not have, and options of Docker Desktop.
+            "" | "rw" | "private" | "rprivate" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
             _ => {
                 return Err(Error::invalid(format!("option {option:?} of volume {text:?} is not supported")));
             }
@@ -81,25 +118,49 @@ pub(super) fn parse_volume_flag(text: &str) -> Result<v1::Mount> {
     Ok(mount)
 }
 
-pub(super) fn parse_tmpfs_flag(target: String, options: &str) -> Result<v1::Mount> {
+pub(super) fn parse_tmpfs_flag(target: String, options: &str, warnings: &mut Warnings) -> Result<v1::Mount> {
     let (mut tmpfs, mut read_only) = (Tmpfs::default(), false);
     for option in options.split(',') {
-        let invalid =
-            || Error::invalid(format!("option {option:?} of tmpfs {target} is invalid or not supported"));
-        match option.split_once('=').unwrap_or((option, "")) {
-            ("size", size) => tmpfs.size_bytes = parse_size(size).ok_or_else(invalid)?,
-            ("mode", mode) => tmpfs.mode = Some(u32::from_str_radix(mode, 8).map_err(|_| invalid())?),
-            ("ro", _) => read_only = true,
-            ("" | "rw" | "noexec" | "nosuid" | "nodev", _) => {}
-            _ => return Err(invalid()),
-        }
+        apply_tmpfs_option(&mut tmpfs, &mut read_only, option)?;
+        warn_tmpfs_option(option, warnings);
     }
     Ok(v1::Mount { target, read_only, kind: Some(Kind::Tmpfs(tmpfs)), ..Default::default() })
 }
 
-/// Parses a size in the kernel's format, e.g. `64m`.
-fn parse_size(size: &str) -> Option<u64> {
+fn apply_tmpfs_option(tmpfs: &mut Tmpfs, read_only: &mut bool, option: &str) -> Result<()> {
+    let invalid = || Error::invalid(format!("the tmpfs option {option:?} is invalid or not supported"));
+    match option.split_once('=').unwrap_or((option, "")) {
+        _ if is_ignored_tmpfs_option(option) => {}
+        ("size", size) => tmpfs.size_bytes = parse_size(size).ok_or_else(invalid)?,
+        ("mode", mode) => tmpfs.mode = Some(u32::from_str_radix(mode, 8).map_err(|_| invalid())?),
+        ("uid", uid) => tmpfs.uid = uid.parse().map_err(|_| invalid())?,
+        ("gid", gid) => tmpfs.gid = gid.parse().map_err(|_| invalid())?,
+        (name @ ("exec" | "noexec"), "") => tmpfs.exec = name == "exec",
+        (name @ ("ro" | "rw"), "") => *read_only = name == "ro",
+        // These are the defaults.
+        ("" | "defaults" | "nosuid" | "nodev" | "relatime" | "async" | "private" | "rprivate", "") => {}
+        _ => return Err(invalid()),
+    }
+    Ok(())
+}
+
+#[rustfmt::skip]
+fn is_ignored_tmpfs_option(option: &str) -> bool {
+    const IGNORED: [&str; 13] = [
+        "suid", "dev", "sync", "dirsync", "atime", "noatime", "diratime", "nodiratime", "norelatime", "strictatime",
+        "nr_inodes", "nr_blocks", "mpol",
+    ];
+    option.split('=').next().is_some_and(|name| IGNORED.contains(&name) || name == "size" && option.ends_with('%'))
+}
+
+fn warn_tmpfs_option(option: &str, warnings: &mut Warnings) {
+    warnings.ignored_if_set(&[(&format!("the tmpfs option {option}"), is_ignored_tmpfs_option(option))]);
+}
+
+/// Parses a size with a binary unit, e.g. `64m` or `10GB`.
+pub(super) fn parse_size(size: &str) -> Option<u64> {
     let (number, unit) = size.split_at(size.trim_end_matches(char::is_alphabetic).len());
-    let exponent = ["", "k", "m", "g"].iter().position(|known| known.eq_ignore_ascii_case(unit))?;
+    let unit = unit.trim_end_matches(['b', 'B']);
+    let exponent = ["", "k", "m", "g", "t"].iter().position(|known| known.eq_ignore_ascii_case(unit))?;
     number.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent))
 }

@@ -1,41 +1,80 @@
 //! Converts the options of `docker run` to a stopped service with one replica.
 
+mod host;
+mod links;
+mod networks;
+mod ports;
+mod request;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
 use bollard_stubs::models as docker;
 use swarm_proto::v1;
+use swarm_proto::v1::mount::Kind;
 
-use super::container_spec::{container_spec, log_driver};
-use super::mount::{parse_tmpfs_flag, parse_volume_flag};
-use super::service::{parse_protocol, set_networks};
-use super::{is_set, reject_if_set, sorted_map, str_or_empty, to_limit, to_unsigned};
-use crate::container::{LABEL_VALUE_AUTO_REMOVE, LABEL_VALUE_KEEP, STANDALONE_LABEL};
+pub use self::host::{cpu_limit, restart_policy};
+pub use self::links::parse_link;
+pub use self::networks::add_endpoint;
+pub use self::request::RunRequest;
+use super::container_spec::container_spec;
+use super::mount::{parse_tmpfs_flag, parse_volume_flag, warn_mount};
+use super::{Warnings, is_set, sorted_map, str_or_empty, to_unsigned};
+use crate::container::{Container, LABEL_VALUE_AUTO_REMOVE, LABEL_VALUE_KEEP, STANDALONE_LABEL};
 use crate::error::{Error, Result};
-use crate::to_docker::{Catalog, HOST_NETWORK};
+use crate::to_docker::Catalog;
+use crate::to_docker::container::run::{canonical_image_name, stored_form};
 
-/// Docker's delay before a container's first restart, and how long it must run for the backoff to reset.
-const RESTART_DELAY_MICROS: u64 = 100_000;
-const BACKOFF_RESET_MICROS: u64 = 10_000_000;
-const DEFAULT_CPU_PERIOD_MICROS: i64 = 100_000;
+/// The stop timeout that stands for Docker's -1, which means "no timeout".
+const LONGEST_STOP_SECONDS: i64 = 365 * 24 * 60 * 60;
+
+/// The objects that a request refers to.
+#[derive(Clone, Copy)]
+pub struct RunContext<'a> {
+    pub catalog: &'a Catalog,
+    /// The containers of [`RunRequest::referenced_containers`] that exist.
+    pub containers: &'a BTreeMap<String, Container>,
+    /// The defaults of the image. They matter only if [`RunRequest::needs_image`].
+    pub image: &'a docker::ImageConfig,
+}
+
+impl<'a> RunContext<'a> {
+    fn container(self, name: &str) -> Result<&'a Container> {
+        // Clients take status 404 to mean that the image is missing.
+        self.containers.get(name).ok_or_else(|| Error::invalid(format!("No such container: {name}")))
+    }
+}
 
 pub fn standalone_service(
-    name: String,
-    mut body: docker::ContainerCreateBody,
-    catalog: &Catalog,
+    name: &str,
+    request: &RunRequest,
+    context: RunContext<'_>,
+    warnings: &mut Warnings,
 ) -> Result<v1::ServiceSpec> {
-    let host = body.host_config.take().unwrap_or_default();
-    reject_unsupported(&host)?;
-    let mut container = container_spec(swarm_options(&body, &host), host_config_options(&host)?, catalog)?;
-    add_mounts(&mut container, &body, &host)?;
-    add_security_options(&mut container, &host)?;
-    add_networks(&mut container, &body, &host, catalog)?;
+    let (body, host) = (&request.body, &request.host);
+    let has_volumes = is_set(&body.volumes) || host.binds.iter().flatten().any(|bind| !bind.starts_with('/'));
+    host::check(host, has_volumes, warnings)?;
+    warnings.ignored_if_set(&[("--kernel-memory", request.limits_kernel_memory())]);
+    let options = swarm_options(body, host, context.image, warnings);
+    let mut container = container_spec(options, host::container_options(host, warnings)?, context.catalog)?;
+    // Without a check in the spec, nodes skip the image's check for a container that is never restarted.
+    container.health.get_or_insert_default();
+    host::add_security_options(&mut container, host, warnings)?;
+    set_names(&mut container, body, warnings);
+    let constraints = add_mounts(&mut container, request, context, warnings)?;
+    let bridge_label = networks::add_networks(&mut container, request, context, warnings)?;
+    links::add_links(name, &mut container, host, context, warnings)?;
+    let (ports, exposed_ports) = ports::convert(request, &container, context.image, warnings)?;
     let removal = if is_set(&host.auto_remove) { LABEL_VALUE_AUTO_REMOVE } else { LABEL_VALUE_KEEP };
-    let period = host.cpu_period.filter(|period| *period > 0).unwrap_or(DEFAULT_CPU_PERIOD_MICROS);
-    let quota =
-        host.cpu_quota.filter(|quota| *quota > 0).map(|quota| quota.saturating_mul(1_000_000_000) / period);
     Ok(v1::ServiceSpec {
-        name,
-        labels: [(STANDALONE_LABEL.to_owned(), removal.to_owned())].into(),
+        name: name.to_owned(),
+        labels: bridge_label.into_iter().chain([(STANDALONE_LABEL.to_owned(), removal.to_owned())]).collect(),
         stopped: true,
-        ports: convert_port_bindings(&host)?,
+        ports,
+        exposed_ports,
+        // The container's files are on one node.
+        on_node_loss: v1::OnNodeLoss::Wait.into(),
         // `docker start` is a service update here. Never roll it back, because that would run the container again.
         update: Some(v1::UpdatePolicy {
             failure_action: v1::update_policy::FailureAction::Continue.into(),
@@ -45,74 +84,55 @@ pub fn standalone_service(
         }),
         task: Some(v1::TaskSpec {
             container: Some(container),
-            limits: Some(v1::Limits {
-                cpu_nanos: to_unsigned("NanoCpus", quota.or(host.nano_cpus))?,
-                memory_bytes: to_unsigned("Memory", host.memory)?,
-                pids: to_unsigned("PidsLimit", host.pids_limit.max(Some(0)))?,
-                disk_bytes: 0,
-            }),
+            limits: Some(host::limits(host)?),
             reservations: Some(v1::Resources {
                 cpu_nanos: 0,
                 memory_bytes: to_unsigned("MemoryReservation", host.memory_reservation)?,
             }),
-            restart: Some(restart_policy(&host)?),
+            restart: Some(restart_policy(host)?),
+            placement: Some(v1::Placement { constraints, ..Default::default() }),
             ..Default::default()
         }),
         ..Default::default()
     })
 }
 
-fn reject_unsupported(host: &docker::HostConfig) -> Result<()> {
-    let throttles = [
-        &host.blkio_device_read_bps,
-        &host.blkio_device_write_bps,
-        &host.blkio_device_read_iops,
-        &host.blkio_device_write_iops,
-    ];
-    reject_if_set(&[
-        ("--link", is_set(&host.links)),
-        ("--volumes-from", is_set(&host.volumes_from)),
-        ("--volume-driver", !matches!(str_or_empty(&host.volume_driver), "" | "local")),
-        ("--publish-all", is_set(&host.publish_all_ports)),
-        ("--cgroup-parent", is_set(&host.cgroup_parent)),
-        ("--cgroupns host", str_or_empty(&host.cgroupns_mode) == HOST_NETWORK),
-        ("--ipc", !matches!(str_or_empty(&host.ipc_mode), "" | "private" | "shareable")),
-        ("--pid container", !matches!(str_or_empty(&host.pid_mode), "" | HOST_NETWORK)),
-        ("--uts", is_set(&host.uts_mode)),
-        ("--runtime", !matches!(str_or_empty(&host.runtime), "" | "runc")),
-        ("--storage-opt", is_set(&host.storage_opt)),
-        ("--device-cgroup-rule", is_set(&host.device_cgroup_rules)),
-        ("--oom-kill-disable", is_set(&host.oom_kill_disable)),
-        ("real-time CPU scheduling", is_set(&host.cpu_realtime_runtime)),
-        ("a per-device I/O limit", throttles.into_iter().any(is_set) || is_set(&host.blkio_weight_device)),
-    ])
-}
-
 /// Collects the `docker run` options that Swarm services also have.
+#[rustfmt::skip]
 fn swarm_options(
     body: &docker::ContainerCreateBody,
     host: &docker::HostConfig,
+    image_defaults: &docker::ImageConfig,
+    warnings: &mut Warnings,
 ) -> docker::TaskSpecContainerSpec {
-    let (body, host) = (body.clone(), host.clone());
-    let hosts_line = |entry: &String| {
-        entry
-            .split_once([':', '='])
-            .map_or_else(|| entry.clone(), |(name, address)| format!("{address} {name}"))
+    let docker::ContainerCreateBody {
+        image, labels, entrypoint, cmd, hostname, env, working_dir, user, tty, open_stdin, stop_signal, stop_timeout,
+        healthcheck, on_build, shell,
+        // `standalone_service` converts these fields in its other steps.
+        domainname: _, exposed_ports: _, volumes: _, network_disabled: _, host_config: _, networking_config: _,
+        // These fields describe how the client attaches, which its attach request repeats.
+        attach_stdin: _, attach_stdout: _, attach_stderr: _, stdin_once: _,
+        // Only Windows escapes arguments.
+        args_escaped: _,
+    } = body.clone();
+    warnings.ignored_if_set(&[("OnBuild", is_set(&on_build)), ("Shell", is_set(&shell))]);
+    let (command, args) = match entrypoint {
+        // An empty list removes the image's entrypoint and keeps its command.
+        Some(none) if none.is_empty() => {
+            (Some(vec![String::new()]), cmd.filter(|it| !it.is_empty()).or_else(|| image_defaults.cmd.clone()))
+        }
+        entrypoint => (entrypoint, cmd),
     };
+    let host = host.clone();
+    let hosts_line = |entry: &String| match entry.split_once([':', '=']) {
+        Some((name, address)) => format!("{} {name}", address.trim_matches(['[', ']'])),
+        None => entry.clone(),
+    };
+    let stop_seconds = stop_timeout.map(|seconds| if seconds < 0 { LONGEST_STOP_SECONDS } else { seconds });
     docker::TaskSpecContainerSpec {
-        image: body.image,
-        labels: body.labels,
-        command: body.entrypoint,
-        args: body.cmd,
-        hostname: body.hostname,
-        env: body.env,
-        dir: body.working_dir,
-        user: body.user,
-        tty: body.tty,
-        open_stdin: body.open_stdin,
-        stop_signal: body.stop_signal,
-        stop_grace_period: body.stop_timeout.map(|seconds| seconds.saturating_mul(1_000_000_000)),
-        healthcheck: body.healthcheck,
+        image, labels, command, args, hostname, env, user, tty, open_stdin, stop_signal, healthcheck,
+        dir: working_dir,
+        stop_grace_period: stop_seconds.map(|seconds| seconds.saturating_mul(1_000_000_000)),
         groups: host.group_add,
         read_only: host.readonly_rootfs,
         mounts: host.mounts,
@@ -132,161 +152,106 @@ fn swarm_options(
     }
 }
 
-fn host_config_options(host: &docker::HostConfig) -> Result<v1::ContainerSpec> {
-    let device = |device: &docker::DeviceMapping| v1::Device {
-        path_on_host: str_or_empty(&device.path_on_host).to_owned(),
-        path_in_container: str_or_empty(&device.path_in_container).to_owned(),
-        permissions: str_or_empty(&device.cgroup_permissions).to_owned(),
-    };
-    let mut container = v1::ContainerSpec {
-        privileged: is_set(&host.privileged),
-        devices: host.devices.iter().flatten().map(device).collect(),
-        host_pid: str_or_empty(&host.pid_mode) == HOST_NETWORK,
-        shm_bytes: to_unsigned("ShmSize", host.shm_size)?,
-        cpu_shares: to_unsigned("CpuShares", host.cpu_shares)?,
-        cpuset_cpus: str_or_empty(&host.cpuset_cpus).to_owned(),
-        cpuset_mems: str_or_empty(&host.cpuset_mems).to_owned(),
-        memory_swap_bytes: to_limit("MemorySwap", host.memory_swap)?,
-        blkio_weight: host.blkio_weight.unwrap_or(0).into(),
-        log_driver: host.log_config.clone().and_then(|log| log_driver(log.typ, log.config)),
-        keep_unhealthy: true,
-        ..Default::default()
-    };
-    for request in host.device_requests.iter().flatten() {
-        if str_or_empty(&request.driver) == "cdi" {
-            container.named_devices.extend(request.device_ids.iter().flatten().cloned());
-        } else {
-            reject_if_set(&[("--gpus with device IDs", is_set(&request.device_ids))])?;
-            container.generic_resources.insert("gpu".to_owned(), to_limit("--gpus", request.count)?);
-        }
+fn set_names(container: &mut v1::ContainerSpec, body: &docker::ContainerCreateBody, warnings: &mut Warnings) {
+    if container.host_uts {
+        container.hostname.clear();
+        warnings.ignored_if_set(&[
+            ("--hostname with --uts host", is_set(&body.hostname)),
+            ("--domainname with --uts host", is_set(&body.domainname)),
+        ]);
+    } else {
+        str_or_empty(&body.domainname).clone_into(&mut container.domain_name);
     }
-    Ok(container)
 }
 
+/// Adds the mounts of `--volume`, `--tmpfs` and `--volumes-from`. Returns the placement constraints that they need.
 fn add_mounts(
     container: &mut v1::ContainerSpec,
-    body: &docker::ContainerCreateBody,
-    host: &docker::HostConfig,
-) -> Result<()> {
+    RunRequest { body, host, .. }: &RunRequest,
+    context: RunContext<'_>,
+    warnings: &mut Warnings,
+) -> Result<Vec<String>> {
+    host.mounts.iter().flatten().for_each(|mount| warn_mount(mount, warnings));
     for bind in host.binds.iter().flatten() {
-        container.mounts.push(parse_volume_flag(bind)?);
+        container.mounts.push(parse_volume_flag(bind, warnings)?);
     }
     for (target, options) in sorted_map(host.tmpfs.clone()) {
-        container.mounts.push(parse_tmpfs_flag(target, &options)?);
+        container.mounts.push(parse_tmpfs_flag(target, &options, warnings)?);
+    }
+    let (mut fallbacks, mut constraints) = (Vec::new(), BTreeSet::new());
+    // As in Docker, a later container's mount replaces an earlier container's.
+    for entry in host.volumes_from.iter().flatten().rev() {
+        let (name, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
+        let source = context.container(name)?;
+        let mounts = shared_mounts(source, mode)?;
+        // A host path has the same files only on the same node.
+        if mounts.iter().any(|mount| matches!(mount.kind, Some(Kind::BindSource(_)))) {
+            let node = source.task.iter().map(|task| &task.node_id).find(|id| !id.is_empty());
+            constraints.extend(node.map(|id| format!("node.id=={id}")));
+        }
+        fallbacks.extend(mounts);
+    }
+    for target in body.volumes.iter().flatten().collect::<BTreeSet<_>>() {
+        fallbacks.push(parse_volume_flag(target, warnings)?);
     }
     // Some clients also list their bind targets in `Volumes`, so skip the targets that are already mounted.
-    let mounted: std::collections::BTreeSet<String> =
-        container.mounts.iter().map(|it| it.target.clone()).collect();
-    for target in body.volumes.iter().flatten().filter(|target| !mounted.contains(*target)) {
-        container.mounts.push(parse_volume_flag(target)?);
-    }
-    Ok(())
+    let target = |mount: &v1::Mount| mount.target.trim_end_matches('/').to_owned();
+    let mut mounted: BTreeSet<String> = container.mounts.iter().map(target).collect();
+    container.mounts.extend(fallbacks.into_iter().filter(|mount| mounted.insert(target(mount))));
+    Ok(constraints.into_iter().collect())
 }
 
-fn add_security_options(container: &mut v1::ContainerSpec, host: &docker::HostConfig) -> Result<()> {
-    for option in host.security_opt.iter().flatten() {
-        match option.split_once([':', '=']).unwrap_or((option, "true")) {
-            ("no-new-privileges", "true") => container.no_new_privileges = true,
-            ("no-new-privileges", "false") => container.new_privileges = true,
-            ("seccomp", "unconfined") => container.seccomp_unconfined = true,
-            // Containers have no SELinux labels.
-            ("label", "disable") => {}
-            (name, _) => reject_if_set(&[(&format!("this value of --security-opt {name}"), true)])?,
-        }
+/// Returns the mounts that `--volumes-from` takes from `source`. A read-only mount stays read-only.
+fn shared_mounts(source: &Container, mode: &str) -> Result<Vec<v1::Mount>> {
+    if !mode.split(',').all(|option| ["ro", "rw", "z", "Z"].contains(&option)) {
+        return Err(Error::invalid(format!("invalid mode {mode:?} of --volumes-from: must be ro or rw")));
     }
-    Ok(())
-}
-
-fn add_networks(
-    container: &mut v1::ContainerSpec,
-    body: &docker::ContainerCreateBody,
-    host: &docker::HostConfig,
-    catalog: &Catalog,
-) -> Result<()> {
-    let mode = str_or_empty(&host.network_mode);
-    if let Some(service) = mode.strip_prefix("container:") {
-        service.clone_into(&mut container.network_of);
-        return Ok(());
-    }
-    let name_of =
-        |target: &str| catalog.find_network(target).map_or(target, |network| &network.name).to_owned();
-    let mut endpoints =
-        std::collections::BTreeMap::from([(name_of(mode), docker::EndpointSettings::default())]);
-    let requested = body.networking_config.clone().and_then(|config| config.endpoints_config);
-    endpoints.extend(requested.into_iter().flatten().map(|(target, endpoint)| (name_of(&target), endpoint)));
-    let mut attachments = Vec::new();
-    for (network, endpoint) in endpoints {
-        reject_if_set(&[
-            ("--mac-address", is_set(&endpoint.mac_address)),
-            ("--link", is_set(&endpoint.links)),
-        ])?;
-        let addresses = endpoint.ipam_config.unwrap_or_default();
-        if is_set(&addresses.ipv4_address) || is_set(&addresses.ipv6_address) {
-            let (ipv4, ipv6) =
-                (addresses.ipv4_address.unwrap_or_default(), addresses.ipv6_address.unwrap_or_default());
-            container.chosen_addresses.push(v1::ChosenAddress { network: network.clone(), ipv4, ipv6 });
-        }
-        attachments.push(docker::NetworkAttachmentConfig {
-            target: Some(network),
-            aliases: endpoint.aliases,
-            driver_opts: endpoint.driver_opts,
-        });
-    }
-    container.primary_network = name_of(mode);
-    set_networks(container, attachments, catalog)?;
-    container.no_network |= is_set(&body.network_disabled);
-    Ok(())
-}
-
-fn convert_port_bindings(host: &docker::HostConfig) -> Result<Vec<v1::PortSpec>> {
-    let number =
-        |text: &str| text.parse::<u32>().map_err(|_| Error::invalid(format!("invalid port number {text:?}")));
-    let mut ports = Vec::new();
-    for (name, bindings) in host.port_bindings.iter().flatten() {
-        let (target, kind) = name.split_once('/').unwrap_or((name, ""));
-        for binding in bindings.iter().flatten() {
-            let mut port = v1::PortSpec {
-                protocol: parse_protocol(kind)?,
-                target: number(target)?,
-                ..Default::default()
-            };
-            port.host_ips.extend(
-                binding.host_ip.clone().filter(|address| !["", "0.0.0.0"].contains(&address.as_str())),
-            );
-            match str_or_empty(&binding.host_port).split_once('-') {
-                Some((first, last)) => {
-                    port.published_range =
-                        Some(v1::port_spec::Range { first: number(first)?, last: number(last)? })
-                }
-                None if is_set(&binding.host_port) => {
-                    port.published = number(str_or_empty(&binding.host_port))?
-                }
-                None => {}
-            }
-            ports.push(port);
-        }
-    }
-    Ok(ports)
-}
-
-fn restart_policy(host: &docker::HostConfig) -> Result<v1::RestartPolicy> {
-    use docker::RestartPolicyNameEnum as Docker;
-    use v1::restart_policy::Condition;
-    let policy = host.restart_policy.clone().unwrap_or_default();
-    let condition = match policy.name {
-        None | Some(Docker::EMPTY | Docker::NO) => Condition::None,
-        Some(_) if is_set(&host.auto_remove) => {
-            return Err(Error::invalid("--rm cannot be used with a restart policy"));
-        }
-        Some(Docker::ALWAYS | Docker::UNLESS_STOPPED) => Condition::Any,
-        Some(Docker::ON_FAILURE) => Condition::OnFailure,
+    let read_only = mode.split(',').any(|option| option == "ro");
+    let share = |mount: &v1::Mount| match &mount.kind {
+        Some(Kind::Tmpfs(_)) | None => None,
+        Some(Kind::VolumeName(name)) if name.is_empty() => Some(Err(Error::invalid(format!(
+            "cannot share the anonymous volume at {} of container {}: it is deleted with that container; use a \
+             named volume",
+            mount.target,
+            source.name()
+        )))),
+        Some(_) => Some(Ok(v1::Mount { read_only: mount.read_only || read_only, ..mount.clone() })),
     };
-    Ok(v1::RestartPolicy {
-        condition: condition.into(),
-        max_attempts: to_unsigned("MaximumRetryCount", policy.maximum_retry_count)?,
-        delay_micros: Some(RESTART_DELAY_MICROS),
-        backoff_reset_micros: BACKOFF_RESET_MICROS,
-        window_micros: 0,
-        in_place: true,
-    })
+    source.container_spec().mounts.iter().filter_map(share).collect()
+}
+
+/// Whether a container created from `request` would run nothing and reach nothing that `stored` does not.
+///
+/// Any deployer can store a record of spellings through gRPC. Without this check, a forged record could add e.g.
+/// `Privileged`, which a tool with the admin role would apply when it recreates the container.
+#[rustfmt::skip]
+pub fn is_covered_by(request: &RunRequest, stored: &v1::ServiceSpec, context: RunContext<'_>) -> bool {
+    let mut request = request.clone();
+    // Links and endpoints may name objects that were removed since.
+    (request.host.links, request.body.networking_config) = (None, None);
+    let Ok(shown) = standalone_service(&stored.name, &request, context, &mut Warnings::default()) else { return false };
+    let shown = stored_form(shown);
+    let container = |spec: &v1::ServiceSpec| spec.task.clone().and_then(|it| it.container).unwrap_or_default();
+    let (a, b) = (container(&shown), container(stored));
+    let effects = |it: v1::ContainerSpec| (
+        (it.image.map(|image| canonical_image_name(&image.name)), it.entrypoint, it.args, it.user, it.groups, it.workdir),
+        (it.health, it.hosts, it.dns, it.sysctls, it.ulimits, it.oom_score_adj, it.log_driver, it.network_of),
+        (it.privileged, it.cap_add, it.cap_drop, it.devices, it.named_devices, it.device_cgroup_rules, it.read_only),
+        (it.host_network, it.host_pid, it.host_uts, it.host_ipc, it.seccomp_unconfined, it.no_new_privileges),
+    );
+    let is_mounted = |mount: &v1::Mount| {
+        let is_same = |it: &v1::Mount| (&it.kind, &it.target, it.read_only) == (&mount.kind, &mount.target, mount.read_only);
+        // An anonymous volume gets a name, and the options of a volume can make it a bind or NFS mount.
+        let is_resolved = |it: &v1::Mount| match (&mount.kind, &it.kind) {
+            (Some(Kind::VolumeName(name)), Some(Kind::VolumeName(_))) => name.is_empty(),
+            (shown, _) => matches!(shown, Some(Kind::VolumeName(_))),
+        };
+        b.mounts.iter().any(|it| is_same(it) || it.target == mount.target && is_resolved(it))
+    };
+    let ports: BTreeSet<_> = stored.ports.iter().map(|it| (it.target, it.published, &it.host_ips)).collect();
+    let variables: BTreeSet<_> = b.env.iter().collect();
+    a.mounts.iter().all(is_mounted)
+        && a.env.iter().all(|variable| variables.contains(variable))
+        && shown.ports.iter().all(|it| ports.contains(&(it.target, it.published, &it.host_ips)))
+        && effects(a.clone()) == effects(b.clone())
 }

@@ -29,7 +29,7 @@ fn mounts() -> Vec<v1::Mount> {
         v1::Mount { bind_create: true, ..mount("/b", Kind::BindSource("/srv".into())) },
         mount("/a", Kind::VolumeName(String::new())),
         mount("/n", Kind::Nfs(Nfs { source: "10.0.0.1:/x".into(), options: "vers=4.2,hard".into() })),
-        mount("/t", Kind::Tmpfs(Tmpfs { size_bytes: 4096, mode: Some(0o700) })),
+        mount("/t", Kind::Tmpfs(Tmpfs { size_bytes: 4096, mode: Some(0o700), exec: true, uid: 1, gid: 2 })),
     ]
 }
 
@@ -77,6 +77,8 @@ fn container() -> v1::ContainerSpec {
         chosen_addresses: vec![v1::ChosenAddress { network: "back".into(), ipv4: "10.0.0.5".into(), ipv6: String::new() }],
         network_of: "other".into(), no_network: false, docker_api: v1::DockerApiAccess::Admin.into(),
         docker_api_node_scope: true, literal_text: true,
+        domain_name: "d".into(), mac_address: "02:00:00:00:00:01".into(), cpu_period: 1_000, memory_swappiness: Some(0),
+        host_uts: true, host_ipc: true, device_cgroup_rules: texts(&["c 1:2 r"]), links: map(),
         log_driver: Some(v1::LogDriver { name: "syslog".into(), options: map() }),
     }
 }
@@ -90,6 +92,7 @@ fn spec() -> v1::ServiceSpec {
         name: "web".into(), labels: [("a".to_owned(), "b".to_owned())].into(), update: policy, rollback: policy,
         mode: Some(v1::ServiceMode { mode: Some(v1::service_mode::Mode::ReplicatedJob(job)) }),
         ports: vec![v1::PortSpec { protocol: 1, mode: 1, target: 80, published: 0, traffic: 2, proxy_protocol: true, host_ips: texts(&["127.0.0.1"]), published_range }],
+        exposed_ports: texts(&["81/tcp"]),
         on_node_loss: 3, follow_tag: true, endpoint_mode: 1, session_affinity: 1, stopped: true,
         depends_on: vec![v1::Dependency::default()], schedule: Some(v1::Schedule::default()),
         routes: vec![v1::Route { host: "a.test".into(), port: 80, ..Default::default() }],

@@ -5,24 +5,42 @@ use std::time::Duration;
 
 use bollard_stubs::models as docker;
 use futures_util::future::join_all;
+use serde_json::{Value, json};
 use swarm_proto::v1;
 
+use super::archive::layer_bytes;
+use super::create::referenced_containers;
 use crate::call::ApiCall;
 use crate::cluster::Cluster;
 use crate::container::{Container, ContainerState};
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::from_docker::{sorted_map, str_or_empty};
+use crate::from_docker::{RunContext, RunRequest, is_covered_by, sorted_map, str_or_empty};
 use crate::image_defaults;
 use crate::response::{JSON_CONTENT_TYPE, json, stream};
-use crate::to_docker::{self, BRIDGE_NETWORK, familiar_name};
+use crate::to_docker::container::run::{self, canonical_image_name};
+use crate::to_docker::{self, Catalog, to_signed};
 use crate::watch::{ContainerChange, Watch};
 
 /// How long a node may take to send its health log. Traefik inspects every container, so a hung node must not delay it.
 const HEALTH_LOG_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_SIZES: usize = 16;
 const FILTERS: &[&str] = &[
-    "id", "name", "label", "status", "health", "exited", "ancestor", "network", "volume", "publish",
-    "expose", "is-task", "before", "since",
+    "id",
+    "name",
+    "label",
+    "status",
+    "health",
+    "exited",
+    "ancestor",
+    "network",
+    "volume",
+    "publish",
+    "expose",
+    "is-task",
+    "before",
+    "since",
+    "isolation",
 ];
 
 pub async fn list(call: ApiCall) -> Result {
@@ -32,6 +50,9 @@ pub async fn list(call: ApiCall) -> Result {
         &["created", "running", "paused", "restarting", "removing", "exited", "dead"],
     )?;
     filters.check_values("health", &["none", "starting", "healthy", "unhealthy"])?;
+    if let Some(bad) = filters.values("exited").iter().find(|code| code.parse::<i32>().is_err()) {
+        return Err(Error::invalid(format!("invalid filter 'exited={bad}': must be a number")));
+    }
     let (name, is_task) = (filters.regex_filter("name")?, filters.flag("is-task")?);
     let limit = call
         .query_number::<i64>("limit")?
@@ -45,7 +66,7 @@ pub async fn list(call: ApiCall) -> Result {
     let (mut containers, networks) =
         tokio::try_join!(Container::list(cluster, wanted), cluster.list_networks())?;
     for (key, order) in [("before", std::cmp::Ordering::Less), ("since", std::cmp::Ordering::Greater)] {
-        for other in filters.values(key) {
+        for other in filters.values(key).iter().map(String::as_str).chain(call.query_text(key)) {
             let created_at = Container::find(cluster, other).await?.created_at();
             containers.retain(|container| container.created_at().cmp(&created_at) == order);
         }
@@ -60,15 +81,38 @@ pub async fn list(call: ApiCall) -> Result {
             && filters.matches_any("exited", |code| {
                 it.state() == ContainerState::Exited && code.parse() == Ok(it.exit_code())
             })
+            && filters.matches_exact("isolation", "default")
             && is_task != Some(it.is_standalone())
     });
     let images =
         join_all(containers.iter().map(|container| image_defaults::for_container(cluster, container))).await;
-    let catalog = to_docker::Catalog::new(networks, []);
+    let catalog = Catalog::new(networks, []);
     let summaries =
         containers.iter().zip(images).map(|(it, image)| to_docker::container::summary(it, &image, &catalog));
-    let matching = summaries.filter(|summary| matches_filters(&filters, summary));
-    json(matching.take(limit.unwrap_or(usize::MAX)).collect::<Vec<_>>())
+    let matching = containers.iter().zip(summaries).filter(|(_, summary)| matches_filters(&filters, summary));
+    let mut listed = Vec::new();
+    for batch in
+        matching.take(limit.unwrap_or(usize::MAX)).collect::<Vec<_>>().chunks_mut(MAX_CONCURRENT_SIZES)
+    {
+        let sizes = join_all(batch.iter().map(|(container, _)| measure(&call, container))).await;
+        for ((_, summary), size) in batch.iter_mut().zip(sizes) {
+            (summary.size_rw, summary.size_root_fs) = size.unzip();
+            listed.push(std::mem::take(summary));
+        }
+    }
+    json(listed)
+}
+
+/// If the caller requested sizes, returns the bytes that the container has written, without and with its image.
+async fn measure(call: &ApiCall, container: &Container) -> Option<(i64, i64)> {
+    if !call.query_flag("size") {
+        return None;
+    }
+    let (written, images) =
+        tokio::join!(layer_bytes(call.cluster(), container), call.cluster().list_images());
+    let digest = container.container_spec().image.as_ref().map(|image| &image.digest);
+    let image = images.iter().flatten().find(|image| Some(&image.digest) == digest);
+    Some((to_signed(written), to_signed(written.saturating_add(image.map_or(0, |image| image.total_bytes)))))
 }
 
 fn matches_filters(filters: &Filters, summary: &docker::ContainerSummary) -> bool {
@@ -90,7 +134,7 @@ fn matches_filters(filters: &Filters, summary: &docker::ContainerSummary) -> boo
     let image = str_or_empty(&summary.image);
     (!filters.has("label") || filters.matches_labels("label", &sorted_map(summary.labels.clone())))
         && filters.matches_any("ancestor", |name| {
-            [image, image.trim_end_matches(":latest")].contains(&familiar_name(name))
+            canonical_image_name(image) == canonical_image_name(name)
                 || str_or_empty(&summary.image_id)
                     .starts_with(&format!("sha256:{}", name.trim_start_matches("sha256:")))
         })
@@ -114,17 +158,41 @@ pub async fn inspect(call: ApiCall) -> Result {
         tokio::try_join!(Container::find(cluster, &call.id), cluster.list_networks())?;
     let (image, health) =
         tokio::join!(image_defaults::for_container(cluster, &container), fetch_health(cluster, &container));
-    let mut image = Arc::unwrap_or_clone(image);
-    image.env.iter_mut().for_each(|env| cluster.redact_env(env));
-    let catalog = to_docker::Catalog::new(networks, []);
-    let mut details = serde_json::json!(to_docker::container::inspect(&container, &image, &catalog, health));
-    // API 1.52 removed this field, so Docker's types lack it.
-    let address = details["NetworkSettings"]["Networks"][BRIDGE_NETWORK]["IPAddress"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned();
-    details["NetworkSettings"]["IPAddress"] = serde_json::Value::String(address);
-    json(details)
+    let catalog = Catalog::new(networks, []);
+    let request = create_request(cluster, &container, &image, &catalog).await;
+    let mut details = to_docker::container::inspect(&container, request, &image, &catalog, health);
+    if let Some((written, total)) = measure(&call, &container).await {
+        details["SizeRw"] = json!(written);
+        details["SizeRootFs"] = json!(total);
+    }
+    if cluster.is_restricted {
+        let mut env: Vec<String> =
+            serde_json::from_value(details["Config"]["Env"].take()).unwrap_or_default();
+        cluster.redact_env(&mut env);
+        details["Config"]["Env"] = json!(env);
+        details["HostConfig"]["LogConfig"]["Config"] = json!({});
+    }
+    json(super::tasks::with_task_fields(cluster, &container, details).await?)
+}
+
+/// Returns the request that would create the container again, as its client spelled it if the spec confirms that.
+async fn create_request(
+    cluster: &Cluster,
+    container: &Container,
+    image: &docker::ImageConfig,
+    catalog: &Catalog,
+) -> Value {
+    let spec = to_docker::container::own_spec(container);
+    if !spec.docker_as_sent.is_empty() {
+        let sent = run::read_back(&spec);
+        if let Ok(request) = RunRequest::parse(&sent, catalog)
+            && let Ok(containers) = referenced_containers(cluster, &request).await
+            && is_covered_by(&request, &spec, RunContext { catalog, containers: &containers, image })
+        {
+            return sent;
+        }
+    }
+    run::canonical(&spec)
 }
 
 async fn fetch_health(cluster: &Cluster, container: &Container) -> Option<docker::Health> {

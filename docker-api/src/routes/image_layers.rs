@@ -51,8 +51,8 @@ pub async fn commit(call: ApiCall) -> Result {
     let (cluster, requested) = (call.cluster(), read_config(&call).await?);
     let container = Container::find(cluster, call.required_query("container")?).await?;
     let defaults = image_defaults::for_container(cluster, &container).await;
-    let details =
-        json!(to_docker::container::inspect(&container, &defaults, &Catalog::new(Vec::new(), []), None));
+    let request = to_docker::container::run::canonical(&to_docker::container::own_spec(&container));
+    let details = to_docker::container::inspect(&container, request, &defaults, &Catalog::default(), None);
     let own = serde_json::from_value(details["Config"].clone())
         .map_err(|error| Error::failed(format!("cannot read the container's configuration: {error}")))?;
     let image = v1::NewImage {

@@ -1,19 +1,41 @@
 //! Containers, as `docker ps` and `docker inspect` show them. `image` supplies the defaults of the spec.
 
-use std::collections::HashMap;
+pub mod run;
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::Ipv4Addr;
 
 use bollard_stubs::models as docker;
+use serde_json::{Value, json};
+use swarm_model::embed_in_ipv6;
 use swarm_proto::v1;
 
-use super::container_spec::ulimit;
-use super::service::protocol_name;
+use self::run::{GATEWAY_MAC, fill_defaults};
 use super::{
-    BRIDGE_NETWORK, Catalog, HOST_NETWORK, NONE_NETWORK, familiar_name, format_time, health_check, mount,
-    non_default, non_empty, now_micros, to_hash_map, to_seconds, to_signed,
+    BRIDGE_NETWORK, Catalog, familiar_name, format_time, mount, non_default, now_micros, to_seconds,
 };
 use crate::container::{Container, ContainerState};
+use crate::from_docker::{parse_link, str_or_empty};
 
 pub const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+
+/// Returns the container's own spec. A task may run an older revision of its service, and has no record of spellings.
+pub fn own_spec(container: &Container) -> v1::ServiceSpec {
+    let service = container.service.spec.as_ref();
+    if container.is_standalone() {
+        return service.cloned().unwrap_or_default();
+    }
+    let mut task = v1::TaskSpec::clone(&container.spec);
+    if let Some(primary) = container.task.as_ref().and_then(|task| non_default(&task.network_of)) {
+        task.container.get_or_insert_default().network_of = primary;
+    }
+    v1::ServiceSpec {
+        task: Some(task),
+        ports: container.service.ports.clone(),
+        exposed_ports: service.map(|spec| spec.exposed_ports.clone()).unwrap_or_default(),
+        ..Default::default()
+    }
+}
 
 pub fn summary(
     container: &Container,
@@ -21,8 +43,10 @@ pub fn summary(
     catalog: &Catalog,
 ) -> docker::ContainerSummary {
     let (entrypoint, args) = effective_command(container.container_spec(), image);
+    let spec = own_spec(container);
+    let request = run::read_back(&spec);
     let mut summaries = Vec::new();
-    for (name, bindings) in port_map(container, image).into_iter().filter(|_| container.state().is_up()) {
+    for (name, bindings) in open_ports(container, &spec, image) {
         let (number, protocol) = name.split_once('/').unwrap_or((&name, "tcp"));
         let bindings = bindings.unwrap_or_else(|| vec![docker::PortBinding::default()]);
         summaries.extend(bindings.into_iter().map(|binding| docker::PortSummary {
@@ -32,10 +56,11 @@ pub fn summary(
             typ: protocol.parse().ok(),
         }));
     }
+    summaries.sort_by_key(|port| (port.private_port, port.public_port));
     docker::ContainerSummary {
         id: Some(container.id().to_owned()),
         names: Some(vec![format!("/{}", container.name())]),
-        image: Some(image_name(container).to_owned()),
+        image: Some(requested_image(container, &request).to_owned()),
         image_id: container.container_spec().image.as_ref().map(|image| image.digest.clone()),
         command: Some([entrypoint, args].concat().join(" ")),
         created: Some(to_seconds(container.created_at())),
@@ -44,65 +69,91 @@ pub fn summary(
         state: container.state().name().parse().ok(),
         status: Some(status_text(container)),
         host_config: Some(docker::ContainerSummaryHostConfig {
-            network_mode: Some(network_mode(container)),
+            network_mode: request["HostConfig"]["NetworkMode"].as_str().map(str::to_owned),
             annotations: None,
         }),
         network_settings: Some(docker::ContainerSummaryNetworkSettings {
-            networks: Some(endpoint_settings(container, catalog)),
+            networks: Some(endpoint_settings(container, &spec, &request, catalog)),
         }),
-        mounts: Some(mount_points(container)),
+        mounts: Some(mount_points(container, &request)),
         ..Default::default()
     }
 }
 
+/// Returns the result of `docker inspect`. `request` is the request that would create the container again.
 pub fn inspect(
     container: &Container,
+    mut request: Value,
     image: &docker::ImageConfig,
     catalog: &Catalog,
     health: Option<docker::Health>,
-) -> docker::ContainerInspectResponse {
+) -> Value {
+    let spec = own_spec(container);
     let (entrypoint, args) = effective_command(container.container_spec(), image);
     let mut words = entrypoint.iter().chain(args).cloned();
-    let (state, status) = (container.state(), container.status());
-    let or_never = |at: Option<u64>| Some(at.and_then(format_time).unwrap_or_else(|| ZERO_TIME.to_owned()));
-    docker::ContainerInspectResponse {
+    let mut details = json!(docker::ContainerInspectResponse {
         id: Some(container.id().to_owned()),
         name: Some(format!("/{}", container.name())),
         created: format_time(container.created_at()),
         path: Some(words.next().unwrap_or_default()),
         args: Some(words.collect()),
-        state: Some(docker::ContainerState {
-            status: state.name().parse().ok(),
-            running: Some(state.is_up()),
-            paused: Some(false),
-            restarting: Some(state == ContainerState::Restarting),
-            oom_killed: Some(status.oom_killed),
-            dead: Some(false),
-            pid: Some(if state == ContainerState::Running { status.pid.into() } else { 0 }),
-            exit_code: Some(if state == ContainerState::Running { 0 } else { container.exit_code().into() }),
-            error: Some(if status.exit_code.is_none() { status.error.clone() } else { String::new() }),
-            started_at: or_never(container.started_at()),
-            finished_at: or_never((state == ContainerState::Exited).then_some(status.at)),
-            health,
-        }),
+        state: Some(state(container, health)),
         image: container.container_spec().image.as_ref().map(|image| image.digest.clone()),
         restart_count: Some(container.restart_count().into()),
-        driver: Some("overlayfs".to_owned()),
-        platform: Some("linux".to_owned()),
-        host_config: Some(host_config(container)),
-        mounts: Some(mount_points(container)),
-        config: Some(container_config(container, image)),
-        network_settings: Some(docker::NetworkSettings {
-            ports: Some(port_map(container, image)),
-            networks: Some(endpoint_settings(container, catalog)),
-            ..Default::default()
-        }),
+        mounts: Some(mount_points(container, &request)),
         ..Default::default()
+    });
+    let constants = json!({
+        "Driver": "overlayfs", "Platform": "linux", "ResolvConfPath": "", "HostnamePath": "", "HostsPath": "",
+        "LogPath": "", "MountLabel": "", "ProcessLabel": "", "AppArmorProfile": "", "ExecIDs": null,
+        "GraphDriver": {"Name": "overlayfs", "Data": {}},
+    });
+    fill_defaults(&mut details, &constants);
+    let endpoints = endpoint_settings(container, &spec, &request, catalog);
+    details["NetworkSettings"] = network_settings(&endpoints, &open_ports(container, &spec, image));
+    if let Some(fields) = request.as_object_mut() {
+        fields.remove("NetworkingConfig");
+        details["HostConfig"] = fields.remove("HostConfig").unwrap_or_default();
+    }
+    for link in details["HostConfig"]["Links"].as_array_mut().into_iter().flatten() {
+        let (name, alias) = parse_link(link.as_str().unwrap_or_default());
+        *link = json!(format!("/{name}:/{}/{alias}", container.name()));
+    }
+    add_inherited_config(&mut request, container, &spec, image);
+    details["Config"] = request;
+    details
+}
+
+fn state(container: &Container, health: Option<docker::Health>) -> docker::ContainerState {
+    let (state, status) = (container.state(), container.status());
+    let or_never = |at: Option<u64>| Some(at.and_then(format_time).unwrap_or_else(|| ZERO_TIME.to_owned()));
+    docker::ContainerState {
+        status: state.name().parse().ok(),
+        running: Some(state.is_up()),
+        paused: Some(false),
+        restarting: Some(state == ContainerState::Restarting),
+        oom_killed: Some(status.oom_killed),
+        dead: Some(false),
+        pid: Some(if state == ContainerState::Running { status.pid.into() } else { 0 }),
+        exit_code: Some(if state == ContainerState::Running { 0 } else { container.exit_code().into() }),
+        error: Some(if status.exit_code.is_none() { status.error.clone() } else { String::new() }),
+        started_at: or_never(container.started_at()),
+        finished_at: or_never((state == ContainerState::Exited).then_some(status.at)),
+        health,
     }
 }
 
 pub fn image_name(container: &Container) -> &str {
     container.container_spec().image.as_ref().map_or("", |image| familiar_name(&image.name))
+}
+
+/// Returns the image's name as the client spelled it.
+fn requested_image<'a>(container: &'a Container, request: &'a Value) -> &'a str {
+    let name = image_name(container);
+    let is_spelling = |sent: &&str| run::canonical_image_name(sent) == run::canonical_image_name(name);
+    // Only the canonical name adds a tag to the ID of an untagged image.
+    let adds_tag = |sent: &&str| sent.strip_suffix(":latest") == Some(name);
+    request["Image"].as_str().filter(|sent| is_spelling(sent) && !adds_tag(sent)).unwrap_or(name)
 }
 
 fn merged_labels(container: &Container, image: &docker::ImageConfig) -> HashMap<String, String> {
@@ -123,164 +174,179 @@ fn effective_command<'a>(
     }
 }
 
-fn container_config(container: &Container, image: &docker::ImageConfig) -> docker::ContainerConfig {
+/// Adds to `config` what the container inherits from its image and its task.
+fn add_inherited_config(
+    config: &mut Value,
+    container: &Container,
+    spec: &v1::ServiceSpec,
+    image: &docker::ImageConfig,
+) {
     let options = container.container_spec();
     let (entrypoint, args) = effective_command(options, image);
-    let is_inherited =
-        |entry: &&String| !options.env.iter().any(|own| own.split('=').next() == entry.split('=').next());
-    let or_image = |own: &String, image: &Option<String>| {
-        Some(non_default(own).or_else(|| image.clone()).unwrap_or_default())
-    };
-    docker::ContainerConfig {
-        hostname: non_default(&options.hostname)
-            .or_else(|| non_default(&container.task.as_ref()?.hostname))
-            .or_else(|| Some(container.id().chars().take(12).collect())),
-        user: or_image(&options.user, &image.user),
-        attach_stdin: Some(options.open_stdin),
-        attach_stdout: Some(true),
-        attach_stderr: Some(true),
-        exposed_ports: non_empty(port_map(container, image).into_keys()),
-        tty: Some(options.tty),
-        open_stdin: Some(options.open_stdin),
-        stdin_once: Some(options.open_stdin),
-        env: Some(
-            options.env.iter().chain(image.env.iter().flatten().filter(is_inherited)).cloned().collect(),
-        ),
-        cmd: Some(args.to_vec()),
-        entrypoint: Some(entrypoint.to_vec()),
-        healthcheck: options.health.as_ref().map(health_check).or_else(|| image.healthcheck.clone()),
-        image: Some(image_name(container).to_owned()),
-        working_dir: or_image(&options.workdir, &image.working_dir),
-        labels: Some(merged_labels(container, image)),
-        stop_signal: non_default(&options.stop_signal),
-        stop_timeout: options.stop_grace_period.map(to_seconds),
-        ..Default::default()
+    config["Image"] = json!(requested_image(container, config));
+    config["Labels"] = json!(merged_labels(container, image));
+    config["Cmd"] = json!(non_default(&args));
+    if options.entrypoint.is_empty() {
+        config["Entrypoint"] = json!(non_default(&entrypoint));
+    }
+    let mut env: Vec<String> = serde_json::from_value(config["Env"].take()).unwrap_or_default();
+    let name = |variable: &String| variable.split('=').next().map(str::to_owned);
+    let own: BTreeSet<_> = env.iter().map(name).collect();
+    env.extend(image.env.iter().flatten().filter(|variable| !own.contains(&name(variable))).cloned());
+    config["Env"] = json!(env);
+    let hostname = container.task.as_ref().map(|task| match non_default(&task.hostname) {
+        _ if options.host_network || options.host_uts => task.node_hostname.clone(),
+        name => name.unwrap_or_else(|| task.id.chars().take(12).collect()),
+    });
+    let inherited = [
+        ("Hostname", &hostname),
+        ("User", &image.user),
+        ("WorkingDir", &image.working_dir),
+        ("StopSignal", &image.stop_signal),
+    ];
+    for (key, value) in inherited.into_iter().filter(|(_, value)| !str_or_empty(value).is_empty()) {
+        if config[key].as_str().is_none_or(str::is_empty) {
+            config[key] = json!(value);
+        }
+    }
+    let mut ports = run::exposed_ports(spec);
+    ports.extend(run::single_ports(image.exposed_ports.iter().flatten()));
+    let volumes = image.volumes.iter().flatten().cloned().collect();
+    for (key, names) in [("ExposedPorts", ports), ("Volumes", volumes)] {
+        if !names.is_empty() {
+            fill_defaults(&mut config[key], &names.into_iter().map(|name| (name, json!({}))).collect());
+        }
+    }
+    if let Some(check) = &image.healthcheck {
+        if let Some(own) = config["Healthcheck"].as_object_mut() {
+            own.retain(|_, value| *value != 0 && *value != json!([]));
+        }
+        fill_defaults(&mut config["Healthcheck"], &json!(check));
     }
 }
 
-fn host_config(container: &Container) -> docker::HostConfig {
-    use docker::RestartPolicyNameEnum as Restart;
-    use v1::restart_policy::Condition;
-    let options = container.container_spec();
-    let (limits, restart) =
-        (container.spec.limits.unwrap_or_default(), container.spec.restart.unwrap_or_default());
-    let restart_name = match restart.condition() {
-        Condition::Unspecified | Condition::Any if restart.in_place => Restart::ALWAYS,
-        Condition::OnFailure if restart.in_place => Restart::ON_FAILURE,
-        Condition::Unspecified | Condition::Any | Condition::OnFailure | Condition::None => Restart::NO,
-    };
-    let log_driver = options.log_driver.clone().unwrap_or_default();
-    docker::HostConfig {
-        network_mode: Some(network_mode(container)),
-        auto_remove: Some(container.is_auto_removed()),
-        port_bindings: Some(port_map(container, &docker::ImageConfig::default())),
-        restart_policy: Some(docker::RestartPolicy {
-            name: Some(restart_name),
-            maximum_retry_count: Some(to_signed(restart.max_attempts)),
-        }),
-        log_config: Some(docker::HostConfigLogConfig {
-            // Clients read logs only if the driver is `json-file`.
-            typ: Some(non_default(&log_driver.name).unwrap_or_else(|| "json-file".to_owned())),
-            config: Some(to_hash_map(&log_driver.options)),
-        }),
-        mounts: non_empty(options.mounts.iter().map(mount)),
-        memory: Some(to_signed(limits.memory_bytes)),
-        memory_reservation: container.spec.reservations.map(|it| to_signed(it.memory_bytes)),
-        memory_swap: Some(to_signed(options.memory_swap_bytes)),
-        nano_cpus: Some(to_signed(limits.cpu_nanos)),
-        pids_limit: non_default(&to_signed(limits.pids)),
-        cpu_shares: Some(to_signed(options.cpu_shares)),
-        cpuset_cpus: Some(options.cpuset_cpus.clone()),
-        shm_size: non_default(&to_signed(options.shm_bytes)),
-        init: non_default(&options.init),
-        privileged: Some(options.privileged),
-        readonly_rootfs: Some(options.read_only),
-        pid_mode: Some(if options.host_pid { HOST_NETWORK } else { "" }.to_owned()),
-        cap_add: non_default(&options.cap_add),
-        cap_drop: non_default(&options.cap_drop),
-        group_add: non_default(&options.groups),
-        dns: non_default(&options.dns),
-        dns_search: non_default(&options.dns_search),
-        dns_options: non_default(&options.dns_options),
-        extra_hosts: non_empty(options.hosts.iter().map(|host| format!("{}:{}", host.name, host.address))),
-        sysctls: non_default(&to_hash_map(&options.sysctls)),
-        ulimits: non_empty(options.ulimits.iter().map(ulimit)),
-        ..Default::default()
+/// Adds the fields that Docker always returns. API 1.52 removed the copy of the default bridge's endpoint.
+fn network_settings(endpoints: &HashMap<String, docker::EndpointSettings>, ports: &docker::PortMap) -> Value {
+    let addresses = json!({
+        "EndpointID": "", "Gateway": "", "IPAddress": "", "IPPrefixLen": 0, "IPv6Gateway": "", "GlobalIPv6Address": "",
+        "GlobalIPv6PrefixLen": 0, "MacAddress": "",
+    });
+    let mut settings = json!({
+        "Bridge": "", "SandboxID": "", "SandboxKey": "", "HairpinMode": false, "LinkLocalIPv6Address": "",
+        "LinkLocalIPv6PrefixLen": 0, "SecondaryIPAddresses": null, "SecondaryIPv6Addresses": null, "Ports": ports,
+        "Networks": endpoints,
+    });
+    let unset = json!({"IPAMConfig": null, "Links": null, "Aliases": null, "DriverOpts": null, "DNSNames": null, "GwPriority": 0});
+    for endpoint in settings["Networks"].as_object_mut().into_iter().flat_map(|it| it.values_mut()) {
+        fill_defaults(endpoint, &addresses);
+        fill_defaults(endpoint, &unset);
     }
+    for (key, default) in addresses.as_object().into_iter().flatten() {
+        let value = settings["Networks"].get(BRIDGE_NETWORK).map_or(default, |bridge| &bridge[key]).clone();
+        settings[key] = value;
+    }
+    settings
 }
 
-fn network_mode(container: &Container) -> String {
-    let options = container.container_spec();
-    match &container.task {
-        Some(task) if !task.network_of.is_empty() => format!("container:{}", task.network_of),
-        _ if options.host_network => HOST_NETWORK.to_owned(),
-        _ if options.no_network => NONE_NETWORK.to_owned(),
-        _ => non_default(&options.primary_network).unwrap_or_else(|| BRIDGE_NETWORK.to_owned()),
-    }
-}
-
-fn endpoint_settings(container: &Container, catalog: &Catalog) -> HashMap<String, docker::EndpointSettings> {
-    let options = container.container_spec();
+fn endpoint_settings(
+    container: &Container,
+    spec: &v1::ServiceSpec,
+    request: &Value,
+    catalog: &Catalog,
+) -> HashMap<String, docker::EndpointSettings> {
     let task = container.task.as_ref().filter(|_| container.state().is_up());
-    let endpoint = |name: &str, address: Option<&String>, aliases: Option<Vec<String>>| {
-        let chosen = options.chosen_addresses.iter().find(|it| it.network == name);
-        let settings = docker::EndpointSettings {
-            ipam_config: chosen.map(|it| docker::EndpointIpamConfig {
-                ipv4_address: non_default(&it.ipv4),
-                ipv6_address: non_default(&it.ipv6),
-                link_local_ips: None,
-            }),
-            network_id: Some(catalog.network_id(name)),
-            ip_address: Some(address.cloned().unwrap_or_default()),
-            ip_prefix_len: catalog.prefix_length(name),
-            gateway: catalog.networks.get(name).map(|network| network.gateway.clone()),
-            aliases,
+    let endpoint = |name: String| {
+        let sent = &request["NetworkingConfig"]["EndpointsConfig"][&name];
+        let sent: docker::EndpointSettings = serde_json::from_value(sent.clone()).unwrap_or_default();
+        let mut settings = docker::EndpointSettings {
+            network_id: Some(catalog.network_id(&name)),
+            ip_address: Some(String::new()),
+            ipam_config: sent.ipam_config,
+            aliases: sent.aliases,
+            links: sent.links.filter(|links| !links.is_empty()),
+            driver_opts: sent.driver_opts,
+            gw_priority: sent.gw_priority,
+            mac_address: sent.mac_address,
             ..Default::default()
         };
-        (name.to_owned(), settings)
+        if let Some(task) = task {
+            add_addresses(&mut settings, task, &name, catalog);
+        }
+        if catalog.networks.contains_key(&name) {
+            let aliases = settings.aliases.iter().flatten().cloned();
+            settings.dns_names = Some([container.name()].into_iter().chain(aliases).collect());
+        }
+        (name, settings)
     };
-    if options.networks.is_empty() && options.network_of.is_empty() {
-        let name = network_mode(container);
-        return [endpoint(&name, task.filter(|_| name == BRIDGE_NETWORK).map(|task| &task.address), None)]
-            .into();
-    }
-    let address = |name: &str| task?.networks.iter().find(|it| it.network == name).map(|it| &it.address);
-    let networks = options.networks.iter();
-    networks.map(|it| endpoint(&it.name, address(&it.name), non_default(&it.aliases))).collect()
+    run::network_names(spec).into_iter().map(endpoint).collect()
 }
 
-fn port_map(container: &Container, image: &docker::ImageConfig) -> docker::PortMap {
-    let with_protocol = |port: &String| if port.contains('/') { port.clone() } else { format!("{port}/tcp") };
-    let mut ports: docker::PortMap =
-        image.exposed_ports.iter().flatten().map(|port| (with_protocol(port), None)).collect();
-    for port in &container.service.ports {
-        let addresses = non_default(&port.host_ips).unwrap_or_else(|| vec!["0.0.0.0".to_owned()]);
-        let binding = |address| docker::PortBinding {
-            host_ip: Some(address),
-            host_port: Some(port.published.to_string()),
-        };
-        let bindings = ports.entry(format!("{}/{}", port.target, protocol_name(port))).or_default();
-        bindings.get_or_insert_default().extend(addresses.into_iter().map(binding));
+fn add_addresses(settings: &mut docker::EndpointSettings, task: &v1::Task, name: &str, catalog: &Catalog) {
+    settings.endpoint_id = Some(task.id.clone());
+    if name == BRIDGE_NETWORK {
+        (settings.ip_address, settings.ip_prefix_len) = (Some(task.address.clone()), Some(32));
+        settings.mac_address.get_or_insert_with(|| GATEWAY_MAC.to_owned());
     }
-    ports
+    let Some(v1::NetworkAddress { address, .. }) = task.networks.iter().find(|it| it.network == name) else {
+        return;
+    };
+    (settings.ip_address, settings.ip_prefix_len) = (Some(address.clone()), catalog.prefix_length(name));
+    settings.mac_address = settings.mac_address.take().or_else(|| run::network_mac(address));
+    let Some(network) = catalog.networks.get(name) else { return };
+    settings.gateway = Some(network.gateway.clone());
+    let in_ipv6 = |address: &str| {
+        Some(embed_in_ipv6(network.ipv6_subnet.parse().ok()?, address.parse::<Ipv4Addr>().ok()?).to_string())
+    };
+    (settings.global_ipv6_address, settings.ipv6_gateway) = (in_ipv6(address), in_ipv6(&network.gateway));
+    settings.global_ipv6_prefix_len =
+        network.ipv6_subnet.split_once('/').and_then(|(_, length)| length.parse().ok());
 }
 
-fn mount_points(container: &Container) -> Vec<docker::MountPoint> {
+/// Returns the exposed ports of a running container, with the host ports of those that are published.
+fn open_ports(container: &Container, spec: &v1::ServiceSpec, image: &docker::ImageConfig) -> docker::PortMap {
+    if !container.state().is_up() {
+        return docker::PortMap::new();
+    }
+    let exposed = run::single_ports(spec.exposed_ports.iter().chain(image.exposed_ports.iter().flatten()));
+    // Only the task has the number of a host-mode port that the spec leaves open.
+    let is_host_mode = |port: &&v1::PortSpec| port.mode() == v1::port_spec::Mode::Host;
+    let on_node = container.task.iter().flat_map(|task| &task.ports).filter(is_host_mode);
+    let ports: Vec<_> =
+        container.service.ports.iter().filter(|port| !is_host_mode(port)).chain(on_node).cloned().collect();
+    let published = run::port_bindings(&ports, "0.0.0.0");
+    exposed.into_iter().map(|port| (port, None)).chain(published).collect()
+}
+
+fn mount_points(container: &Container, request: &Value) -> Vec<docker::MountPoint> {
+    let sent = |key: &str| request["HostConfig"][key].as_array().into_iter().flatten();
     let point = |mount: docker::Mount| {
+        let target = str_or_empty(&mount.target);
+        let mode = sent("Binds").find_map(|bind| {
+            let (_, rest) = bind.as_str()?.split_once(':')?;
+            rest.strip_prefix(target)?.strip_prefix(':')
+        });
+        let propagation = sent("Mounts")
+            .find(|it| it["Target"] == target)
+            .and_then(|it| it["BindOptions"]["Propagation"].as_str());
+        let is_propagation =
+            |option: &&str| ["private", "slave", "shared"].iter().any(|it| option.ends_with(it));
+        let propagation = mode.unwrap_or_default().split(',').chain(propagation).find(is_propagation);
         let is_volume = mount.typ == Some(docker::MountType::VOLUME);
         let is_bind = mount.typ == Some(docker::MountType::BIND);
         docker::MountPoint {
             typ: mount.typ.map(|kind| kind.to_string()),
             name: mount.source.clone().filter(|_| is_volume),
             source: Some(mount.source.filter(|_| !is_volume).unwrap_or_default()),
-            destination: mount.target,
+            destination: Some(target.to_owned()),
             driver: is_volume.then(|| "local".to_owned()),
-            mode: Some(if mount.read_only.is_some() { "ro" } else { "rw" }.to_owned()),
+            mode: Some(mode.unwrap_or_default().to_owned()),
             rw: Some(mount.read_only.is_none()),
-            propagation: Some(if is_bind { "rprivate" } else { "" }.to_owned()),
+            propagation: Some(if is_bind { propagation.unwrap_or("rprivate") } else { "" }.to_owned()),
         }
     };
-    container.container_spec().mounts.iter().map(mount).map(point).collect()
+    // Docker does not list the mounts of `--tmpfs`.
+    let is_listed = |mount: &&v1::Mount| request["HostConfig"]["Tmpfs"].get(&mount.target).is_none();
+    container.container_spec().mounts.iter().filter(is_listed).map(mount).map(point).collect()
 }
 
 fn status_text(container: &Container) -> String {

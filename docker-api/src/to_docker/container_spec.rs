@@ -166,8 +166,10 @@ pub fn mount(mount: &v1::Mount) -> docker::Mount {
         Some(Kind::Tmpfs(tmpfs)) => {
             let (size_bytes, mode) = (non_default(&to_signed(tmpfs.size_bytes)), tmpfs.mode.map(Into::into));
             converted.typ = Some(MountType::TMPFS);
-            converted.tmpfs_options =
-                non_default(&docker::MountTmpfsOptions { size_bytes, mode, options: None });
+            let owners = [("uid", tmpfs.uid), ("gid", tmpfs.gid)].into_iter().filter(|(_, id)| *id != 0);
+            let owners = owners.map(|(name, id)| vec![name.to_owned(), id.to_string()]);
+            let options = non_empty(tmpfs.exec.then(|| vec!["exec".to_owned()]).into_iter().chain(owners));
+            converted.tmpfs_options = non_default(&docker::MountTmpfsOptions { size_bytes, mode, options });
         }
         None => {}
     }

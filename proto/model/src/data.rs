@@ -141,7 +141,7 @@ mod tests {
         for source in ["/var/run/docker.sock", "/run", "/dev/snd", "/srv/app/x.sock", "/etc/localtime"] {
             assert!(!bind(source, false).holds_data(), "{source}");
         }
-        let tmpfs = MountKind::Tmpfs { size_bytes: None, mode: None };
+        let tmpfs = MountKind::tmpfs(None, None);
         assert!(!Mount { kind: tmpfs, target: "/x".to_owned(), read_only: false }.holds_data());
         let volume = MountKind::volume("data".to_owned());
         assert!(Mount { kind: volume, target: "/x".to_owned(), read_only: false }.holds_data());

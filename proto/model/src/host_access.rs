@@ -58,6 +58,9 @@ impl ContainerSpec {
             named_devices,
             host_network,
             host_pid,
+            host_uts,
+            host_ipc,
+            device_cgroup_rules,
             seccomp_unconfined,
             cap_add,
             ulimits,
@@ -96,6 +99,7 @@ impl ContainerSpec {
             // These are metadata, or files in the container's own file system.
             labels: _,
             hostname: _,
+            domain_name: _,
             dns: _,
             dns_search: _,
             dns_options: _,
@@ -109,12 +113,17 @@ impl ContainerSpec {
             cpuset_mems: _,
             memory_swap_bytes: _,
             blkio_weight: _,
+            cpu_period: _,
+            memory_swappiness: _,
             // Every deployer may use the generic resources that a node's configuration offers.
             generic_resources: _,
             // Overlay networks are not the host's network.
             networks: _,
             primary_network: _,
+            links: _,
             chosen_addresses,
+            // The gateway interface is a link of its own, which no other container shares.
+            mac_address: _,
             // A sidecar's access to the service whose network it joins is checked when the manager admits the spec.
             network_of: _,
         } = self;
@@ -130,6 +139,9 @@ impl ContainerSpec {
             .or_else(|| named_devices.first().map(|name| format!("--device {name}")))
             .or_else(|| flag(host_network, "--network host"))
             .or_else(|| flag(host_pid, "--pid host"))
+            .or_else(|| flag(host_uts, "--uts host"))
+            .or_else(|| flag(host_ipc, "--ipc host"))
+            .or_else(|| flag(&!device_cgroup_rules.is_empty(), "--device-cgroup-rule"))
             .or_else(|| flag(seccomp_unconfined, "--security-opt seccomp=unconfined"))
             .or_else(|| cap_add.iter().find_map(|name| admin_capability_option(name)))
             .or_else(|| ulimits.iter().find_map(admin_ulimit_option))
@@ -188,7 +200,7 @@ fn host_source(Mount { kind, target: _, read_only: _ }: &Mount) -> Option<&Strin
         // The agent creates this storage itself, so it exposes no host path. A subpath cannot leave its volume.
         MountKind::Volume { name: _, no_copy: _, subpath: _ }
         | MountKind::Anonymous { no_copy: _ }
-        | MountKind::Tmpfs { size_bytes: _, mode: _ } => None,
+        | MountKind::Tmpfs { size_bytes: _, mode: _, exec: _, uid: _, gid: _ } => None,
     }
 }
 
@@ -273,6 +285,9 @@ mod tests {
         check(|_| {}, "");
         check(|spec| spec.privileged = true, "--privileged");
         check(|spec| spec.host_pid = true, "--pid host");
+        check(|spec| spec.host_uts = true, "--uts host");
+        check(|spec| spec.host_ipc = true, "--ipc host");
+        check(|spec| spec.device_cgroup_rules = vec!["b 8:* r".to_owned()], "--device-cgroup-rule");
         check(|spec| spec.host_network = true, "--network host");
         check(|spec| spec.seccomp_unconfined = true, "--security-opt seccomp=unconfined");
         let [path_on_host, path_in_container, permissions] = ["/dev/sda", "/dev/a", "r"].map(str::to_owned);

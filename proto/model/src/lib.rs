@@ -40,6 +40,7 @@ mod network;
 mod node;
 mod node_health;
 mod operator;
+mod option_syntax;
 mod placement;
 mod policy;
 mod port;
@@ -118,6 +119,7 @@ pub use operator::{
     Actor, Invitation, OperatorAccount, OperatorRegistration, OperatorRole, ParseRoleError, Principal,
     RemovedOperator,
 };
+pub use option_syntax::{DeviceCgroupRule, parse_exposed_ports, parse_mac_address};
 pub use placement::{Constraint, ConstraintError, ConstraintKey, ConstraintOperator, Placement, SpreadBy};
 pub use policy::{FailureAction, RestartCondition, RestartPolicy, UpdateOrder, UpdatePolicy};
 pub use port::{

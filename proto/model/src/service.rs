@@ -54,6 +54,10 @@ pub struct ServiceSpec {
     /// How a Docker client spelled this spec. Only the Docker API reads it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub docker_as_sent: String,
+    /// The ports that the containers listen on, e.g. `80/tcp` or `7000-7010/udp`. Only the Docker API reads them. They are
+    /// not in the task spec, so a change replaces no task.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exposed_ports: Vec<String>,
 }
 
 /// The maximum size of an object's `docker_as_sent`.

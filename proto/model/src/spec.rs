@@ -153,6 +153,28 @@ pub struct ContainerSpec {
     /// With `None`, output is only stored on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_driver: Option<LogDriver>,
+    /// The NIS domain name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub domain_name: Option<String>,
+    /// The MAC address of the gateway interface. It has no effect with a primary network.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mac_address: Option<String>,
+    /// The period over which the CPU limit is enforced. `None` selects 100 ms.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cpu_period: Option<Duration>,
+    /// From 0 to 100. Only cgroup v1 has this setting.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub memory_swappiness: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub host_uts: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub host_ipc: bool,
+    /// The devices that the container may open besides `devices`, in the syntax of [`crate::DeviceCgroupRule`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub device_cgroup_rules: Vec<String>,
+    /// DNS aliases that only this container resolves, each with the name that it stands for.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: BTreeMap<String, String>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -259,10 +281,23 @@ pub enum MountKind {
         /// The permission bits of the mount's root. `None` selects 1777.
         #[serde(default, skip_serializing_if = "is_default")]
         mode: Option<u32>,
+        /// Whether programs in the mount can be executed.
+        #[serde(default, skip_serializing_if = "is_default")]
+        exec: bool,
+        /// The owner of the mount's root.
+        #[serde(default, skip_serializing_if = "is_default")]
+        uid: u32,
+        #[serde(default, skip_serializing_if = "is_default")]
+        gid: u32,
     },
 }
 
 impl MountKind {
+    /// A tmpfs that root owns, and whose programs cannot be executed.
+    pub const fn tmpfs(size_bytes: Option<u64>, mode: Option<u32>) -> Self {
+        Self::Tmpfs { size_bytes, mode, exec: false, uid: 0, gid: 0 }
+    }
+
     pub fn volume(name: String) -> Self {
         Self::Volume { name, no_copy: false, subpath: String::new() }
     }

@@ -61,8 +61,8 @@ impl TryFrom<wire::Mount> for model::Mount {
             wire::mount::Kind::Nfs(wire::mount::Nfs { source, options }) => {
                 model::MountKind::Nfs { source, options }
             }
-            wire::mount::Kind::Tmpfs(tmpfs) => {
-                model::MountKind::Tmpfs { size_bytes: read(tmpfs.size_bytes)?, mode: tmpfs.mode }
+            wire::mount::Kind::Tmpfs(wire::mount::Tmpfs { size_bytes, mode, exec, uid, gid }) => {
+                model::MountKind::Tmpfs { size_bytes: read(size_bytes)?, mode, exec, uid, gid }
             }
         };
         Ok(Self { kind, target, read_only })
@@ -85,8 +85,14 @@ impl From<&model::Mount> for wire::Mount {
             model::MountKind::Nfs { source, options } => {
                 wire::mount::Kind::Nfs(wire::mount::Nfs { source: source.clone(), options: options.clone() })
             }
-            model::MountKind::Tmpfs { size_bytes, mode } => {
-                wire::mount::Kind::Tmpfs(wire::mount::Tmpfs { size_bytes: size_bytes.to_wire(), mode: *mode })
+            &model::MountKind::Tmpfs { size_bytes, mode, exec, uid, gid } => {
+                wire::mount::Kind::Tmpfs(wire::mount::Tmpfs {
+                    size_bytes: size_bytes.to_wire(),
+                    mode,
+                    exec,
+                    uid,
+                    gid,
+                })
             }
         };
         let (target, read_only) = (mount.target.clone(), mount.read_only);

@@ -70,7 +70,7 @@ const ACCEPTED: &[(Change, &str)] = &[
         container(it).health.get_or_insert_default().test = Some(test);
     }, ""),
     (|it| {
-        let kind = Some(wire::mount::Kind::Tmpfs(wire::mount::Tmpfs { size_bytes: 0, mode: Some(1 << 20) }));
+        let kind = Some(wire::mount::Kind::Tmpfs(wire::mount::Tmpfs { size_bytes: 0, mode: Some(1 << 20), ..Default::default() }));
         container(it).mounts = vec![wire::Mount { target: "/t".into(), kind, ..Default::default() }];
     }, ""),
     (job_that_always_restarts, ""),

@@ -10,20 +10,19 @@ use std::path::Path;
 
 use super::{Cgroup, CgroupError, CgroupLayout, Controller, write_file};
 use crate::devices::DeviceNode;
+use crate::spec::ContainerSpec;
+pub use crate::spec::DeviceRule;
 
 /// The character devices that every container may open: null, zero, full, random, urandom, tty and ptmx.
 const DEFAULT_DEVICES: [(i32, i32); 7] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
 /// The major number of pseudo terminals. All their minor numbers may be opened.
 const PTY_MAJOR: i32 = 136;
 
-/// A rule that grants access to additional devices. `None` matches any device type or number.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeviceRule {
-    pub is_block: Option<bool>,
-    pub major: Option<u32>,
-    pub minor: Option<u32>,
-    /// The permissions, as a combination of `r` (read), `w` (write) and `m` (mknod).
-    pub access: String,
+impl ContainerSpec {
+    /// Returns the rules of the container's device filter. `nodes` are the devices that were found for the spec.
+    pub(crate) fn device_rules_with(&self, nodes: &[DeviceNode]) -> Vec<DeviceRule> {
+        nodes.iter().map(DeviceRule::from).chain(self.device_rules.iter().cloned()).collect()
+    }
 }
 
 impl From<&DeviceNode> for DeviceRule {

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{Cgroup, CgroupError, Controller, write_file};
 use crate::spec::{DEFAULT_PIDS_LIMIT, Resources};
 
-/// The period of the CPU quota, as in Docker and Kubernetes.
+/// The default period of the CPU quota, as in Docker and Kubernetes.
 const CPU_PERIOD_MICROS: u64 = 100_000;
 /// The smallest quota that the kernel accepts.
 const MIN_CPU_QUOTA_MICROS: u64 = 1_000;
@@ -47,6 +47,11 @@ pub fn apply_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), Cgroup
         let with_swap = resources.memory_swap_bytes.unwrap_or(bytes);
         limit_memory(&controller_dir(cgroup, Controller::Memory)?, bytes, with_swap)?;
     }
+    if let Some(swappiness) = resources.memory_swappiness
+        && let Some(path) = cgroup.legacy_directory(Controller::Memory)
+    {
+        write_file(&path.join("memory.swappiness"), &swappiness.to_string())?;
+    }
     for (name, set) in [("cpuset.cpus", &resources.cpuset_cpus), ("cpuset.mems", &resources.cpuset_mems)] {
         if let Some(set) = set {
             let (ControllerDir::Legacy(path) | ControllerDir::Unified(path)) =
@@ -77,15 +82,14 @@ pub fn apply_limits(cgroup: &Cgroup, resources: &Resources) -> Result<(), Cgroup
 
 pub fn apply_cpu_quota(cgroup: &Cgroup, resources: &Resources) -> Result<(), CgroupError> {
     let Some(nanos) = resources.cpu_nanos else { return Ok(()) };
-    let quota = quota_micros(nanos);
+    let period = resources.cpu_period_micros.unwrap_or(CPU_PERIOD_MICROS);
+    let quota = quota_micros(nanos, period);
     match controller_dir(cgroup, Controller::Cpu)? {
         ControllerDir::Legacy(path) => {
-            write_file(&path.join("cpu.cfs_period_us"), &CPU_PERIOD_MICROS.to_string())?;
+            write_file(&path.join("cpu.cfs_period_us"), &period.to_string())?;
             write_file(&path.join("cpu.cfs_quota_us"), &quota.to_string())
         }
-        ControllerDir::Unified(path) => {
-            write_file(&path.join("cpu.max"), &format!("{quota} {CPU_PERIOD_MICROS}"))
-        }
+        ControllerDir::Unified(path) => write_file(&path.join("cpu.max"), &format!("{quota} {period}")),
     }
 }
 
@@ -141,10 +145,8 @@ fn set_io_weight(directory: &ControllerDir<'_>, weight: u32) -> Result<(), Cgrou
 }
 
 /// Converts CPU nanoseconds per second to a quota in microseconds per period.
-fn quota_micros(nanos: u64) -> u64 {
-    let micros_per_second = nanos / 1_000;
-    let periods_per_second = 1_000_000 / CPU_PERIOD_MICROS;
-    (micros_per_second / periods_per_second).max(MIN_CPU_QUOTA_MICROS)
+fn quota_micros(nanos: u64, period_micros: u64) -> u64 {
+    nanos.saturating_mul(period_micros).div_ceil(1_000_000_000).max(MIN_CPU_QUOTA_MICROS)
 }
 
 /// Converts version 1 shares to a version 2 weight. The default of 1024 becomes the default of 100, and ratios are kept.
@@ -158,8 +160,9 @@ mod tests {
 
     #[test]
     fn a_quota_is_per_period_and_at_least_the_kernel_minimum() {
-        assert_eq!(quota_micros(1_500_000_000), 150_000);
-        assert_eq!(quota_micros(1), 1_000);
+        assert_eq!(quota_micros(1_500_000_000, CPU_PERIOD_MICROS), 150_000);
+        assert_eq!(quota_micros(333_333_333, 30_000), 10_000);
+        assert_eq!(quota_micros(1, CPU_PERIOD_MICROS), 1_000);
     }
 
     #[test]

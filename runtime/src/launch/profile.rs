@@ -53,8 +53,8 @@ pub fn build_blueprint(launch: &LaunchRecord, confidential: ConfidentialData) ->
         (READ_ONLY_PATHS.map(PathBuf::from).to_vec(), masked_paths())
     };
     Ok(Blueprint {
-        hostname: Some(spec.hostname.clone()),
-        domain_name: None,
+        hostname: Some(spec.hostname.clone()).filter(|_| !spec.host_uts),
+        domain_name: spec.domain_name.clone().filter(|_| !spec.host_uts),
         root: Root::Layers(spec.layers.clone()),
         read_only_root: spec.read_only_root,
         root_propagation: MountPropagationFlags::empty(),
@@ -153,8 +153,11 @@ fn convert_mount(mount: &Mount) -> MountPoint {
             let content = MountContent::Layers { layers: layers.clone(), path: path.clone() };
             mount_point(target, content, read_only_if(*readonly))
         }
-        Mount::Tmpfs { target, size_bytes, mode, readonly, exec } => {
+        Mount::Tmpfs { target, size_bytes, mode, readonly, exec, owner } => {
             let mut options = vec![("mode".to_owned(), format!("{mode:o}"))];
+            if let Some((uid, gid)) = owner {
+                options.extend([("uid".to_owned(), uid.to_string()), ("gid".to_owned(), gid.to_string())]);
+            }
             // The kernel treats a size of 0 as unlimited.
             if *size_bytes > 0 {
                 options.push(("size".to_owned(), size_bytes.to_string()));

@@ -12,7 +12,7 @@ use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use super::create::{await_created, stdio_spec};
 use super::{ContainerRecord, Containers, Error, supervise_child};
 use crate::allocator::allow_huge_pages;
-use crate::cgroup::{CpusetMode, DeviceFilter, DeviceRule};
+use crate::cgroup::{CpusetMode, DeviceFilter};
 use crate::confidential::ConfidentialData;
 use crate::container_directory::LaunchRecord;
 use crate::devices;
@@ -74,7 +74,7 @@ impl Containers {
         let launch = LaunchRecord { spec, private_network, cgroup, devices, shared: Vec::new(), shim };
         launch.cgroup.create(&launch.spec.resources)?;
         if !launch.spec.privileged {
-            let rules: Vec<_> = launch.devices.iter().map(DeviceRule::from).collect();
+            let rules = launch.spec.device_rules_with(&launch.devices);
             let program = DeviceFilter::prepare(&self.cgroup_layout)
                 .map_err(Error::io("set up the cgroup rules that restrict container access to devices"))?;
             program.restrict(&launch.cgroup, &rules)?;
@@ -90,7 +90,7 @@ impl Containers {
             false => stdio_spec(None).map_err(failed())?,
         };
         let own_pidfd = pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| failed()(error.into()))?;
-        let shared_namespaces = if launch.spec.host_pid { libc::CLONE_NEWPID } else { 0 };
+        let shared_namespaces = launch.spec.shared_namespaces();
         let network_namespace = if private_network { libc::CLONE_NEWNET } else { 0 };
         let unified = launch.cgroup.open_unified()?;
         let namespaces_to_join = sys::CONTAINER_NAMESPACES & !shared_namespaces | network_namespace;

@@ -131,7 +131,7 @@ fn launch(
     let (outer, stdio) = create_streams(&launch.spec).map_err(failed)?;
     let shim = pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| failed(error.into()))?;
     let cgroup = files.cgroup.as_ref().map(AsFd::as_fd);
-    let shared_namespaces = if launch.spec.host_pid { libc::CLONE_NEWPID } else { 0 };
+    let shared_namespaces = launch.spec.shared_namespaces();
     match sys::fork_into(cgroup, sys::CONTAINER_NAMESPACES & !shared_namespaces).map_err(failed)? {
         Fork::Child => {
             drop((outer, report, files.cgroup, files.kept_fds));

@@ -92,8 +92,14 @@ fn an_invalid_spec_is_rejected_before_anything_is_created() {
         "cannot be set with host networking",
     );
     for target in ["/proc", "/sys/fs", "/dev", "/", "/a/../proc", "relative"] {
-        let mount =
-            Mount::Tmpfs { target: target.into(), size_bytes: 0, mode: 0o1777, readonly: false, exec: false };
+        let mount = Mount::Tmpfs {
+            target: target.into(),
+            size_bytes: 0,
+            mode: 0o1777,
+            readonly: false,
+            exec: false,
+            owner: None,
+        };
         check(&|spec| spec.mounts.push(mount.clone()), "mounts: ");
     }
     check(&|spec| spec.resources.pids = Some(0), "resources: the PID limit must be at least 4");
@@ -164,6 +170,7 @@ fn mounts_appear_at_their_targets() {
             mode: 0o1777,
             readonly: false,
             exec: false,
+            owner: None,
         },
     ];
     spec.etc_files.hosts = Some("127.0.0.1 localhost\n".into());

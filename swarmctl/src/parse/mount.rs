@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(bind, mount("type=bind,source=/a,target=/b,readonly"));
         assert!(mount("target=/b,volume-nocopy").is_ok_and(|mount| mount.volume_no_copy));
         let tmpfs = mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=0770").unwrap().kind;
-        let wanted = v1::mount::Tmpfs { size_bytes: 1 << 20, mode: Some(0o770) };
+        let wanted = v1::mount::Tmpfs { size_bytes: 1 << 20, mode: Some(0o770), ..Default::default() };
         assert_eq!(tmpfs, Some(v1::mount::Kind::Tmpfs(wanted)));
         for bad in [
             "type=bind,target=/b",

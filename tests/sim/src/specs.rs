@@ -280,6 +280,7 @@ pub fn plain_spec(name: &str, replicas: u32) -> ServiceSpec {
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
         docker_as_sent: String::new(),
+        exposed_ports: Vec::new(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

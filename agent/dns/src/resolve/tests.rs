@@ -65,7 +65,7 @@ fn dns_request(name: &str, kind: RecordType) -> Message {
 fn assert_resolves(name: &str, kind: RecordType, expect: &[&str]) {
     let zones = [Arc::new(Zone::new(&Arc::new(sample_table())))];
     let request = dns_request(name, kind);
-    let found = match resolve_locally(&zones, None, &request.to_vec().unwrap()) {
+    let found = match resolve_locally(&zones, None, &BTreeMap::new(), &request.to_vec().unwrap()) {
         Resolution::Resolved { response, .. } => {
             assert_eq!(response.metadata.id, request.metadata.id);
             let mut found: Vec<_> = response.answers.iter().map(|record| record.data.to_string()).collect();
@@ -84,7 +84,7 @@ fn a_host_name_does_not_shadow_a_service_on_another_network() {
     other.endpoints.values_mut().for_each(|endpoint| "web".clone_into(&mut endpoint.hostname));
     let zones = [other, sample_table()].map(|table| Arc::new(Zone::new(&Arc::new(table))));
     let found =
-        find_records(&zones, &Query::query(Name::from_ascii("web.").unwrap(), RecordType::A)).unwrap();
+        find_records(&zones, &Query::query(Name::from_ascii("web.").unwrap(), RecordType::A), "web").unwrap();
     assert_eq!(found.iter().map(|record| record.data.to_string()).collect::<Vec<_>>(), ["10.128.0.2"]);
 }
 
@@ -122,7 +122,7 @@ fn ipv6_addresses_resolve_under_the_same_names() {
     let zones = [Arc::new(Zone::new(&table))];
     let request = dns_request("web.", RecordType::AAAA).to_vec().unwrap();
     assert!(
-        matches!(resolve_locally(&zones, None, &request), Resolution::Resolved { response: answer, .. } if answer.answers.is_empty())
+        matches!(resolve_locally(&zones, None, &BTreeMap::new(), &request), Resolution::Resolved { response: answer, .. } if answer.answers.is_empty())
     );
 }
 
@@ -157,7 +157,10 @@ fn an_oversized_udp_response_is_truncated_and_flagged() {
 #[test]
 fn malformed_messages_are_not_forwarded() {
     for noise in [&b""[..], b"x", &[0; 12], &[0xff; 40]] {
-        assert!(!matches!(resolve_locally(&[], None, noise), Resolution::NotFound(_)), "{noise:?}");
+        assert!(
+            !matches!(resolve_locally(&[], None, &BTreeMap::new(), noise), Resolution::NotFound(_)),
+            "{noise:?}"
+        );
     }
 }
 
@@ -192,7 +195,7 @@ fn shared_zone(stacks: &[(&str, u8)], edit: impl Fn(&mut NetworkTable)) -> Arc<Z
 
 fn resolve(zones: &[Arc<Zone>], stack: Option<&str>, name: &str, kind: RecordType) -> Vec<String> {
     let Resolution::Resolved { response, .. } =
-        resolve_locally(zones, stack, &dns_request(name, kind).to_vec().unwrap())
+        resolve_locally(zones, stack, &BTreeMap::new(), &dns_request(name, kind).to_vec().unwrap())
     else {
         panic!("{name} is not answered locally");
     };
@@ -246,7 +249,7 @@ fn only_a_single_replica_gets_its_own_address_for_its_service() {
     let resolve = |table: &NetworkTable, caller, kind| {
         let zones = [Arc::new(Zone::new(&Arc::new(table.clone())))];
         let Resolution::Resolved { mut response, .. } =
-            resolve_locally(&zones, None, &dns_request("www", kind).to_vec().unwrap())
+            resolve_locally(&zones, None, &BTreeMap::new(), &dns_request("www", kind).to_vec().unwrap())
         else {
             panic!("no answer");
         };
@@ -273,4 +276,27 @@ fn a_shared_alias_skips_services_without_a_task() {
     let zone = Zone::new(&Arc::new(table));
     assert_eq!(zone.find("www"), Some(&[address(2), address(20)][..]));
     assert_eq!(zone.find("own"), Some(&[address(3)][..]));
+}
+
+#[test]
+fn a_link_resolves_as_its_target_while_the_target_exists() {
+    let zones = [Arc::new(Zone::new(&Arc::new(sample_table())))];
+    let links =
+        [("store", "db"), ("web", "missing")].map(|(alias, name)| (alias.to_owned(), name.to_owned()));
+    let addresses = |name: &str, links: &BTreeMap<String, String>| match resolve_locally(
+        &zones,
+        None,
+        links,
+        &dns_request(name, RecordType::A).to_vec().unwrap(),
+    ) {
+        Resolution::Resolved { response, .. } => {
+            response.answers.iter().map(|it| it.data.ip_addr()).collect()
+        }
+        Resolution::NotFound(_) | Resolution::Invalid => BTreeSet::new(),
+    };
+    let (links, none) = (BTreeMap::from(links), BTreeMap::new());
+    assert_eq!(addresses("store", &none).len(), 0);
+    assert_eq!(addresses("db", &none).len(), 1);
+    assert_eq!(addresses("Store", &links), addresses("db", &none));
+    assert_eq!(addresses("web", &links), addresses("web", &none));
 }

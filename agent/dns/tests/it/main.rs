@@ -78,6 +78,7 @@ impl TestServer {
             addresses: Vec::new(),
             stack: None,
             upstream,
+            links: [].into(),
             forwards_short_names: !resolv_conf.is_empty(),
             search_domains,
         };

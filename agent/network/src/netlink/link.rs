@@ -254,6 +254,13 @@ pub fn set_group_and_alias(batch: &mut Batch, index: u32, group: u32, alias: &st
     });
 }
 
+/// Sets an interface's MAC address. The kernel then deletes the interface's neighbour entries.
+pub fn set_mac(batch: &mut Batch, index: u32, mac: Mac) {
+    let action = format!("set the MAC address of interface index {index}");
+    batch
+        .push(action, libc::RTM_SETLINK, 0, &link_header(index, 0, 0), |a| a.bytes(libc::IFLA_ADDRESS, &mac));
+}
+
 pub fn set_mtu(batch: &mut Batch, index: u32, mtu: u16) {
     let action = format!("set the MTU of interface index {index} to {mtu}");
     batch

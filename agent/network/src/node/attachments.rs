@@ -16,10 +16,15 @@ impl NodeNetwork {
     /// Creates a network namespace for task `name` with `address` on its gateway interface. The returned descriptor is
     /// for the container's processes. The node keeps a duplicate until [`Self::detach`].
     pub fn attach(&self, name: &str, address: Ipv4Addr) -> Result<OwnedFd, TaskError> {
+        self.attach_with_mac(name, address, netns_pool::TASK_END_MAC)
+    }
+
+    /// Like [`Self::attach`], with a chosen MAC address on the gateway interface.
+    pub fn attach_with_mac(&self, name: &str, address: Ipv4Addr, mac: [u8; 6]) -> Result<OwnedFd, TaskError> {
         self.state.lock().check_free(name, address)?;
         let prepared =
             self.pool.acquire().map_err(|source| TaskError::Prepare { name: name.to_owned(), source })?;
-        self.state.lock().attach(name, address, prepared)
+        self.state.lock().attach_with_mac(name, address, mac, prepared)
     }
 
     /// Like [`Self::attach`], for a task whose default route will use an overlay network, which must be listed first.

@@ -53,6 +53,8 @@ pub struct NetworkState {
 #[derive(Debug)]
 pub struct AttachedTask {
     pub address: Ipv4Addr,
+    /// The MAC address of the task's end of the veth pair.
+    pub mac: crate::netlink::link::Mac,
     /// The index of the node's end of the veth pair.
     pub interface: u32,
     /// Keeps the namespace alive while no process of the task runs.
@@ -62,7 +64,7 @@ pub struct AttachedTask {
 impl AttachedTask {
     /// Returns the route, neighbour entry and interface settings that make the task's address reachable.
     pub fn entries(&self, tunnel: &Tunnel) -> Vec<RoutingEntry> {
-        tunnel.task_entries(self.address, self.interface)
+        tunnel.task_entries(self.address, self.mac, self.interface)
     }
 }
 

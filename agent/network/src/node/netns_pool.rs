@@ -56,13 +56,19 @@ pub struct PreparedNetns {
 }
 
 impl PreparedNetns {
-    /// Assigns `address` and the IPv6 address derived from it. Returns the namespace and the host-side veth index.
+    /// Assigns `mac`, `address` and the derived IPv6 address. Returns the namespace and the host-side veth index.
     pub fn assign(
         mut self,
         address: Ipv4Addr,
         ipv6: Option<Ipv6Net>,
+        mac: Mac,
     ) -> Result<(OwnedFd, u32), NetlinkError> {
         let mut batch = Batch::new();
+        if mac != TASK_END_MAC {
+            link::set_mac(&mut batch, self.task_interface, mac);
+            Neighbour { interface: self.task_interface, address: NEXT_HOP, mac: NODE_END_MAC }
+                .set(&mut batch);
+        }
         Address { interface: self.task_interface, address: IpNet::from(IpAddr::V4(address)) }.add(&mut batch);
         self.socket.execute(batch)?;
         if let Some(subnet) = ipv6 {

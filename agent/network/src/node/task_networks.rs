@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::kernel_state::{AttachedTask, NetworkState};
 use super::mesh::record_stale_flows;
-use super::netns_pool::{self, IPV6_NEXT_HOP, NODE_END_MAC, PreparedNetns, TASK_VETH_NAME};
+use super::netns_pool::{self, IPV6_NEXT_HOP, NODE_END_MAC, PreparedNetns, TASK_END_MAC, TASK_VETH_NAME};
 use super::port_keys::Port;
 use super::ruleset::{CONFINED_SET, HOST_ACCESS_SET, TASK_GROUP};
 use super::set_elements::SetChanges;
@@ -49,30 +49,40 @@ impl NetworkState {
         address: Ipv4Addr,
         prepared: PreparedNetns,
     ) -> Result<OwnedFd, TaskError> {
+        self.attach_with_mac(name, address, TASK_END_MAC, prepared)
+    }
+
+    pub fn attach_with_mac(
+        &mut self,
+        name: &str,
+        address: Ipv4Addr,
+        mac: link::Mac,
+        prepared: PreparedNetns,
+    ) -> Result<OwnedFd, TaskError> {
         self.check_free(name, address)?;
         // Clear the address's firewall entries, which a task that exited while no agent ran may have left behind.
         let mut changes = SetChanges::default();
         self.reset_access(address, &mut changes);
         self.commit(&changes).map_err(task_error(name))?;
         let ipv6 = self.tunnel.parameters.ipv6;
-        let (netns, interface) = prepared.assign(address, ipv6).map_err(task_error(name))?;
+        let (netns, interface) = prepared.assign(address, ipv6, mac).map_err(task_error(name))?;
         let copy =
             netns.try_clone().map_err(|source| TaskError::Namespace { name: name.to_owned(), source })?;
-        self.add_task(name, AttachedTask { address, interface, netns })?;
+        self.add_task(name, AttachedTask { address, mac, interface, netns })?;
         Ok(copy)
     }
 
     /// Recreates a task's veth pair after other software deleted it.
     pub fn reconnect(&mut self, name: &str) -> Result<(), TaskError> {
-        let (address, netns) = (self.address_of(name)?, self.netns(name)?);
+        let (address, mac, netns) = (self.address_of(name)?, self.task(name)?.mac, self.netns(name)?);
         let inside = netns::within(netns.as_fd(), || Socket::open(Subsystem::Route));
         let inside = inside.map_err(|source| TaskError::Namespace { name: name.to_owned(), source })?;
         let inside = inside.map_err(task_error(name))?;
         let prepared = netns_pool::connect_veth(&mut self.route_socket, netns, inside, self.tunnel.mtu);
         let prepared = prepared.map_err(|source| TaskError::Prepare { name: name.to_owned(), source })?;
         let (netns, interface) =
-            prepared.assign(address, self.tunnel.parameters.ipv6).map_err(task_error(name))?;
-        self.add_task(name, AttachedTask { address, interface, netns })
+            prepared.assign(address, self.tunnel.parameters.ipv6, mac).map_err(task_error(name))?;
+        self.add_task(name, AttachedTask { address, mac, interface, netns })
     }
 
     pub fn adopt(&mut self, name: &str, address: Ipv4Addr, netns: OwnedFd) -> Result<(), TaskError> {
@@ -89,6 +99,8 @@ impl NetworkState {
         if node_end.is_none_or(|end| end.group != TASK_GROUP || end.peer != Some(task_interface)) {
             return Err(missing());
         }
+        let task_end = link::by_index(&mut inside, task_interface).map_err(task_error(name))?;
+        let mac = task_end.and_then(|end| end.mac).unwrap_or(TASK_END_MAC);
         // Skip a task whose default route uses an overlay network: it lacks this address, and its routes must stay.
         let assigned = address::list_addresses(&mut inside).map_err(task_error(name))?;
         if let Some(subnet) = self.tunnel.parameters.ipv6
@@ -102,7 +114,7 @@ impl NetworkState {
                 "cannot enable IPv6 for a task started by an older swarmd version"
             );
         }
-        self.add_task(name, AttachedTask { address, interface, netns })
+        self.add_task(name, AttachedTask { address, mac, interface, netns })
     }
 
     fn add_task(&mut self, name: &str, task: AttachedTask) -> Result<(), TaskError> {

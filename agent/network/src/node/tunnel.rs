@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::netns_pool::{TASK_END_MAC, node_end_settings};
+use super::netns_pool::node_end_settings;
 use super::routing_entries::{InterfaceSettings, ReversePathFilter, RoutingEntry};
 use super::ruleset::{DataPathParams, TUNNEL_INTERFACE};
 use crate::address_plan::{MARK_MASK, RETURN_MARK_FLAG, index_of_mac, return_mark, tunnel_mac};
@@ -185,7 +185,12 @@ impl Tunnel {
     }
 
     /// Returns the entries that route `address` to a local task through the node's end of its veth pair.
-    pub fn task_entries(&self, address: Ipv4Addr, interface: u32) -> Vec<RoutingEntry> {
+    pub fn task_entries(
+        &self,
+        address: Ipv4Addr,
+        mac: crate::netlink::link::Mac,
+        interface: u32,
+    ) -> Vec<RoutingEntry> {
         let address = IpAddr::V4(address);
         let route = Route {
             destination: address.into(),
@@ -196,7 +201,7 @@ impl Tunnel {
         };
         self.with_ipv6([
             RoutingEntry::Interface(node_end_settings(interface)),
-            RoutingEntry::Neighbour(Neighbour { interface, address, mac: TASK_END_MAC }),
+            RoutingEntry::Neighbour(Neighbour { interface, address, mac }),
             RoutingEntry::Route(route),
         ])
     }

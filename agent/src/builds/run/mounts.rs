@@ -84,6 +84,7 @@ impl Build {
                         size_bytes,
                         mode,
                         exec: true,
+                        owner: None,
                     });
                 }
                 MountKind::Cache { id, from, mode, uid, gid, sharing } => {

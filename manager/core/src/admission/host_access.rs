@@ -96,8 +96,9 @@ fn keeps_containers(current: &ServiceSpec, new: &ServiceSpec) -> bool {
         // These fields choose which task gets a connection, not who can connect.
         endpoint_mode: _,
         session_affinity: _,
-        // Only Docker clients read it.
+        // Only Docker clients read these fields.
         docker_as_sent: _,
+        exposed_ports: _,
     } = new;
     let TaskSpec {
         container,

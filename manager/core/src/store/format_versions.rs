@@ -208,6 +208,7 @@ structs! {
         #[since(13, "--autoscale")] autoscale,
         #[since(13, "--canary")] canary,
         #[since(14, "--ready-timeout and --ready-ports")] readiness,
+        #[since(14, "")] exposed_ports,
         #[since(14, "")] docker_as_sent
     }
     ReadinessPolicy { timeout, skips_ports }
@@ -252,6 +253,15 @@ structs! {
         #[since(13, "--keep-unhealthy")] keep_unhealthy,
         #[since(13, "--primary-network")] primary_network,
         #[since(13, "--security-opt no-new-privileges")] no_new_privileges,
+        // Earlier versions accepted these four options without applying them.
+        #[since(14, "")] domain_name,
+        #[since(14, "")] mac_address,
+        #[since(14, "")] cpu_period,
+        #[since(14, "")] memory_swappiness,
+        #[since(14, "--uts host")] host_uts,
+        #[since(14, "--ipc host")] host_ipc,
+        #[since(14, "--device-cgroup-rule")] device_cgroup_rules,
+        #[since(14, "--link")] links,
         #[since(13, "--docker-api")] docker_api,
         #[since(14, "--docker-api-scope")] docker_api_node_scope,
         #[since(14, "`docker run` with {{ in a value")] literal_text,
@@ -325,7 +335,13 @@ enums! {
         },
         #[since(4, "an anonymous volume")] Anonymous { no_copy },
         #[since(5, "type=nfs")] Nfs { source, options },
-        Tmpfs { size_bytes, #[since(4, "tmpfs-mode")] mode }
+        Tmpfs {
+            size_bytes,
+            #[since(4, "tmpfs-mode")] mode,
+            #[since(14, "the tmpfs option exec")] exec,
+            #[since(14, "the tmpfs option uid")] uid,
+            #[since(14, "the tmpfs option gid")] gid
+        }
     }
     RestartCondition { Any, OnFailure, None }
     SpreadBy {

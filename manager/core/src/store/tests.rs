@@ -114,6 +114,7 @@ pub(crate) fn spec(name: &str) -> ServiceSpec {
         canary: None,
         readiness: swarm_model::ReadinessPolicy::default(),
         docker_as_sent: String::new(),
+        exposed_ports: Vec::new(),
         endpoint_mode: swarm_model::EndpointMode::Vip,
         session_affinity: swarm_model::SessionAffinity::None,
         depends_on: BTreeMap::new(),

@@ -5,7 +5,10 @@ use std::path::Path;
 
 use super::{check_count, check_strings, invalid_field};
 use crate::host_access::{is_normalized_path, normalize_capability};
-use crate::{ContainerSpec, Device, PortMode, ServiceSpec, SpecError, Ulimit, split_device_name};
+use crate::{
+    ContainerSpec, Device, DeviceCgroupRule, PortMode, ServiceSpec, SpecError, Ulimit, parse_exposed_ports,
+    parse_mac_address, split_device_name,
+};
 
 /// The maximum number of networks per task. Each network adds an interface to the task.
 const MAX_NETWORKS: usize = 32;
@@ -89,6 +92,9 @@ const NAMESPACED_SYSCTLS: [&str; 9] = [
 const CPU_SHARES_RANGE: std::ops::RangeInclusive<u64> = 2..=262_144;
 const BLKIO_WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 10..=1_000;
 const OOM_SCORE_RANGE: std::ops::RangeInclusive<i32> = -1_000..=1_000;
+const CPU_PERIOD_MICROS_RANGE: std::ops::RangeInclusive<u128> = 1_000..=1_000_000;
+/// The kernel's limit for the NIS domain name.
+const MAX_DOMAIN_NAME_BYTES: usize = 64;
 
 pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
     check_capabilities("cap-add", &spec.cap_add)?;
@@ -116,11 +122,49 @@ pub(super) fn check(spec: &ContainerSpec) -> Result<(), SpecError> {
     }
     check_count("dns", spec.dns.len())?;
     check_private_users(spec)?;
+    check_identity(spec)?;
+    check_count("device-cgroup-rule", spec.device_cgroup_rules.len())?;
+    if let Some(bad) = spec.device_cgroup_rules.iter().find(|rule| DeviceCgroupRule::parse(rule).is_none()) {
+        let reason = format!("invalid rule {bad:?}: must be TYPE MAJOR:MINOR ACCESS, e.g. \"c 189:* rw\"");
+        return Err(invalid_field("device-cgroup-rule", reason));
+    }
+    check_range("cpu-period", spec.cpu_period.map(|period| period.as_micros()), &CPU_PERIOD_MICROS_RANGE)?;
+    check_range("memory-swappiness", spec.memory_swappiness, &(0..=100))?;
     check_cpuset("cpuset-cpus", spec.cpuset_cpus.as_ref())?;
     check_cpuset("cpuset-mems", spec.cpuset_mems.as_ref())?;
     check_range("cpu-shares", spec.cpu_shares, &CPU_SHARES_RANGE)?;
     check_range("blkio-weight", spec.blkio_weight, &BLKIO_WEIGHT_RANGE)?;
     check_range("oom-score-adj", Some(spec.oom_score_adj), &OOM_SCORE_RANGE)
+}
+
+/// Checks the names and the MAC address of the container.
+fn check_identity(spec: &ContainerSpec) -> Result<(), SpecError> {
+    if spec.host_uts && (spec.hostname.is_some() || spec.domain_name.is_some()) {
+        let reason = "a host name or domain name cannot be set with --uts host: it would rename the node";
+        return Err(invalid_field("uts", reason.to_owned()));
+    }
+    if let Some(name) =
+        spec.domain_name.as_ref().filter(|it| !is_dns_name(it) || it.len() > MAX_DOMAIN_NAME_BYTES)
+    {
+        let reason = format!(
+            "invalid name {name:?}: must be a DNS name of at most {MAX_DOMAIN_NAME_BYTES} characters"
+        );
+        return Err(invalid_field("domainname", reason));
+    }
+    if let Some(address) = spec.mac_address.as_ref().filter(|it| parse_mac_address(it).is_none()) {
+        let reason =
+            format!("invalid address {address:?}: must be a unicast address, e.g. 02:42:ac:11:00:02");
+        return Err(invalid_field("mac-address", reason));
+    }
+    check_count("link", spec.links.len())?;
+    match spec.links.iter().flat_map(|(alias, name)| [alias, name]).find(|name| !is_dns_name(name)) {
+        Some(name) => Err(invalid_field("link", format!("{name:?} is not a valid hostname"))),
+        None => Ok(()),
+    }
+}
+
+fn is_dns_name(name: &str) -> bool {
+    (1..=MAX_ALIAS_BYTES).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Rejects privileges that have no effect in a user namespace, where root controls only the container's files and
@@ -201,16 +245,25 @@ pub(super) fn check_network(spec: &ServiceSpec) -> Result<(), SpecError> {
         let (count, limit) = (networks.len(), MAX_NETWORKS);
         return Err(SpecError::TooMany { field: "network", count, limit });
     }
-    let is_name = |alias: &String| {
-        (1..=MAX_ALIAS_BYTES).contains(&alias.len()) && alias.bytes().all(|byte| byte.is_ascii_graphic())
-    };
     for aliases in networks.values() {
         check_count("alias", aliases.len())?;
-        if let Some(alias) = aliases.iter().find(|alias| !is_name(alias)) {
+        if let Some(alias) = aliases.iter().find(|alias| !is_dns_name(alias)) {
             return Err(invalid_field("alias", format!("{alias:?} is not a valid hostname")));
         }
     }
-    Ok(())
+    check_exposed_ports(&spec.exposed_ports)
+}
+
+fn check_exposed_ports(ports: &[String]) -> Result<(), SpecError> {
+    if ports.len() > super::MAX_PORTS {
+        return Err(SpecError::TooMany { field: "expose", count: ports.len(), limit: super::MAX_PORTS });
+    }
+    match ports.iter().find(|port| parse_exposed_ports(port).is_none()) {
+        Some(bad) => {
+            Err(invalid_field("expose", format!("invalid port {bad:?}: must be PORT[-PORT][/PROTOCOL]")))
+        }
+        None => Ok(()),
+    }
 }
 
 pub(super) fn check_swap(spec: &ContainerSpec, memory_bytes: Option<u64>) -> Result<(), SpecError> {
@@ -247,6 +300,10 @@ fn check_sysctl(spec: &ContainerSpec, name: &str) -> Result<(), SpecError> {
             "sysctl",
             format!("{name} cannot be set with --network host: it would change the node's network settings"),
         ));
+    }
+    if !is_network && spec.host_ipc {
+        let reason = format!("{name} cannot be set with --ipc host: it would change the node's settings");
+        return Err(invalid_field("sysctl", reason));
     }
     let own =
         NAMESPACED_SYSCTLS.iter().any(|own| name == *own || own.ends_with('.') && name.starts_with(own));
@@ -378,6 +435,16 @@ mod tests {
         assert_error(
             |spec| spec.named_devices = list(&["gpu=0"]),
             "device: invalid CDI device name \"gpu=0\"",
+        );
+        assert_error(|spec| spec.device_cgroup_rules = list(&["a"]), "device-cgroup-rule: invalid rule");
+        assert_error(|spec| spec.mac_address = Some("ff:ff:ff:ff:ff:ff".into()), "mac-address: invalid");
+        assert_error(|spec| spec.domain_name = Some("a\nb".into()), "domainname: invalid");
+        assert_error(|spec| spec.memory_swappiness = Some(101), "memory-swappiness: invalid");
+        assert_error(|spec| (spec.host_uts, spec.hostname) = (true, Some("a".into())), "uts: ");
+        let shared_memory = [("kernel.shmmax".to_owned(), "1".to_owned())].into();
+        assert_error(
+            |spec| (spec.host_ipc, spec.sysctls) = (true, shared_memory),
+            "sysctl: kernel.shmmax cannot",
         );
         assert_error(|spec| spec.dns = list(&["ns1"]), "dns: invalid IP address \"ns1\"");
         for (set, expect) in

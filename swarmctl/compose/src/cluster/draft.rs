@@ -71,6 +71,7 @@ impl ServiceDraft {
             canary: None,
             readiness: swarm_model::ReadinessPolicy::default(),
             docker_as_sent: String::new(),
+            exposed_ports: Vec::new(),
         };
         let service = StackService { spec, build: None, pre_start_of: None };
         let network_aliases = [name.to_owned()].into();

@@ -54,7 +54,7 @@ pub fn add_mounts(
             (LocalPathKind::UploadedDirectory(files), None) => {
                 uploaded.push(local.target.clone());
                 // A tmpfs hides the image's files at the target, as a bind mount would.
-                let kind = MountKind::Tmpfs { size_bytes: None, mode: Some(0o755) };
+                let kind = MountKind::tmpfs(None, Some(0o755));
                 draft.container().mounts.push(Mount { kind, target: local.target.clone(), read_only: true });
                 let deeper =
                     targets.iter().filter(|other| **other != local.target && is_within(other, &local.target));

@@ -36,7 +36,7 @@ pub fn add(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
             let tmpfs = node.get("tmpfs");
             let part = |key| tmpfs.and_then(|tmpfs| tmpfs.get(key));
             let size_bytes = part("size").map(number).transpose()?.filter(|size| *size > 0);
-            MountKind::Tmpfs { size_bytes, mode: part("mode").map(number).transpose()? }
+            MountKind::tmpfs(size_bytes, part("mode").map(number).transpose()?)
         }
         other => {
             let error = node.error(format!("has the unsupported mount type {other}"));
@@ -73,7 +73,7 @@ pub fn add_tmpfs(it: &mut ServiceDraft, node: &Node) -> Result<(), Error> {
             }
         }
     }
-    let kind = MountKind::Tmpfs { size_bytes, mode };
+    let kind = MountKind::tmpfs(size_bytes, mode);
     it.container().mounts.push(Mount { kind, target: target.to_owned(), read_only });
     Ok(())
 }

@@ -176,7 +176,10 @@ pub static KEY_RULES: &[KeyRule<ServiceDraft>] = &[
     approximated("links", "link names become network aliases of the linked service, visible to all services on its \
          networks", |_, _| Ok(true)),
     approximated("external_links", "ignored, as in Docker Swarm; run the container as a service, or add its address to `extra_hosts`", |_, _| Ok(true)),
-    with_details("a single TCP port is the default port of `x-swarm.routes`", no_op("expose")),
+    with_details("listed by the Docker API; a single TCP port is the default port of `x-swarm.routes`", supported("expose", |it, node| {
+        it.service.spec.exposed_ports = node.list().iter().map(text).filter(|port| swarm_model::parse_exposed_ports(port).is_some()).collect();
+        Ok(())
+    })),
     supported("ports", ports::publish),
     approximated("ports.*", "with `network_mode: host`, published ports are discarded, as in Docker", |it, _| Ok(it.container().host_network)),
     with_details("`host-gateway` is the node that runs the task, and requires the admin role", supported("extra_hosts", |it, node| { it.container().hosts = network::extra_hosts(node)?; Ok(()) })),

@@ -271,7 +271,7 @@ fn check_mounts(container: &ContainerSpec, prefix: &str) {
         ),
         ("/anonymous", MountKind::Anonymous { no_copy: false }),
         ("/bind", MountKind::Bind { source: "/srv".into(), create: false }),
-        ("/tmpfs", MountKind::Tmpfs { size_bytes: Some(1 << 20), mode: Some(0o750) }),
+        ("/tmpfs", MountKind::tmpfs(Some(1 << 20), Some(0o750))),
         ("/nfs", MountKind::Nfs { source: "192.0.2.1:/export".into(), options: String::new() }),
     ];
     let found: Vec<_> = container.mounts.iter().map(|mount| (&*mount.target, mount.kind.clone())).collect();

@@ -36,7 +36,7 @@ fn check_foreground(sh: &Shell) {
         "docker run --rm -v data:/d busybox:1 touch /d/kept; docker run --rm -v data:/d:ro busybox:1 ls /d",
         "kept",
     );
-    sh.fails("docker run --link a:b busybox:1", "--link is not supported");
+    sh.fails("docker run --link a:b busybox:1", "No such container: a");
     sh.wait_for_output("docker ps -aq", "");
     // A failed run is neither repeated nor reported as an outage.
     sh.check("docker run --name once -v data:/d busybox:1 sh -c 'echo x >>/d/runs; cat /d/runs; exit 4' || echo $?", "x\n4");

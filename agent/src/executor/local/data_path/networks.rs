@@ -175,6 +175,10 @@ pub fn attach(network: &NodeNetwork, assignment: &Assignment) -> Result<OwnedFd,
     let name = container_name(assignment);
     let netns = if assignment.spec.container.primary_network.is_some() {
         network.attach_for_primary(&name, assignment.address)
+    } else if let Some(mac) =
+        assignment.spec.container.mac_address.as_deref().and_then(swarm_model::parse_mac_address)
+    {
+        network.attach_with_mac(&name, assignment.address, mac)
     } else {
         network.attach(&name, assignment.address)
     };
@@ -283,6 +287,7 @@ fn join_overlays(
         networks: tables.iter().map(|(id, ..)| *id).collect(),
         addresses: if spec.primary_network.is_some() { addresses.collect() } else { Vec::new() },
         stack: assignment.service_labels.get(Stack::LABEL).cloned(),
+        links: spec.links.iter().map(|(alias, name)| (alias.to_lowercase(), name.to_lowercase())).collect(),
         forwarding,
         forwards_short_names: !has_ndots(spec),
         resolv_conf: resolv_conf(spec),

@@ -73,7 +73,7 @@ fn only_the_start_of_a_rollback_is_called_a_rollback() {
 #[test]
 fn an_option_is_shown_as_the_user_writes_it_and_format_13_keeps_its_text() {
     let tmpfs: Edit = |it| {
-        let kind = MountKind::Tmpfs { size_bytes: Some(1 << 20), mode: None };
+        let kind = MountKind::tmpfs(Some(1 << 20), None);
         it.task.container.mounts = vec![Mount { kind, target: "/t".to_owned(), read_only: false }];
     };
     let health: Edit = |it| {

@@ -110,6 +110,7 @@ impl SpecFields {
         }
         fields.set_entries("label", spec.labels.iter().filter(|(key, _)| *key != Stack::LABEL));
         fields.set_text("publish", join_with_commas(PortRange::group(&spec.ports).iter().map(format_port)));
+        fields.set_text("expose", join_with_commas(spec.exposed_ports.iter().cloned()));
         spec.routes.iter().for_each(|route| fields.add_route(route));
         fields.set_text("autoscale", spec.autoscale.map(|it| it.to_string()).unwrap_or_default());
         fields.set_text("canary", spec.canary.as_ref().map(ToString::to_string).unwrap_or_default());
@@ -247,6 +248,14 @@ impl SpecFields {
         self.set_from_debug("docker-api", &it.docker_api);
         self.set_text("docker-api-scope", if it.docker_api_node_scope { "node" } else { "" });
         self.set_flag("host-pid", it.host_pid);
+        self.set_flag("host-uts", it.host_uts);
+        self.set_flag("host-ipc", it.host_ipc);
+        self.set_text("device-cgroup-rule", join_with_commas(it.device_cgroup_rules.iter().cloned()));
+        self.set_from_debug("domainname", &it.domain_name);
+        self.set_from_debug("mac-address", &it.mac_address);
+        self.set_entries("link", &it.links);
+        self.set_from_debug("cpu-period", &it.cpu_period);
+        self.set_from_debug("memory-swappiness", &it.memory_swappiness);
         self.set_flag("private-users", it.private_users);
         let devices = it
             .devices

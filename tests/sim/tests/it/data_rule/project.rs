@@ -57,7 +57,7 @@ fn mount_kind(
     let (mut host_path, parts) = (None, source.split('/').collect::<Vec<_>>());
     let (name, subpath) = match parts[..] {
         ["task"] => return MountKind::Anonymous { no_copy: false },
-        ["upload"] => return MountKind::Tmpfs { size_bytes: None, mode: None },
+        ["upload"] => return MountKind::tmpfs(None, None),
         ["", ..] => return MountKind::Bind { source: source.to_owned(), create: false },
         ["external", name] => return MountKind::volume(name.to_owned()),
         ["image" | "file"] => {
