@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bollard_stubs::models as docker;
 use serde::{Deserialize, Serialize};
+use swarm_model::SpreadBy;
 use swarm_proto::v1;
 
 use super::container_spec::{convert_container, in_current_order, log_driver};
@@ -356,9 +357,9 @@ fn convert_placement(
     for docker::TaskSpecPlacementPreferences { spread } in preferences.unwrap_or_default() {
         let docker::TaskSpecPlacementSpread { spread_descriptor } = spread.unwrap_or_default();
         let text = format!("spread={}", str_or_empty(&spread_descriptor));
-        match swarm_model::SpreadBy::parse(&text) {
-            Ok(_) => spreads.push(text),
-            Err(_) => warnings.push(format!(
+        match SpreadBy::parse(&text) {
+            Ok(SpreadBy::NodeLabel(_) | SpreadBy::EngineLabel(_)) => spreads.push(text),
+            Ok(SpreadBy::Other(_)) | Err(_) => warnings.push(format!(
                 "placement preference {text:?} has no effect: tasks spread only by node.labels.KEY or engine.labels.KEY"
             )),
         }
